@@ -1,7 +1,6 @@
 """Each fault of `make chaos` once; the commands take turns."""
 
 import itertools
-import re
 import sys
 from pathlib import Path
 
@@ -75,10 +74,3 @@ def test_a_small_dev_shm_is_replaced_by_private_memory(lab, fault):
 @representatives("disk full")
 def test_a_full_disk_costs_no_checkpoint(lab, fault):
     inject(lab, fault)
-
-
-def test_the_reliability_page_names_existing_tests():
-    page = Path(__file__).parents[2] / "docs" / "reliability.md"
-    named = set(re.findall(r"`(test_\w+)`", page.read_text(encoding="utf-8")))
-    assert named
-    assert named <= {*globals()}

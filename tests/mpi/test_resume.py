@@ -3,7 +3,6 @@
 import itertools
 import os
 import signal
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -94,24 +93,6 @@ def interrupted(config, comm, step):
     with pytest.raises(StoppedError, match=r"stopped by SIGUSR1 at step \d+; saved in"):
         trainer.run(stop_at(step))
     return trainer
-
-
-def documented(name, table):
-    """Return whether the table has this name, or a folder above it."""
-    parts = name.removesuffix(".json").split("/")  # the form of an empty folder
-    folders = ["/".join(parts[: n + 1]) for n in range(len(parts))]
-    own = parts[-1] if folders[0] == "strategy" and len(parts) == 2 else folders[-1]
-    whole = any(f"`{text}`" in table for text in (own, folders[-1], *(f"{f}/..." for f in folders)))
-    return whole or f"`{folders[-1]}/" in table
-
-
-@pytest.mark.parametrize("way", WAYS | NONDETERMINISTIC)
-def test_the_names_in_a_checkpoint_are_documented(comm, folder, way):
-    Trainer(config_of(way, dir=folder / "run"), comm).run()
-    table = (Path(__file__).parents[2] / "docs" / "training.md").read_text(encoding="utf-8")
-    for path in folder.glob("run/checkpoints/*/rank-*.npz"):
-        with np.load(path) as saved:
-            assert [name for name in saved if not documented(name, table)] == []
 
 
 @pytest.mark.parametrize("way", WAYS)

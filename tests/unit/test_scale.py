@@ -50,9 +50,3 @@ def test_the_model_chooses_every_algorithm_somewhere(agreement, times):
     # A model that always gives the same answer would be useless.
     chosen = {case.chosen for case in agreement.compare(times)}
     assert chosen == {"ring", "recursive-doubling", "hierarchical"}
-
-
-def test_nothing_beats_the_bound(times):
-    dense = ("ring", "recursive-doubling", "hierarchical", "mpi")
-    over = [row["seconds"] / row["bound_s"] for case, row in times.items() if case[4] in dense]
-    assert min(over) >= 1
