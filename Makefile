@@ -66,11 +66,11 @@ test: test-unit test-mpi  ## unit tests, then MPI tests on 1 to 4 ranks, or on N
 OTHER_MPI := $(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI)))
 
 # The long tests first, so that no process has many of them left at the end.
-UNIT    ?= tests/chaos tests/cuda tests/unit
+UNIT    ?= tests/chaos tests/cuda $(wildcard tests/compat) tests/unit
 # Test processes: one per core, since most tests wait for the ranks that they start.
 WORKERS ?= auto
 
-test-unit: build $(VENV)/.test-tools $(OTHER_MPI)
+test-unit: build $(VENV)/.finetune-tools $(OTHER_MPI)
 	@$(BIN)/python -m pytest -q -n $(WORKERS) --maxprocesses=8 --dist worksteal $(UNIT)
 
 KERNELS := $(wildcard csrc/base/*.cpp csrc/kernels/*.cpp)
@@ -93,7 +93,7 @@ test-mpi: build $(VENV)/.test-tools
 
 # Separate, since PyTorch is large: PyTorch's own tests of a backend, and ours.
 test-torch: export NP ?= 4
-test-torch: build $(VENV)/.torch  ## install PyTorch, run the tests that need it on 4 ranks, or on NP="2 3"
+test-torch: build $(VENV)/.finetune-tools  ## install PyTorch, run the tests that need it on 4 ranks, or on NP="2 3"
 	@$(BIN)/python -m pytest -q -m '' -n $(WORKERS) --maxprocesses=2 --dist worksteal \
 	  --ignore tests/torch/ranks tests/torch $$(grep -rl mark.torch tests/unit)
 	@for n in $(NP); do \
@@ -182,6 +182,9 @@ $(VENV)/.torch: $(VENV)/.test-tools
 	@$(PIP) install torch==2.13.0 expecttest
 	@touch $@
 
+# After the pinned PyTorch, or peft would bring the newest one.
+$(VENV)/.finetune-tools: $(VENV)/.torch
+
 $(VENV)/.bench-baselines: $(VENV)/.torch
 	@$(PIP) install 'matplotlib>=3.8'
 	@$(PYTHON) -m venv $(VENV)/codecs
@@ -212,7 +215,7 @@ $(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(K
 build:  ## create a virtual environment, compile the kernels, install the package
 	@$(MAKE) --no-print-directory $(if $(findstring jobserver,$(MAKEFLAGS)),,-j2) $(VENV)/.installed
 
-lint: $(VENV)/.lint-tools build  ## check with ruff, mypy, clang-format, import-linter and codespell
+lint: $(VENV)/.lint-tools $(VENV)/.torch build  ## check with ruff, mypy, clang-format, import-linter and codespell
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 	@$(BIN)/mypy
