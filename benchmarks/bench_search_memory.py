@@ -21,7 +21,7 @@ from rich.table import Table
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics import Budget, Search, Vectorised, function, make
-from paropt_hpc.metaheuristics.migration import Migration, admit, emigrants
+from paropt_hpc.metaheuristics.islands.migration import Migration, admit, emigrants
 from paropt_hpc.runs import Checkpoints
 
 ONE = ("de", "lshade", "ga", "pso", "cmaes", "sep-cmaes", "sa", "tempering")

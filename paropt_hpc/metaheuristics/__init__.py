@@ -1,100 +1,53 @@
 """Search without gradients: ask/tell algorithms on real, discrete, permutation and mixed spaces."""
 
-from paropt_hpc.metaheuristics.algorithm import (
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
     ALGORITHMS,
     Algorithm,
     PopulationAlgorithm,
     make,
     register,
 )
-from paropt_hpc.metaheuristics.annealing import (
+from paropt_hpc.metaheuristics.algorithms.annealing import (
     COOLINGS,
     ParallelTempering,
     SimulatedAnnealing,
     exchange,
 )
-from paropt_hpc.metaheuristics.asynchronous import (
-    MigrationLog,
-)
-from paropt_hpc.metaheuristics.catcma import (
-    CatCMA,
-)
-from paropt_hpc.metaheuristics.cma_es import (
+from paropt_hpc.metaheuristics.algorithms.cma_es import (
     CMAES,
     RESTARTS,
     IpopCMAES,
     SeparableCMAES,
 )
-from paropt_hpc.metaheuristics.compiled import (
-    Compiled,
-)
-from paropt_hpc.metaheuristics.constraints import (
+from paropt_hpc.metaheuristics.algorithms.constraints import (
     AdaptivePenalty,
     Constraints,
     FeasibilityRules,
     total_violation,
 )
-from paropt_hpc.metaheuristics.differential_evolution import (
+from paropt_hpc.metaheuristics.algorithms.differential_evolution import (
     MUTATIONS,
     DifferentialEvolution,
 )
-from paropt_hpc.metaheuristics.evaluation import (
-    Objective,
-    Results,
-    Scalar,
-    Status,
-    Vectorised,
-)
-from paropt_hpc.metaheuristics.evaluators import (
-    Evaluator,
-    RowSplit,
-    Serial,
-)
-from paropt_hpc.metaheuristics.functions import (
-    FUNCTIONS,
-    Function,
-    function,
-)
-from paropt_hpc.metaheuristics.genetic import (
+from paropt_hpc.metaheuristics.algorithms.genetic import (
     CROSSOVERS,
     MUTATION_STEPS,
     SELECTIONS,
     SURVIVALS,
     Genetic,
 )
-from paropt_hpc.metaheuristics.island import (
-    Budget,
-)
-from paropt_hpc.metaheuristics.isolated import (
-    Isolated,
-)
-from paropt_hpc.metaheuristics.manager import (
-    Finished,
-    ManagerWorker,
-)
-from paropt_hpc.metaheuristics.migration import (
-    Migration,
-    make_islands,
-)
-from paropt_hpc.metaheuristics.nsga2 import (
+from paropt_hpc.metaheuristics.algorithms.nsga2 import (
     NSGA2,
     crowding_distance,
     non_dominated_ranks,
 )
-from paropt_hpc.metaheuristics.optuna_samplers import (
-    GaussianProcess,
-    Parzen,
-    Pruner,
-    importance,
-    study_of,
-)
-from paropt_hpc.metaheuristics.particle_swarm import (
+from paropt_hpc.metaheuristics.algorithms.particle_swarm import (
     BOUNDS,
     NEIGHBOURHOODS,
     ParticleSwarm,
     constriction,
 )
-from paropt_hpc.metaheuristics.permutations import (
+from paropt_hpc.metaheuristics.algorithms.permutations import (
     ORDER_CROSSOVERS,
     ORDER_MUTATIONS,
     edge_recombination,
@@ -104,7 +57,50 @@ from paropt_hpc.metaheuristics.permutations import (
     partially_mapped_crossover,
     swap,
 )
-from paropt_hpc.metaheuristics.program import (
+from paropt_hpc.metaheuristics.algorithms.success_history import (
+    LSHADE,
+)
+from paropt_hpc.metaheuristics.budget import (
+    Budget,
+)
+from paropt_hpc.metaheuristics.islands.asynchronous import (
+    MigrationLog,
+)
+from paropt_hpc.metaheuristics.islands.evaluators import (
+    Evaluator,
+    RowSplit,
+    Serial,
+)
+from paropt_hpc.metaheuristics.islands.manager import (
+    Finished,
+    ManagerWorker,
+)
+from paropt_hpc.metaheuristics.islands.migration import (
+    Migration,
+    make_islands,
+)
+from paropt_hpc.metaheuristics.islands.search import (
+    Search,
+)
+from paropt_hpc.metaheuristics.objectives.compiled import (
+    Compiled,
+)
+from paropt_hpc.metaheuristics.objectives.evaluation import (
+    Objective,
+    Results,
+    Scalar,
+    Status,
+    Vectorised,
+)
+from paropt_hpc.metaheuristics.objectives.functions import (
+    FUNCTIONS,
+    Function,
+    function,
+)
+from paropt_hpc.metaheuristics.objectives.isolated import (
+    Isolated,
+)
+from paropt_hpc.metaheuristics.objectives.program import (
     Program,
 )
 from paropt_hpc.metaheuristics.progress import (
@@ -115,22 +111,32 @@ from paropt_hpc.metaheuristics.record import (
     Columns,
     Record,
 )
-from paropt_hpc.metaheuristics.refining import (
+from paropt_hpc.metaheuristics.samplers.catcma import (
+    CatCMA,
+)
+from paropt_hpc.metaheuristics.samplers.optuna_samplers import (
+    GaussianProcess,
+    Parzen,
+    Pruner,
+    importance,
+    study_of,
+)
+from paropt_hpc.metaheuristics.samplers.refining import (
     Refining,
 )
-from paropt_hpc.metaheuristics.sampler import (
+from paropt_hpc.metaheuristics.samplers.sampler import (
     SAMPLERS,
     Sampler,
     make_sampler,
     register_sampler,
 )
-from paropt_hpc.metaheuristics.search import (
-    Search,
-)
-from paropt_hpc.metaheuristics.sequences import (
+from paropt_hpc.metaheuristics.samplers.sequences import (
     Grid,
     Random,
     Sobol,
+)
+from paropt_hpc.metaheuristics.samplers.steady_state import (
+    SteadyState,
 )
 from paropt_hpc.metaheuristics.space import (
     Binary,
@@ -141,22 +147,16 @@ from paropt_hpc.metaheuristics.space import (
     Space,
     Variable,
 )
-from paropt_hpc.metaheuristics.steady_state import (
-    SteadyState,
-)
-from paropt_hpc.metaheuristics.success_history import (
-    LSHADE,
-)
-from paropt_hpc.metaheuristics.trial import (
-    Trial,
-    TrialPruned,
-    trial_objective,
-)
 from paropt_hpc.metaheuristics.trial_table import (
     TrialTable,
 )
-from paropt_hpc.metaheuristics.trials import (
+from paropt_hpc.metaheuristics.trials.scheduler import (
     run_trials,
+)
+from paropt_hpc.metaheuristics.trials.trial import (
+    Trial,
+    TrialPruned,
+    trial_objective,
 )
 
 __all__ = [

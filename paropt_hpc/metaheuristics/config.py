@@ -9,19 +9,19 @@ import numpy as np
 from pydantic import ConfigDict, Field, model_validator
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithm import ALGORITHMS, Algorithm
-from paropt_hpc.metaheuristics.compiled import Compiled
-from paropt_hpc.metaheuristics.constraints import AdaptivePenalty
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
+from paropt_hpc.metaheuristics.algorithms.constraints import AdaptivePenalty
+from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
-from paropt_hpc.metaheuristics.evaluation import Objective, Scalar, Vectorised
-from paropt_hpc.metaheuristics.functions import function
-from paropt_hpc.metaheuristics.island import Budget
-from paropt_hpc.metaheuristics.isolated import Isolated
-from paropt_hpc.metaheuristics.migration import Migration, make_islands
-from paropt_hpc.metaheuristics.placement import Placement, Shares, find_placement
-from paropt_hpc.metaheuristics.program import Program
+from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
+from paropt_hpc.metaheuristics.objectives.compiled import Compiled
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Vectorised
+from paropt_hpc.metaheuristics.objectives.functions import function
+from paropt_hpc.metaheuristics.objectives.isolated import Isolated
+from paropt_hpc.metaheuristics.objectives.placement import Placement, Shares, find_placement
+from paropt_hpc.metaheuristics.objectives.program import Program
 from paropt_hpc.metaheuristics.record import Columns
-from paropt_hpc.metaheuristics.sampler import SAMPLERS, Sampler, make_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, Sampler, make_sampler
 from paropt_hpc.metaheuristics.space import (
     Binary,
     Categorical,

@@ -22,7 +22,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.evaluation import (
+from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
     Results,

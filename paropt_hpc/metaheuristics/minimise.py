@@ -8,20 +8,20 @@ from typing import Any, Self
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, StoppedError, is_on_every_rank
-from paropt_hpc.metaheuristics.algorithm import Algorithm
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
+from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.config import SearchConfig, load_search
-from paropt_hpc.metaheuristics.evaluation import Objective, Scalar
 from paropt_hpc.metaheuristics.evaluation_table import (
     EvaluationTable,
     has_values,
     remove_tables,
 )
-from paropt_hpc.metaheuristics.evaluators import RowSplit
-from paropt_hpc.metaheuristics.island import Budget
-from paropt_hpc.metaheuristics.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.evaluators import RowSplit
+from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.search import Search
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, plain, summary_of
 from paropt_hpc.metaheuristics.sample import sample
-from paropt_hpc.metaheuristics.search import Search
 from paropt_hpc.runs import Checkpoints, RunFolder, check_agreement
 
 __all__ = ["minimise"]

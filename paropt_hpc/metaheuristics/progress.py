@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.algorithm import Rows
+from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["Clock", "Moment", "Outcome", "plain", "summary_of"]

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Space
 
 __all__ = ["Columns", "Record", "best_of", "lines_of", "table_files"]

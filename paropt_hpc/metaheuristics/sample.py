@@ -13,17 +13,17 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
+from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.config import SearchConfig, load_search
-from paropt_hpc.metaheuristics.evaluation import Scalar, Status
-from paropt_hpc.metaheuristics.island import Budget
-from paropt_hpc.metaheuristics.nsga2 import non_dominated_ranks
-from paropt_hpc.metaheuristics.optuna_samplers import Pruner
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Status
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, summary_of
 from paropt_hpc.metaheuristics.record import Columns, Record, best_of, table_files
-from paropt_hpc.metaheuristics.sampler import Sampler
-from paropt_hpc.metaheuristics.trial import TrialObjective, trial_objective
+from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.trial_table import TrialTable
-from paropt_hpc.metaheuristics.trials import run_trials
+from paropt_hpc.metaheuristics.trials.scheduler import run_trials
+from paropt_hpc.metaheuristics.trials.trial import TrialObjective, trial_objective
 from paropt_hpc.runs import FolderLock, to_toml, write_atomically
 
 __all__ = ["read_evaluations", "sample"]

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
 
 __all__ = ["TrialTable"]

@@ -11,9 +11,9 @@ from mpi4py import MPI
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import EvaluationError
-from paropt_hpc.metaheuristics.evaluation import Scalar, Status, Vectorised
-from paropt_hpc.metaheuristics.evaluators import RowSplit, Serial
-from paropt_hpc.metaheuristics.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.evaluators import RowSplit, Serial
+from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Status, Vectorised
 
 
 def faulty(row):

@@ -20,7 +20,7 @@ from paropt_hpc.metaheuristics import (
     make,
     make_islands,
 )
-from paropt_hpc.metaheuristics.migration import emigrants
+from paropt_hpc.metaheuristics.islands.migration import emigrants
 
 SPACE = Space(Real(-3, 5, size=4))
 REAL = [

@@ -9,8 +9,8 @@ import pytest
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import backend
 from paropt_hpc.metaheuristics import Compiled, Search, Space, Vectorised, make
-from paropt_hpc.metaheuristics.evaluation import Status
-from paropt_hpc.metaheuristics.island import Budget
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
 
 SPACE = Space.box([-5] * 9, [5] * 9)
 COST = """

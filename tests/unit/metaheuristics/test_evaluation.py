@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.errors import ConfigError, EvaluationError
-from paropt_hpc.metaheuristics.evaluation import (
+from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
     Scalar,

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.evaluation import Scalar, Status
-from paropt_hpc.metaheuristics.isolated import Isolated
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Status
+from paropt_hpc.metaheuristics.objectives.isolated import Isolated
 
 
 @pytest.fixture

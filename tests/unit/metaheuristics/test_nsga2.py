@@ -5,14 +5,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics import (
-    Real,
-    Space,
-    crowding_distance,
-    make,
-    non_dominated_ranks,
-    nsga2,
-)
+from paropt_hpc.metaheuristics import Real, Space, crowding_distance, make, non_dominated_ranks
+from paropt_hpc.metaheuristics.algorithms import nsga2
 
 
 def schaffer(x):

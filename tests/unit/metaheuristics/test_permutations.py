@@ -4,7 +4,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.metaheuristics import ORDER_CROSSOVERS, ORDER_MUTATIONS, Permutation, Space, make
-from paropt_hpc.metaheuristics.permutations import order_crossover, partially_mapped_crossover
+from paropt_hpc.metaheuristics.algorithms.permutations import (
+    order_crossover,
+    partially_mapped_crossover,
+)
 
 SIZES = st.integers(2, 30)
 

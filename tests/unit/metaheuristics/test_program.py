@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.evaluation import Scalar, Status
-from paropt_hpc.metaheuristics.program import Program
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Status
+from paropt_hpc.metaheuristics.objectives.program import Program
 
 ROW = np.array([0.1, -2e-7])
 
@@ -123,7 +123,7 @@ def test_a_program_ends_with_a_search_that_is_killed(tmp_path):
     """As are all ranks after a second Ctrl-C to mpiexec."""
     os.mkfifo(pipe := tmp_path / "pipe")
     command = f"sh -c 'sleep 1; sleep 60 > {pipe}; true'"  # a child process opens the pipe
-    code = f"from paropt_hpc.metaheuristics.program import Program; Program({command!r})([0.0])"
+    code = f"from paropt_hpc.metaheuristics import Program; Program({command!r})([0.0])"
     with subprocess.Popen([sys.executable, "-c", code]) as search, pipe.open() as end:
         start = time.monotonic()
         search.kill()

@@ -18,7 +18,8 @@ from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
-from paropt_hpc.metaheuristics.evaluation import (
+from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit
+from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
     Results,
@@ -26,7 +27,6 @@ from paropt_hpc.metaheuristics.evaluation import (
     as_objective,
     from_columns,
 )
-from paropt_hpc.metaheuristics.evaluators import Local, RowSplit
 
 __all__ = ["Finished", "ManagerWorker"]
 

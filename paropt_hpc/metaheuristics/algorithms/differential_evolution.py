@@ -10,8 +10,8 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.algorithm import PopulationAlgorithm, Rows, register
-from paropt_hpc.metaheuristics.constraints import Constraints
+from paropt_hpc.metaheuristics.algorithms.algorithm import PopulationAlgorithm, Rows, register
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["MUTATIONS", "DifferentialEvolution"]

@@ -1,59 +1,27 @@
 """An island: an algorithm with its counters, and its report to all ranks."""
 
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.metaheuristics.algorithm import Algorithm, Rows
-from paropt_hpc.metaheuristics.evaluation import (
+from paropt_hpc.errors import on_every_rank
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
+from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
     Status,
     Tally,
     Vectorised,
 )
-from paropt_hpc.metaheuristics.evaluators import Evaluator
 
 __all__ = ["Budget", "Island", "Report"]
 
 _SAMPLE = 512  # rows from which diversity is estimated
 _NUMBERS = 1 << 20  # matrix elements between two checks of the clock: some milliseconds
-
-
-@dataclass(frozen=True)
-class Budget:
-    """Limits of a search, which ends at the first one reached. At least one must be given.
-
-    Parameters
-    ----------
-    evaluations : int, optional
-        Total over all islands. Each gets an equal share, and completes its last generation.
-    generations : int, optional
-        Per island.
-    target : float, optional
-        End when a feasible point has this value or a smaller one.
-    seconds : float, optional
-        Wall time of this run. With this limit results depend on the speed of the ranks.
-    """
-
-    evaluations: int | None = None
-    generations: int | None = None
-    target: float | None = None
-    seconds: float | None = None
-
-    def __post_init__(self) -> None:
-        given = {name: value for name, value in asdict(self).items() if value is not None}
-        if not given:
-            raise ConfigError(f"a budget needs one of {', '.join(asdict(self))}")
-        for name, value in given.items():
-            if name != "target" and not value > 0:
-                raise ConfigError(f"{name} of a budget must be above 0, got {value}")
-        if self.target is not None and np.isnan(self.target):
-            raise ConfigError("target of a budget must be a number, got NaN")
 
 
 class Report(NamedTuple):

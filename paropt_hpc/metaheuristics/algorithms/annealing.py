@@ -14,9 +14,14 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithm import Array, PopulationAlgorithm, Rows, register
-from paropt_hpc.metaheuristics.constraints import Constraints
-from paropt_hpc.metaheuristics.permutations import ORDER_MUTATIONS
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    Array,
+    PopulationAlgorithm,
+    Rows,
+    register,
+)
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
+from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_MUTATIONS
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
 __all__ = ["COOLINGS", "ParallelTempering", "SimulatedAnnealing", "exchange"]

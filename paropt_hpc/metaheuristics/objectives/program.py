@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.isolated import without_launcher
-from paropt_hpc.metaheuristics.placement import Place, Placement, Shares
+from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
+from paropt_hpc.metaheuristics.objectives.placement import Place, Placement, Shares
 
 __all__ = ["Program"]
 

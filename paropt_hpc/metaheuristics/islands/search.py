@@ -22,19 +22,19 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, on_every_rank
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithm import Algorithm, Rows
-from paropt_hpc.metaheuristics.asynchronous import AsyncMigration, MigrationLog, shared
-from paropt_hpc.metaheuristics.evaluation import Objective, Status, Tally, as_objective
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
+from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
+from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.evaluation_table import EvaluationTable
-from paropt_hpc.metaheuristics.evaluators import Evaluator, RowSplit
-from paropt_hpc.metaheuristics.island import (
-    Budget,
+from paropt_hpc.metaheuristics.islands.asynchronous import AsyncMigration, MigrationLog, shared
+from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
+from paropt_hpc.metaheuristics.islands.island import (
     Island,
     Report,
     packed_reports,
     unpacked_reports,
 )
-from paropt_hpc.metaheuristics.migration import (
+from paropt_hpc.metaheuristics.islands.migration import (
     Emigration,
     Migrants,
     Migration,
@@ -45,7 +45,7 @@ from paropt_hpc.metaheuristics.migration import (
     packed_emigrants,
     unpacked_emigrants,
 )
-from paropt_hpc.metaheuristics.nsga2 import non_dominated_ranks
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
 from paropt_hpc.metaheuristics.progress import Clock, Moment, Outcome
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy, StopRequest

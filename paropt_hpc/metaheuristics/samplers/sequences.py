@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.sampler import Sampler, register_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Variable
 
 __all__ = ["Grid", "Random", "Sobol"]

@@ -8,10 +8,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.catcma import comparable
-from paropt_hpc.metaheuristics.optuna_samplers import Parzen
 from paropt_hpc.metaheuristics.record import Record, best_of
-from paropt_hpc.metaheuristics.sampler import register_sampler
+from paropt_hpc.metaheuristics.samplers.catcma import comparable
+from paropt_hpc.metaheuristics.samplers.optuna_samplers import Parzen
+from paropt_hpc.metaheuristics.samplers.sampler import register_sampler
 
 __all__ = ["Refining"]
 

@@ -12,8 +12,13 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
-from paropt_hpc.metaheuristics.algorithm import Array, PopulationAlgorithm, Rows, register
-from paropt_hpc.metaheuristics.constraints import Constraints
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    Array,
+    PopulationAlgorithm,
+    Rows,
+    register,
+)
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["BOUNDS", "NEIGHBOURHOODS", "ParticleSwarm", "constriction"]

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.sampler import Sampler, register_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Integer, Space
 
 __all__ = ["CatCMA", "comparable"]

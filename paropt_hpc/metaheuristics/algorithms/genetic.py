@@ -3,7 +3,7 @@
 K. Deb, "Multi-objective optimization using evolutionary algorithms", Wiley 2001, chapter 4. Columns
 of real numbers and integers use real-coded operators. Binary and categorical ones use uniform
 crossover and mutate to random values. Permutations use the operators of
-`paropt_hpc.metaheuristics.permutations`.
+`paropt_hpc.metaheuristics.algorithms.permutations`.
 """
 
 from typing import Any, ClassVar
@@ -13,9 +13,15 @@ import numpy as np
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithm import Array, PopulationAlgorithm, Rows, blocks, register
-from paropt_hpc.metaheuristics.constraints import Constraints
-from paropt_hpc.metaheuristics.permutations import ORDER_CROSSOVERS, ORDER_MUTATIONS
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    Array,
+    PopulationAlgorithm,
+    Rows,
+    blocks,
+    register,
+)
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
+from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_CROSSOVERS, ORDER_MUTATIONS
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
 __all__ = ["CROSSOVERS", "MUTATION_STEPS", "SELECTIONS", "SURVIVALS", "Genetic"]

@@ -23,10 +23,11 @@ from paropt_hpc.comm.patience import Patience
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithm import Rows
-from paropt_hpc.metaheuristics.evaluators import Evaluator
-from paropt_hpc.metaheuristics.island import Budget, Island
-from paropt_hpc.metaheuristics.migration import (
+from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
+from paropt_hpc.metaheuristics.islands.island import Island
+from paropt_hpc.metaheuristics.islands.migration import (
     Emigration,
     Migration,
     admit,

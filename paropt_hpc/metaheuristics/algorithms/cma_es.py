@@ -18,9 +18,15 @@ from numpy.typing import ArrayLike, NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithm import Algorithm, Rows, blocks, numbers, register
-from paropt_hpc.metaheuristics.constraints import Constraints, worth_migrating
-from paropt_hpc.metaheuristics.evaluation import read_only
+from paropt_hpc.metaheuristics.algorithms.algorithm import (
+    Algorithm,
+    Rows,
+    blocks,
+    numbers,
+    register,
+)
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, worth_migrating
+from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["CMAES", "RESTARTS", "IpopCMAES", "SeparableCMAES"]

@@ -16,8 +16,8 @@ from paropt_hpc.comm import topology as topologies
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithm import ALGORITHMS, Algorithm, Rows, blocks, make
-from paropt_hpc.metaheuristics.nsga2 import non_dominated_ranks
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, Rows, blocks, make
+from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["Migrants", "Migration", "make_islands"]

@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.evaluation import Status
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record
-from paropt_hpc.metaheuristics.sampler import Sampler, register_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Categorical, Integer, Permutation, Real, Space, Variable
 
 __all__ = [

@@ -31,8 +31,8 @@ from numpy.typing import ArrayLike, NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.constraints import Constraints, FeasibilityRules
-from paropt_hpc.metaheuristics.evaluation import read_only
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, FeasibilityRules
+from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["ALGORITHMS", "Algorithm", "PopulationAlgorithm", "make", "register"]

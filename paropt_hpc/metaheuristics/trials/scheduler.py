@@ -25,20 +25,20 @@ from paropt_hpc.errors import (
     EvaluationError,
     on_every_rank,
 )
-from paropt_hpc.metaheuristics.evaluation import Status
-from paropt_hpc.metaheuristics.island import Budget
-from paropt_hpc.metaheuristics.optuna_samplers import Pruner
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record, best_of
-from paropt_hpc.metaheuristics.sampler import Sampler
-from paropt_hpc.metaheuristics.trial import (
+from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.trial_table import TrialTable
+from paropt_hpc.metaheuristics.trials.threads import Channel, run_in_threads
+from paropt_hpc.metaheuristics.trials.trial import (
     CONTINUE,
     PRUNE,
     TrialObjective,
     longest_silence,
     try_out,
 )
-from paropt_hpc.metaheuristics.trial_table import TrialTable
-from paropt_hpc.metaheuristics.trial_threads import Channel, run_in_threads
 from paropt_hpc.runs import StopRequest, how_to_resume, stopped
 
 __all__ = ["run_trials"]

@@ -16,10 +16,10 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.genetic import Genetic
-from paropt_hpc.metaheuristics.nsga2 import best_first, non_dominated_ranks
+from paropt_hpc.metaheuristics.algorithms.genetic import Genetic
+from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first, non_dominated_ranks
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.sampler import Sampler, register_sampler
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 
 __all__ = ["SteadyState"]
 

@@ -11,8 +11,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithm import Array, Rows, blocks, register
-from paropt_hpc.metaheuristics.genetic import Genetic
+from paropt_hpc.metaheuristics.algorithms.algorithm import Array, Rows, blocks, register
+from paropt_hpc.metaheuristics.algorithms.genetic import Genetic
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["NSGA2", "crowding_distance", "non_dominated_ranks"]

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.comm.inbox import Received
 from paropt_hpc.errors import EvaluationError, on_every_rank
-from paropt_hpc.metaheuristics.sampler import Sampler
-from paropt_hpc.metaheuristics.trial import CONTINUE, TrialObjective, try_out
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.trials.trial import CONTINUE, TrialObjective, try_out
 
 __all__ = ["Channel", "run_in_threads"]
 

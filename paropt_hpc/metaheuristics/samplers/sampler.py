@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithm import checked_options
+from paropt_hpc.metaheuristics.algorithms.algorithm import checked_options
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 

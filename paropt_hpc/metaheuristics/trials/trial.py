@@ -12,8 +12,13 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
-from paropt_hpc.metaheuristics.evaluation import Objective, Status, checked_value, error_text
-from paropt_hpc.metaheuristics.sampler import Sampler
+from paropt_hpc.metaheuristics.objectives.evaluation import (
+    Objective,
+    Status,
+    checked_value,
+    error_text,
+)
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.runs import stopped
 
 __all__ = ["CONTINUE", "PRUNE", "Trial", "TrialObjective", "TrialPruned", "trial_objective"]

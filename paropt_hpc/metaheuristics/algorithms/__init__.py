@@ -1,0 +1,1 @@
+"""Algorithms with populations, by ask and tell; no MPI."""

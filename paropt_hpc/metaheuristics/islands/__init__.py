@@ -1,0 +1,1 @@
+"""The scheduler of generations, whose result is the same for any number of ranks."""

@@ -1,0 +1,1 @@
+"""What is minimised: functions, compiled functions and programs."""

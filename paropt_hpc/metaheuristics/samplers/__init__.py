@@ -1,0 +1,1 @@
+"""Algorithms that suggest one point at a time; no MPI."""
