@@ -1,11 +1,10 @@
 """The settings of a search, and the objects that they define."""
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-import numpy as np
 from pydantic import ConfigDict, Field, model_validator
 
 from paropt_hpc.errors import ConfigError
@@ -14,12 +13,10 @@ from paropt_hpc.metaheuristics.algorithms.constraints import AdaptivePenalty
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
-from paropt_hpc.metaheuristics.objectives.compiled import Compiled
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Vectorised
+from paropt_hpc.metaheuristics.objectives.build import build_objective
+from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig, idle_setting
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
 from paropt_hpc.metaheuristics.objectives.functions import function
-from paropt_hpc.metaheuristics.objectives.isolated import Isolated
-from paropt_hpc.metaheuristics.objectives.placement import Placement, Shares, find_placement
-from paropt_hpc.metaheuristics.objectives.program import Program
 from paropt_hpc.metaheuristics.record import Columns
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, Sampler, make_sampler
 from paropt_hpc.metaheuristics.space import (
@@ -31,31 +28,11 @@ from paropt_hpc.metaheuristics.space import (
     Space,
     Variable,
 )
-from paropt_hpc.runs.user_code import import_callable
 from paropt_hpc.settings import Positive, PositiveFloat, Section, load, validate
 
 __all__ = ["SearchConfig", "build_space", "load_search"]
 
 _LOG = logging.getLogger(__name__)
-# Settings that do not affect the values: a resumed run may change them.
-_MAY_CHANGE = (
-    "objective.keep", "objective.retries", "objective.time_limit", "objective.isolate",
-    "objective.ranks", "objective.cores", "objective.gpus", "objective.memory",
-)  # fmt: skip
-
-
-# The settings of each kind of objective.
-_OF_OBJECTIVE = {
-    "function": (
-        "function", "kind", "rows", "outputs", "constrained", "retries", "time_limit", "isolate",
-    ),
-    "benchmark": ("benchmark", "dimension"),
-    "command": (
-        "command", "inputs", "output", "keep", "outputs", "constrained", "retries", "time_limit",
-        "ranks", "cores", "gpus", "memory",
-    ),
-    "train": ("train", "figure", "ranks"),
-}  # fmt: skip
 _OF_VARIABLE = {
     "real": ("kind", "low", "high", "log", "size"),
     "integer": ("kind", "low", "high", "log", "size"),
@@ -63,64 +40,6 @@ _OF_VARIABLE = {
     "binary": ("kind", "size"),
     "permutation": ("kind", "size"),
 }
-
-
-def _idle(section: Section, known: Sequence[str]) -> str | None:
-    """Return a setting that was changed but is not in `known`, so that it has no effect."""
-    fields = type(section).model_fields
-    return next(
-        (
-            name
-            for name in fields
-            if name not in known and getattr(section, name) != fields[name].default
-        ),
-        None,
-    )
-
-
-class ObjectiveConfig(Section):
-    """What to minimise: one of function, benchmark, command and train."""
-
-    function: str | None = None  # `module:callable`, which gets a dict of values
-    benchmark: str | None = None  # a test function with its own space, such as `rastrigin`
-    dimension: Positive = 30  # number of variables of a benchmark
-    command: str | None = None  # a program: `"./simulate {rate} {size}"`
-    train: str | None = None  # file of a training; the variables are its settings
-    figure: Literal["test_error", "final_loss"] = "test_error"  # of a training: value to minimise
-    # ranks per evaluation; for a command also the name of the integer variable that sets them
-    ranks: Positive | str = 1
-    cores: Positive = 1  # for a command: cores per rank
-    gpus: Annotated[int, Field(ge=0)] = 0  # for a command: GPUs per evaluation
-    memory: PositiveFloat | None = None  # for a command: gigabytes per evaluation
-    inputs: dict[str, str] = Field(default={})  # for a command: name and content of input files
-    output: str | None = None  # for a command: file with its result; default: standard output
-    keep: Literal["failed", "all", "none"] = "failed"  # for a command: folders to keep
-    # for a function: it takes one point, all points at once, or one point in compiled code
-    kind: Literal["scalar", "vectorised", "compiled"] = "scalar"
-    rows: bool = False  # for a function: pass a vector, not a dict; always so if `compiled`
-    outputs: Positive = 1  # number of values that it returns, all to be minimised
-    constrained: bool = False  # it also returns the total constraint violation, last
-    retries: Annotated[int, Field(ge=0)] = 0  # how often to repeat a failed evaluation
-    time_limit: PositiveFloat | None = None  # seconds that one evaluation may take
-    isolate: bool = False  # for a function: run it in a child process, which may crash
-
-    @model_validator(mode="after")
-    def _is_one(self) -> "ObjectiveConfig":
-        names = ("function", "benchmark", "command", "train")
-        given = [name for name in names if getattr(self, name) is not None]
-        if len(given) > 1:
-            raise ValueError(f"objective.{given[0]} and objective.{given[1]} exclude each other")
-        if self.kind != "scalar" and (self.time_limit or self.retries or self.isolate):
-            raise ValueError(
-                "objective.time_limit, retries and isolate need objective.kind = 'scalar'"
-            )
-        if self.kind == "compiled" and (self.outputs > 1 or self.constrained):
-            raise ValueError("objective.kind = 'compiled' needs one output and no constraints")
-        if self.train is not None and isinstance(self.ranks, str):
-            raise ValueError(f"objective.ranks of a training must be a number, got {self.ranks!r}")
-        if given and (idle := _idle(self, _OF_OBJECTIVE[given[0]])):
-            raise ValueError(f"objective.{idle} does nothing with objective.{given[0]}; remove it")
-        return self
 
 
 class VariableConfig(Section):
@@ -147,7 +66,7 @@ class VariableConfig(Section):
             raise ConfigError(f"space.{name}: {error}") from None
 
     def _build(self) -> Variable:
-        if idle := _idle(self, _OF_VARIABLE[self.kind]):
+        if idle := idle_setting(self, _OF_VARIABLE[self.kind]):
             raise ConfigError(f"{idle} does nothing with kind = {self.kind!r}")
         if self.kind in ("real", "integer"):
             if self.low is None or self.high is None:
@@ -232,7 +151,7 @@ class SearchRunConfig(Section):
     def only_for_populations(self) -> str | None:
         """Return a changed setting that has no effect on a sampler, if there is one."""
         idle = {"evaluator", "checkpoint_every", "evaluations"}
-        return _idle(self, [name for name in type(self).model_fields if name not in idle])
+        return idle_setting(self, [name for name in type(self).model_fields if name not in idle])
 
 
 class SearchConfig(Section):
@@ -353,7 +272,7 @@ class SearchConfig(Section):
             f"{section}.{key}": value
             for section, values in sections.items()
             for key, value in values.items()
-            if f"{section}.{key}" not in _MAY_CHANGE
+            if f"{section}.{key}" not in MAY_CHANGE
         }
 
     @property
@@ -394,103 +313,8 @@ class SearchConfig(Section):
         if not self.space:
             raise ConfigError("there are no variables; add a table [space.NAME] for each")
         space = build_space(self.space)
-        if about.command is not None:
-            return self._programs(about.command, space), space
-        if about.function is None:
-            raise ConfigError(
-                "there is nothing to minimise; set one of objective.function, benchmark and command"
-            )
-        if about.kind == "compiled":
-            return Vectorised(_compiled(about.function)), space
-        called = import_callable("objective.function", about.function)
-        if about.kind == "vectorised":
-            batch = called if about.rows else lambda x: called(space.decode_batch(x))
-            shape = {"outputs": about.outputs, "constrained": about.constrained}
-            return Vectorised(batch, **shape), space  # type: ignore[arg-type]
-        if about.isolate:
-            child = Isolated(_OnValues(called, None if about.rows else space), about.time_limit)
-            return self._scalar(child, space, rows=True), space
-        return self._scalar(called, space, rows=about.rows), space
-
-    def _programs(self, command: str, space: Space) -> Scalar:
-        """Return an objective that runs programs, as many at the same time as resources allow."""
-        about, placement = self.objective, find_placement()
-        ranks, most = _ranks(about.ranks, space)
-        shares = Shares(ranks, about.cores, about.gpus, about.memory)
-        if placement is None:
-            if shares != Shares():
-                raise ConfigError(
-                    "objective.ranks, cores, gpus and memory need a search in one process: "
-                    "start paropt without mpiexec or srun"
-                )
-            return self._scalar(self._program(command, space, None, shares), space, rows=True)
-        if placement.capacity(largest := shares._replace(ranks=most)) < 1:
-            raise ConfigError(f"one evaluation needs more than there is here: {largest}")
-        threads = placement.capacity(shares)
-        program = self._program(command, space, placement, shares)
-        return self._scalar(program, space, rows=True, threads=threads)
-
-    def _program(
-        self, command: str, space: Space, placement: Placement | None, shares: Shares
-    ) -> Program:
-        about = self.objective
-        program = Program(
-            command,
-            inputs=about.inputs,
-            output=about.output,
-            outputs=about.outputs + about.constrained,
-            time_limit=about.time_limit,
-            folder=None if self.run.dir is None else Path(self.run.dir) / "evaluations",
-            keep=about.keep,
-            decode=space.decode,
-            placement=placement,
-            shares=shares,
-            ranks=about.ranks if isinstance(about.ranks, str) else None,
-        )
-        program.check(space.lower)
-        return program
-
-    def _scalar(
-        self, called: Callable[[Any], Any], space: Space, *, rows: bool, threads: int = 1
-    ) -> Scalar:
-        about = self.objective
-        own_limit = isinstance(called, Program | Isolated)
-        return Scalar(
-            called if rows else lambda row: called(space.decode(row)),
-            outputs=about.outputs,
-            constrained=about.constrained,
-            retries=about.retries,
-            time_limit=None if own_limit else about.time_limit,
-            repeatable=False if own_limit else None,
-            threads=threads,
-        )
-
-
-def _ranks(ranks: int | str, space: Space) -> tuple[int, int]:
-    """Return the smallest and the largest number of ranks of a program."""
-    if isinstance(ranks, int):
-        return ranks, ranks
-    variable = space.variables.get(ranks)
-    if isinstance(variable, Integer) and variable.low >= 1:
-        return variable.low, variable.high
-    raise ConfigError(f"objective.ranks = {ranks!r} must be an integer variable of at least 1")
-
-
-def _compiled(name: str) -> Compiled:
-    """Return a function of a shared library, or one that numba compiles."""
-    if Path(name.rpartition(":")[0]).suffix in (".so", ".dylib"):
-        return Compiled.load(name)
-    return Compiled(import_callable("objective.function", name))
-
-
-class _OnValues:
-    """Calls a function of values with rows; a class, because a lambda cannot be pickled."""
-
-    def __init__(self, called: Callable[[Any], Any], space: Space | None) -> None:
-        self.called, self.space = called, space
-
-    def __call__(self, row: Any) -> Any:
-        return self.called(row if self.space is None else self.space.decode(np.asarray(row)))
+        folder = None if self.run.dir is None else Path(self.run.dir)
+        return build_objective(about, space, folder), space
 
 
 def load_search(path: Path, assignments: Iterable[str] = ()) -> SearchConfig:
