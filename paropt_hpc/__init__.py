@@ -1,13 +1,18 @@
 """Parallel optimisation on MPI clusters.
 
-Importing this package does not start MPI: names that need it are reached
-through their subpackages, ``paropt_hpc.comm`` and those above it.
+Importing this package starts neither MPI nor PyTorch: `minimize` is imported on first use, and
+other names are reached through their subpackages.
 """
 
 import os
+import sys
+from importlib import import_module
 from importlib.metadata import version
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["CORES", "__version__"]
+from paropt_hpc import _deprecation
+
+__all__ = ["CORES", "__version__", "minimize"]
 
 #: Processors that this process may use, read before OpenMP pins the first thread to one of them.
 CORES = frozenset(
@@ -15,3 +20,14 @@ CORES = frozenset(
 )
 
 __version__ = version("paropt-hpc")
+
+sys.meta_path.insert(0, _deprecation.Finder())
+
+if TYPE_CHECKING:
+    from paropt_hpc.metaheuristics import minimize
+else:
+
+    def __getattr__(name: str) -> Any:
+        if name == "minimize":
+            return import_module("paropt_hpc.metaheuristics").minimize
+        return _deprecation.missing_name(__name__, name)

@@ -13,6 +13,7 @@ __all__ = [
     "ParoptError",
     "RankFailed",
     "StoppedError",
+    "VersionError",
     "is_on_every_rank",
     "on_every_rank",
 ]
@@ -28,6 +29,10 @@ class ConfigError(ParoptError, ValueError):
 
 class DataError(ParoptError, ValueError):
     """A data file is missing, truncated, or holds values that cannot be trained on."""
+
+
+class VersionError(DataError):
+    """Stored data has the format of a later release; it is left as it is."""
 
 
 class MessageError(ParoptError, ValueError):

@@ -1,0 +1,108 @@
+"""Resolve an old module path, name, member or call by the table, and warn."""
+
+import pkgutil
+from collections.abc import Callable
+from importlib import import_module
+from importlib.abc import Loader
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from paropt_hpc._compat.table import OLD
+from paropt_hpc._deprecation import warn
+
+_ROOT = "paropt_hpc."
+
+
+def _row(key: str) -> tuple[str, str]:
+    """Return the target of a row, and today's way in words."""
+    row = OLD[key]
+    if isinstance(row, tuple):
+        return row
+    return row, " or ".join(_ROOT + target.replace(":", ".") for target in row.split())
+
+
+def _successors(key: str) -> list[ModuleType]:
+    targets = _row(key)[0].split() if key in OLD else []
+    return [import_module(_ROOT + target) for target in targets]
+
+
+def _find(module: str, name: str) -> tuple[Any, str]:
+    """Return what an old name of a module stands for, and today's way in words."""
+    key = module.removeprefix(_ROOT)
+    if f"{key}:{name}" in OLD:
+        target, today = _row(f"{key}:{name}")
+        return pkgutil.resolve_name(_ROOT + target), today
+    for successor in _successors(key):
+        if name in vars(successor):
+            public = "._compat" not in successor.__name__
+            return vars(successor)[name], f"{successor.__name__}.{name}" if public else _row(key)[1]
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def attribute(module: str, name: str) -> Any:
+    """Return an old name of a module, or an old module of a package."""
+    try:
+        found, today = _find(module, name)
+    except AttributeError:
+        if f"{module}.{name}".removeprefix(_ROOT) not in OLD:
+            raise
+        return import_module(f"{module}.{name}")
+    warn(f"{module}.{name}", today)
+    return found
+
+
+def member(key: str, instance: Any) -> Any:
+    """Return an old method or attribute of an object."""
+    row = OLD[key]
+    if isinstance(row, str):
+        warn(key, f"{key.partition('.')[0]}.{row}")
+        return getattr(instance, row)
+    warn(key, row[1])
+    return pkgutil.resolve_name(_ROOT + row[0]).__get__(instance)
+
+
+def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Call today's function with the arguments of an earlier release."""
+    name = function.__qualname__.removesuffix(".__init__")
+    if f"{name}(...)" in OLD:
+        target, today = _row(f"{name}(...)")
+        warn(f"this form of {name}(...)", today)
+        return pkgutil.resolve_name(_ROOT + target)(function, *args, **kwargs)
+    renamed = {}
+    for old in [old for old in kwargs if f"{name}({old})" in OLD]:
+        new, _ = _row(f"{name}({old})")
+        warn(f"{name}({old}=...)", f"{name}({new}=...)")
+        renamed[new] = kwargs.pop(old)
+    return function(*args, **kwargs, **renamed)
+
+
+def module_spec(name: str) -> ModuleSpec | None:
+    """Return the spec of an old module; None if no release had it."""
+    key = name.removeprefix(_ROOT)
+    if key not in OLD:
+        return None
+    return ModuleSpec(name, _Loader(), is_package=any(old.startswith(f"{key}.") for old in OLD))
+
+
+class _OldModule(ModuleType):
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            key = self.__name__.removeprefix(_ROOT)
+            own = [old.partition(":")[2] for old in OLD if old.startswith(f"{key}:")]
+            return own + [one for new in _successors(key) for one in vars(new).get(name, ())]
+        if name.startswith("__"):
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        return attribute(self.__name__, name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the function of the same name, which importing this module hides in its package."""
+        return getattr(self, self.__name__.rpartition(".")[2])(*args, **kwargs)
+
+
+class _Loader(Loader):
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _OldModule(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        warn(module.__name__, _row(module.__name__.removeprefix(_ROOT))[1])

@@ -1,0 +1,3 @@
+"""The rows of the table that concern search and tuning."""
+
+OLD: dict[str, str | tuple[str, str]] = {}
