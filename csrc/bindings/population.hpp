@@ -1,4 +1,4 @@
-// The bindings of search/population.hpp, a part of the module _native.
+// The bindings of search/population.hpp and search/tour.hpp, a part of the module _native.
 #pragma once
 
 #include <pybind11/pybind11.h>
