@@ -22,16 +22,12 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import settings_reference
-from sklearn.datasets import load_digits
+from code_blocks import PAGES, ROOT, blocks
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.settings import Section
 from paropt_hpc.train import Config, load_config, read_summary, train
 from paropt_hpc.train.config import DebugConfig, RunConfig
-
-ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-FENCE = re.compile(r"^```([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 # Commands that cannot run here, and why.
 ELSEWHERE = {
@@ -83,13 +79,6 @@ class Command(NamedTuple):
     arguments: list[str]
 
 
-def blocks(page):
-    """Return line, language and text of every block of code, except those that Sphinx fills in."""
-    text = page.read_text(encoding="utf-8")
-    found = [(text.count("\n", 0, m.start()) + 1, m[1], m[2]) for m in FENCE.finditer(text)]
-    return [block for block in found if not block[1].startswith("{")]
-
-
 def sweep():
     """Return the experiment of the docs with one value on each axis of numbers."""
     texts = (text for page in PAGES for _, language, text in blocks(page) if language == "toml")
@@ -101,7 +90,7 @@ def commands_of(page, folder):
     """Return the commands of a page; each TOML block is trained in a separate folder."""
     place, found, alone = None, [], []
     for line, language, text in blocks(page):
-        if language in ("python", "text"):  # tested elsewhere
+        if language in ("python", "text"):  # tests/guide runs the Python blocks
             continue
         if language == "toml":
             place = workplace(folder / f"{page.stem}-{line}", text)
@@ -159,6 +148,8 @@ def workplace(folder, settings):
 @functools.cache
 def data_files():
     """Write the digits to the files that pages name, and return these, or the real files."""
+    from sklearn.datasets import load_digits
+
     folder = Path(tempfile.mkdtemp())
     atexit.register(shutil.rmtree, folder)
     digits = load_digits()

@@ -1,0 +1,51 @@
+"""The Python blocks of the README and the guide run as they are printed."""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import code_blocks
+import pytest
+from code_blocks import PAGES, ROOT, python_blocks
+
+
+def run(page, folder):
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    return subprocess.run(
+        [sys.executable, code_blocks.__file__, page],
+        cwd=folder, env=os.environ | {"PATH": path},
+        capture_output=True, text=True, timeout=240, check=False,
+    )  # fmt: skip
+
+
+def case(page):
+    marks = [] if page.parent == ROOT else [pytest.mark.slow]
+    if any("torch" in block.text for block in python_blocks(page)):
+        marks.append(pytest.mark.torch)
+    return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
+
+
+@pytest.mark.parametrize("page", [case(page) for page in PAGES if python_blocks(page)])
+def test_the_blocks_of_a_page_run(page, tmp_path):
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    done = run(page, tmp_path)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("code", "error"),
+    [("1 / zero", "ZeroDivisionError"), ("warn('old', DeprecationWarning)", "DeprecationWarning")],
+)
+def test_a_faulty_block_is_named_by_its_line(tmp_path, code, error):
+    page = tmp_path / "page.md"
+    page.write_text(
+        "```python\nfrom warnings import warn\nzero = 0\n```\n"
+        "<!-- not run: needs a GPU -->\n```python\nraise SystemExit\n```\n"
+        f"- In a list:\n  ```python\n  {code}\n  ```\n"
+    )
+    done = run(page, tmp_path)
+    assert done.returncode == 1
+    assert 'page.md", line 11' in done.stderr
+    assert done.stderr.splitlines()[-1].startswith(error)
