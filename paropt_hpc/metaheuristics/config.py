@@ -25,6 +25,7 @@ from paropt_hpc.metaheuristics.space import (
     Integer,
     Permutation,
     Real,
+    Rows,
     Space,
     Variable,
 )
@@ -236,7 +237,7 @@ class SearchConfig(Section):
         about, name, options = self.objective, str(self.algorithm.name), self.algorithm.options()
         objective, space = None, None
         if about.train is None:
-            objective, space = self._objective()
+            objective, space = self.build_objective()
         else:
             space = build_space(self.space)
         options |= {"outputs": about.outputs, "constrained": about.constrained}
@@ -244,7 +245,7 @@ class SearchConfig(Section):
 
     def build(self) -> tuple[Objective, list[Algorithm]]:
         """Return the objective and an algorithm for each island; local."""
-        objective, space = self._objective()
+        objective, space = self.build_objective()
         options, name = self.algorithm.options(), self.algorithm.name
         known = {*ALGORITHMS, *SAMPLERS}
         if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
@@ -303,7 +304,12 @@ class SearchConfig(Section):
             return function(self.objective.benchmark).space(self.objective.dimension)
         return build_space(self.space)
 
-    def _objective(self) -> tuple[Objective, Space]:
+    def first_row(self, space: Space) -> Rows:
+        """Return a point to try the objective with: the centre of the space."""
+        return (space.lower + space.upper) / 2
+
+    def build_objective(self) -> tuple[Objective, Space]:
+        """Return the objective, unless it is a training, and the space; local."""
         about = self.objective
         if about.benchmark is not None:
             named = function(about.benchmark)

@@ -3,7 +3,7 @@
 import csv
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,13 @@ class Record:
     reports: Sequence[tuple[int, float]] = ()
     island: int = 0
     generation: int = 0
+    #: "search"; repeats of a noisy objective "select" the best point and "estimate" its value
+    stage: str = "search"
+
+    @property
+    def key(self) -> tuple[str, int, int]:
+        """What tells this evaluation from the others of its search."""
+        return self.stage, self.island, self.number
 
 
 class Columns:
@@ -67,9 +74,16 @@ class Columns:
     """
 
     def __init__(
-        self, space: Space, outputs: int = 1, constrained: bool = False, reports: bool = False
+        self,
+        space: Space,
+        outputs: int = 1,
+        constrained: bool = False,
+        reports: bool = False,
+        *,
+        maximize: bool | Sequence[bool] = False,
     ) -> None:
         self.space, self.outputs, self.constrained = space, outputs, constrained
+        self.signs = np.where(np.broadcast_to(maximize, outputs), -1.0, 1.0)
         self.names: list[str] = []
         for name, variable in space.variables.items():
             each = f"{name}[{{}}]" if name else "x{}"
@@ -83,11 +97,18 @@ class Columns:
         self.values = slice(self.point.stop, self.point.stop + len(values))
         self._reports = reports
 
+    def minimized(self, record: Record) -> Record:
+        """Return a record as algorithms see it: smaller values are better."""
+        if not record.values or -1 not in (signs := self.signs.tolist()):
+            return record
+        signed = [sign * value for sign, value in zip(signs, record.values, strict=False)]
+        return replace(record, values=[*signed, *record.values[self.outputs :]])
+
     def points(self, rows: Rows) -> list[tuple[Any, ...]]:
         """Return the values of rows, shape (m, dimension), in the order of `names`."""
         decoded = self.space.decode_batch(rows)
         columns = []
-        for values in decoded.values() if self.space.named else [decoded]:
+        for values in map(decoded.get, self.space.variables) if self.space.named else [decoded]:
             columns += [values] if values.ndim == 1 else list(values.T)
         return list(zip(*(column.tolist() for column in columns), strict=True))
 

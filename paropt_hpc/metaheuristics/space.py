@@ -12,12 +12,15 @@ variable        row                            value
 `Categorical`   the index of the choice        one of the choices
 `Binary`        0 to 1                         bool: at least 1/2
 `Permutation`   n keys                         the rank of each key; it is encoded as itself
+`Fixed`         no column                      always the same
 ==============  =============================  ==================================================
 """
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
+from functools import cached_property
 from typing import Any, ClassVar, TypeAlias
 
 import numpy as np
@@ -25,9 +28,10 @@ from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["Binary", "Categorical", "Integer", "Permutation", "Real", "Space", "Variable"]
+__all__ = ["Binary", "Categorical", "Fixed", "Integer", "Permutation", "Real", "Space", "Variable"]
 
 Rows: TypeAlias = NDArray[np.float64]
+_ROUNDING = 1e-8  # relative; spreadsheets save about ten digits
 
 
 @dataclass(frozen=True)
@@ -42,6 +46,8 @@ class Real:
         Search on a logarithmic scale, e.g. for a learning rate.
     size : int, optional
         Length of a vector; default: a single number.
+    step : float, optional
+        Take only low, low + step, low + 2 step and so on; not with `log`.
     """
 
     kind: ClassVar[str] = "real"
@@ -49,16 +55,22 @@ class Real:
     high: float
     log: bool = False
     size: int | None = None
+    step: float | None = None
 
     def __post_init__(self) -> None:
         _check_range("real", self.low, self.high, self.log, self.size)
+        _check_step(self)
 
     def bounds(self) -> tuple[float, float]:
         """Return the bounds of a column."""
+        if self.step:
+            return _step_bounds(self, self.step)
         return (math.log(self.low), math.log(self.high)) if self.log else (self.low, self.high)
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the values of columns, one row for each point."""
+        if self.step:
+            return _nearest_step(self, self.step, rows)
         values = _to_12_digits(np.exp(rows)) if self.log else rows
         return np.clip(values, self.low, self.high)
 
@@ -87,6 +99,8 @@ class Integer:
         Search on a logarithmic scale, e.g. for a batch size.
     size : int, optional
         Length of a vector; default: a single integer.
+    step : int, optional
+        Take only low, low + step, low + 2 step and so on; not with `log`.
     """
 
     kind: ClassVar[str] = "integer"
@@ -94,9 +108,11 @@ class Integer:
     high: int
     log: bool = False
     size: int | None = None
+    step: int | None = None
 
     def __post_init__(self) -> None:
         _check_range("integer", self.low, self.high, self.log, self.size)
+        _check_step(self)
         if self.low != int(self.low) or self.high != int(self.high):
             raise ConfigError(f"integer bounds must be whole, got {self.low} and {self.high}")
         if max(abs(self.low), abs(self.high)) > 2**53:  # beyond it float64 has gaps
@@ -106,11 +122,15 @@ class Integer:
 
     def bounds(self) -> tuple[float, float]:
         """Return the bounds of a column: 0.5 outside, so that all integers are equally likely."""
+        if self.step:
+            return _step_bounds(self, self.step)
         low, high = self.low - 0.5, self.high + 0.5
         return (math.log(low), math.log(high)) if self.log else (low, high)
 
     def decode(self, rows: Rows) -> NDArray[Any]:
         """Return the values of columns, one row for each point."""
+        if self.step:
+            return _nearest_step(self, self.step, rows).astype(np.int64)
         values = np.rint(np.exp(rows) if self.log else rows)
         return np.clip(values, self.low, self.high).astype(np.int64)
 
@@ -155,7 +175,8 @@ class Categorical:
         """Return the columns of a value."""
         if value not in self.choices:
             raise ValueError(f"value must be one of {self.choices}, got {value!r}")
-        return np.asarray(self.choices.index(value), np.float64)
+        same = (i for i, choice in enumerate(self.choices) if choice is value)  # True equals 1
+        return np.asarray(next(same, self.choices.index(value)), np.float64)
 
 
 @dataclass(frozen=True)
@@ -222,6 +243,19 @@ class Permutation:
         return order
 
 
+@dataclass(frozen=True)
+class Fixed:
+    """A named value that the objective gets, but that is not searched.
+
+    Parameters
+    ----------
+    value : object
+        A number, an array, or any other value.
+    """
+
+    value: Any
+
+
 Variable: TypeAlias = Real | Integer | Categorical | Binary | Permutation
 _VARIABLES = (Real, Integer, Categorical, Binary, Permutation)
 
@@ -236,6 +270,14 @@ class Space:
 
     Attributes
     ----------
+    names : tuple of str
+        Of all variables, in their order.
+    variables : dict of str to Variable
+        Those that are searched.
+    fixed : dict
+        The values of the others.
+    is_plain : bool
+        Whether a row is its own vector: all variables are real, linear and without steps.
     dimension : int
         Columns of a row.
     lower, upper : ndarray, shape (dimension,), float64
@@ -251,9 +293,12 @@ class Space:
     2
     """
 
-    def __init__(self, variables: Variable | Mapping[str, Variable]) -> None:
+    def __init__(self, variables: Variable | Mapping[str, Variable | Fixed]) -> None:
         self.named = isinstance(variables, Mapping)
-        named = variables if isinstance(variables, Mapping) else {"": variables}
+        given = variables if isinstance(variables, Mapping) else {"": variables}
+        self.names = tuple(given)
+        self.fixed = {name: one.value for name, one in given.items() if isinstance(one, Fixed)}
+        named = {name: one for name, one in given.items() if not isinstance(one, Fixed)}
         for name, variable in named.items():
             if not isinstance(variable, _VARIABLES):
                 expected = ", ".join(kind.__name__ for kind in _VARIABLES)
@@ -261,7 +306,7 @@ class Space:
                     f"variable {name!r} must be one of {expected}, got {type(variable).__name__}"
                 )
         if not named:
-            raise ConfigError("a space needs at least one variable")
+            raise ConfigError("a space needs at least one variable that is not fixed")
         self.variables: dict[str, Variable] = dict(named)
         sizes = [variable.size or 1 for variable in named.values()]
         ends = np.cumsum([0, *sizes])
@@ -273,6 +318,8 @@ class Space:
         self.lower = np.repeat([v.bounds()[0] for v in named.values()], sizes).astype(np.float64)
         self.upper = np.repeat([v.bounds()[1] for v in named.values()], sizes).astype(np.float64)
         self.kinds = tuple(np.repeat([v.kind for v in named.values()], sizes).tolist())
+        self._encoded = {name: one for name, one in named.items() if not _is_plain(one)}
+        self.is_plain = not (self._encoded or self.fixed)
 
     @classmethod
     def box(cls, lower: ArrayLike, upper: ArrayLike) -> "Space":
@@ -293,6 +340,14 @@ class Space:
         space = cls(Real(float(low.min()), float(high.max()), size=low.size))
         space.lower, space.upper = low.copy(), high.copy()
         return space
+
+    @cached_property
+    def levels(self) -> Rows:
+        """How many values each column has, infinite for a real one; their product counts points."""
+        levels = np.empty(self.dimension)
+        for name, variable in self.variables.items():
+            levels[self.columns[name]] = _levels(variable)
+        return levels
 
     def is_only(self, kind: str) -> bool:
         """Return whether all columns are of this kind."""
@@ -357,14 +412,69 @@ class Space:
         values = {}
         for name, variable in self.variables.items():
             columns = self.columns[name]
-            if isinstance(variable, Real) and not variable.log:  # the bounds of `box` differ
+            if name not in self._encoded:  # the bounds of `box` differ
                 value: NDArray[Any] = np.clip(
                     rows[:, columns], self.lower[columns], self.upper[columns]
                 )
             else:
                 value = variable.decode(rows[:, columns])
             values[name] = value[:, 0] if variable.size is None else value
-        return values
+        if not self.fixed:
+            return values
+        values |= {name: _repeated(value, len(rows)) for name, value in self.fixed.items()}
+        return {name: values[name] for name in self.names}
+
+    def vectors(self, rows: Rows, *, fixed: bool = True) -> Rows:
+        """Return points as numbers in the user's units, for objectives that take a vector.
+
+        A choice is its index, a truth value 0 or 1. Rows of the same point give the same vector.
+
+        Parameters
+        ----------
+        rows : ndarray, shape (dimension,) or (m, dimension), float64
+        fixed : bool
+            Include the fixed variables, each at its place.
+        """
+        vectors = np.array(rows, np.float64, ndmin=2)
+        for name, variable in self._encoded.items():
+            columns = vectors[:, self.columns[name]]
+            if isinstance(variable, Categorical):
+                columns[:] = np.clip(np.rint(columns), 0, len(variable.choices) - 1)
+            else:
+                columns[:] = variable.decode(columns)
+        if fixed and self.fixed:
+            places, numbers = self._fixed_numbers
+            vectors = np.insert(vectors, places, numbers, axis=1)
+        return vectors if np.ndim(rows) == 2 else vectors[0]
+
+    @cached_property
+    def _fixed_numbers(self) -> tuple[list[int], list[float]]:
+        """The columns before which a vector has fixed numbers, and these numbers."""
+        places, numbers, column = [], [], 0
+        for name in self.names:
+            if name in self.columns:
+                column = self.columns[name].stop
+                continue
+            value = np.ravel(self.fixed[name])
+            own = value.tolist() if value.dtype.kind in "fiub" else [0]  # index of the only choice
+            places += [column] * len(own)
+            numbers += own
+        return places, numbers
+
+    def rows_of(self, vectors: ArrayLike) -> Rows:
+        """Return the rows, within the bounds, of vectors without fixed variables; see `vectors`."""
+        rows = np.array(vectors, np.float64)
+        for name, variable in self._encoded.items():
+            if getattr(variable, "log", False):
+                with np.errstate(divide="ignore", invalid="ignore"):
+                    rows[..., self.columns[name]] = variable.encode(rows[..., self.columns[name]])
+        return self.clip(rows)
+
+    def contains(self, vectors: Rows) -> NDArray[np.bool_]:
+        """Return which numbers of vectors are values of their variables, apart from rounding."""
+        nearest = self.vectors(self.rows_of(vectors), fixed=False)
+        real = np.array(self.kinds) == "real"
+        return np.abs(vectors - nearest) <= _ROUNDING * real * np.abs(nearest)
 
     def encode(self, value: Any) -> Rows:
         """Return the row of a value, within the bounds.
@@ -380,7 +490,7 @@ class Space:
             If a variable is missing, unknown, or its value cannot be encoded.
         """
         values = value if self.named else {"": value}
-        if not isinstance(values, Mapping) or set(values) != set(self.variables):
+        if not isinstance(values, Mapping) or {*values, *self.fixed} != {*self.names}:
             raise ValueError(f"value must have the variables {list(self.variables)}, got {value!r}")
         row = np.empty(self.dimension)
         for name, variable in self.variables.items():
@@ -393,6 +503,62 @@ class Space:
     def _check_rows(self, rows: Rows) -> None:
         if rows.ndim != 2 or rows.shape[1] != self.dimension:
             raise ValueError(f"rows must have shape (m, {self.dimension}), got {rows.shape}")
+
+
+def _is_plain(variable: Variable) -> bool:
+    return isinstance(variable, Real) and not (variable.log or variable.step)
+
+
+def _repeated(value: Any, count: int) -> NDArray[Any]:
+    """Return a fixed value for each of `count` points."""
+    if isinstance(value, int | float | np.generic | np.ndarray):
+        return np.repeat(np.asarray(value)[None], count, axis=0)
+    values = np.empty(count, object)
+    values.fill(value)
+    return values
+
+
+def _levels(variable: Variable) -> ArrayLike:
+    if isinstance(variable, Permutation):
+        return np.arange(variable.size, 0, -1)
+    if isinstance(variable, Categorical):
+        return len(variable.choices)
+    if isinstance(variable, Binary):
+        return 2
+    if isinstance(variable, Real) and not variable.step:
+        return math.inf
+    return _steps(variable, variable.step or 1) + 1
+
+
+def _steps(variable: Real | Integer, step: float) -> int:
+    """Return how many steps fit into the range; in decimal, where 0.3 / 0.1 is 3."""
+    span = Decimal(str(variable.high)) - Decimal(str(variable.low))
+    return int(span / Decimal(str(step)) + Decimal("1e-9"))
+
+
+def _step_bounds(variable: Real | Integer, step: float) -> tuple[float, float]:
+    """Return bounds half a step outside, so that all values are equally likely."""
+    return variable.low - step / 2, variable.low + (_steps(variable, step) + 0.5) * step
+
+
+def _nearest_step(variable: Real | Integer, step: float, rows: Rows) -> Rows:
+    """Return the nearest values as one would type them: 0.3, not 0.30000000000000004."""
+    steps = np.clip(np.rint((rows - variable.low) / step), 0, _steps(variable, step))
+    digits = max(-int(Decimal(str(one)).as_tuple().exponent) for one in (variable.low, step))
+    values = np.round(variable.low + steps * step, min(digits, 300)) + 0.0  # never -0.0
+    return np.clip(values, variable.low, variable.high)
+
+
+def _check_step(variable: Real | Integer) -> None:
+    step, span = variable.step, variable.high - variable.low
+    if step is None:
+        return
+    if variable.log:
+        raise ConfigError("step and log exclude each other; remove one, or list the choices")
+    if not (span / 2**53 < step < math.inf and _steps(variable, step)):
+        raise ConfigError(f"step must be above 0 and at most the range, {span:g}, got {step}")
+    if isinstance(variable, Integer) and step != int(step):
+        raise ConfigError(f"the step of an integer must be whole, got {step}")
 
 
 def _check_range(kind: str, low: float, high: float, log: bool, size: int | None) -> None:
