@@ -44,7 +44,11 @@ def test_paropt_passes_what_gloo_passes(ranks, tmp_path):
     ended = run(ranks, tmp_path)
     ours = {test.split()[1]: end for test, end in ended.items() if test.startswith("paropt")}
     passed = [name for name, (kind, _) in ours.items() if kind == "pass"]
-    print(f"{ranks} ranks: {len(passed)} of the {len(ours)} tests that gloo passes")
-    faults = {name: end for name, end in ours.items() if name not in passed}
+    print(f"{ranks} ranks: {len(passed)} tests pass")
+    faults = {
+        name: end
+        for name, end in ours.items()
+        if name not in passed and ended[f"gloo {name}"][0] == "pass"
+    }
     assert len(passed) >= 80
     assert not faults, "\n\n".join(f"{name}: {kind} {why}" for name, (kind, why) in faults.items())

@@ -1,4 +1,4 @@
-"""One rank of PyTorch's own tests of a backend: first gloo, then paropt with those gloo passes.
+"""One rank of PyTorch's own tests of a backend: first paropt, then gloo with those not passed.
 
     mpiexec -n 3 python upstream.py FOLDER
 
@@ -97,7 +97,7 @@ def main():
     # Torch supports it for gloo only.
     tests = [name for name in tests if "monitored_barrier" not in name]
     with (folder / f"{Suite.rank}.jsonl").open("a", buffering=1) as out:
-        for backend in ("gloo", "paropt"):
+        for backend in ("paropt", "gloo"):
             for name in tests:
                 # These choose a device by the name of a backend that torch knows.
                 device_by_name = "accumulate_gradients" in name
@@ -105,7 +105,7 @@ def main():
                 test = f"{backend} {name}"
                 if test not in ended:
                     ended[test] = run(backend, name, out)
-            tests = [name for name in tests if ended[f"gloo {name}"] == "pass"]
+            tests = [name for name in tests if ended[f"paropt {name}"] != "pass"]
             if dist.is_initialized():
                 dist.destroy_process_group()
 
