@@ -14,6 +14,7 @@ __all__ = [
     "RankFailed",
     "StoppedError",
     "VersionError",
+    "check_format_version",
     "is_on_every_rank",
     "on_every_rank",
 ]
@@ -31,7 +32,7 @@ class DataError(ParoptError, ValueError):
     """A data file is missing, truncated, or holds values that cannot be trained on."""
 
 
-class VersionError(DataError):
+class VersionError(DataError, ConfigError):
     """Stored data has the format of a later release; it is left as it is."""
 
 
@@ -72,6 +73,17 @@ class CollectiveTimeout(ParoptError, TimeoutError):
 
 class RankFailed(ParoptError, RuntimeError):
     """Another rank has given the communicator up by `Communicator.interrupt`."""
+
+
+def check_format_version(source: object, name: str, version: object, newest: int) -> None:
+    """Raise VersionError if stored data has a later version, and DataError if an impossible one."""
+    if not isinstance(version, int) or version < 1:
+        raise DataError(f"{source} is damaged: its version is {version!r}, not 1 or higher")
+    if version > newest:
+        raise VersionError(
+            f"{source} has version {version} of the {name} format, and this paropt-hpc reads up "
+            f"to version {newest}; it is unchanged: upgrade paropt-hpc to use it"
+        )
 
 
 def on_every_rank(error: Exception) -> Exception:

@@ -3,8 +3,11 @@
 The name, the type and the range of every key are checked before a run starts.
 """
 
+import codecs
+import datetime
 import difflib
 import json
+import re
 import tomllib
 from collections.abc import Iterable
 from functools import cache
@@ -22,7 +25,7 @@ from pydantic import (
 )
 from pydantic_core import InitErrorDetails
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, check_format_version
 
 __all__ = [
     "Choice",
@@ -30,10 +33,19 @@ __all__ = [
     "Positive",
     "PositiveFloat",
     "Section",
+    "idle_keys",
     "load",
+    "read_toml",
+    "stored_version",
     "to_toml",
+    "toml_value",
     "validate",
 ]
+
+#: Of the settings that `to_toml` writes, and so of the run folder that holds them. It stands in a
+#: comment, so that the file has only tables, as one written by hand.
+VERSION = 1
+_HEADER = "# paropt-hpc run folder, version "
 
 Positive = Annotated[int, Field(ge=1)]
 PositiveFloat = Annotated[float, Field(gt=0, allow_inf_nan=False)]
@@ -54,13 +66,30 @@ class Section(BaseModel):
         """Return the values, with defaults added that depend on other values."""
         return values
 
+    @classmethod
+    def upgraded(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Return the values, with those of earlier releases in today's form."""
+        return values
+
     @model_validator(mode="before")
     @classmethod
     def _complete(cls, values: Any) -> Any:
         if not isinstance(values, dict):
             return values
         cls.prepare(values)
-        return cls.completed(values)
+        values = cls.completed(cls.upgraded(values))
+        # TOML reads 1e2 as a float.
+        whole = (k for k, v in values.items() if isinstance(v, float) and v.is_integer())
+        fields = {key: cls.model_fields[key] for key in whole if key in cls.model_fields}
+        return values | {k: int(values[k]) for k, f in fields.items() if _is_count(f.annotation)}
+
+
+def _is_count(annotation: Any) -> bool:
+    """Return whether a type admits integers, but no floats."""
+    kinds = [annotation]
+    for kind in kinds:
+        kinds += get_args(kind)
+    return int in kinds and float not in kinds
 
 
 _S = TypeVar("_S", bound=Section)
@@ -155,38 +184,88 @@ def load(kind: type[_S], path: Path, assignments: Iterable[str] = ()) -> _S:
     ConfigError
         The text names the key, the value expected and the value found.
     """
-    try:
-        values = tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}") from None
+    values = read_toml(path)
     kind.prepare(values)
+    assigned = []
     for assignment in assignments:
         _assign(values, assignment)
-        _drop_idle(kind, values, assignment.partition("=")[0].strip())
+        assigned.append(assignment.partition("=")[0].strip())
+        _drop_idle(kind, values, assigned[-1])
+    for key in idle_keys(kind, values):
+        # A requeued job repeats a command that an earlier release has accepted.
+        if key in assigned and "run.resume" not in assigned:
+            completed = kind.completed(values)  # may choose a name that has the key
+            if key in idle_keys(kind, completed):
+                raise ConfigError(f"{path}: {_unknown(kind, completed, key)}")
     return validate(kind, values, str(path))
+
+
+def read_toml(path: Path) -> dict[str, Any]:
+    """Return the unchecked values of a file of settings; raise ConfigError if it is not TOML."""
+    try:
+        content = path.read_bytes()
+        stored_version(content, path)
+        wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        return tomllib.loads(
+            re.sub("\r\n?", "\n", content.decode("utf-16" if wide else "utf-8-sig"))
+        )
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from None
+    except UnicodeDecodeError as error:
+        raise ConfigError(f"{path} is not valid TOML: {error}; save it as UTF-8") from None
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{path} is not valid TOML: {error}") from None
+
+
+def stored_version(content: bytes, source: Path) -> int | None:
+    """Return the version that `to_toml` has noted, if any; raise VersionError for a later one."""
+    found = re.match(rf"{_HEADER}(\d+)".encode(), content.removeprefix(codecs.BOM_UTF8))
+    if found is None:
+        return None
+    check_format_version(source, "run folder", int(found[1]), VERSION)
+    return int(found[1])
 
 
 def to_toml(config: Section) -> str:
     """Return the complete configuration as TOML; keys without a value as comments."""
-    lines = []
+    lines = [f"{_HEADER}{VERSION}"]
     for section, values in config.model_dump().items():
         lines.append(f"[{section}]")
         for key, value in values.items():
-            name = key if key.replace("_", "").isalnum() else json.dumps(key)
-            text = _written(value)
-            lines.append(f"# {key} is not set" if value is None else f"{name} = {text}")
+            name = key if re.fullmatch("[A-Za-z0-9_]+", key) else toml_value(key)
+            lines.append(
+                f"# {name} is not set" if value is None else f"{name} = {toml_value(value)}"
+            )
         lines.append("")
     return "\n".join(lines)
 
 
-def _written(value: Any) -> str:
-    """Return a value as TOML, in which JSON's strings, numbers, booleans and arrays are valid."""
-    if not isinstance(value, dict):
-        return json.dumps(value, ensure_ascii=False)
-    pairs = (f"{json.dumps(k)} = {_written(v)}" for k, v in value.items() if v is not None)
-    return "{ " + ", ".join(pairs) + " }"
+def toml_value(value: Any) -> str:
+    """Return a value as one line of TOML, which reads back as the same value."""
+    if isinstance(value, dict):
+        pairs = (f"{toml_value(k)} = {toml_value(v)}" for k, v in value.items() if v is not None)
+        return "{ " + ", ".join(pairs) + " }"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(toml_value, value)) + "]"
+    if isinstance(value, float):
+        return repr(float(value))  # JSON spells inf and nan differently
+    if isinstance(value, datetime.date | datetime.time):
+        return value.isoformat()
+    return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")  # TOML forbids DEL
+
+
+def idle_keys(kind: type[Section], values: dict[str, Any]) -> list[str]:
+    """Return each ``section.key`` in unchecked values that only other choices have."""
+    found = []
+    for section, field in kind.model_fields.items():
+        given = values.get(section)
+        if not isinstance(given, dict):
+            continue
+        for choice, name in _names(field.annotation, given).items():
+            if str(name) in choice.choices:
+                idle = {*_all_keys(choice)} - {*choice.choices[str(name)].model_fields}
+                found += [f"{section}.{key}" for key in given if key in idle]
+    return found
 
 
 def _assign(values: dict[str, Any], assignment: str) -> None:

@@ -25,6 +25,7 @@ from paropt_hpc import __version__
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.files import write_atomically
+from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.resuming import how_to_resume
 
 __all__ = ["Checkpoint", "Checkpoints", "rank_part"]
@@ -32,6 +33,7 @@ __all__ = ["Checkpoint", "Checkpoints", "rank_part"]
 _log = logging.getLogger(__name__)
 
 VERSION = 1
+FORMAT = Format("checkpoint", VERSION)
 _BLOCK = 1 << 20  # bytes that are written or read at once
 _SLOW_DISK = 10e6  # bytes per second of the slowest disk that ranks wait for
 State = dict[str, Any]  # nested; the leaves are arrays, numbers, and what JSON can hold
@@ -106,6 +108,7 @@ class Checkpoints:
         with self.comm.raise_on_all_ranks():
             self._remove_partial()
             if self.comm.rank == 0:
+                check_manifests(self.folder)
                 _make_folder(temporary)
         checksums = {}
         largest = self.comm.gather_scalars(sum(map(_nbytes, parts.values()))).max()
@@ -130,7 +133,15 @@ class Checkpoints:
         """Return the newest complete checkpoint, the same on every rank; None if there is none.
 
         A damaged one is skipped with a warning. The ranks share the work of checking.
+
+        Raises
+        ------
+        VersionError
+            On every rank, if a later release has written one of them.
         """
+        with self.comm.raise_on_all_ranks():
+            if self.comm.rank == 0:
+                check_manifests(self.folder)
         # Use the list of rank 0: on other hosts a network file system may be out of date.
         seen = [(folder.name, _folder_bytes(folder)) for folder in self._all()]
         for name, nbytes in reversed(json.loads(self.comm.gather_texts(json.dumps(seen))[0])):
@@ -166,6 +177,12 @@ class Checkpoints:
         whole.remove(newest)
         for folder in whole[: max(0, len(whole) - self.keep + 1)]:
             shutil.rmtree(folder, ignore_errors=True)
+
+
+def check_manifests(folder: Path) -> None:
+    """Raise VersionError for a later release's checkpoint, which must not count as damaged."""
+    for path in folder.glob("step-*/manifest.json"):
+        FORMAT.refuse_later(path)
 
 
 def flatten(state: State, prefix: str = "", *, empty: bool = False) -> dict[str, Any]:
@@ -311,8 +328,7 @@ def _write_manifest(folder: Path, step: int, position: dict[str, Any], gathered:
 def _checked(folder: Path, rank: int, size: int) -> Checkpoint:
     """Check the manifest and this rank's share of the files; raise ValueError for damage."""
     manifest = json.loads((folder / "manifest.json").read_text(encoding="utf-8"))
-    if manifest["version"] != VERSION:
-        raise ValueError(f"version {manifest['version']}, this program reads {VERSION}")
+    manifest = FORMAT.read(manifest, folder)
     files = manifest["files"]
     for name in sorted(files)[rank::size]:
         path, expected = folder / name, files[name]

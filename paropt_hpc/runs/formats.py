@@ -1,10 +1,12 @@
 """The version of a stored format, and its migrations."""
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
-from paropt_hpc.errors import DataError, VersionError
+from paropt_hpc.errors import check_format_version
 
 __all__ = ["Format"]
 
@@ -31,13 +33,15 @@ class Format:
 
     def check(self, version: object, source: object) -> None:
         """Raise VersionError if `version` is a later one, and DataError if it is none at all."""
-        if not isinstance(version, int) or version < 1:
-            raise DataError(f"{source} is damaged: its version is {version!r}, not 1 or higher")
-        if version > self.version:
-            raise VersionError(
-                f"{source} has version {version} of the {self.name} format, and this paropt-hpc "
-                f"reads up to version {self.version}; it is unchanged: upgrade paropt-hpc to use it"
-            )
+        check_format_version(source, self.name, version, self.version)
+
+    def refuse_later(self, path: Path) -> None:
+        """Raise VersionError if a JSON file has a later version; damage is left to its reader."""
+        try:
+            version = int(json.loads(path.read_bytes())["version"])
+        except (OSError, ValueError, LookupError, TypeError):
+            return
+        self.check(max(1, version), path)
 
     def stamped(self, content: Mapping[str, Any]) -> Content:
         """Return `content` with the version, to be stored."""

@@ -1,18 +1,25 @@
 """The run folder: settings, metrics and summary of a run."""
 
+import itertools
 import json
+import logging
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.runs.checkpoint import flatten
-from paropt_hpc.runs.files import append, write_atomically
+from paropt_hpc.runs.checkpoint import check_manifests, flatten
+from paropt_hpc.runs.files import append, replacing, write_atomically
 from paropt_hpc.runs.folder_lock import FolderLock
-from paropt_hpc.settings import Section, to_toml
+from paropt_hpc.runs.formats import Format
+from paropt_hpc.settings import Section, stored_version, to_toml
 
-__all__ = ["RunFolder", "read_metrics", "read_summary"]
+__all__ = ["RunFolder", "check_version", "read_metrics", "read_summary"]
+
+_log = logging.getLogger(__name__)
+
+SUMMARY = Format("summary")
 
 
 class _RunSettings(Protocol):
@@ -32,7 +39,8 @@ class RunFolder:
 
     The metrics grow by whole lines, other files are replaced atomically. Raises ConfigError if
     another job uses the folder, or if it has results and `run` neither resumes nor overwrites them.
-    `used` means that the caller knows of other results in it.
+    `used` means that the caller knows of other results in it. Jobs of an array share a folder:
+    each has its `part`, a number in the names of its lock, metrics and summary.
     """
 
     def __init__(
@@ -43,14 +51,18 @@ class RunFolder:
         *,
         tensorboard: bool = False,
         used: bool = False,
+        part: int | None = None,
     ) -> None:
         self.path = path
         self._writer: Any = None  # of TensorBoard's event files
-        self._metrics = path / "metrics.jsonl"
+        suffix = "" if part is None else f"-{part}"
+        self._metrics = path / f"metrics{suffix}.jsonl"
+        self._summary = path / f"summary{suffix}.json"
         self._config = config
         try:
+            check_version(path)
             path.mkdir(parents=True, exist_ok=True)
-            self._lock = FolderLock(path)
+            self._lock = FolderLock(path, f".lock{suffix}")
             if (used or self._has_results()) and not run.overwrite and not run.resume:
                 self.close()
                 raise ConfigError(
@@ -59,8 +71,10 @@ class RunFolder:
                 )
             if tensorboard:  # may not be installed: import it before removing anything
                 self._writer = _event_writer(path / "tensorboard")
+            if not used:
+                self._keep_foreign_settings()
             if not (run.resume and self._metrics.exists()):
-                self._write("metrics.jsonl", "")
+                self._write(self._metrics.name, "")
             if not run.resume:
                 shutil.rmtree(path / "checkpoints", ignore_errors=True)
                 self.begin()
@@ -69,14 +83,31 @@ class RunFolder:
 
     def _has_results(self) -> bool:
         """Return whether there are results; a run that failed at its start leaves none."""
-        if self._metrics.exists() and self._metrics.stat().st_size > 0:
-            return True
-        summary = self.path / "summary.json"
-        return summary.exists() or any((self.path / "checkpoints").glob("step-*"))
+        files = (
+            self._metrics,
+            self._summary,
+            self.path / "metrics.jsonl",
+            self.path / "summary.json",
+        )
+        written = any(file.exists() and file.stat().st_size > 0 for file in files)
+        return written or any((self.path / "checkpoints").glob("step-*"))
+
+    def _keep_foreign_settings(self) -> None:
+        """Copy a ``config.toml`` that no run has written: the folder may be the user's own."""
+        path = self.path / "config.toml"
+        if not path.exists() or self._metrics.exists():
+            return
+        content = path.read_bytes()
+        if stored_version(content, path) is None:
+            names = (path.with_name(f"config.toml.~{number}~") for number in itertools.count(1))
+            backup = next(name for name in names if not name.exists())
+            with replacing(backup) as file:
+                file.write(content)
+            _log.warning("the run writes its settings to %s; yours are kept in %s", path, backup)
 
     def begin(self) -> None:
         """Write the settings and remove the old summary; on resume, once the run can start."""
-        (self.path / "summary.json").unlink(missing_ok=True)
+        self._summary.unlink(missing_ok=True)
         self._write("config.toml", to_toml(self._config))
 
     def add_metrics(self, record: dict[str, Any]) -> None:
@@ -90,19 +121,19 @@ class RunFolder:
 
     def write_metrics(self, records: Iterable[dict[str, Any]]) -> None:
         """Replace all records."""
-        self._write("metrics.jsonl", "".join(json.dumps(record) + "\n" for record in records))
+        self._write(self._metrics.name, "".join(json.dumps(record) + "\n" for record in records))
 
     def keep_metrics(self, count: int) -> None:
         """Keep only the first `count` records: a resumed run writes the later ones again."""
         self.begin()
         lines = self._metrics.read_text(encoding="utf-8").splitlines(keepends=True)
-        self._write("metrics.jsonl", "".join(lines[:count]))
+        self._write(self._metrics.name, "".join(lines[:count]))
 
     def write_summary(self, summary: dict[str, Any]) -> None:
         """Write the result of the finished run, and release the folder."""
         if self._writer is not None:
             self._writer.close()
-        self._write("summary.json", json.dumps(summary, indent=2) + "\n")
+        self._write(self._summary.name, json.dumps(SUMMARY.stamped(summary), indent=2) + "\n")
         self.close()
 
     def close(self) -> None:
@@ -124,8 +155,19 @@ def _event_writer(path: Path) -> Any:
     return SummaryWriter(str(path))
 
 
+def check_version(path: Path) -> None:
+    """Raise VersionError if a later release has written anything in a run folder."""
+    settings = path / "config.toml"
+    if settings.is_file():
+        stored_version(settings.read_bytes(), settings)
+    for summary in path.glob("summary*.json"):
+        SUMMARY.refuse_later(summary)
+    check_manifests(path / "checkpoints")
+
+
 def read_metrics(path: Path) -> list[dict[str, Any]]:
     """Return the records of ``metrics.jsonl`` in a run folder, in the order of their steps."""
+    check_version(path)
     lines = (path / "metrics.jsonl").read_text(encoding="utf-8").splitlines()
     return [json.loads(line) for line in lines]
 
@@ -138,10 +180,13 @@ def read_summary(path: Path) -> dict[str, Any]:
     ConfigError
         When the folder holds no finished run.
     """
+    check_version(path)
     try:
         summary: dict[str, Any] = json.loads((path / "summary.json").read_text(encoding="utf-8"))
     except OSError:
         raise ConfigError(f"{path} holds no finished run: it has no summary.json") from None
     except ValueError as error:
         raise ConfigError(f"{path / 'summary.json'} is damaged: {error}") from None
-    return summary
+    if not isinstance(summary, dict):
+        raise ConfigError(f"{path / 'summary.json'} is damaged: it is no JSON object")
+    return SUMMARY.read(summary, path / "summary.json")

@@ -22,10 +22,11 @@ from paropt_hpc.torch.process_group import ParoptProcessGroup
 from paropt_hpc.torch.rendezvous import job, wait_for_all_ranks
 from paropt_hpc.torch.work import Sequence, Threads
 
-__all__ = ["create"]
+__all__ = ["create", "interrupt_at_exit"]
 
 _EXIT_WINDOW = 2.0  # seconds within which the scripts of all ranks usually end
 _groups: weakref.WeakSet[ParoptProcessGroup] = weakref.WeakSet()
+_private: list[Communicator] = []
 _all_ranks: list[Communicator] = []
 """The communicator of all ranks, in torch's order; empty before the first group."""
 
@@ -50,6 +51,11 @@ def create(options: Any) -> ParoptProcessGroup:
     group = ParoptProcessGroup(comm, options.store, Sequence(_threads()))
     _groups.add(group)
     return group
+
+
+def interrupt_at_exit(comm: Communicator) -> None:
+    """End the waits of other ranks on a communicator outside the groups if this script ends."""
+    _private.append(comm)
 
 
 def _initialise(rank: int, size: int) -> None:
@@ -136,5 +142,5 @@ def _announce_exit() -> None:
     try:
         ranks.barrier()
     except (CollectiveTimeout, RankFailed):
-        for group in _groups:
-            group.comm.interrupt("its script has ended before the others")
+        for comm in [*(group.comm for group in _groups), *_private]:
+            comm.interrupt("its script has ended before the others")

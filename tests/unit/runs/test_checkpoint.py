@@ -127,12 +127,12 @@ def test_a_damaged_checkpoint_is_skipped(checkpoints, damage):
     assert_same(found.state("rank-00000"), state_of(1))
 
 
-def test_another_format_version_is_skipped(checkpoints):
+def test_a_later_format_version_is_refused(checkpoints):
     checkpoints.save(1, {}, {"rank-00000": state_of(1)})
     manifest = checkpoints.folder / "step-00000001" / "manifest.json"
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"version": 99}))
-    with pytest.warns(UserWarning, match="version 99"):
-        assert checkpoints.load() is None
+    with pytest.raises(DataError, match="version 99"):
+        checkpoints.load()
 
 
 def test_an_incomplete_checkpoint_is_ignored(checkpoints):

@@ -1,0 +1,51 @@
+"""Settings come back as they were written, and are read as people save them."""
+
+import tomllib
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs import RunFolder
+from paropt_hpc.settings import Section, to_toml
+from paropt_hpc.train import Config, load_config
+
+LEAVES = st.text() | st.integers() | st.floats(allow_nan=False) | st.booleans() | st.dates()
+VALUES = st.recursive(
+    LEAVES, lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=4
+)
+
+
+class Anything(Section):
+    table: dict
+
+
+@settings(derandomize=True, deadline=None, max_examples=60)
+@given(st.dictionaries(st.text(), VALUES | st.none(), max_size=3))
+@example({"höhe": "\x7f", "🙂": [{"🙂": float("-inf")}], "a\nb": None, "": 'C:\\n"\r\n'})
+def test_any_text_comes_back(table):
+    written = to_toml(Anything(table=table))
+    assert tomllib.loads(written) == {"table": {k: v for k, v in table.items() if v is not None}}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+def test_files_of_other_editors(tmp_path, encoding, newline):
+    path = tmp_path / "run.toml"
+    path.write_text('[run]\ndir = "höhe"\n[train]\nepochs = 1e2\n', encoding, newline=newline)
+    config = load_config(path)
+    assert (config.run.dir, repr(config.train.epochs)) == ("höhe", "100")
+
+
+def test_an_unknown_encoding_is_not_guessed(tmp_path):
+    (tmp_path / "run.toml").write_text("# höhe", "cp1252")
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
+        load_config(tmp_path / "run.toml")
+
+
+def test_a_run_in_the_folder_of_its_settings_keeps_them(tmp_path):
+    (tmp_path / "config.toml").write_text("# mine\n")
+    for _ in range(2):
+        RunFolder(tmp_path, Config(), Config().run).close()
+    assert [path.read_text() for path in tmp_path.glob("config.toml.*")] == ["# mine\n"]
