@@ -40,6 +40,7 @@ SOURCES = {
     "_native": [
         "bindings/native.cpp",
         "bindings/population.cpp",
+        "bindings/block_sync.cpp",
         "base/*.cpp",
         "kernels/*.cpp",
         "search/*.cpp",
@@ -215,9 +216,8 @@ class BuildExt(build_ext):
             # Not part of the folder's name: their path changes with every isolated build.
             headers = PYTHON_HEADERS
         command += ext.extra_compile_args
-        digest = hashlib.sha256(
-            f"{command} {ext.toolchain} {pybind11.__version__}".encode()
-        ).hexdigest()[:12]
+        bindings = pybind11.__version__ if source.startswith("csrc/bindings/") else ""
+        digest = hashlib.sha256(f"{command} {ext.toolchain} {bindings}".encode()).hexdigest()[:12]
         target = Path(self.build_temp, digest, f"{source}.o")
         if is_current(target):
             return str(target)
