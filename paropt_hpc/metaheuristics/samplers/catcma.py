@@ -5,6 +5,7 @@ optimization", arXiv:2504.07884, 2025; implemented by the package cmaes.
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -13,9 +14,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.memory import check_memory
+from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
-from paropt_hpc.metaheuristics.space import Integer, Space
+from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["CatCMA", "comparable"]
 
@@ -48,45 +50,84 @@ class CatCMA(Sampler):
             raise ConfigError("'catcma' is for one objective; use 'steady-ga'")
         if "permutation" in self.space.kinds:
             raise ConfigError("'catcma' does not support permutations; use 'ga'")
+        if self.population is not None:
+            self._check_population(self.population, 2)
+        self._real, self._whole, self._discrete = _parts(self.space)
+        n = len(self._real) + len(self._whole)
+        check_memory(5 * 8 * n * n, f"algorithm.name = 'catcma' with {n} variables", "use 'ga'")
+        self._cma = self._new_cma()
+        self._has_guess = False
+        self._asked: dict[int, tuple[Any, Rows]] = {}
+        self._told: list[tuple[Any, Record]] = []
+
+    def _new_cma(self, **start: Any) -> Any:
         try:
             from cmaes import CatCMAwM
         except ImportError:
             raise ConfigError("'catcma' needs cmaes: pip install 'paropt-hpc[search]'") from None
-        self._real, self._whole, self._discrete = _parts(self.space)
         unit = [[0.0, 1.0]] * len(self._real)
         values = [np.linspace(0, 1, self._count(i)).tolist() for i in self._whole]
         choices = [self._count(i) for i in self._discrete]
-        self._cma = CatCMAwM(
+        return CatCMAwM(
             x_space=unit or None,
             z_space=values or None,
             c_space=choices or None,
             population_size=self.population,
             seed=self.seed % 2**32,
+            **start,
         )
-        self._asked: dict[int, tuple[Any, Rows]] = {}
-        self._told: list[tuple[Any, Record]] = []
+
+    def start_from(self, row: Rows) -> None:
+        """Centre the first distribution on a guess."""
+        self._center(row)
+        self._has_guess = True
+
+    def learn_from(self, records: Sequence[Record]) -> None:
+        """Centre the first distribution on the best result, unless there is a guess."""
+        if not self._has_guess and (best := best_of(records)) is not None:
+            self._center(best.row)
+
+    def _center(self, row: Rows) -> None:
+        center, start = self._solution(self._cma.ask(), row), {}
+        if center._v_raw is not None:
+            # The widths that cmaes takes in the middle of the range; at a bound it would take 0.
+            widths = [1 / 12] * len(self._real) + [1 / 10] * len(self._whole)
+            start = {"mean": center._v_raw, "cov": np.diag(np.square(widths))}
+        if self._discrete:
+            counts = np.array([[self._count(column)] for column in self._discrete])
+            uniform = (np.arange(counts.max()) < counts) / counts
+            start["cat_param"] = (uniform + center.c) / 2
+        self._cma = self._new_cma(**start)
 
     def suggest(self, number: int) -> Rows:
         """Return a sample of the current distribution."""
-        self._cma.reseed_rng(int(philox(self.seed, "trial", number).integers(2**32)))
+        self._asked[number] = self._sample(philox(self.seed, "trial", number))
+        return self._asked[number][1]
+
+    def _draw(self, number: int, rng: np.random.Generator) -> Rows:
+        return self._sample(rng)[1]
+
+    def _sample(self, rng: np.random.Generator) -> tuple[Any, Rows]:
+        """Return a sample as a solution of cmaes, and as a row."""
+        self._cma.reseed_rng(int(rng.integers(2**32)))
         solution = self._cma.ask()
         low, span = self.space.lower, self.space.upper - self.space.lower
         row = np.empty(self.space.dimension)
         if self._real:
             row[self._real] = low[self._real] + solution.x * span[self._real]
         for i, share in zip(self._whole, solution.z if self._whole else (), strict=True):
-            row[i] = low[i] + 0.5 + share * (span[i] - 1)
+            step = span[i] / self._count(i)
+            row[i] = low[i] + step / 2 + share * (span[i] - step)
         for i, chosen in zip(self._discrete, solution.c if self._discrete else (), strict=True):
             row[i] = np.flatnonzero(chosen)[0]
-        self._asked[number] = solution, row
-        return row
+        return solution, row
 
     def tell(self, record: Record) -> None:
         """Learn from an evaluation, also from one of an earlier run."""
         if record.number not in self._asked:
             self.suggest(record.number)
         solution, row = self._asked.pop(record.number)
-        if not np.allclose(row, record.row):  # others had ended in between
+        if not self._is_same(row, record.row):  # others had ended in between
             solution = self._solution(solution, record.row)
         self._told.append((solution, record))
         if len(self._told) == self._cma.population_size:
@@ -98,7 +139,8 @@ class CatCMA(Sampler):
         """Return a row as a solution of cmaes, the inverse of `suggest`."""
         low, span = self.space.lower, self.space.upper - self.space.lower
         x = ((row - low) / span)[self._real]
-        z = ((row - low - 0.5) / np.maximum(span - 1, 1))[self._whole]
+        step = (span / self.space.levels)[self._whole]
+        z = ((row - low)[self._whole] - step / 2) / (span[self._whole] - step)
         chosen: Any = None if like.c is None else np.zeros_like(like.c)
         for i, column in enumerate(self._discrete):
             chosen[i, int(row[column])] = True
@@ -107,8 +149,7 @@ class CatCMA(Sampler):
 
     def _count(self, column: int) -> int:
         """Return how many values a discrete column has."""
-        low, high = self.space.lower[column], self.space.upper[column]
-        return 2 if self.space.kinds[column] == "binary" else round(high - low)
+        return int(self.space.levels[column])
 
 
 def _parts(space: Space) -> tuple[list[int], list[int], list[int]]:
@@ -121,7 +162,7 @@ def _parts(space: Space) -> tuple[list[int], list[int], list[int]]:
     discrete: list[int] = []
     for name, variable in space.variables.items():
         columns = range(*space.columns[name].indices(space.dimension))
-        few = isinstance(variable, Integer) and variable.high - variable.low < _MAX_VALUES
+        few = space.levels[columns[0]] <= _MAX_VALUES
         if variable.kind in ("categorical", "binary"):
             discrete += columns
         elif few and not getattr(variable, "log", False):
@@ -132,13 +173,16 @@ def _parts(space: Space) -> tuple[list[int], list[int], list[int]]:
 
 
 def comparable(records: list[Record]) -> list[float]:
-    """Return values that rank infeasible points after feasible ones, and failures last."""
-    fit = [one.values[0] for one in records if one.values and not any(one.values[1:])]
-    worst = max(fit, default=0.0)
-    found = [
-        math.inf if not one.values else worst + one.values[1] if any(one.values[1:])
-        else one.values[0]
-        for one in records
-    ]  # fmt: skip
-    last = max((value for value in found if value < math.inf), default=0.0)
-    return [min(value, last + 1.0) for value in found]
+    """Return values that rank infeasible points after feasible ones, and failures last.
+
+    All have the unit of the objective, since CatCMA derives its penalty at the bounds from them.
+    """
+    values = [one.values[0] for one in records if one.values] or [0.0]
+    worst = max(values)
+    step = max(worst - min(values), 1e-9 * abs(worst)) / len(records) or 1.0
+    violations = [sum(one.values[1:]) if one.values else math.inf for one in records]
+    places = {violation: place for place, violation in enumerate(sorted({0.0, *violations}))}
+    return [
+        worst + step * places[violation] if violation > 0 else one.values[0]
+        for one, violation in zip(records, violations, strict=True)
+    ]

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
@@ -32,6 +33,8 @@ Rows = NDArray[np.float64]
 PRUNERS = ("median", "asha", "hyperband")
 _PLAIN = (str, int, float, bool, type(None))  # types of choices that Optuna supports
 _MIN_POINTS, _MAX_POINTS = 10, 2000  # fewest that `importance` needs, most that it uses
+# Optuna reads all trials of a study for each decision. A full study is replaced by a smaller one.
+_MAX_TRIALS, _KEPT_BEST, _KEPT_LATEST = 1000, 200, 600
 
 
 def _optuna() -> ModuleType:
@@ -87,6 +90,10 @@ def _labels(variable: Categorical) -> list[Any]:
 
 
 def _distribution(kinds: Any, variable: Variable, space: Space, column: int) -> Any:
+    if isinstance(variable, Real | Integer) and variable.step:
+        kind = kinds.FloatDistribution if isinstance(variable, Real) else kinds.IntDistribution
+        last = variable.decode(space.upper[[column]]).item()
+        return kind(variable.low, last, step=variable.step)
     if isinstance(variable, Real):
         low, high = (variable.low, variable.high) if variable.log else (
             float(space.lower[column]), float(space.upper[column])
@@ -105,6 +112,8 @@ class OptunaSampler(Sampler):
     A suggestion depends on the seed, its number and these evaluations. A resumed search on one rank
     thus gives the same result as an uninterrupted one.
 
+    The model uses at most 1,000 evaluations: the best and the latest.
+
     Raises
     ------
     ConfigError
@@ -116,8 +125,10 @@ class OptunaSampler(Sampler):
     def __post_init__(self) -> None:
         self._optuna = _optuna()
         self._distributions = Distributions(self.space)
-        self._study = self._optuna.create_study(directions=["minimize"] * self.outputs)
-        self._asked: dict[int, Any] = {}
+        self._study: Any = None
+        self._model: list[Record] = []
+        self._missing: list[Record] = []  # of the model, not yet in the study
+        self._asked: dict[int, Any] = {}  # running trials
 
     def _new_sampler(self, **options: Any) -> Any:
         """Return Optuna's sampler."""
@@ -125,18 +136,65 @@ class OptunaSampler(Sampler):
 
     def suggest(self, number: int) -> Rows:
         """Return the point that the model suggests, given the running evaluations."""
-        seed = int(philox(self.seed, "trial", number).integers(2**32))
+        return self._draw(number, philox(self.seed, "trial", number))
+
+    def _draw(self, number: int, rng: np.random.Generator) -> Rows:
+        self._withdraw(number)
+        self._update_study()
+        seed = int(rng.integers(2**32))
         self._study.sampler = self._new_sampler(n_startup_trials=self.startup, seed=seed)
         trial = self._asked[number] = self._study.ask(self._distributions.of)
         return self._distributions.row(trial.params)
 
     def tell(self, record: Record) -> None:
         """Learn from an evaluation that has ended; a pruned one counts with its last value."""
-        trial = self._asked.pop(record.number, None)
-        if trial is None:  # of an earlier run
-            self._study.enqueue_trial(self._distributions.params(record.row))
-            trial = self._study.ask(self._distributions.of)
-        _finish(self._optuna, self._study, trial, record, self.outputs)
+        self._model.append(record)
+        trial = self._asked.get(record.number)
+        if (
+            self._study
+            and trial
+            and self._is_same(self._distributions.row(trial.params), record.row)
+        ):
+            _finish(self._optuna, self._study, self._asked.pop(record.number), record, self.outputs)
+        else:
+            self._withdraw(record.number)
+            self._missing.append(record)
+        if len(self._model) > _MAX_TRIALS:
+            older, latest = self._model[:-_KEPT_LATEST], self._model[-_KEPT_LATEST:]
+            self._model = _best(older, self.outputs) + latest
+            self._study, self._missing = None, list(self._model)
+
+    def _withdraw(self, number: int) -> None:
+        """Take back a suggestion that is not evaluated; models ignore failed trials."""
+        if (trial := self._asked.pop(number, None)) and self._study:
+            self._study.tell(trial, state=self._optuna.trial.TrialState.FAIL)
+
+    def _update_study(self) -> None:
+        """Add the missing records; not in `tell`, since most of a long table are never needed."""
+        is_new = self._study is None
+        if is_new:
+            self._study = self._optuna.create_study(directions=["minimize"] * self.outputs)
+        for record in self._missing:
+            trial = self._trial_at(self._distributions.params(record.row))
+            _finish(self._optuna, self._study, trial, record, self.outputs)
+        self._missing.clear()
+        if is_new:
+            self._asked = {key: self._trial_at(old.params) for key, old in self._asked.items()}
+
+    def _trial_at(self, params: Mapping[str, Any]) -> Any:
+        self._study.enqueue_trial(params)
+        return self._study.ask(self._distributions.of)
+
+
+def _best(records: list[Record], outputs: int) -> list[Record]:
+    """Return the best `_KEPT_BEST` successes, in the order in which they ended."""
+    done = [record for record in records if record.status == Status.OK]
+    if len(done) <= _KEPT_BEST:
+        return done
+    values = np.array([record.values for record in done])
+    f, violation = values[:, :outputs], values[:, outputs:].sum(axis=1)
+    order = np.lexsort((f[:, 0], violation)) if outputs == 1 else best_first(f, violation)
+    return [done[i] for i in np.sort(order[:_KEPT_BEST])]
 
 
 def _finish(optuna: Any, study: Any, trial: Any, record: Record, outputs: int) -> None:
@@ -190,9 +248,18 @@ class GaussianProcess(OptunaSampler):
             raise ConfigError("'gp' needs torch: pip install torch; or use 'tpe'")
         return self._optuna.samplers.GPSampler(**options)
 
+    def tell(self, record: Record) -> None:
+        """Learn from an evaluation that has ended."""
+        # Optuna standardises values only if they spread by 1e-10. A power of two moves this limit
+        # to 1e-70 without rounding; the squares of the clipped values stay finite.
+        values = np.ldexp(np.clip(record.values, -1e90, 1e90), 200)
+        super().tell(replace(record, values=values.tolist()))
+
 
 class Pruner:
     """Stops evaluations with bad intermediate values early, by Optuna; on rank 0 only.
+
+    It compares with the latest evaluations, at most 1,000.
 
     Parameters
     ----------
@@ -220,29 +287,56 @@ class Pruner:
         self._optuna = _optuna()
         pruners = self._optuna.pruners
         rungs = {"min_resource": first, "reduction_factor": factor}
-        made = {
-            "median": lambda: pruners.MedianPruner(n_warmup_steps=first - 1),
+        self._pruner = {
+            "median": lambda: pruners.MedianPruner(n_warmup_steps=first),
             "asha": lambda: pruners.SuccessiveHalvingPruner(**rungs),
             "hyperband": lambda: pruners.HyperbandPruner(**rungs),
         }[name]()
-        # Hyperband finds the bracket of a trial from its number and the name of the study.
-        self._study = self._optuna.create_study(study_name="pruner", pruner=made)
+        self._study: Any = None
+        self._ended: list[Record] = []
+        self._missing: list[Record] = []  # of those, not yet in the study
         self._running: dict[int, Any] = {}
+        self._reports: dict[int, list[tuple[int, float]]] = {}  # of the running evaluations
 
     def prunes(self, number: int, step: int, value: float) -> bool:
         """Record an intermediate value; return whether the evaluation should stop."""
+        self._update_study()
+        reports = self._reports.setdefault(number, [])
         if number not in self._running:
-            self._running[number] = self._study.ask()
+            self._running[number] = self._replayed(reports)
+        reports.append((step, value))
         self._running[number].report(value, step)
         return bool(self._running[number].should_prune())
 
     def tell(self, record: Record) -> None:
         """Record an evaluation that has ended, in this run or an earlier one."""
-        if record.number not in self._running:
-            for step, value in record.reports:
-                self.prunes(record.number, step, value)
+        self._reports.pop(record.number, None)
+        self._ended.append(record)
         if trial := self._running.pop(record.number, None):
             _finish(self._optuna, self._study, trial, replace(record, reports=()), 1)
+        else:
+            self._missing.append(record)
+        if len(self._ended) > _MAX_TRIALS:
+            del self._ended[:-_KEPT_LATEST]
+            self._study, self._missing, self._running = None, list(self._ended), {}
+
+    def _update_study(self) -> None:
+        if self._study is None:
+            # Hyperband finds the bracket of a trial from its number and the name of the study.
+            self._study = self._optuna.create_study(study_name="pruner", pruner=self._pruner)
+        for record in self._missing:
+            if record.reports:
+                trial = self._replayed(record.reports)
+                _finish(self._optuna, self._study, trial, replace(record, reports=()), 1)
+        self._missing.clear()
+
+    def _replayed(self, reports: Sequence[tuple[int, float]]) -> Any:
+        """Return a new trial that has made these reports."""
+        trial = self._study.ask()
+        for step, value in reports:
+            trial.report(value, step)
+            trial.should_prune()  # enters the value in its rung
+        return trial
 
 
 def study_of(records: Sequence[Record], columns: Columns, **options: Any) -> Any:

@@ -50,6 +50,7 @@ class Refining(Parzen):
         super().__post_init__()
         if self.outputs > 1:
             raise ConfigError("'tpe-cmaes' is for one objective; use 'tpe'")
+        self._check_population(self.population, 2)
         self._records: list[Record] = []  # of the first phase
         self._cma: Any = None
         self._suggested: dict[int, Rows] = {}  # by CMA-ES, as shares of the ranges
@@ -59,14 +60,24 @@ class Refining(Parzen):
         """Return the suggestion of TPE, or later a sample of CMA-ES."""
         if number < self.explore:
             return super().suggest(number)
+        share = self._suggested[number] = self._sample(philox(self.seed, "trial", number))
+        return self._row(share)
+
+    def _draw(self, number: int, rng: np.random.Generator) -> Rows:
+        return super()._draw(number, rng) if number < self.explore else self._row(self._sample(rng))
+
+    def _row(self, share: Rows) -> Rows:
+        return self.space.lower + share * (self.space.upper - self.space.lower)
+
+    def _sample(self, rng: np.random.Generator) -> Rows:
+        """Return a sample of CMA-ES, as shares of the ranges."""
         low, span = self.space.lower, self.space.upper - self.space.lower
         if self._cma is None:
             best = best_of(self._records)
             middle = (low + span / 2) if best is None else best.row
             self._cma = self._new_cma((middle - low) / span)
-        self._cma.reseed_rng(int(philox(self.seed, "trial", number).integers(2**32)))
-        share = self._suggested[number] = self._cma.ask()
-        return low + share * span
+        self._cma.reseed_rng(int(rng.integers(2**32)))
+        return np.asarray(self._cma.ask())
 
     def _new_cma(self, start: Rows) -> Any:
         try:
@@ -86,8 +97,8 @@ class Refining(Parzen):
             self.suggest(record.number)
         share = self._suggested.pop(record.number)
         low, span = self.space.lower, self.space.upper - self.space.lower
-        suggested = self.space.encode(self.space.decode(low + share * span))
-        if not np.allclose(suggested, record.row):  # of several ranks, or another `explore`
+        suggested = self.space.encode(self.space.decode(self._row(share)))
+        if not self._is_same(suggested, record.row):  # of several ranks, or another `explore`
             share = (record.row - low) / span
         self._finished.append((share, record))
         if len(self._finished) == self.population:

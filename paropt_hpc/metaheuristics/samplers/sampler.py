@@ -5,14 +5,15 @@ point as soon as a rank is free, and takes into account the points that are stil
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import checked_options
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
@@ -20,6 +21,7 @@ from paropt_hpc.metaheuristics.space import Space
 __all__ = ["SAMPLERS", "Sampler", "make_sampler", "register_sampler"]
 
 Rows = NDArray[np.float64]
+_MAX_POPULATION = 1_000_000
 
 
 @dataclass(kw_only=True, eq=False)
@@ -60,7 +62,47 @@ class Sampler(ABC):
 
     @abstractmethod
     def tell(self, record: Record) -> None:
-        """Learn from an evaluation that has ended, in this run or an earlier one."""
+        """Learn from an evaluation that has ended, in this run or an earlier one.
+
+        Its row may differ from the suggestion for its number.
+        """
+
+    def suggest_again(self, number: int, attempt: int) -> Rows:
+        """Return another row for a number whose suggestion has been evaluated already.
+
+        Parameters
+        ----------
+        number : int
+        attempt : int
+            From 1.
+        """
+        return self._draw(number, philox(self.seed, f"attempt {attempt}", number))
+
+    def _draw(self, number: int, rng: np.random.Generator) -> Rows:
+        """Return a row from the current model, by default a uniform one."""
+        return self.space.sample(1, rng)[0]
+
+    def start_from(self, row: Rows) -> None:  # noqa: B027 -- most need only its value
+        """Note a starting guess before the first suggestion; the caller evaluates it."""
+
+    def learn_from(self, records: Sequence[Record]) -> None:
+        """Use results of another search, before the first suggestion; their numbers stay free."""
+        for number, record in enumerate(records, -len(records)):
+            self.tell(replace(record, number=number))
+
+    def check_budget(self, evaluations: int | None) -> None:  # noqa: B027 -- any suits most
+        """Warn if this number of evaluations does not suit the sampler."""
+
+    def _is_same(self, row: Rows, other: Rows) -> bool:
+        """Return whether two rows differ only by rounding, whatever the units of the variables."""
+        return bool((np.abs(row - other) <= 1e-9 * (self.space.upper - self.space.lower)).all())
+
+    def _check_population(self, size: int, minimum: int) -> None:
+        if not minimum <= size <= _MAX_POPULATION:
+            raise ConfigError(
+                f"algorithm.population must be at least {minimum} and at most "
+                f"{_MAX_POPULATION:,} for {self.name!r}, got {size}"
+            )
 
 
 SAMPLERS: dict[str, type[Sampler]] = {}

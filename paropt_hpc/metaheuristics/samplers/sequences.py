@@ -4,8 +4,13 @@ Optuna's `QMCSampler` and `GridSampler` count the trials of their own study inst
 parts of a search would repeat each other's points; `random` also works without Optuna.
 """
 
+import itertools
+import logging
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,15 +21,20 @@ from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Permutation, Variable
 
-__all__ = ["Grid", "Random", "Sobol"]
+__all__ = ["Grid", "Halton", "Random", "Sobol"]
 
 Rows = NDArray[np.float64]
+_LOG = logging.getLogger(__name__)
+_MAX_AXIS, _MAX_GRID = 10**6, 10**9  # values of a variable, points of a grid
 
 
 class _Sequence(Sampler):
     """Suggests the same points on any number of ranks, whatever their values."""
 
     def tell(self, record: Record) -> None:
+        """Do nothing: the points are fixed."""
+
+    def learn_from(self, records: Sequence[Record]) -> None:
         """Do nothing: the points are fixed."""
 
 
@@ -34,24 +44,59 @@ class Random(_Sequence):
 
     def suggest(self, number: int) -> Rows:
         """Return the row of this number."""
-        return self.space.sample(1, philox(self.seed, "trial", number))[0]
+        return self._draw(number, philox(self.seed, "trial", number))
 
 
 @register_sampler("sobol")
 class Sobol(_Sequence):
     """Points that fill the space evenly: a scrambled Sobol sequence, by SciPy."""
 
-    def suggest(self, number: int) -> Rows:
-        """Return the row of this number."""
+    @cached_property
+    def _points(self) -> Any:
         try:
             from scipy.stats import qmc
         except ImportError:
             raise ConfigError("'sobol' needs SciPy: pip install scipy; or use 'random'") from None
-        points = qmc.Sobol(self.space.dimension, rng=self.seed)
-        if number:
-            points.fast_forward(number)
+        return qmc.Sobol(self.space.dimension, rng=self.seed)
+
+    def suggest(self, number: int) -> Rows:
+        """Return the row of this number."""
+        points = self._points
+        if number < points.num_generated:
+            points.reset()
+        if number > points.num_generated:  # takes time in proportion to the distance
+            points.fast_forward(number - points.num_generated)
         unit = points.random(1)[0]
         return self.space.lower + unit * (self.space.upper - self.space.lower)
+
+
+@register_sampler("halton")
+class Halton(_Sequence):
+    """A Halton sequence with a random shift: fills the space evenly without SciPy.
+
+    For up to about ten variables; with more, the first points of neighbouring ones are correlated.
+    """
+
+    @cached_property
+    def _bases(self) -> list[int]:
+        primes = (n for n in itertools.count(2) if all(n % k for k in range(2, math.isqrt(n) + 1)))
+        return list(itertools.islice(primes, self.space.dimension))
+
+    def suggest(self, number: int) -> Rows:
+        """Return the row of this number."""
+        shift = philox(self.seed, "Halton shift").random(self.space.dimension)
+        unit = (shift + [_radical_inverse(number + 1, base) for base in self._bases]) % 1.0
+        return self.space.lower + unit * (self.space.upper - self.space.lower)
+
+
+def _radical_inverse(number: int, base: int) -> float:
+    """Return the digits of a number, mirrored at the radix point."""
+    inverse, digit = 0.0, 1.0 / base
+    while number:
+        number, rest = divmod(number, base)
+        inverse += rest * digit
+        digit /= base
+    return inverse
 
 
 @register_sampler("grid")
@@ -65,7 +110,8 @@ class Grid(_Sequence):
         See `Sampler`.
     points : int
         Number of values of a real or integer variable, equally spaced on its scale, with the
-        bounds. Categorical and binary variables use all their values.
+        bounds. Categorical and binary variables use all their values. At most 1,000,000, and
+        1,000,000,000 combinations.
     """
 
     points: int = 5
@@ -73,10 +119,40 @@ class Grid(_Sequence):
     def __post_init__(self) -> None:
         if self.points < 2:
             raise ConfigError(f"a grid needs at least 2 points per variable, got {self.points}")
+        if self.points > _MAX_AXIS:
+            raise ConfigError(f"algorithm.points must be at most {_MAX_AXIS:,}, got {self.points}")
+        space, size = self.space, 1
         self._axes: list[Rows] = []  # of each column
-        for variable in self.space.variables.values():
-            self._axes += [_axis(variable, self.points)] * (variable.size or 1)
-        self.limit = math.prod(map(len, self._axes))
+        for name, variable in space.variables.items():
+            columns = space.columns[name]
+            for low, high in zip(space.lower[columns], space.upper[columns], strict=True):
+                self._axes.append(_axis(variable, np.linspace(low, high, self.points)))
+                size *= len(self._axes[-1])
+                if size > _MAX_GRID:
+                    raise ConfigError(
+                        f"algorithm.points = {self.points} with {space.dimension} variables makes "
+                        f"a grid of more than {_MAX_GRID:,} points; use fewer, or 'sobol'"
+                    )
+        self.limit = size
+
+    def check_budget(self, evaluations: int | None) -> None:
+        """Log the size of the grid; warn if the budget covers only a corner of it."""
+        assert self.limit is not None
+        if evaluations is None or evaluations >= self.limit:
+            _LOG.info("the grid has %s points", f"{self.limit:,}")
+            return
+        sizes = [len(axis) for axis in self._axes]
+        constant = sum(math.prod(sizes[i + 1 :]) >= evaluations for i in range(len(sizes)))
+        _LOG.warning(
+            "the grid has %s points, but budget.evaluations = %d covers only its first ones%s; "
+            "lower algorithm.points, or use 'sobol'",
+            f"{self.limit:,}",
+            evaluations,
+            f", in which {constant} of {len(sizes)} variables never change" if constant else "",
+        )
+
+    def _draw(self, number: int, rng: np.random.Generator) -> Rows:
+        return self.suggest(number)
 
     def suggest(self, number: int) -> Rows:
         """Return the row of this number; the last column changes fastest."""
@@ -84,7 +160,7 @@ class Grid(_Sequence):
         return np.array([axis[place] for axis, place in zip(self._axes, places, strict=True)])
 
 
-def _axis(variable: Variable, points: int) -> Rows:
+def _axis(variable: Variable, spaced: Rows) -> Rows:
     """Return the values of a variable in the grid, as columns of a row."""
     if isinstance(variable, Permutation):
         raise ConfigError("a grid has no permutations; use 'random'")
@@ -92,5 +168,5 @@ def _axis(variable: Variable, points: int) -> Rows:
         return np.arange(len(variable.choices), dtype=np.float64)
     if isinstance(variable, Binary):
         return np.array([0.0, 1.0])
-    values = variable.decode(np.linspace(*variable.bounds(), points))
+    values = variable.decode(spaced)
     return variable.encode(np.unique(values))

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.genetic import Genetic
@@ -53,8 +52,7 @@ class SteadyState(Sampler):
     mutation_rate: float | None = None
 
     def __post_init__(self) -> None:
-        if self.population < 4:
-            raise ConfigError(f"population must be at least 4, got {self.population}")
+        self._check_population(self.population, 4)
         self._operators = Genetic(
             self.space, seed=self.seed, population=2, crossover_rate=self.crossover_rate,
             crossover_index=_CROSSOVER_INDEX, mutation_rate=self.mutation_rate,
@@ -65,14 +63,19 @@ class SteadyState(Sampler):
 
     def suggest(self, number: int) -> Rows:
         """Return a child of two parents, each selected by a tournament."""
-        rng = philox(self.seed, "trial", number)
+        return self._child(philox(self.seed, "trial", number), _ATTEMPTS * number)
+
+    def _draw(self, number: int, rng: np.random.Generator) -> Rows:
+        return self._child(rng, int(rng.integers(2**62)))
+
+    def _child(self, rng: np.random.Generator, stream: int) -> Rows:
         if len(self._x) < self.population:  # too few parents yet
             return self.space.sample(1, rng)[0]
         rivals = rng.integers(len(self._x), size=(2, _TOURNAMENT))
         parents = rivals.min(axis=1).astype(np.uint32)
         children = np.empty((2, self.space.dimension))
         for attempt in range(_ATTEMPTS):
-            key = implementation().generation_key(self._key, _ATTEMPTS * number + attempt)
+            key = implementation().generation_key(self._key, stream + attempt)
             self._operators.breed(self._x, parents, key, children)
             child = self.space.encode(self.space.decode(children[0]))
             if not (self._x == child).all(axis=1).any():
