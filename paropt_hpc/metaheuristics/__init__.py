@@ -13,9 +13,13 @@ from paropt_hpc.metaheuristics.algorithms.annealing import (
     SimulatedAnnealing,
     exchange,
 )
+from paropt_hpc.metaheuristics.algorithms.ant_colony import (
+    AntColony,
+)
 from paropt_hpc.metaheuristics.algorithms.cma_es import (
     CMAES,
     RESTARTS,
+    BipopCMAES,
     IpopCMAES,
     SeparableCMAES,
 )
@@ -28,6 +32,7 @@ from paropt_hpc.metaheuristics.algorithms.constraints import (
 from paropt_hpc.metaheuristics.algorithms.differential_evolution import (
     MUTATIONS,
     DifferentialEvolution,
+    SelfAdaptiveDE,
 )
 from paropt_hpc.metaheuristics.algorithms.genetic import (
     CROSSOVERS,
@@ -44,6 +49,7 @@ from paropt_hpc.metaheuristics.algorithms.nsga2 import (
 from paropt_hpc.metaheuristics.algorithms.particle_swarm import (
     BOUNDS,
     NEIGHBOURHOODS,
+    BinarySwarm,
     ParticleSwarm,
     constriction,
 )
@@ -103,6 +109,10 @@ from paropt_hpc.metaheuristics.objectives.isolated import (
 from paropt_hpc.metaheuristics.objectives.program import (
     Program,
 )
+from paropt_hpc.metaheuristics.objectives.tsplib import (
+    Tour,
+    read_tsplib,
+)
 from paropt_hpc.metaheuristics.progress import (
     Moment,
     Outcome,
@@ -132,6 +142,7 @@ from paropt_hpc.metaheuristics.samplers.sampler import (
 )
 from paropt_hpc.metaheuristics.samplers.sequences import (
     Grid,
+    Halton,
     Random,
     Sobol,
 )
@@ -179,7 +190,10 @@ __all__ = [
     "SURVIVALS",
     "AdaptivePenalty",
     "Algorithm",
+    "AntColony",
     "Binary",
+    "BinarySwarm",
+    "BipopCMAES",
     "Budget",
     "CatCMA",
     "Categorical",
@@ -194,6 +208,7 @@ __all__ = [
     "GaussianProcess",
     "Genetic",
     "Grid",
+    "Halton",
     "Integer",
     "IpopCMAES",
     "Isolated",
@@ -219,6 +234,7 @@ __all__ = [
     "Sampler",
     "Scalar",
     "Search",
+    "SelfAdaptiveDE",
     "SeparableCMAES",
     "Serial",
     "SimulatedAnnealing",
@@ -226,6 +242,7 @@ __all__ = [
     "Space",
     "Status",
     "SteadyState",
+    "Tour",
     "Trial",
     "TrialPruned",
     "TrialTable",
@@ -245,6 +262,7 @@ __all__ = [
     "non_dominated_ranks",
     "order_crossover",
     "partially_mapped_crossover",
+    "read_tsplib",
     "register",
     "register_sampler",
     "run_trials",

@@ -28,10 +28,12 @@ from typing import Any, ClassVar, TypeAlias, TypeVar, get_args
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from paropt_hpc._deprecation import compat
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, FeasibilityRules
+from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
 
@@ -65,12 +67,16 @@ class Algorithm(ABC):
         Its constraint violation, 0 when feasible.
     evaluations, failures, generation : int
         Points evaluated, failed evaluations, and calls of `tell`.
+    nbytes : int
+        Estimate of the memory that a generation needs.
     """
 
     name: ClassVar[str] = ""
     objectives: ClassVar[int | None] = 1  # None: more than one
     # Names in `state_dict`, with the attributes that they stand for: arrays and plain values.
     _state: ClassVar[dict[str, str]] = {}
+    # Names that the states of earlier releases lack, with the values that they had then.
+    _added_state: ClassVar[State] = {}
     _base_state: ClassVar[tuple[str, ...]] = (
         "best_x",
         "best_f",
@@ -93,6 +99,63 @@ class Algorithm(ABC):
         self.failures = 0
         self.generation = 0
         self._asked: Rows | None = None  # what `ask` returned since the last `tell`
+        self._guess: Rows | None = None
+        self._earlier: tuple[Rows, Rows] | None = None  # immigrants after the first generation
+        self.nbytes = 0
+
+    def _check_population(self, size: int, minimum: int) -> None:
+        """Check the number of members, and add their memory to `nbytes`."""
+        if size < minimum:
+            raise ConfigError(
+                f"the population of {self.name!r} must be at least {minimum}, got {size}"
+            )
+        # Up to four arrays of rows, and some numbers for each member.
+        self.nbytes += 32 * int(size) * (self.space.dimension + 2)
+        setting = f"algorithm.population = {size} with {self.space.dimension} variables"
+        check_memory(self.nbytes, setting, "use a smaller population")
+
+    def start_from(self, row: ArrayLike) -> None:
+        """Make a guess the first point that `ask` returns; call it before the first generation.
+
+        Parameters
+        ----------
+        row : array_like, shape (dimension,)
+            As `Space.encode` returns it.
+        """
+        self._check_unstarted("start_from")
+        guess = numbers("the starting guess", row)
+        if guess.shape != self.space.lower.shape:
+            raise ValueError(f"row must have shape {self.space.lower.shape}, got {guess.shape}")
+        self._guess, self._asked = self.space.clip(guess), None
+
+    def learn_from(self, x: Rows, f: ArrayLike, violation: ArrayLike | None = None) -> None:
+        """Use results of an earlier search; call it once, before the first generation.
+
+        They count for `best_x`, but not as evaluations. The best feasible ones replace up to half
+        of the first generation, so that the rest can explore widened bounds. The parameters are
+        those of `tell`, for any number of rows; failures and rows outside the bounds are left out.
+        """
+        self._check_unstarted("learn_from")
+        x, f, violation = self._checked(x, f, violation)
+        usable = np.isfinite(f).all(axis=tuple(range(1, f.ndim)))
+        usable &= (self.space.clip(x) == x).all(axis=1)
+        self._note_best(x[usable], f[usable], None if violation is None else violation[usable])
+        feasible = np.flatnonzero(usable if violation is None else usable & (violation == 0))
+        if feasible.size:
+            best = feasible[self._best_earlier(f[feasible])]
+            self._earlier = x[best], f[best]
+
+    def _check_unstarted(self, method: str) -> None:
+        if self.generation:
+            raise ValueError(f"{method} must come before the first tell; later use inject")
+
+    def _best_earlier(self, f: Rows) -> Array:
+        """Return the indices of the earlier results that join the population."""
+        return np.lexsort(f.reshape(len(f), -1).T)[: max(1, self.population_size // 2)]
+
+    def _admit_earlier(self, x: Rows, f: Rows) -> None:
+        """Add earlier results to the population in such a way that `ask` does not return them."""
+        self.inject(x, f)
 
     @property
     def done(self) -> bool:
@@ -115,6 +178,8 @@ class Algorithm(ABC):
         """
         if self._asked is None:
             self._asked = self._ask()
+            if self.generation == 0 and self._guess is not None:
+                self._asked = np.vstack([self._guess, self._asked[1:]])
         return self._asked
 
     def advance(
@@ -222,6 +287,8 @@ class Algorithm(ABC):
         self.failures += int(np.count_nonzero(failed))
         self.generation += 1
         self._asked = None
+        if self.generation == 1 and self._earlier is not None:
+            self._admit_earlier(*self._earlier)
 
     @abstractmethod
     def _ask(self) -> Rows:
@@ -326,6 +393,9 @@ class Algorithm(ABC):
         ValueError
             If the state is of another algorithm or seed, or has arrays of other sizes.
         """
+        if "seed" not in state:
+            state = compat("search_state:upgraded")(self, state)
+        state = {**self._added_state, **state}
         names = self._names()
         if state.get("algorithm") != self.name or not set(names) <= set(state):
             raise ValueError(
@@ -347,7 +417,9 @@ class Algorithm(ABC):
         self._loaded()
 
     def _names(self) -> dict[str, str]:
-        return dict(zip(self._base_state, self._base_state, strict=True)) | self._state
+        named = isinstance(self._state, dict)
+        own = self._state if named else compat("search_state:state_names")(type(self))
+        return dict(zip(self._base_state, self._base_state, strict=True)) | own
 
     def _check_state(self, name: str, value: Any) -> None:
         mine = getattr(self, self._names()[name])
@@ -390,11 +462,7 @@ class PopulationAlgorithm(Algorithm):
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, constraints=constraints)
-        if population < self._min_population:
-            raise ConfigError(
-                f"the population of {self.name!r} must be at least {self._min_population}, "
-                f"got {population}"
-            )
+        self._check_population(population, self._min_population)
         self._size = int(population)
         self._x: Rows = space.sample(self._size, philox(seed, f"{self.name} start"))
         self._f: Rows = np.full(self._size, math.inf)
@@ -463,11 +531,8 @@ class PopulationAlgorithm(Algorithm):
 
     def _is_plain(self, objective: Any) -> bool:
         """Return whether a native run is possible: see `Algorithm.is_native`."""
-        numbers = all(
-            not getattr(variable, "log", False) for variable in self.space.variables.values()
-        )
         native = getattr(objective, "native", None) is not None
-        return native and self._violation is None and numbers and self.space.is_only("real")
+        return native and self._violation is None and self.space.is_plain
 
     def _run_native(self, objective: int, generations: int, target: float | None) -> int:
         best_x = np.zeros(self.space.dimension) if self.best_x is None else self.best_x

@@ -47,6 +47,10 @@ class _Chains(PopulationAlgorithm):
         self._step = np.full(self._size, 0.1)  # relative to the range
         self._temperature = np.zeros(self._size)  # zero: not known yet
         self._numbers = np.flatnonzero(np.array(space.kinds) != "permutation")
+        self._min_move = np.zeros(space.dimension)  # from which on a move leads to another value
+        for name, variable in space.variables.items():
+            spacing = getattr(variable, "step", None) or float(variable.kind == "integer")
+            self._min_move[space.columns[name]] = spacing / 2
         self._orders = [
             (variable, space.columns[name])
             for name, variable in space.variables.items()
@@ -76,8 +80,7 @@ class _Chains(PopulationAlgorithm):
         low, high = self.space.lower[column], self.space.upper[column]
         kinds = np.array(self.space.kinds)[column]
         step = self._step[chains] * (high - low) * rng.standard_cauchy(chains.size)
-        # From 0.5 on, a step leads to another integer.
-        step = np.where(kinds == "integer", np.sign(step) * np.maximum(np.abs(step), 0.5), step)
+        step = np.sign(step) * np.maximum(np.abs(step), self._min_move[column])
         value = trial[chains, column] + step
         span = high - low
         value = low + np.abs((value - low + span) % (2 * span) - span)  # reflected at the bounds
@@ -96,7 +99,9 @@ class _Chains(PopulationAlgorithm):
         mine, theirs = self._keys(), self.constraints.key(f, violation)
         rise = np.where(np.isfinite(mine), theirs - np.where(np.isfinite(mine), mine, 0), -math.inf)
         rise = np.where(np.isfinite(theirs), rise, math.inf)
-        self._set_temperature(rise)
+        has_values = np.isfinite(self._f).any()  # without any, a temperature would have no unit
+        if has_values:
+            self._set_temperature(rise)
         with np.errstate(divide="ignore", over="ignore", invalid="ignore"):
             chance = np.exp(-np.maximum(rise, 0) / self._temperature)
         accepted = (rise <= 0) | (self._rng("accept").random(self._size) < np.nan_to_num(chance))
@@ -106,7 +111,8 @@ class _Chains(PopulationAlgorithm):
             violations = np.zeros(self._size) if violation is None else violation
             np.copyto(self._violation, violations, where=accepted)
         self._step = np.clip(self._step * np.exp(0.1 * (accepted - _ACCEPTED)), 1e-12, 1.0)
-        self._after(accepted)
+        if has_values:
+            self._after(accepted)
 
     def _set_temperature(self, rise: Rows) -> None:
         raise NotImplementedError
@@ -123,7 +129,10 @@ class _Chains(PopulationAlgorithm):
         rises = rise[np.isfinite(rise) & (rise > 0) & (rise < 1e290)]
         if not rises.size:
             finite = self._f[np.isfinite(self._f)]
-            rises = np.array([np.ptp(finite) / 10 if finite.size > 1 else 1.0])
+            falls = -rise[(rise < 0) & (rise > -1e290)]
+            # A single chain has no spread: its first move, or else its value, gives the unit.
+            single = falls.sum() or np.abs(finite).sum() / 10
+            rises = np.array([np.ptp(finite) / 10 if finite.size > 1 else single])
         return float(max(rises.mean(), 1e-300) / -math.log(accepted))
 
 

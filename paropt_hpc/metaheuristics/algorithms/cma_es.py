@@ -26,12 +26,13 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, worth_migrating
+from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["CMAES", "RESTARTS", "IpopCMAES", "SeparableCMAES"]
+__all__ = ["CMAES", "RESTARTS", "BipopCMAES", "IpopCMAES", "SeparableCMAES"]
 
-RESTARTS = ("none", "ipop")
+RESTARTS = ("none", "ipop", "bipop")
 
 
 @dataclass(frozen=True)
@@ -96,10 +97,13 @@ class CMAES(Algorithm):
         middle 80 % of the range; restarts after a single row use it too.
     restarts : str
         What happens when a run has converged or stagnates. ``none``: the algorithm is done.
-        ``ipop``: a new run with twice the samples (A. Auger and N. Hansen, CEC 2005).
+        ``ipop``: a new run with twice the samples (A. Auger and N. Hansen, CEC 2005). ``bipop``:
+        such runs alternate with short ones of few samples and a small sigma; each kind gets half of
+        the evaluations (N. Hansen, GECCO workshop on BBOB 2009).
     tolerance : float, optional
-        A run ends when its best values vary by no more than this over some generations; default:
-        1e-9 with restarts, 0 without.
+        A run ends when its best values vary by no more than this over some generations, in the
+        unit of the objective. Default: they agree to 15 digits. With restarts 11 digits suffice,
+        once the steps are below 1e-6 of the range.
     """
 
     _state: ClassVar[dict[str, str]] = {
@@ -111,13 +115,21 @@ class CMAES(Algorithm):
         "samples": "_samples",
         "age": "_age",
         "run": "_run",
-        "first_sigma": "_sigma0",
+        "first_sigma": "_first_sigma",
         "recent": "_recent",
         "population": "_x",
         "values": "_f",
         "immigrants": "_guests",
         "stopped": "_stopped",
+        "relative_tolerance": "_relative",
     }
+    _bipop_state: ClassVar[dict[str, str]] = {
+        "large_samples": "_large",
+        "spent": "_spent",
+        "small_run": "_small_run",
+        "run_budget": "_run_budget",
+    }
+    _added_state: ClassVar[dict[str, Any]] = {"relative_tolerance": False}
     _separable: ClassVar[bool] = False
 
     def __init__(
@@ -136,11 +148,14 @@ class CMAES(Algorithm):
         n = space.dimension
         usual = 4 + int(3 * math.log(n))
         usual += usual // 2 if restarts != "none" else 0
-        samples = usual if population is None else int(population)
-        self._tolerance = (1e-9 if restarts != "none" else 0.0) if tolerance is None else tolerance
-        if samples < 4:
-            raise ConfigError(f"population must be at least 4, got {population}")
-        if not self._tolerance >= 0:
+        self._default = usual if population is None else int(population)
+        if not self._separable:
+            self.nbytes = 5 * 8 * n * n  # the covariance matrix, its factor, and their update
+            setting = f"algorithm.name = {self.name!r} with {n} variables"
+            check_memory(self.nbytes, setting, "use 'sep-cmaes'")
+        self._check_population(self._default, 4)
+        self._tolerance, self._relative = tolerance, True
+        if tolerance is not None and not tolerance >= 0:
             raise ConfigError(f"tolerance must be at least 0, got {tolerance}")
         if not 0 < sigma <= 10:
             raise ConfigError(f"sigma must be in (0, 10], got {sigma}")
@@ -154,20 +169,22 @@ class CMAES(Algorithm):
         self._range = space.upper - space.lower
         self._streams = self._key()
         self._run = -1
+        self._large = self._default
+        self._spent = np.zeros(2, np.int64)  # evaluations of large and of small runs
         self._guests = np.empty((0, n))
         self._stopped = False
         self._x, self._f = np.empty((0, n)), np.empty(0)
-        self._begin(samples)
+        self._begin(self._default, self._sigma0, small=False, budget=0)
 
     # ---- runs ----------------------------------------------------------------------------------
 
-    def _begin(self, samples: int) -> None:
-        """Start a run."""
+    def _begin(self, samples: int, sigma: float, *, small: bool, budget: int) -> None:
+        """Start a run; a budget of 0 sets no limit."""
         n = self.space.dimension
         self._run += 1
-        self._samples = samples
+        self._samples, self._small_run, self._run_budget = samples, small, budget
         self._mean = self._first_mean()
-        self._sigma = self._sigma0
+        self._sigma = self._first_sigma = sigma
         self._c = np.ones(n) if self._separable else np.eye(n)
         self._path, self._path_sigma = np.zeros(n), np.zeros(n)
         self._age = 0
@@ -182,6 +199,22 @@ class CMAES(Algorithm):
         corners = (self.space.clip(self._start) - self.space.lower) / self._range
         return corners if self._start.ndim == 1 else corners[0] + (corners[1] - corners[0]) * drawn
 
+    def start_from(self, row: ArrayLike) -> None:
+        """Make a guess the first sample and the first mean; see `Algorithm.start_from`."""
+        super().start_from(row)
+        self._center(self._guess)
+
+    def learn_from(self, x: Rows, f: ArrayLike, violation: ArrayLike | None = None) -> None:
+        """Start at the best earlier result, unless a start is given; see `Algorithm.learn_from`."""
+        super().learn_from(x, f, violation)
+        self._earlier = None  # immigrants would be evaluated again
+        if self._guess is None and self._start is None:
+            self._center(self.best_x)
+
+    def _center(self, row: Rows | None) -> None:
+        if row is not None:
+            self._mean, self._asked = (row - self.space.lower) / self._range, None
+
     def _loaded(self) -> None:
         self._rates = _Rates.of(self.space.dimension, self._samples, self._separable)
         self._factor: Rows | None = None
@@ -191,8 +224,17 @@ class CMAES(Algorithm):
         """Start the next run, or end the algorithm."""
         if self._restarts == "none":
             self._stopped = True
+        elif self._restarts == "ipop":
+            self._begin(2 * self._samples, self._sigma0, small=False, budget=0)
+        elif self._spent[1] < self._spent[0]:
+            u = philox(self.seed, f"{self.name} small run", self._run).random(2)
+            half = 0.5 * self._large / self._default
+            samples = max(4, int(self._default * half ** (u[0] ** 2)))
+            sigma = self._sigma0 * 10 ** (-2 * u[1])
+            self._begin(samples, sigma, small=True, budget=int(self._spent[0] // 2))
         else:
-            self._begin(2 * self._samples)
+            self._large *= 2
+            self._begin(self._large, self._sigma0, small=False, budget=0)
 
     @property
     def done(self) -> bool:
@@ -211,6 +253,8 @@ class CMAES(Algorithm):
         self._z = None  # frees memory for the new samples
         self._z = z = np.empty((self._samples, n))
         kernel.normals(kernel.generation_key(self._streams, self.generation), z)
+        if self.generation == 0 and self._guess is not None:
+            z[0] = 0  # the guess is the mean
         count = min(len(self._guests), self._samples // 2)
         if count:
             z[-count:] = self._whiten(self._steps_of(self._guests[:count]))
@@ -276,6 +320,7 @@ class CMAES(Algorithm):
         if succeeded:
             self._update(order, succeeded)
         self._age += 1
+        self._spent[int(self._small_run)] += len(x)
         self._recent[:, :-1] = self._recent[:, 1:]
         middle = keys[order[min(len(order) // 2, max(succeeded - 1, 0))]]
         self._recent[:, -1] = keys[order[0]], middle
@@ -352,15 +397,17 @@ class CMAES(Algorithm):
         edges = np.abs(root if self._separable else np.diag(root))
         if not (np.isfinite(size) and edges.min() > 1e-7 * edges.max()):  # condition of 1e14
             return True
-        if size < 1e-15 * self._sigma0 or size > 1e4 * max(self._sigma0, 0.01):
+        if size < 1e-15 * self._first_sigma or size > 1e4 * max(self._first_sigma, 0.01):
             return True
         if (self._mean == self._mean + 0.2 * self._sigma * spread).any():
             return True
+        if self._run_budget and self._age * self._samples >= self._run_budget:
+            return True
         if self._age > 100 + 50 * (n + 3) ** 2 / math.sqrt(self._samples):
             return True
-        return self._is_flat(keys) or (self._age % 10 == 0 and self._stagnates(r))
+        return self._is_flat(keys, size) or (self._age % 10 == 0 and self._stagnates(r))
 
-    def _is_flat(self, keys: Rows) -> bool:
+    def _is_flat(self, keys: Rows, step: float) -> bool:
         """Return whether recent best values and the better half of sorted `keys` hardly differ."""
         window = 10 + math.ceil(30 * self.space.dimension / self._samples)
         if self._age <= window:
@@ -370,7 +417,17 @@ class CMAES(Algorithm):
         high = max(float(recent.max()), float(keys[min(self._rates.mu, len(keys) - 1)]))
         if not math.isfinite(high - low):
             return False
-        return high - low <= max(self._tolerance, 1e-15 * max(abs(low), abs(high)))
+        magnitude = max(abs(low), abs(high))
+        return high - low <= max(self._tolerated(magnitude, step), 1e-15 * magnitude)
+
+    def _tolerated(self, magnitude: float, step: float) -> float:
+        """Return the difference of values that is worth less than a restart."""
+        if self._tolerance is not None or self._restarts == "none":
+            return self._tolerance or 0.0
+        if not self._relative:
+            return 1e-9
+        # With longer steps, digits may agree only because the values have a large offset.
+        return 1e-11 * magnitude if step < 1e-6 else 0.0
 
     def _stagnates(self, recent: Rows) -> bool:
         window = recent.shape[1]
@@ -398,6 +455,9 @@ class CMAES(Algorithm):
         self._guests = np.concatenate([guests, self._guests])[: self._samples]
         self._asked = None
 
+    def _names(self) -> dict[str, str]:
+        return super()._names() | (self._bipop_state if self._restarts == "bipop" else {})
+
     def _check_state(self, name: str, value: Any) -> None:
         if name == "covariance" and value.shape != self._c.shape:
             super()._check_state(name, value)
@@ -412,6 +472,8 @@ class IpopCMAES(CMAES):
     space, seed, population, sigma, start, tolerance, constraints
         See `CMAES`.
     """
+
+    _restart_rule: ClassVar[str] = "ipop"
 
     def __init__(
         self,
@@ -430,10 +492,23 @@ class IpopCMAES(CMAES):
             population=population,
             sigma=sigma,
             start=start,
-            restarts="ipop",
+            restarts=self._restart_rule,
             tolerance=tolerance,
             constraints=constraints,
         )
+
+
+@register("bipop-cmaes")
+class BipopCMAES(IpopCMAES):
+    """CMA-ES whose restarts alternate between many and few samples.
+
+    Parameters
+    ----------
+    space, seed, population, sigma, start, tolerance, constraints
+        See `CMAES`.
+    """
+
+    _restart_rule: ClassVar[str] = "bipop"
 
 
 @register("sep-cmaes")

@@ -83,8 +83,9 @@ class AdaptivePenalty:
 
     Parameters
     ----------
-    weight : float
-        Initial weight; above 0.
+    weight : float, optional
+        Initial weight, above 0. Default: the spread of the values over the median violation, in the
+        first generation with an infeasible point, so that the units of neither matter.
     memory : int
         Number of generations considered; at least 1.
     grow, shrink : float
@@ -92,8 +93,15 @@ class AdaptivePenalty:
     """
 
     def __init__(
-        self, weight: float = 1.0, *, memory: int = 5, grow: float = 2.0, shrink: float = 1.5
+        self,
+        weight: float | None = None,
+        *,
+        memory: int = 5,
+        grow: float = 2.0,
+        shrink: float = 1.5,
     ) -> None:
+        self._unit = 0.0 if weight is None else 1.0  # of the weight; zero: not known yet
+        weight = 1.0 if weight is None else weight
         if not (weight > 0 and memory >= 1 and grow > 1 and shrink > 1 and grow != shrink):
             raise ConfigError(
                 "an adaptive penalty needs weight > 0, memory >= 1, grow > 1, shrink > 1 and "
@@ -113,23 +121,40 @@ class AdaptivePenalty:
         """Adapt the parameters to the results of a generation."""
         if violation is None or len(f) == 0:
             return
+        if not self._unit:
+            self._unit = _balancing_weight(f, violation)
+            self.weight = self._unit or self.weight
+            return
         self._recent.append(bool(violation[int(self.key(f, violation).argmin())] == 0))
         if len(self._recent) < self.memory:
             return
         if all(self._recent):
-            self.weight = max(self.weight / self.shrink, 1e-12)
+            self.weight = max(self.weight / self.shrink, 1e-12 * self._unit)
         elif not any(self._recent):
-            self.weight = min(self.weight * self.grow, 1e12)
+            self.weight = min(self.weight * self.grow, 1e12 * self._unit)
         del self._recent[0]
 
     def state_dict(self) -> dict[str, Any]:
         """Return the adapted parameters."""
-        return {"weight": self.weight, "recent": list(self._recent)}
+        return {"weight": self.weight, "unit": self._unit, "recent": list(self._recent)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the adapted parameters."""
         self.weight = float(state["weight"])
+        self._unit = float(state.get("unit", 1.0))
         self._recent = [bool(value) for value in state["recent"]]
+
+
+def _balancing_weight(f: Rows, violation: Rows) -> float:
+    """Return the weight that makes violations as large as differences of values; 0 if unknown."""
+    succeeded = np.isfinite(f)
+    violated = violation[succeeded & (violation > 0) & (violation < math.inf)]
+    if not violated.size:
+        return 0.0
+    values = f[succeeded]
+    middle = np.median(values)
+    spread = np.median(np.abs(values - middle)) or np.ptp(values) or abs(middle)
+    return float(spread / np.median(violated))
 
 
 def worth_migrating(f: Rows, violation: Rows | None) -> Rows:

@@ -14,7 +14,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import PopulationAlgorithm, 
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["MUTATIONS", "DifferentialEvolution"]
+__all__ = ["MUTATIONS", "DifferentialEvolution", "SelfAdaptiveDE"]
 
 MUTATIONS = ("rand/1", "best/1", "current-to-best/1")
 
@@ -49,7 +49,9 @@ class DifferentialEvolution(PopulationAlgorithm):
     _state: ClassVar[dict[str, str]] = {
         **PopulationAlgorithm._state,
         "control": "_control",
+        "adapts": "_adapts",
     }
+    _added_state: ClassVar[dict[str, Any]] = {"adapts": True}
     _min_population = 4
 
     def __init__(
@@ -71,14 +73,26 @@ class DifferentialEvolution(PopulationAlgorithm):
         if crossover is not None and not 0 <= crossover <= 1:
             raise ConfigError(f"crossover must be in [0, 1], got {crossover}")
         self._mutation = MUTATIONS.index(mutation)
-        self._chances = tuple(0.1 if given is None else 0.0 for given in (weight, crossover))
-        self._control = np.empty((2, self._size))  # F and CR of the members
-        self._control[0] = 0.5 if weight is None else weight
-        self._control[1] = 0.9 if crossover is None else crossover
+        self._given = weight, crossover
+        self._adapts = True  # whichever of them is not given
+        self._control = self._first_control()  # F and CR of the members
         self._drawn = self._control.copy()  # F and CR of their trials
         self._trial = np.empty_like(self._x)
         self._archive = np.empty((0, space.dimension))
         self._streams = self._key()
+
+    def _first_control(self) -> Rows:
+        weight, crossover = self._given
+        first = [[0.5 if weight is None else weight], [0.9 if crossover is None else crossover]]
+        return np.full((2, self._size), first, np.float64)
+
+    @property
+    def _chances(self) -> tuple[float, ...]:
+        """The probabilities that a trial draws a new F and a new CR."""
+        return tuple(0.1 if given is None and self._adapts else 0.0 for given in self._given)
+
+    def _draw_control(self, key: int) -> None:
+        implementation().de_control(key, self._chances, self._control, self._drawn)
 
     def _ask(self) -> Rows:
         if self.generation == 0:
@@ -86,7 +100,7 @@ class DifferentialEvolution(PopulationAlgorithm):
         kernel = implementation()
         guides = np.array([self._keys().argmin()], np.uint32)
         key = kernel.generation_key(self._streams, self.generation)
-        kernel.de_control(key, self._chances, self._control, self._drawn)
+        self._draw_control(key)
         kernel.de_trials(
             self.space.lower,
             self.space.upper,
@@ -128,3 +142,32 @@ class DifferentialEvolution(PopulationAlgorithm):
             best,
         )
         return done
+
+
+@register("jde")
+class SelfAdaptiveDE(DifferentialEvolution):
+    """jDE: the method of ``de`` at its defaults, with F and CR drawn by NumPy.
+
+    Parameters
+    ----------
+    space, seed, population, constraints
+        See `PopulationAlgorithm`; at least 4 members.
+    """
+
+    def __init__(
+        self,
+        space: Space,
+        *,
+        seed: int = 0,
+        population: int = 100,
+        constraints: Constraints | None = None,
+    ) -> None:
+        super().__init__(space, seed=seed, population=population, constraints=constraints)
+
+    def _draw_control(self, key: int) -> None:
+        u = self._rng("parameters").random((4, self._size))
+        self._drawn = np.where(u[1::2] < 0.1, [0.1 + 0.9 * u[0], u[2]], self._control)
+
+    def is_native(self, objective: Any) -> bool:
+        """Return False: native generations would draw other numbers."""
+        return False

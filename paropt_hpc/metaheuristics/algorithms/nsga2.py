@@ -216,6 +216,14 @@ class NSGA2(Genetic):
         gaps = np.flatnonzero(~survives[: self._size])
         self._fill(gaps, np.flatnonzero(survives[self._size :]), x, f, violation)
 
+    def _best_earlier(self, f: Rows) -> Array:
+        # In blocks, since sorting by more than two objectives takes quadratic time.
+        best = np.empty(0, np.intp)
+        for block in blocks(np.arange(len(f))):
+            rivals = np.concatenate([best, block])
+            best = rivals[best_first(f[rivals], None)[: max(1, self._size // 2)]]
+        return best
+
     def _check_objectives(self, f: Rows) -> None:
         if f.shape[1] != self._f.shape[1]:
             raise ValueError(f"f must have {self._f.shape[1]} objectives, got {f.shape[1]}")

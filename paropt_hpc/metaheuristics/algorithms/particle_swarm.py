@@ -16,12 +16,13 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
     Rows,
+    blocks,
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["BOUNDS", "NEIGHBOURHOODS", "ParticleSwarm", "constriction"]
+__all__ = ["BOUNDS", "NEIGHBOURHOODS", "BinarySwarm", "ParticleSwarm", "constriction"]
 
 BOUNDS = ("reflect", "absorb", "periodic")
 NEIGHBOURHOODS = ("global", "ring", "von-neumann")
@@ -71,8 +72,64 @@ def neighbours(neighbourhood: str, count: int) -> NDArray[np.uint32]:
     return np.ascontiguousarray(known, np.uint32)
 
 
+class _Swarm(PopulationAlgorithm):
+    """Base class of swarms; the members are the best positions of the particles."""
+
+    _state: ClassVar[dict[str, str]] = {
+        **PopulationAlgorithm._state,
+        "positions": "_place",
+        "velocities": "_velocity",
+    }
+    _min_population = 1
+
+    def __init__(
+        self,
+        space: Space,
+        seed: int,
+        population: int,
+        neighbourhood: str,
+        coefficients: tuple[float, float, float],
+        constraints: Constraints | None,
+    ) -> None:
+        super().__init__(space, seed=seed, population=population, constraints=constraints)
+        if not all(map(math.isfinite, coefficients)):
+            raise ConfigError(f"inertia, own and social must be finite, got {coefficients}")
+        self._neighbours = neighbours(neighbourhood, self._size)
+        self._coefficients = coefficients  # inertia, own, social
+        self._place = self._x.copy()
+        self._velocity = np.zeros_like(self._x)
+
+    def _ask(self) -> Rows:
+        return self._place
+
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+        self._select(x, f, violation, strict=self.generation > 0)
+        if x is not self._place:
+            self._place[:] = x
+        if self.best_x is None:  # all have failed: try other positions
+            self._place[:] = self._x[:] = self._drawn()
+            return
+        self._move()
+
+    def _drawn(self) -> Rows:
+        """Return random positions."""
+        return self.space.sample(self._size, self._rng("drawn"))
+
+    def _move(self) -> None:
+        """Move the particles."""
+        raise NotImplementedError
+
+    def _replaced(self, places: Array) -> None:
+        self._place[places] = self._x[places]
+
+    def _admit_earlier(self, x: Rows, f: Rows) -> None:
+        positions = self._place.copy()  # the particles only remember these points
+        self.inject(x, f)
+        self._place = positions
+
+
 @register("pso")
-class ParticleSwarm(PopulationAlgorithm):
+class ParticleSwarm(_Swarm):
     """A particle swarm; its members are the best positions of the particles.
 
     Parameters
@@ -90,13 +147,6 @@ class ParticleSwarm(PopulationAlgorithm):
         enters again at the opposite bound (``periodic``).
     """
 
-    _state: ClassVar[dict[str, str]] = {
-        **PopulationAlgorithm._state,
-        "positions": "_place",
-        "velocities": "_velocity",
-    }
-    _min_population = 1
-
     def __init__(
         self,
         space: Space,
@@ -111,32 +161,18 @@ class ParticleSwarm(PopulationAlgorithm):
         bounds: str = "reflect",
         constraints: Constraints | None = None,
     ) -> None:
-        super().__init__(space, seed=seed, population=population, constraints=constraints)
-        self._coefficients = float(inertia), float(own), float(social)
-        if not all(map(math.isfinite, self._coefficients)):
-            raise ConfigError(f"inertia, own and social must be finite, got {self._coefficients}")
-        self._neighbours = neighbours(neighbourhood, self._size)
+        coefficients = float(inertia), float(own), float(social)
+        super().__init__(space, seed, population, neighbourhood, coefficients, constraints)
         if bounds not in BOUNDS:
             raise ConfigError(f"bounds must be one of {', '.join(BOUNDS)}, got {bounds!r}")
         if not speed_limit > 0:
             raise ConfigError(f"speed_limit must be above 0, got {speed_limit}")
         self._bounds = BOUNDS.index(bounds)
         self._fastest = np.minimum(speed_limit, 1e300) * (space.upper - space.lower)
-        self._place = self._x.copy()
-        self._velocity = np.zeros_like(self._x)
         self._guide = np.empty(self._size, np.uint32)
         self._streams = self._key()
 
-    def _ask(self) -> Rows:
-        return self._place
-
-    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
-        self._select(x, f, violation, strict=self.generation > 0)
-        if x is not self._place:
-            self._place[:] = x
-        if self.best_x is None:  # all have failed: try other positions
-            self._place[:] = self._x[:] = self.space.sample(self._size, self._rng("drawn"))
-            return
+    def _move(self) -> None:
         kernel = implementation()
         kernel.swarm_move(
             self.space.lower,
@@ -152,9 +188,6 @@ class ParticleSwarm(PopulationAlgorithm):
             self._velocity,
             self._guide,
         )
-
-    def _replaced(self, places: Array) -> None:
-        self._place[places] = self._x[places]
 
     def is_native(self, objective: Any) -> bool:
         """See `Algorithm.is_native`."""
@@ -181,3 +214,66 @@ class ParticleSwarm(PopulationAlgorithm):
             best,
         )
         return done
+
+
+@register("binary-pso")
+class BinarySwarm(_Swarm):
+    """A swarm of bit strings; a velocity is the log-odds of a 1.
+
+    J. Kennedy and R. C. Eberhart, "A discrete binary version of the particle swarm algorithm", SMC
+    1997. For spaces of `Binary` variables only.
+
+    Parameters
+    ----------
+    space, seed, population, constraints
+        See `PopulationAlgorithm`.
+    neighbourhood : str
+        As for ``pso``.
+    inertia, own, social : float
+        w, c1 and c2.
+    speed_limit : float
+        Largest log-odds: the smaller, the more bits flip at random.
+    """
+
+    def __init__(
+        self,
+        space: Space,
+        *,
+        seed: int = 0,
+        population: int = 100,
+        neighbourhood: str = "ring",
+        inertia: float = 1.0,
+        own: float = 2.0,
+        social: float = 2.0,
+        speed_limit: float = 4.0,
+        constraints: Constraints | None = None,
+    ) -> None:
+        if not space.is_only("binary"):
+            raise ConfigError("'binary-pso' needs a space of Binary variables; use 'ga' or 'pso'")
+        if not speed_limit > 0:
+            raise ConfigError(f"speed_limit must be above 0, got {speed_limit}")
+        coefficients = inertia, own, social
+        super().__init__(space, seed, population, neighbourhood, coefficients, constraints)
+        self._limit = speed_limit
+        for rows in (self._x, self._place):
+            np.rint(rows, out=rows)
+
+    def _drawn(self) -> Rows:
+        return np.rint(super()._drawn())
+
+    def _move(self) -> None:
+        inertia, own, social = self._coefficients
+        keys, rng = self._keys(), self._rng()
+        if self._neighbours.shape[1] == 0:
+            guide = np.full(self._size, keys.argmin())
+        else:
+            best = keys[self._neighbours].argmin(axis=1)
+            guide = self._neighbours[np.arange(self._size), best]
+        parts = (blocks(part) for part in (self._x, guide, self._place, self._velocity))
+        for mine, guides, place, velocity in zip(*parts, strict=True):
+            velocity *= inertia
+            velocity += own * rng.random(place.shape) * (mine - place)
+            velocity += social * rng.random(place.shape) * (self._x[guides] - place)
+            np.clip(velocity, -self._limit, self._limit, out=velocity)
+            odds = 1 / (1 + np.exp(-velocity))
+            place[:] = rng.random(place.shape) < odds

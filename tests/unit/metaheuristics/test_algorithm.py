@@ -24,10 +24,12 @@ from paropt_hpc.metaheuristics.islands.migration import emigrants
 
 SPACE = Space(Real(-3, 5, size=4))
 REAL = [
+    "bipop-cmaes",
     "cmaes",
     "de",
     "ga",
     "ipop-cmaes",
+    "jde",
     "lshade",
     "pso",
     "sa",
@@ -37,7 +39,7 @@ REAL = [
 OPTIONS = {"lshade": {"population": 30, "budget": 4000}, "sa": {"steps": 800}}
 # Slow algorithms, and the factor on their number of generations.
 LONGER = {"sa": 10, "tempering": 10}
-OTHERS = {"nsga2"}  # tested in other files
+OTHERS = {"binary-pso", "mmas", "nsga2"}  # tested in other files
 
 
 def sphere(x):
@@ -217,7 +219,7 @@ def test_only_feasible_members_emigrate(name):
 NUMBERS, BITS, ORDER = Real(-3, 5, size=30), Binary(size=30), Permutation(30)
 LARGE = [
     *[(n, NUMBERS) for n in ("de", "ga", "pso", "sa", "cmaes", "sep-cmaes", "nsga2")],
-    *[(n, BITS) for n in ("ga", "nsga2")],
+    *[(n, BITS) for n in ("ga", "binary-pso", "nsga2")],
     ("ga", ORDER),
     ("lshade", NUMBERS),
 ]

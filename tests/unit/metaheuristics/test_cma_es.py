@@ -5,7 +5,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Space, function, make
 
 
-@pytest.mark.parametrize("name", ["cmaes", "ipop-cmaes"])
+@pytest.mark.parametrize("name", ["cmaes", "bipop-cmaes"])
 def test_narrow_valleys_and_bad_conditions(name):
     d = 10
     scale = 10.0 ** (6 * np.arange(d) / (d - 1))
@@ -39,12 +39,24 @@ def test_a_run_ends_by_itself_and_restarts_continue():
     alone.advance(sphere, 5000)
     assert alone.done
     assert alone.evaluations < 5000
-    algorithm, seen = make("ipop-cmaes", sphere.space(3), seed=1), set()
-    while algorithm.evaluations < 20000:
-        seen.add(algorithm.population_size)
-        algorithm.advance(sphere, 1)
-    assert not algorithm.done
-    assert {10, 20, 40} <= seen
+    for name, sizes in [("ipop-cmaes", {10, 20, 40}), ("bipop-cmaes", {10, 20})]:
+        algorithm, seen = make(name, sphere.space(3), seed=1), set()
+        while algorithm.evaluations < 20000:
+            seen.add(algorithm.population_size)
+            algorithm.advance(sphere, 1)
+        assert not algorithm.done
+        assert sizes <= seen
+
+
+def test_bipop_shares_the_evaluations():
+    rastrigin = function("rastrigin")
+    algorithm = make("bipop-cmaes", rastrigin.space(5), seed=3)
+    while algorithm.evaluations < 30000:
+        algorithm.advance(rastrigin, 1)
+    large, small = algorithm.state_dict()["spent"]
+    assert large + small == algorithm.evaluations
+    assert small > 0.2 * large
+    assert algorithm.best_f < 1e-8
 
 
 def test_runs_start_at_the_given_point():

@@ -57,11 +57,25 @@ def test_real_algorithms_search_mixed_spaces_too(name):
     assert algorithm.best_f < 4
 
 
-def test_one_max():
+def test_a_binary_swarm_that_has_failed_restarts_at_new_points():
+    swarm = make("binary-pso", Space(Binary(40)), seed=1, population=5)
+    first = swarm.ask().copy()
+    swarm.tell(first, np.full(5, np.nan))
+    assert (swarm.ask() != first).any(axis=1).all()
+    assert set(np.unique(swarm.ask())) == {0, 1}
+
+
+@pytest.mark.parametrize("name", ["ga", "binary-pso"])
+def test_one_max(name):
     space = Space(Binary(size=40))
-    algorithm = make("ga", space, seed=1, population=40)
+    algorithm = make(name, space, seed=1, population=40)
     algorithm.advance(lambda x: (~space.decode_batch(x)).sum(axis=1).astype(float), 120)
     assert algorithm.best_f == 0
+
+
+def test_binary_swarm_needs_bits():
+    with pytest.raises(ConfigError, match="needs a space of Binary"):
+        make("binary-pso", Space(Real(0, 1)))
 
 
 @pytest.mark.parametrize("elite", [0, 1, 5])
