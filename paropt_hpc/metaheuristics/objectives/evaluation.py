@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextvars import copy_context
 from enum import IntEnum
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
@@ -22,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError, EvaluationError
+from paropt_hpc.metaheuristics.objectives.numbering import ROWS, RUNNING
 
 __all__ = [
     "SKIPPED",
@@ -37,7 +39,7 @@ __all__ = [
 
 Rows = NDArray[np.float64]
 _FLOATS = (float, np.float64)
-_TEXT = 300  # maximum length of a cause, in characters
+_TEXT = 500  # maximum length of a cause, in characters
 SKIPPED = 255  # instead of a `Status`: not evaluated, because the run is stopping
 
 
@@ -66,6 +68,18 @@ _LABELS = dict(
         strict=True,
     )
 )
+
+
+class NotFinite(float):
+    """NaN or infinity as the value of an objective, with the cause to record for the failure."""
+
+    cause: str
+
+    def __new__(cls, value: float, cause: str = "") -> "NotFinite":
+        """Attach a cause to a value."""
+        number = super().__new__(cls, value)
+        number.cause = cause
+        return number
 
 
 class Results(NamedTuple):
@@ -223,8 +237,11 @@ class Scalar:
         f = np.full(m if self._width == 1 else (m, self._width), np.nan)
         status = np.zeros(m, np.uint8)
         texts: dict[int, str] = {}
+        is_numbered = ROWS.get() is not None
         with self._alarm:
             for i in range(m):
+                if is_numbered:
+                    RUNNING.set(i)
                 begun = 0.0 if self.observer is None else time.perf_counter()
                 value, code, text = self._try(rows[i])
                 if code and self.retries:
@@ -248,7 +265,9 @@ class Scalar:
         f, status = np.full((m, self._width), np.nan), np.full(m, SKIPPED, np.uint8)
         texts: dict[int, str] = {}
         with ThreadPoolExecutor(self.threads) as pool:
-            places = {pool.submit(self._timed, row): i for i, row in enumerate(x)}
+            places = {
+                pool.submit(copy_context().run, self._timed, row, i): i for i, row in enumerate(x)
+            }
             try:
                 for future in as_completed(places):
                     if future.cancelled():
@@ -274,7 +293,8 @@ class Scalar:
         if hasattr(self.function, "close"):
             self.function.close()
 
-    def _timed(self, row: Rows) -> tuple[Any, int, str, float]:
+    def _timed(self, row: Rows, index: int) -> tuple[Any, int, str, float]:
+        RUNNING.set(index)
         begun = time.perf_counter()
         value, code, text = self._again(row, *self._try(row.copy()))
         return value, code, text, time.perf_counter() - begun
@@ -347,7 +367,7 @@ class Vectorised:
         shape = (len(x),) if self._width == 1 else (len(x), self._width)
         try:
             f = np.array(self.function(read_only(x)), np.float64)
-            if f.shape != shape:
+            if f.shape not in (shape, (len(x), self._width)):
                 raise ValueError(f"the function returned shape {f.shape}, expected {shape}")
         except (Exception, SystemExit):
             return self._single(x)
@@ -366,6 +386,8 @@ def as_objective(function: Any) -> Objective:
     """Return an objective unchanged, and a plain function of one row as a `Scalar`."""
     if hasattr(function, "outputs") and hasattr(function, "repeatable"):
         return function
+    if getattr(function, "native", None) is not None:  # compiled, and takes all rows
+        return Vectorised(function, repeatable=getattr(function, "repeatable", True))
     if not callable(function):
         raise TypeError(f"an objective must be callable, got {type(function).__name__}")
     return Scalar(function)
@@ -378,19 +400,21 @@ def checked_value(value: Any, outputs: int) -> tuple[Any, int, str]:
     shape = () if outputs == 1 else (outputs,)
     try:
         array = np.asarray(value)
-        if array.shape != shape:
+        if array.squeeze().shape != shape:
             wanted = "a number" if outputs == 1 else f"shape {shape}"
             return None, Status.SHAPE, f"returned shape {array.shape}, expected {wanted}"
         if array.dtype.kind not in "fiub":
             raise TypeError
-        number = array.astype(np.float64)
+        number = array.astype(np.float64).reshape(shape)
     except (TypeError, ValueError):
         return None, Status.SHAPE, f"returned {type(value).__name__}, expected a number"
+    if np.isfinite(number).all():
+        return number, 0, ""
+    values = value if isinstance(value, list) else [value]
+    cause = next((one.cause for one in values if isinstance(one, NotFinite)), "")
     if np.isnan(number).any():
-        return None, Status.NAN, "returned NaN"
-    if np.isinf(number).any():
-        return None, Status.INFINITE, f"returned {number}"
-    return number, 0, ""
+        return None, Status.NAN, cause or "returned NaN"
+    return None, Status.INFINITE, cause or f"returned {number}"
 
 
 def read_only(x: Rows) -> Rows:

@@ -1,61 +1,75 @@
 """Evaluation by an external program, such as a simulation."""
 
 import contextlib
-import os
-import re
-import shlex
+import itertools
+import logging
+import math
 import shutil
-import string
-import subprocess
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
+from paropt_hpc.metaheuristics.objectives.command import Command
+from paropt_hpc.metaheuristics.objectives.deck import Deck, Paths, is_inside
+from paropt_hpc.metaheuristics.objectives.evaluation import NotFinite
+from paropt_hpc.metaheuristics.objectives.numbering import evaluation_name
+from paropt_hpc.metaheuristics.objectives.originals import Originals, version
 from paropt_hpc.metaheuristics.objectives.placement import Place, Placement, Shares
+from paropt_hpc.metaheuristics.objectives.printed_numbers import Comma
+from paropt_hpc.metaheuristics.objectives.processes import Processes
+from paropt_hpc.metaheuristics.objectives.result import Reading, ResultReader
+from paropt_hpc.metaheuristics.objectives.template import Template, placeholder_values
 
-__all__ = ["Program"]
+__all__ = ["FIRST_RESULT", "STREAMS", "Program"]
 
-# Not the "inf" of "information", nor the 2 of "step2" or of "1.0.2"; Fortran writes 1.5D-3.
-_NUMBER = re.compile(
-    r"(?:[-+]|(?<![\w.]))(?:(?:\d+\.?\d*|\.\d+)(?:[ed][-+]?\d+)?|(?:nan|inf(?:inity)?)(?!\w))",
-    re.IGNORECASE,
-)
+_LOG = logging.getLogger(__name__)
+#: logs the first result and the first failure of each process
+FIRST_RESULT = logging.getLogger("paropt_hpc.first_result")
+#: the files with standard output and error; a program's `*.txt` or `*.log` must not match them
+STREAMS = ("paropt.stdout", "paropt.stderr")
 
-# Kills a process group when its standard input closes, as it does when this process is killed.
-# Only after SIGTERM, srun also ends its job step, which would keep its cores.
-_GUARD = 'read -r _; [ "$1" = srun ] && kill "$0" && sleep 2; kill -s KILL -- "-$0"'
-_SLURM = ("srun:", "slurmstepd")  # the last lines after a failure are theirs
-_LONG = 100  # maximum length of an output in a message
+
+class _Templates(NamedTuple):
+    words: list[Template]
+    files: dict[Path, Template]
 
 
 class Program:
     """A function of one row that runs a program and reads its result.
 
     Use it in place of a Python function: ``Scalar(Program("./simulate {x0} {x1}"))``, with any
-    evaluator. The program starts in a new folder for each evaluation. Its environment has no
-    variables of the MPI launcher, so that it may be an MPI program itself.
+    evaluator. The program starts in a new folder for each evaluation, where its output goes to
+    ``paropt.stdout`` and ``paropt.stderr``. Its environment has no variables of the MPI launcher,
+    so that it may be an MPI program itself.
 
     Parameters
     ----------
     command : str
         Split into words as by a shell, but run without one. Placeholders in braces are ``x0``,
         ``x1``, ... for the numbers of the row, or the names of the variables if `decode` returns a
-        dict, and ``folder`` for the folder of the evaluation. Formats such as ``{x0:.3f}`` work;
-        by default numbers have full precision. Relative paths of existing files become absolute,
-        as do those of folders if they contain a slash: ``sim.py``, ``meshes/``, ``--data=a.csv``.
+        dict, and ``folder`` for the folder of the evaluation; other braces stay. Formats such as
+        ``{x0:.3f}`` work; by default numbers have full precision. The names of the files below mean
+        the folder of the evaluation. Other relative paths of existing files become absolute, as do
+        those of folders if they contain a slash: ``sim.py``, ``meshes/``, ``--data=a.csv``.
     inputs : mapping of str to str, optional
-        Files to write to the folder first: name to template, with the same placeholders.
+        Files to write to the folder first: name to text, with the same placeholders.
+    templates, copies, links : sequence of paths, or mapping of name to path, optional
+        Files and folders to put there: with placeholders replaced, copied, or linked.
     output : str, optional
         The file in the folder with the result; default: standard output.
     outputs : int
-        How many numbers to read, from the end of the last line that has enough.
+        How many numbers to read; by default from the end of the last line that has enough.
+    label, pattern, json_key : str or sequence of str, optional
+        Read the numbers after this text, in the groups of this regular expression, or at this key,
+        such as ``fit.loss``. The last occurrence counts. A sequence has one for each number.
+    comma : {"decimal", "thousands", "separator"}, optional
+        What the comma in ``1,234`` means; by default such a result is a failure.
     time_limit : float, optional
         Seconds until the program and all its child processes are killed.
     folder : str or Path, optional
@@ -76,7 +90,7 @@ class Program:
     TimeoutError
         If the program took longer than `time_limit`.
     RuntimeError
-        If the program failed, with the last line of its errors, or printed too few numbers.
+        With a line of its output, if the program failed, or its result is missing or unclear.
     """
 
     repeatable = False
@@ -86,8 +100,15 @@ class Program:
         command: str,
         *,
         inputs: Mapping[str, str] | None = None,
+        templates: Paths = (),
+        copies: Paths = (),
+        links: Paths = (),
         output: str | None = None,
         outputs: int = 1,
+        label: str | Sequence[str] | None = None,
+        pattern: str | Sequence[str] | None = None,
+        json_key: str | Sequence[str] | None = None,
+        comma: Comma | None = None,
         time_limit: float | None = None,
         folder: str | Path | None = None,
         keep: str = "none",
@@ -96,224 +117,172 @@ class Program:
         shares: Shares | None = None,
         ranks: str | None = None,
     ) -> None:
-        self._placement, self._shares, self._ranks = placement, shares or Shares(), ranks
-        self._running: set[subprocess.Popen[bytes]] = set()  # the guards of the running programs
         if keep not in ("failed", "all", "none"):
             raise ConfigError(f"keep must be failed, all or none, got {keep!r}")
         if time_limit is not None and not time_limit > 0:
             raise ConfigError(f"time_limit must be above 0 s, got {time_limit}")
-        self._words = _split(command)
-        self._inputs = dict(inputs or {})
-        self._output = output
-        self._outputs = outputs
-        self._time_limit = time_limit
+        self._placement, self._shares, self._ranks = placement, shares or Shares(), ranks
         self._folder = Path(folder).absolute() if folder is not None else None
-        self._keep = keep
-        self._decode = decode
-        for template in (*self._words, *self._inputs.values()):
-            _check_template(template)
-        for name in map(Path, self._inputs):
-            if name.is_absolute() or ".." in name.parts:
-                raise ConfigError(
-                    f"inputs must be files in the folder of the run, got {str(name)!r}"
-                )
+        self._keep, self._decode = keep, decode
+        files = {"templates": templates, "copies": copies, "links": links}
+        self.deck = Deck(inputs or {}, **files, output=output, folder=self._folder)
+        self._command = Command(command, self.deck)
+        self._reader = ResultReader(
+            outputs, label=label, pattern=pattern, json_key=json_key, comma=comma
+        )
+        self._processes = Processes(time_limit)
+        linked = [one.source for one in self.deck.files.values() if one.kind == "links"]
+        exposed = filter(None, [*self._command.originals, *linked, self.deck.output])
+        self._originals = Originals([path.absolute() for path in exposed], self._folder)
+        self._parsed: dict[tuple[str, ...], _Templates] = {}  # by the names of the values
+        self._first = {"read": True, "failed:": True}
 
     def check(self, row: NDArray[np.float64]) -> None:
-        """Check that the values of a row fill all placeholders; starts no program.
+        """Check that the values of a row fit the placeholders; starts no program.
+
+        Logs a warning if a variable has no placeholder, or a placeholder no variable.
 
         Raises
         ------
         ConfigError
-            If a placeholder is unknown, or its format does not fit the value.
+            If both is the case, as after a typing error, or if a format does not fit its value.
         """
-        values = self._values(row) | {"folder": _Text(Path())}
-        for template in (*self._words, *self._inputs.values()):
-            try:
-                _filled(template, values)
-            except RuntimeError as error:
-                raise ConfigError(str(error)) from None
-            except (ValueError, TypeError, AttributeError) as error:
-                raise ConfigError(f"cannot fill {template!r}: {error}") from None
+        variables = self._variables(row)
+        try:
+            values, templates = self._templates(variables, Path())
+            for template in (*templates.words, *templates.files.values()):
+                template.fill(values)
+        except RuntimeError as error:
+            raise ConfigError(str(error)) from None
+        if unused := self._unused(variables, templates):
+            _LOG.warning("the program does not get %s: no placeholder uses it", ", ".join(unused))
+        inline = [one for name, one in templates.files.items() if not self.deck.files[name].source]
+        if unknown := [text for one in (*templates.words, *inline) for text in one.unknown]:
+            _LOG.warning("%s is no variable, so the program gets it as it is", unknown[0])
+        if (output := self.deck.output) is not None and not is_inside(output):
+            _LOG.warning(
+                "all evaluations share objective.output = %r, so parallel ones may read each "
+                "other's results; name a file in the folder of the evaluation", str(output),
+            )  # fmt: skip
 
     def __call__(self, row: NDArray[np.float64]) -> Any:
         """Run the program for a row."""
-        if self._folder is not None:
-            self._folder.mkdir(parents=True, exist_ok=True)
-        folder = Path(tempfile.mkdtemp(prefix="evaluation-", dir=self._folder)).absolute()
-        good = False
+        folder, good = self._new_folder(), False
+        kept = "" if self._keep == "none" else f"; see {Path(*folder.parts[-2:])}"
         try:
-            value = self._run(row, folder)
-            good = True
-            return value
+            reading = self.run(self.prepare(row, folder), row, folder)
+            good = all(map(math.isfinite, reading.values))
+        except (RuntimeError, TimeoutError) as error:
+            self._log_first("failed:", f"{error}{kept}")
+            raise type(error)(f"{error}{kept}") from None
         finally:
             if self._keep == "none" or (self._keep == "failed" and good):
                 shutil.rmtree(folder, ignore_errors=True)
+        self._log_first("read", str(reading))
+        values = [
+            value if math.isfinite(value) else NotFinite(value, f"read {reading}{kept}")
+            for value in reading.values
+        ]
+        return values[0] if len(values) == 1 else values
 
-    def _run(self, row: NDArray[np.float64], folder: Path) -> Any:
-        values = self._values(row) | {"folder": _Text(folder)}
-        for name, template in self._inputs.items():
-            path = folder / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(_filled(template, values), encoding="utf-8")
-        command = [_filled(word, values) for word in self._words]
-        with self._place(values) as (launcher, variables):
-            printed = self._finish([*launcher, *command], folder, variables)
-        if self._output is None:
-            return _numbers(printed, self._outputs, "its output")
-        try:
-            text = (folder / self._output).read_text(encoding="utf-8", errors="replace")
-        except OSError as error:
-            raise RuntimeError(f"the program left no {self._output}: {error.strerror}") from None
-        return _numbers(text, self._outputs, self._output)
+    def prepare(self, row: NDArray[np.float64], folder: Path) -> list[str]:
+        """Write the input files for a row to an empty folder, and return the command."""
+        values, templates = self._templates(self._variables(row), folder)
+        self.deck.write(folder, templates.files, values)
+        return [word.fill(values) for word in templates.words]
+
+    def run(self, command: list[str], row: NDArray[np.float64], folder: Path) -> Reading:
+        """Run what `prepare` has returned, and read the result."""
+        output = self.deck.output
+        before = None if output is None or is_inside(output) else version(folder / output)
+        with (folder / STREAMS[0]).open("w+b") as out, (folder / STREAMS[1]).open("w+b") as err:
+            try:
+                with self._place(row) as (launcher, variables):
+                    self._processes.run([*launcher, *command], folder, variables, (out, err))
+                if output is not None:
+                    return self._read_file(folder, output, before)
+                return self._reader.read(out, "standard output")
+            except RuntimeError as error:
+                raise RuntimeError(f"{error}{self._hint(folder)}") from None
+            finally:
+                self._originals.save_changed()
 
     def close(self) -> None:
         """Kill the running programs and their child processes."""
-        guards = tuple(self._running)
-        for guard in guards:
-            assert guard.stdin is not None
-            guard.stdin.close()
-        for guard in guards:
-            guard.wait()
+        self._processes.close()
 
-    def _finish(self, command: list[str], folder: Path, variables: dict[str, str]) -> str:
-        """Run a command and return its standard output."""
-        with (
-            subprocess.Popen(
-                command,
-                cwd=folder,
-                env=without_launcher(dict(os.environ)) | variables,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                text=True,
-                errors="replace",
-                start_new_session=True,
-            ) as process,
-            self._guard(process.pid, command[0]),
-        ):
-            try:
-                printed, complaints = process.communicate(timeout=self._time_limit)
-            except subprocess.TimeoutExpired:
-                raise TimeoutError(f"the program took longer than {self._time_limit} s") from None
-        if process.returncode:
-            lines = [line.strip() for line in complaints.splitlines() if line.strip()]
-            own = [line for line in lines if not line.startswith(_SLURM)]
-            last = (own or lines or [""])[-1]
-            raise RuntimeError(f"the program ended with status {process.returncode}: {last}")
-        return printed
+    def _read_file(self, folder: Path, name: Path, before: tuple[int, int] | None) -> Reading:
+        if before is not None and version(folder / name) == before:
+            raise RuntimeError(f"the program has not written {name}, which is from an earlier run")
+        try:
+            with (folder / name).open("rb") as file:
+                return self._reader.read(file, str(name))
+        except OSError as error:
+            raise RuntimeError(f"the program left no {name}: {error.strerror}") from None
 
-    @contextlib.contextmanager
-    def _guard(self, group: int, name: str) -> Iterator[None]:
-        """Kill a program and its child processes at the end of the context.
+    def _hint(self, folder: Path) -> str:
+        missing = [name for name in self._command.left_behind if not (folder / name).exists()]
+        return f"; if {missing[0]} is an input, list it in objective.copies" if missing else ""
 
-        They are killed as well if this process ends before, whatever has ended it.
-        """
-        with subprocess.Popen(
-            ["sh", "-c", _GUARD, str(group), name],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
-            start_new_session=True,
-        ) as guard:
-            self._running.add(guard)
-            try:
-                yield
-            finally:
-                self._running.discard(guard)
+    def _log_first(self, event: str, text: str) -> None:
+        if self._first.pop(event, False):  # atomic, so that only one thread logs
+            name = (evaluation_name() or "the first evaluation").replace("-", " ")
+            FIRST_RESULT.info("%s %s %s", name, event, text)
 
-    def _place(self, values: Mapping[str, Any]) -> AbstractContextManager[Place]:
+    def _new_folder(self) -> Path:
+        name = evaluation_name()
+        if self._folder is not None:
+            self._folder.mkdir(parents=True, exist_ok=True)
+            for attempt in itertools.count(1) if name else ():
+                folder = self._folder / (f"{name}" if attempt == 1 else f"{name}.{attempt}")
+                with contextlib.suppress(FileExistsError):
+                    folder.mkdir()
+                    return folder
+        return Path(
+            tempfile.mkdtemp(prefix=f"{name or 'evaluation'}-", dir=self._folder)
+        ).absolute()
+
+    def _place(self, row: NDArray[np.float64]) -> AbstractContextManager[Place]:
         """Wait for the resources of a run."""
         shares = self._shares
         if self._ranks is not None:
-            shares = shares._replace(ranks=int(str(values[self._ranks])))
+            shares = shares._replace(ranks=int(self._variables(row)[self._ranks]))
         if self._placement is None:
             return contextlib.nullcontext(Place([], {}))
         if self._placement.capacity(shares) < 1:
             raise RuntimeError(f"there are not enough resources for {shares}")
         return self._placement.place(shares)
 
-    def _values(self, row: NDArray[np.float64]) -> dict[str, Any]:
+    def _variables(self, row: NDArray[np.float64]) -> dict[str, Any]:
         decoded = self._decode(row) if self._decode is not None else row
         if isinstance(decoded, dict):
-            return {name: _Text(value) for name, value in decoded.items()}
-        return {f"x{i}": _Text(value) for i, value in enumerate(np.atleast_1d(decoded).tolist())}
+            return decoded
+        return {f"x{i}": value for i, value in enumerate(np.atleast_1d(decoded).tolist())}
 
+    def _templates(
+        self, variables: dict[str, Any], folder: Path
+    ) -> tuple[dict[str, Any], _Templates]:
+        """Return the values of all placeholders, and the templates for them."""
+        values = {"folder": str(folder)} | placeholder_values(variables)
+        if (names := tuple(values)) not in self._parsed:
+            words = [Template(word, values, doubled=True) for word in self._command.words]
+            templates = _Templates(words, self.deck.templates(values))
+            unknown = [text for one in (*words, *templates.files.values()) for text in one.unknown]
+            if unknown and (unused := self._unused(variables, templates)):
+                raise RuntimeError(
+                    f"the program is given {unknown[0]}, but the variables are only "
+                    f"{', '.join(variables)}, and no placeholder uses {unused[0]}"
+                )
+            self._parsed[names] = templates
+        return values, self._parsed[names]
 
-class _Text:
-    """A value in a template; vectors are joined by spaces."""
-
-    def __init__(self, value: Any) -> None:
-        self._value = value
-
-    def __str__(self) -> str:
-        return format(self)
-
-    def __format__(self, spec: str) -> str:
-        if isinstance(self._value, list | tuple | np.ndarray):
-            return " ".join(
-                format(_Text(value), spec) for value in np.asarray(self._value).tolist()
-            )
-        if spec:
-            return format(self._value, spec)
-        return repr(self._value) if isinstance(self._value, float) else str(self._value)
-
-
-def _split(command: str) -> list[str]:
-    try:
-        words = shlex.split(command)
-    except ValueError as error:
-        raise ConfigError(f"command {command!r} cannot be split: {error}") from None
-    if not words:
-        raise ConfigError("command must name a program, got nothing")
-    # The program starts in another folder, where relative names would mean nothing.
-    words = [_absolute(word) for word in words]
-    if "{" not in words[0] and shutil.which(words[0]) is None:
-        if Path(words[0]).is_file():
-            raise ConfigError(
-                f"{words[0]} is not executable: use chmod +x, or name its interpreter"
-            )
-        raise ConfigError(f"there is no program {words[0]!r}; give its path")
-    return words
-
-
-def _absolute(word: str) -> str:
-    """Make the path absolute that a word is, or has after its first equals sign."""
-    for start in (0, word.find("=") + 1):
-        path = Path(word[start:])
-        with contextlib.suppress(OSError):  # a word too long for a name
-            # Without a slash, a folder may have the name of an argument by chance.
-            found = path.is_file() or ("/" in word[start:] and path.is_dir())
-            if found and not path.is_absolute():
-                return f"{word[:start]}{path.absolute()}{'/' * word.endswith('/')}"
-    return word
-
-
-def _check_template(template: str) -> None:
-    try:
-        list(string.Formatter().parse(template))
-    except ValueError as error:
-        raise ConfigError(
-            f"bad braces in {template!r}: {error}; double them for literal braces"
-        ) from None
-
-
-def _filled(template: str, values: dict[str, Any]) -> str:
-    try:
-        return template.format_map(values)
-    except (KeyError, IndexError) as error:
-        raise RuntimeError(
-            f"the program is given {{{error.args[0]}}}, but the variables are only "
-            f"{', '.join(name for name in values if name != 'folder')}"
-        ) from None
-
-
-def _numbers(text: str, count: int, source: str) -> Any:
-    for line in reversed(text.splitlines()):
-        found = _NUMBER.findall(line)
-        if len(found) >= count:
-            numbers = [float(word.lower().replace("d", "e")) for word in found[-count:]]
-            return numbers[0] if count == 1 else numbers
-    wanted = "a number" if count == 1 else f"{count} numbers"
-    last = next((line.strip() for line in reversed(text.splitlines()) if line.strip()), "")
-    end = f"it ends with {last[-_LONG:]!r}" if last else "it is empty"
-    raise RuntimeError(f"{source} has no line with {wanted}; {end}")
+    def _unused(self, variables: dict[str, Any], templates: _Templates) -> list[str]:
+        """Return the variables and the elements of vectors that do not reach the program."""
+        used = {name for one in (*templates.words, *templates.files.values()) for name in one.used}
+        unused = []
+        for name, value in variables.items():
+            if name not in used and name != self._ranks:
+                *elements, _ = placeholder_values({name: value})
+                missing = [element for element in elements if element not in used]
+                unused += [name] if missing == elements else missing
+        return unused

@@ -62,7 +62,7 @@ def test_every_kind_of_number_is_accepted(value):
     assert (done.f[0], done.status[0]) == (float(value), Status.OK)
 
 
-@pytest.mark.parametrize("value", ["1", [1.0], 1j, {}, 10**400, np.array([1.0])])
+@pytest.mark.parametrize("value", ["1", [1.0, 2.0], 1j, {}, 10**400, np.array([])])
 def test_other_values_are_failures(value):
     assert Scalar(lambda row: value)(ROWS[:1]).status[0] == Status.SHAPE
 
@@ -208,3 +208,9 @@ def test_the_error_at_the_end_names_numbers_and_cause():
     again.load_state_dict(tally.state_dict())
     assert again.failures == tally.failures
     assert again.exhausted
+
+
+@pytest.mark.parametrize("value", [[1.5], (1.5,), np.array([1.5]), np.array([[1.5]])])
+def test_an_array_of_one_number_is_that_number(value):
+    assert Scalar(lambda row: value)(ROWS[:2]).f.tolist() == [1.5, 1.5]
+    assert Vectorised(lambda x: [value] * len(x))(ROWS[:2]).f.tolist() == [1.5, 1.5]

@@ -203,7 +203,7 @@ def test_a_second_ctrl_c_ends_the_programs_at_once():
     objective = Scalar(program, threads=2)
 
     def interrupt():
-        while len(program._running) < 2:
+        while len(program._processes._guards) < 2:
             time.sleep(0.01)
         os.kill(os.getpid(), signal.SIGINT)
 
@@ -212,7 +212,7 @@ def test_a_second_ctrl_c_ends_the_programs_at_once():
     with pytest.raises(KeyboardInterrupt):
         objective(np.zeros((5, 1)))
     assert time.monotonic() - begun < 30
-    assert not program._running
+    assert not program._processes._guards
 
 
 def test_unsuitable_numbers_of_ranks_are_refused(tmp_path, monkeypatch):

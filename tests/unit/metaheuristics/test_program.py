@@ -145,8 +145,6 @@ def test_bad_settings_are_refused(tmp_path):
         Program("no-such-simulator {x0}")
     with pytest.raises(ConfigError, match="program_text is not executable: use chmod"):
         Program(str(plain))
-    with pytest.raises(ConfigError, match="bad braces"):
-        python("", "{x0")
     with pytest.raises(ConfigError, match="cannot be split"):
         Program("echo 'x")
     with pytest.raises(ConfigError, match="keep must be"):

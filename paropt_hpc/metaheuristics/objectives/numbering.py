@@ -1,0 +1,35 @@
+"""The number of the running evaluation, for objectives that name files after it.
+
+Objectives take only rows, and may be wrapped by others. So the numbers travel in the context of the
+call, of which each thread has its own.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+__all__ = ["ROWS", "RUNNING", "evaluation_name", "numbered"]
+
+#: the numbers of the rows that an objective is called with, and their island
+ROWS: ContextVar[tuple[Sequence[int], int] | None] = ContextVar("rows", default=None)
+#: the index of the row among them that is being evaluated
+RUNNING: ContextVar[int] = ContextVar("running", default=0)
+
+
+@contextmanager
+def numbered(numbers: Sequence[int], island: int = 0) -> Iterator[None]:
+    """Tell an objective that is called in the block which numbers its rows have in the table."""
+    rows, running = ROWS.set((numbers, island)), RUNNING.set(0)
+    try:
+        yield
+    finally:
+        ROWS.reset(rows)
+        RUNNING.reset(running)
+
+
+def evaluation_name() -> str | None:
+    """Return a name such as ``evaluation-12``; None if the running evaluation has no number."""
+    numbers, island = ROWS.get() or ((), 0)
+    if RUNNING.get() >= len(numbers):
+        return None
+    return f"evaluation-{numbers[RUNNING.get()]}" + (f"-island-{island}" if island else "")

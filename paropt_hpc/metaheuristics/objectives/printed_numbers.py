@@ -1,0 +1,146 @@
+"""The numbers in a line that a program has printed.
+
+A line is split into words. A word is a number, or text such as ``step2`` and ``s-1``, or *unclear*:
+it stands where a number may be, but has no certain value, as ``0,125`` and ``********``. Unclear
+words are returned too, so that nobody takes the number before them instead.
+"""
+
+import math
+import re
+from collections.abc import Iterator
+from typing import Literal, NamedTuple
+
+__all__ = ["Comma", "Number", "numbers_in", "without_uncertainties"]
+
+Comma = Literal["decimal", "thousands", "separator"]
+
+_DIGITS = r"(?:[0-9]++(?:\.[0-9]*+)?+|\.[0-9]++)"
+_EXPONENT = r"(?:[eEdDqQ][-+]?[0-9]++)"
+# Fortran drops the letter from an exponent of three digits: 0.1234567-100.
+_NUMBER = re.compile(
+    r"(?P<mantissa>[-+]?[0-9]?\.[0-9]++)(?P<exponent>[-+][1-3][0-9]{2})(?![\w.])"
+    rf"|[-+]?(?:{_DIGITS}{_EXPONENT}?|(?i:nan|infinity|inf)(?![^-+]))",
+    re.ASCII,
+)
+_START = re.compile(r"[-+]*+\.?\d")
+_UNIT = r"(?:[/*·.]?(?:[^\W\d_⁰¹²³⁴-⁹]|[%°])++(?:\^?-?[1-4]|⁻?[¹²³])?)*+"
+# What changes the value is no unit: half an exponent, a prefix, an imaginary part, a product.
+_IS_UNIT = re.compile(rf"(?!(?:[eEDkMGuµnpij]|(?i:meg)|st|nd|rd|th)$|[xX].){_UNIT}")
+_WORD = re.compile(
+    r"\*{3,}|(?:[\w.,+\-/\\^%°·⁻\u00d7]|(?<=[\d.])[#:](?=[\dIQS])|(?<=\w)\*(?=\w))++"
+)
+_CLOCK = re.compile(r"[-+]?[\dT/-]++(?::\d\d)++(?!\d).*")
+_TOUCHES_LABEL = re.compile(rf"[^\W\d]\w*?(?<![_\d])([-+]?\d++\.(\d++{_EXPONENT}?))")
+_GROUPED = r"[1-9]\d{0,2}(?:,\d\d(?=,))*+(?:,\d{3})++(?:\.\d*+)?"
+_WITH_COMMA = rf"(?:[1-9]\d{{0,2}}(?:\.\d{{3}})++|\d++),\d++{_EXPONENT}?"
+_THOUSANDS = re.compile(rf"[-+]?{_GROUPED}{_UNIT}")
+_DECIMAL = re.compile(rf"[-+]?{_WITH_COMMA}(?:[-+]{_WITH_COMMA})*+(?:[-+]\d{{3}})?{_UNIT}")
+_FRAME = re.compile(r"\s*+(\*++)([^*]++)(\**+)\s*")
+_MAX_FIELD = 25  # more stars than these are a rule, not a number that has overflowed
+
+_SPELLINGS = [
+    (re.compile(pattern), replacement)
+    for pattern, replacement in (
+        (r"[\u2212\u2013]", "-"),
+        (r"∞", "inf"),
+        (r"[$€£¥]|\bcuda:\d+", ""),
+        (r"(?<=\d)['_\u2019\u00a0\u2009\u202f](?=\d{3}(?!\d))", ""),  # groups of digits
+        (r"(?<=[\w)])(?:\*\*|\*?\^)[({]?(?=[-+]?\d)", "^"),
+        (r"(?<=\d) (?=[eE][-+]\d)|(?<=\d[ED]) (?=\d\d\b)", ""),  # 1.5 E-03, 0.15E 02
+        (r"\.{2,}", " "),
+    )
+]
+_UNCERTAINTY = re.compile(rf"(?:±|\+/?-)\s*+{_DIGITS}(?:,\d+)?{_EXPONENT}?|(?<=\d)\(\d\d?\)")
+
+
+class Number(NamedTuple):
+    """A number, or a word in place of one."""
+
+    word: str
+    value: float = math.nan
+    #: why the word is unclear, to follow it in a message; empty for a number
+    doubt: str = ""
+
+
+def numbers_in(line: str, comma: Comma | None = None) -> list[Number]:
+    """Return the numbers and the unclear words of a line.
+
+    Parameters
+    ----------
+    line : str
+    comma : {"decimal", "thousands", "separator"}, optional
+        What a comma between digits means. By default it separates numbers, unless the word could
+        also be a single number; then that is unclear.
+
+    Examples
+    --------
+    >>> [number.value for number in numbers_in("step2: 1.5D-3 m s-1, 1.25-2.5")]
+    [0.0015, 1.25, -2.5]
+    """
+    for pattern, replacement in _SPELLINGS:
+        line = pattern.sub(replacement, line)
+    framed = _FRAME.fullmatch(line)
+    if framed and len(framed[3]) <= len(framed[1]) + 2 and re.search("[A-Za-z]{2}", framed[2]):
+        line = framed[2]
+    found: list[Number] = []
+    for word in _WORD.findall(line):
+        for part in [word] if _CLOCK.fullmatch(word) else word.split(":"):
+            found += _split_at_commas(part.rstrip(".,"), comma)
+    return found
+
+
+def without_uncertainties(line: str) -> str:
+    """Remove the 0.1 from ``1.2 +/- 0.1``, and the 5 from ``1.234(5)``."""
+    return _UNCERTAINTY.sub(lambda found: "" if _follows_value(found) else found[0], line)
+
+
+def _follows_value(found: re.Match[str]) -> bool:
+    before = found.string[max(0, found.start() - 40) : found.start()]
+    value = r"\.\d+$" if found[0].startswith("(") else r"\d ?[^\s=:]*\s*\(?$"
+    return re.search(value, before) is not None
+
+
+def _split_at_commas(word: str, comma: Comma | None) -> Iterator[Number]:
+    decimal, grouped = _DECIMAL.fullmatch(word), _THOUSANDS.fullmatch(word)
+    if comma == "decimal" and decimal:
+        yield from _read(word.replace(".", "").replace(",", "."))
+    elif comma == "thousands" and grouped:
+        yield from _read(word.replace(",", ""))
+    elif comma in ("decimal", "thousands") and (
+        decimal or grouped or (comma == "decimal" and _THOUSANDS.fullmatch(word.replace(".", ",")))
+    ):
+        yield Number(word, doubt=f"is ambiguous with objective.comma = {comma!r}")
+    elif comma is None and (decimal or grouped):
+        remedy = "set objective.comma to 'decimal', 'thousands' or 'separator'"
+        yield Number(word, doubt=f"is ambiguous; {remedy}")
+    else:
+        for field in word.split(","):
+            yield from _read(field)
+
+
+def _read(word: str) -> list[Number]:
+    """Return the numbers of a word without commas: several, if columns of fixed width touch."""
+    if word.startswith("***"):
+        overflow = Number(word, doubt="stands for a number that is too wide for its format")
+        return [overflow] if len(word) <= _MAX_FIELD else []
+    unclear = [Number(word, doubt="is no plain number; select one by objective.label or pattern")]
+    if touching := _TOUCHES_LABEL.fullmatch(word):
+        # Few digits suggest a version; without a sign, the first ones may belong to the label.
+        signed, precise = touching[1][0] in "+-", len(touching[2]) >= 3
+        return _read(touching[1]) if signed and precise else unclear * (signed or precise)
+    if word.startswith("1/") and word[2:3].isalpha():  # a unit
+        return []
+    found, end = [], 0
+    while (match := _NUMBER.match(word, end)) and (not end or word[end] in "+-"):
+        found.append(Number(match[0], _value(match)))
+        end = match.end()
+    date_or_range = len(found) > 1 and "." not in word and "e" not in word.lower()
+    if found and not date_or_range and _IS_UNIT.fullmatch(word, end):
+        return found
+    return unclear if _START.match(word) or re.match("[x\u00d7·]10[-^⁻]", word) else []
+
+
+def _value(match: re.Match[str]) -> float:
+    if match["exponent"]:
+        return float(f"{match['mantissa']}e{match['exponent']}")
+    return float(re.sub("[dDqQ]", "e", match[0]))

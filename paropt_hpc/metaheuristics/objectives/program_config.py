@@ -1,0 +1,107 @@
+"""The settings of an objective that is a program."""
+
+import hashlib
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import Field, field_validator
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives.deck import Deck
+from paropt_hpc.metaheuristics.objectives.placement import Shares, find_placement
+from paropt_hpc.metaheuristics.objectives.printed_numbers import Comma
+from paropt_hpc.metaheuristics.objectives.program import Program
+from paropt_hpc.metaheuristics.space import Integer, Space
+from paropt_hpc.settings import Positive, PositiveFloat, Section
+
+__all__ = ["ProgramConfig"]
+
+
+class ProgramConfig(Section):
+    """The keys of ``[objective]`` that a command has."""
+
+    command: str | None = None  # a program: `"./simulate {rate} {size}"`
+    inputs: dict[str, str] = Field(default={})  # for a command: name and content of input files
+    # for a command: files and folders to copy, with placeholders replaced
+    templates: list[str] | dict[str, str] = Field(default=[])
+    copies: list[str] | dict[str, str] = Field(default=[])  # for a command: to copy unchanged
+    links: list[str] | dict[str, str] = Field(default=[])  # for a command: to link, if only read
+    output: str | None = None  # for a command: file with its result; default: standard output
+    label: str | list[str] | None = None  # for a command: the result follows this text
+    pattern: str | list[str] | None = None  # for a command: regular expression for the result
+    json_key: str | list[str] | None = None  # for a command: key of the result, such as `fit.loss`
+    comma: Comma | None = None  # for a command: what the comma in `1,234` means
+    keep: Literal["failed", "all", "none"] = "failed"  # for a command: folders to keep
+    # ranks per evaluation; for a command also the name of the integer variable that sets them
+    ranks: Positive | str = 1
+    cores: Positive = 1  # for a command: cores per rank
+    gpus: Annotated[int, Field(ge=0)] = 0  # for a command: GPUs per evaluation
+    memory: PositiveFloat | None = None  # for a command: gigabytes per evaluation
+    time_limit: PositiveFloat | None = None  # seconds that one evaluation may take
+
+    @field_validator("templates", "copies", "links", mode="before")
+    @classmethod
+    def _listed(cls, paths: object) -> object:
+        if isinstance(paths, dict) and any(isinstance(path, dict) for path in paths.values()):
+            raise ValueError('the name of a file needs quotes: { "deck.txt" = "deck.template" }')
+        return [paths] if isinstance(paths, str) else paths
+
+    def build_program(self, space: Space, numbers: int, folder: Path | None) -> tuple[Program, int]:
+        """Return the program, and how many runs of it the resources allow at once; local.
+
+        Parameters
+        ----------
+        space : Space
+        numbers : int
+            How many numbers its result has.
+        folder : Path or None
+            Where the folders of the evaluations are created.
+        """
+        placement = find_placement()
+        fewest, most = self._range_of_ranks(space)
+        shares = Shares(fewest, self.cores, self.gpus, self.memory)
+        if placement is None and shares != Shares():
+            raise ConfigError(
+                "objective.ranks, cores, gpus and memory need a search in one process: "
+                "start paropt without mpiexec or srun"
+            )
+        if placement is not None and placement.capacity(largest := shares._replace(ranks=most)) < 1:
+            raise ConfigError(f"one evaluation needs more than there is here: {largest}")
+        resources = {"ranks", "cores", "gpus", "memory"}
+        program = Program(
+            **self.model_dump(include={*ProgramConfig.model_fields} - resources),
+            outputs=numbers,
+            folder=folder,
+            decode=space.decode,
+            placement=placement,
+            shares=shares,
+            ranks=self.ranks if isinstance(self.ranks, str) else None,
+        )
+        program.check(space.lower)
+        return program, 1 if placement is None else placement.capacity(shares)
+
+    def digests(self) -> dict[str, str]:
+        """Return a checksum of each template file, which a resumed search must not change."""
+        files = Deck({}, templates=self.templates, output=self.output).files
+        return {
+            f"the checksum of the template {name}": _digest(entry.text)
+            for name, entry in files.items()
+            if entry.text is not None
+        }
+
+    def _range_of_ranks(self, space: Space) -> tuple[int, int]:
+        if isinstance(self.ranks, int):
+            return self.ranks, self.ranks
+        variable = space.variables.get(self.ranks)
+        if isinstance(variable, Integer) and variable.low >= 1:
+            return variable.low, variable.high
+        fixed = space.fixed.get(self.ranks)
+        if isinstance(fixed, int) and fixed >= 1:
+            return fixed, fixed
+        raise ConfigError(
+            f"objective.ranks = {self.ranks!r} must be an integer variable of at least 1"
+        )
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode(errors="surrogateescape")).hexdigest()[:12]

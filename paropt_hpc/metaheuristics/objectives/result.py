@@ -1,0 +1,227 @@
+"""Selects the result in a program's output: the last number, or by label, pattern or JSON key."""
+
+import json
+import re
+from collections.abc import Sequence
+from typing import BinaryIO, NamedTuple, get_args
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives.json_result import json_value
+from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
+from paropt_hpc.metaheuristics.objectives.printed_numbers import (
+    Comma,
+    Number,
+    numbers_in,
+    without_uncertainties,
+)
+
+__all__ = ["Reading", "ResultReader"]
+
+_MAY_HAVE_NUMBER = re.compile(r"[\d*∞]|nan|inf", re.IGNORECASE)
+_NO_VALUE = re.compile(r"(?:\b(?:NA|N/A|n/a|None|null|undefined|missing)|\w ?=)[\s\"'}]*+$")
+# Between a label and its number: punctuation, a unit in brackets, "is", "np.float64(".
+_GAP = re.compile(
+    r"(?:[(\[](?!(?i:nan|inf))(?:[^\W\d]|%|1/|-(?=[)\]]))[^()\[\]]*+[)\]]|\.{2,}|\.\s|-+>"
+    r"|[\s=:,;|\"'>~≈(\[]|\b(?:is|was|of)\b|(?!(?i:nan))[a-zA-Z][\w.]*+\()*+"
+)
+_CSV_HEADER = re.compile(r"[^\d,;\t][^,;\t]*+(?:,[^\d\s,;][^,;\t]*+)++")
+
+
+class Reading(NamedTuple):
+    """The result of a program, and where it stands."""
+
+    values: list[float]
+    lines: list[str]
+    #: such as "standard output"
+    source: str
+
+    def __str__(self) -> str:
+        lines = " and ".join(repr(excerpt(line)) for line in dict.fromkeys(self.lines))
+        return f"{', '.join(map(repr, self.values))} from {lines} in {self.source}"
+
+
+class ResultReader:
+    """Reads `count` numbers from an output; see :class:`.Program` for the other parameters."""
+
+    def __init__(
+        self,
+        count: int = 1,
+        *,
+        label: str | Sequence[str] | None = None,
+        pattern: str | Sequence[str] | None = None,
+        json_key: str | Sequence[str] | None = None,
+        comma: Comma | None = None,
+    ) -> None:
+        selectors = {"label": label, "pattern": pattern, "json_key": json_key}
+        given = {name: value for name, value in selectors.items() if value is not None}
+        if len(given) > 1:
+            raise ConfigError(f"objective.{' and objective.'.join(given)} exclude each other")
+        if comma not in (None, *get_args(Comma)):
+            raise ConfigError(f"comma must be one of {', '.join(get_args(Comma))}, got {comma!r}")
+        self.rule, keys = next(iter(given.items()), ("last", "number"))
+        self._keys = [keys] if isinstance(keys, str) else list(keys)
+        if len(self._keys) not in (1, count) or not all(map(str.strip, self._keys)):
+            raise ConfigError(
+                f"objective.{self.rule} must be a text, or a list of {count}, one for each "
+                f"number of the result, got {keys!r}"
+            )
+        self._count = count // len(self._keys)  # for each key
+        self._comma = comma
+        for key in self._keys if self.rule == "pattern" else ():
+            _check_pattern(key, self._count)
+
+    def read(self, file: BinaryIO, source: str) -> Reading:
+        """Return the result in a file, which messages call `source`.
+
+        Raises
+        ------
+        RuntimeError
+            With the line, if the result is missing or unclear.
+        """
+        by_key = {"label": self._labelled, "pattern": self._matched, "json_key": self._of_json}
+        reading = Reading([], [], source)
+        for key in self._keys:
+            try:
+                found = self._last(file) if self.rule == "last" else by_key[self.rule](file, key)
+            except ValueError as error:
+                raise RuntimeError(f"in {source}, {error}") from None
+            if found is None:
+                raise RuntimeError(f"{source} has no {self._sought(key)}; {_ending(file)}")
+            numbers, line = found
+            if fault := self._fault(numbers, key):
+                raise RuntimeError(f"{source} has the line {excerpt(line)!r}, where {fault}")
+            reading.values.extend(number.value for number in numbers)
+            reading.lines.append(line)
+        return reading
+
+    @property
+    def _wanted(self) -> str:
+        return "a number" if self._count == 1 else f"{self._count} numbers"
+
+    def _sought(self, key: str) -> str:
+        if self.rule == "json_key":
+            return f"JSON object with the key {key!r}"
+        return "line with " + (self._wanted if self.rule == "last" else f"the {self.rule} {key!r}")
+
+    def _fault(self, numbers: list[Number], key: str) -> str:
+        for number in numbers:
+            if number.doubt:
+                return f"{excerpt(number.word)!r} {number.doubt}"
+        if len(numbers) != self._count:
+            return f"objective.{self.rule} = {key!r} does not select {self._wanted}"
+        return ""
+
+    def _numbers(self, text: str) -> list[Number]:
+        found = numbers_in(without_uncertainties(text) if self._count == 1 else text, self._comma)
+        if self._comma is None and len(found) == 1 < self._count:  # "3,7" if two are expected
+            return numbers_in(text, "separator")
+        return found
+
+    def _last(self, file: BinaryIO) -> tuple[list[Number], str] | None:
+        commas = _commas_in_header(file) if self._comma is None else None
+        lacking = None
+        for line in lines_backwards(file):
+            lacking = lacking or _NO_VALUE.search(line)
+            if not _MAY_HAVE_NUMBER.search(line):
+                continue
+            in_table = line.count(",") == commas and " " not in line.strip()
+            found = numbers_in(line, "separator") if in_table else self._numbers(line)
+            if len(found) < self._count and not any("*" in number.word for number in found):
+                continue
+            if in_table and line.rstrip().endswith(",") and found[-1].word.isdecimal():
+                return [Number(",", doubt="is followed by an empty cell")], line
+            if lacking and found[-1].word.isdecimal():  # as in "step 12 misfit NA"
+                doubt = "suggests a missing result; otherwise set objective.label"
+                return [Number(lacking[0], doubt=doubt)], lacking.string
+            return found[-self._count :], line
+        return None
+
+    def _labelled(self, file: BinaryIO, label: str) -> tuple[list[Number], str] | None:
+        words, below = label.split(), ""
+        whole = re.compile(
+            r"(?<!\w)(?<!\w[-/.])" * words[0][0].isalnum()
+            + r"\s*".join(map(re.escape, words))
+            + r"(?!\w|[-/.][^\W\d])" * words[-1][-1].isalnum()
+        )
+        for line in lines_backwards(file):
+            if words[0] in line and (rests := whole.split(line)[1:]):
+                rests = [_after_gap(rest) for rest in rests]
+                if rests == [""] and line.rstrip().endswith(("=", ":")):  # as MATLAB prints
+                    return self._leading(below), f"{line} {below.strip()}"
+                found = [numbers for rest in rests if (numbers := self._leading(rest))]
+                if len(found) > 1:
+                    return [Number(label, doubt="labels several numbers; lengthen it")], line
+                return found[0][: self._count] if found else [], line
+            below = line
+        return None
+
+    def _leading(self, text: str) -> list[Number]:
+        """Return the numbers of a text that starts with one: not "failed after 12 steps"."""
+        first = re.split(r"[\s,;:=(|]", text.strip(), maxsplit=1)[0]
+        found = numbers_in(first)
+        return found if not found or found[0].doubt else self._numbers(text)
+
+    def _matched(self, file: BinaryIO, pattern: str) -> tuple[list[Number], str] | None:
+        compiled = re.compile(pattern)
+        line = next(filter(compiled.search, lines_backwards(file)), None)
+        if line is None:
+            return None
+        *_, match = compiled.finditer(line)
+        found = []
+        for group in range(1, compiled.groups + 1) or [0]:
+            if match[group] and _cuts_number(match, group, self._comma):
+                return [Number(match[group], doubt=r"is part of a number; try (\S+)")], line
+            found += numbers_in(match[group] or "", self._comma)
+        return found, line
+
+    def _of_json(self, file: BinaryIO, key: str) -> tuple[list[Number], str] | None:
+        if (found := json_value(lines_backwards(file), key)) is None:
+            return None
+        value, text = found
+        numbers = []
+        for one in value if isinstance(value, list) else [value]:
+            read = self._leading(str(one)) if isinstance(one, float | str) else []
+            numbers += read or [Number(json.dumps(one), doubt="is no number")]
+        return numbers, " ".join(excerpt(text).split())
+
+
+def _after_gap(text: str) -> str:
+    return _GAP.sub("", text, count=1)
+
+
+def _cuts_number(match: re.Match[str], group: int, comma: Comma | None) -> bool:
+    """Return whether a group misses a part of its number, as ``[0-9.]+`` does in ``1.5e-07``."""
+    line, (start, end) = match.string, match.span(group)
+    before, text, after = line[:start], match[group], line[end:]
+    if text[0] in "0123456789." and re.search(r"(?:\d\.?|\d[eEdD][-+]?|(?<![\w-])-)$", before):
+        return True
+    if end == match.end() and comma != "separator" and re.match(r",\d++(?![.,]\d)", after):
+        return "." not in text
+    rest = r"\.?\d|\.?[eEdD][-+]?\d" + r"|[-+][1-3]\d\d(?![\d.])" * ("." in text)
+    return text[-1] in "0123456789." and re.match(rest, after) is not None
+
+
+def _check_pattern(pattern: str, count: int) -> None:
+    try:
+        groups = re.compile(pattern).groups
+    except re.error as error:
+        raise ConfigError(f"objective.pattern {pattern!r} is invalid: {error}") from None
+    if groups > count:
+        raise ConfigError(
+            f"objective.pattern {pattern!r} has {groups} groups, expected {count}, one for each "
+            "number; write others as (?:...)"
+        )
+    if re.search(r"\n|(?<![\\^])\\n", pattern):
+        raise ConfigError(f"objective.pattern must match within one line, got {pattern!r}")
+
+
+def _commas_in_header(file: BinaryIO) -> int | None:
+    """Return the number of commas in the first line, if that is the header of a CSV table."""
+    file.seek(0)
+    first = file.readline(1 << 16).decode(errors="replace").strip()
+    return first.count(",") if _CSV_HEADER.fullmatch(first) else None
+
+
+def _ending(file: BinaryIO) -> str:
+    last = next(lines_backwards(file), None)
+    return "it is empty" if last is None else f"it ends with {excerpt(last)!r}"
