@@ -41,7 +41,7 @@ SPACE = Space(
     }
 )
 ALL = [pytest.param(name, marks=pytest.mark.torch) if name == "gp" else name for name in SAMPLERS]
-MODELS = [name for name in ALL if name not in ("random", "sobol", "grid")]
+MODELS = [name for name in ALL if name not in ("random", "sobol", "halton", "grid")]
 
 
 def value_of(params):
@@ -217,6 +217,14 @@ def test_a_pruner_ends_bad_trials_also_after_a_resume(name):
         assert (record.status, record.reports) == (again.status, again.reports)
         pruner.tell(record)
         resumed.tell(again)
+
+
+@pytest.mark.parametrize("name", ["median", "asha"])
+def test_a_pruner_first_acts_at_its_first_step(name):
+    pruner = Pruner(name, first=3)
+    for number in range(6):
+        pruner.tell(Record(number, SPACE.lower, [0.0], reports=[(step, 0.0) for step in (1, 2, 3)]))
+    assert [pruner.prunes(6, step, 1.0) for step in (1, 2, 3)] == [False, False, True]
 
 
 def test_catcma_learns_from_all_evaluations_of_an_earlier_run():
