@@ -51,8 +51,8 @@ from paropt_hpc.experiments import (
 )
 from paropt_hpc.metaheuristics import importance
 from paropt_hpc.metaheuristics.config import SearchConfig, load_search
+from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.record import table_files
-from paropt_hpc.metaheuristics.sample import read_evaluations
 from paropt_hpc.runs import read_metrics, write_atomically
 from paropt_hpc.train import Config, Summary, load_config, read_summary, train
 

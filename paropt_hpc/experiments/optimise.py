@@ -11,8 +11,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Moment, Random, Space, Trial
 from paropt_hpc.metaheuristics.config import SearchConfig, VariableConfig, build_space
-from paropt_hpc.metaheuristics.minimise import minimise
-from paropt_hpc.metaheuristics.sample import sample
+from paropt_hpc.metaheuristics.minimise import minimise, sample
 from paropt_hpc.runs import Section, check_agreement, load
 from paropt_hpc.settings import Positive, validate
 from paropt_hpc.train import Config, Trainer, load_config

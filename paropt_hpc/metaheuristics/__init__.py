@@ -69,6 +69,7 @@ from paropt_hpc.metaheuristics.algorithms.success_history import (
 from paropt_hpc.metaheuristics.budget import (
     Budget,
 )
+from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.islands.asynchronous import (
     MigrationLog,
 )
@@ -113,6 +114,8 @@ from paropt_hpc.metaheuristics.objectives.tsplib import (
     Tour,
     read_tsplib,
 )
+from paropt_hpc.metaheuristics.one_call import OptimizeResult, minimize
+from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.progress import (
     Moment,
     Outcome,
@@ -152,13 +155,14 @@ from paropt_hpc.metaheuristics.samplers.steady_state import (
 from paropt_hpc.metaheuristics.space import (
     Binary,
     Categorical,
+    Fixed,
     Integer,
     Permutation,
     Real,
     Space,
     Variable,
 )
-from paropt_hpc.metaheuristics.trial_table import (
+from paropt_hpc.metaheuristics.trials.recording import (
     TrialTable,
 )
 from paropt_hpc.metaheuristics.trials.scheduler import (
@@ -204,6 +208,7 @@ __all__ = [
     "Evaluator",
     "FeasibilityRules",
     "Finished",
+    "Fixed",
     "Function",
     "GaussianProcess",
     "Genetic",
@@ -217,12 +222,14 @@ __all__ = [
     "MigrationLog",
     "Moment",
     "Objective",
+    "OptimizeResult",
     "Outcome",
     "ParallelTempering",
     "ParticleSwarm",
     "Parzen",
     "Permutation",
     "PopulationAlgorithm",
+    "Problem",
     "Program",
     "Pruner",
     "Random",
@@ -259,9 +266,11 @@ __all__ = [
     "make",
     "make_islands",
     "make_sampler",
+    "minimize",
     "non_dominated_ranks",
     "order_crossover",
     "partially_mapped_crossover",
+    "read_evaluations",
     "read_tsplib",
     "register",
     "register_sampler",

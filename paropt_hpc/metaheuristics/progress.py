@@ -9,10 +9,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["Clock", "Moment", "Outcome", "plain", "summary_of"]
+__all__ = ["Clock", "Moment", "Outcome", "count_failures", "plain", "summary_of"]
 
 _PROGRESS = 0.1  # seconds between two reports
 
@@ -47,7 +52,7 @@ class Outcome:
     generations: int
     #: failed evaluations by cause
     failures: dict[str, int]
-    #: "evaluations", "generations", "target", "seconds" or "convergence"
+    #: "evaluations", "generations", "target", "seconds", "convergence" or "exhausted"
     reason: str
     seconds: float
     history: list[Moment]
@@ -56,6 +61,20 @@ class Outcome:
     #: of several objectives: rows, shape (n, d), and values, shape (n, k), of the feasible
     #: non-dominated members, in the order of the first objective
     front: tuple[Rows, Rows] | None = None
+    #: those of `evaluations` whose point was known, so that the objective was not called
+    reused: int = 0
+    #: of a noisy objective: standard errors, shape (1, 1) for `best_f` or (n, k) for `front`
+    errors: Rows | None = None
+    #: evaluations of which each of these values is the mean
+    repeats: int = 1
+
+
+def count_failures(outcome: Outcome, records: Sequence[Record]) -> Outcome:
+    """Return an outcome that also has the failures among some records."""
+    failed = [(Status(one.status).label, one.cause) for one in records if one.failed]
+    failures = Counter(outcome.failures) + Counter(label for label, _ in failed)
+    causes = {label: cause for label, cause in reversed(failed) if cause}
+    return replace(outcome, failures=dict(failures), causes=causes | outcome.causes)
 
 
 class Clock:
@@ -110,6 +129,7 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
         "best_row": outcome.best_x,
         "front": front,
         "evaluations": outcome.evaluations,
+        "reused": outcome.reused,
         "generations": outcome.generations,
         "failures": outcome.failures,
         "causes": outcome.causes,
@@ -118,6 +138,12 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
         "evaluations_per_s": (outcome.evaluations - before) / max(outcome.seconds, 1e-9),
         "cores": os.cpu_count(),
     })  # fmt: skip
+    if outcome.errors is not None:
+        errors = plain(outcome.errors.tolist())
+        summary["best_repeats"] = outcome.repeats
+        summary["best_error"] = errors[0][0] if front is None else None
+        for point, error in zip(summary["front"] or (), errors, strict=False):
+            point["error"] = error
     return summary
 
 

@@ -1,4 +1,4 @@
-"""The record of an evaluation, and the table of records as a CSV file."""
+"""The record of an evaluation, and its row in a table."""
 
 import csv
 import re
@@ -10,17 +10,21 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
+from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
+from paropt_hpc.metaheuristics.cells import Choices
+from collections.abc import Iterable
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Space
 
-__all__ = ["Columns", "Record", "best_of", "lines_of", "table_files"]
+__all__ = ["Columns", "Key", "Record", "best_of", "latest", "lines_of", "table_files"]
 
 Rows = NDArray[np.float64]
 Line = list[str]
+Key = tuple[str, int, int]
 
-_FIRST = ["number", "island", "generation"]
-_LABELS = {status.label: status for status in Status}
+_HEADLESS = re.compile(rb"\n?\d+,\d+,\d+,")
 _NAME = re.compile(r"evaluations(-\d+)?\.csv")
 
 
@@ -45,12 +49,17 @@ class Record:
     stage: str = "search"
 
     @property
-    def key(self) -> tuple[str, int, int]:
+    def key(self) -> Key:
         """What tells this evaluation from the others of its search."""
         return self.stage, self.island, self.number
 
+    @property
+    def failed(self) -> bool:
+        """Whether it has neither returned a value nor been pruned."""
+        return self.status not in (Status.OK, Status.PRUNED)
 
-class Columns:
+
+class Columns(Header):
     """The columns of a table of evaluations.
 
     Parameters
@@ -62,6 +71,10 @@ class Columns:
         Whether there is a constraint violation.
     reports : bool
         Whether there may be intermediate values.
+    maximize : bool or sequence of bool
+        Whether larger values are better, for all objectives or for each.
+    noisy : bool
+        Whether there may be repeats, see `Record.stage`.
 
     Attributes
     ----------
@@ -69,33 +82,21 @@ class Columns:
         Of the columns of a point: ``x[0]``, ``x[1]`` for a vector x; ``x0``, ``x1`` for one without
         a name.
     header : list of str
+    signs : ndarray, shape (outputs,)
+        -1 for an objective that is maximised, else 1.
     point, values : slice
         Their columns in a line; the last three columns are status, cause and seconds.
     """
 
-    def __init__(
-        self,
-        space: Space,
-        outputs: int = 1,
-        constrained: bool = False,
-        reports: bool = False,
-        *,
-        maximize: bool | Sequence[bool] = False,
-    ) -> None:
-        self.space, self.outputs, self.constrained = space, outputs, constrained
+    def __init__(self, space: Space, outputs: int = 1, constrained: bool = False, reports: bool = False, *, maximize: bool | Sequence[bool] = False, noisy: bool = False) -> None:
+        super().__init__(space, outputs, constrained, ["reports"] * reports + ["stage"] * noisy)
         self.signs = np.where(np.broadcast_to(maximize, outputs), -1.0, 1.0)
-        self.names: list[str] = []
-        for name, variable in space.variables.items():
-            each = f"{name}[{{}}]" if name else "x{}"
-            size = variable.size
-            self.names += [name or "x"] if size is None else [each.format(i) for i in range(size)]
-        values = ["value"] if outputs == 1 else [f"value_{i + 1}" for i in range(outputs)]
-        values += ["violation"] * constrained
-        self.header = [*_FIRST, *self.names, *values, *["reports"] * reports]
-        self.header += ["status", "cause", "seconds"]
-        self.point = slice(3, 3 + len(self.names))
-        self.values = slice(self.point.stop, self.point.stop + len(values))
-        self._reports = reports
+        self._reports, self._noisy = reports, noisy
+        self._choices = {
+            space.columns[name].start: Choices(variable.choices).cells
+            for name, variable in space.variables.items()
+            if isinstance(variable, Categorical)
+        }
 
     def minimized(self, record: Record) -> Record:
         """Return a record as algorithms see it: smaller values are better."""
@@ -103,6 +104,21 @@ class Columns:
             return record
         signed = [sign * value for sign, value in zip(signs, record.values, strict=False)]
         return replace(record, values=[*signed, *record.values[self.outputs :]])
+
+    def rank(self, record: Record) -> tuple[float, ...]:
+        """Return the sort key of a success with one objective: violation, value, number."""
+        return *record.values[1:], self.signs[0] * record.values[0], record.number
+
+    def best(self, records: Iterable[Record]) -> Record | None:
+        """Return the best record; None if all have failed, or if there are several objectives."""
+        done = (one for one in records if one.status == Status.OK and self.outputs == 1)
+        return min(done, key=self.rank, default=None)
+
+    def reaches(self, record: Record | None, target: float | None) -> bool:
+        """Return whether a record is feasible, and at least as good as a target."""
+        if record is None or target is None or any(record.values[1:]):
+            return False
+        return bool(self.signs[0] * record.values[0] <= self.signs[0] * target)
 
     def points(self, rows: Rows) -> list[tuple[Any, ...]]:
         """Return the values of rows, shape (m, dimension), in the order of `names`."""
@@ -114,12 +130,18 @@ class Columns:
 
     def lines(self, records: Sequence[Record]) -> Iterator[list[Any]]:
         """Yield the cells of each record."""
-        points = self.points(np.array([record.row for record in records]))
-        for one, point in zip(records, points, strict=True):
-            values: Sequence[Any] = one.values or [""] * (self.values.stop - self.values.start)
-            reports = [" ".join(f"{step}:{value!r}" for step, value in one.reports)] * self._reports
-            tail = Status(one.status).label, one.cause, f"{one.seconds:.6f}"
-            yield [one.number, one.island, one.generation, *point, *values, *reports, *tail]
+        rows = np.array([record.row for record in records]).reshape(-1, self.space.dimension)
+        vectors = self.space.vectors(rows, fixed=False)
+        fixed = [one.cells[0] for one in self.fixed]
+        for one, point, vector in zip(records, self.points(rows), vectors, strict=True):
+            line = [one.number, one.island, one.generation, *point, *fixed]
+            for column, cells in self._choices.items():
+                line[self.point.start + column] = cells[int(vector[column])]
+            line += one.values or [""] * (self.values.stop - self.values.start)
+            if self._reports:
+                line.append(as_text(" ".join(f"{step}:{value!r}" for step, value in one.reports)))
+            line += [one.stage] * self._noisy
+            yield [*line, Status(one.status).label, as_text(one.cause), _Seconds(one.seconds)]
 
     def read(self, file: Path) -> list[Record]:
         """Return the records of a file; a line that a crash has truncated is skipped.
@@ -127,51 +149,64 @@ class Columns:
         Raises
         ------
         DataError
-            If the file has other columns or invalid values.
+            If a column is missing or a cell is invalid; it names the line.
         """
-        with file.open(newline="", encoding="utf-8", errors="replace") as opened:
-            header = next(csv.reader(opened), self.header)
-        try:
-            if header != self.header:
-                raise ValueError(f"its columns are {', '.join(header)[:200]}")
-            found: dict[tuple[int, int], Record] = {}
-            for one in map(self.record, lines_of(file, len(header))):
-                found.pop((one.island, one.number), None)  # a resumed search has repeated it
-                found[one.island, one.number] = one
-            return list(found.values())
-        except (ValueError, KeyError) as error:
-            raise DataError(f"{file} holds evaluations of another search: {error}") from None
+        return latest(self.parse(read_bytes(file), file)[1].values())
+
+    def parse(self, content: bytes, file: Path) -> tuple[Reader, dict[int, Record]]:
+        """Return a reader of the content of a file, and its records by line; raises as `read`."""
+        if file.name != "evaluations.csv" and _HEADLESS.match(content):
+            # Earlier releases wrote no header into the files of further machines.
+            content = Dialect().line(self.header).encode() + content
+        reader = Reader.of(self, content, file)
+        if content:
+            reader.require("number", "status", "stage", *["island"] * (not self._reports))
+        reader.check_rest()
+        rows = [r for r in reader.sheet.rows if not (reader.is_remark(r) or reader.is_cut_off(r))]
+        fields = [reader.fields(row) for row in rows]
+        parts = zip(rows, reader.points(rows), fields, strict=True)
+        records = {row.line: Record(row=point, **rest) for row, point, rest in parts}
+        if self._reports:  # only populations repeat a success, if a resumed run takes another way
+            _check_unique(reader, rows, records)
+        return reader, records
 
     def record(self, line: Line) -> Record:
-        """Return the record in a line."""
-        reports = line[self.values.stop].split() if self._reports else []
-        pairs = (pair.split(":") for pair in reports)
-        return Record(
-            number=int(line[0]),
-            row=self._row(line[self.point]),
-            values=[float(text) for text in line[self.values] if text],
-            status=_LABELS[line[-3]],
-            cause=line[-2],
-            seconds=float(line[-1]),
-            reports=[(int(step), float(value)) for step, value in pairs],
-            island=int(line[1]),
-            generation=int(line[2]),
-        )
+        """Return the record in a line, whose cells are in the order of `header`."""
+        row = Row(1, line, "")
+        reader = Reader(self, Sheet(Dialect(), "", self.header, [row], None), "the table")
+        return Record(row=reader.points([row])[0], **reader.fields(row))
 
-    def _row(self, texts: Line) -> Rows:
-        """Return the row of a point."""
-        row = np.empty(self.space.dimension)
-        for name, variable in self.space.variables.items():
-            columns = self.space.columns[name]
-            cells = texts[columns]
-            if isinstance(variable, Categorical):
-                known = {str(choice): choice for choice in variable.choices}
-                row[columns] = variable.encode(known.get(cells[0], cells[0]))
-            elif isinstance(variable, Binary):
-                row[columns] = variable.encode([text == "True" for text in cells])
-            else:
-                row[columns] = variable.encode([float(text) for text in cells])
-        return self.space.clip(row)
+
+class _Seconds(float):
+    """A duration, which is written in whole microseconds."""
+
+    def __str__(self) -> str:
+        return f"{self:.6f}"
+
+
+def _check_unique(reader: Reader, rows: list[Row], records: dict[int, Record]) -> None:
+    """Raise if two different successes have the same number."""
+    lines: dict[Key, int] = {}
+    for row in rows:
+        one = records[row.line]
+        if one.values and (line := lines.setdefault(one.key, row.line)) != row.line:
+            other = records[line]
+            if one.values != other.values or not np.array_equal(one.row, other.row):
+                raise reader.fault(row, f"line {line} has the number {one.number} too")
+
+
+def latest(records: Iterable[Record]) -> list[Record]:
+    """Return the records without those that a resumed search has repeated.
+
+    A failure never replaces a success: the rows may have been sorted.
+    """
+    found: dict[Key, Record] = {}
+    for one in records:
+        before = found.get(one.key)
+        if before is None or before.failed or not one.failed:
+            found.pop(one.key, None)
+            found[one.key] = one
+    return list(found.values())
 
 
 def best_of(records: Sequence[Record]) -> Record | None:

@@ -343,11 +343,16 @@ class Space:
 
     @cached_property
     def levels(self) -> Rows:
-        """How many values each column has, infinite for a real one; their product counts points."""
+        """How many values each column has, infinite for a real one."""
         levels = np.empty(self.dimension)
         for name, variable in self.variables.items():
             levels[self.columns[name]] = _levels(variable)
         return levels
+
+    @cached_property
+    def count(self) -> float:
+        """How many points there are; infinite with a real variable without steps."""
+        return float(math.prod(self.levels.tolist()))
 
     def is_only(self, kind: str) -> bool:
         """Return whether all columns are of this kind."""
@@ -450,7 +455,8 @@ class Space:
     @cached_property
     def _fixed_numbers(self) -> tuple[list[int], list[float]]:
         """The columns before which a vector has fixed numbers, and these numbers."""
-        places, numbers, column = [], [], 0
+        numbers: list[float] = []
+        places, column = [], 0
         for name in self.names:
             if name in self.columns:
                 column = self.columns[name].stop

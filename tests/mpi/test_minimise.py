@@ -8,10 +8,10 @@ import pytest
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.experiments import load_tuning, optimise
-from paropt_hpc.metaheuristics import evaluation_table
 from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.metaheuristics.folder import read_evaluations
+from paropt_hpc.metaheuristics.islands import recording
 from paropt_hpc.metaheuristics.minimise import minimise
-from paropt_hpc.metaheuristics.sample import read_evaluations
 
 SPHERE = """
 [objective]
@@ -91,7 +91,7 @@ def test_the_table_of_evaluations_equals_that_of_one_rank(
     comm, here, report_faults, monkeypatch, settings, machines
 ):
     settings = ["budget.generations=8", "run.evaluations=true", *settings]
-    monkeypatch.setattr(evaluation_table, "_machine", lambda: str(comm.rank % machines))
+    monkeypatch.setattr(recording, "_machine", lambda: str(comm.rank % machines))
     summary = minimise(load_search(Path("sphere.toml"), ["run.dir=runs/it", *settings]), comm)
     faults = []
     if comm.rank == 0:

@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paropt_hpc.runs.formats import Format
+from paropt_hpc.errors import VersionError
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.patience import Patience
@@ -41,6 +43,7 @@ __all__ = ["Arrival", "MigrationLog"]
 
 _MAX_UNSENT = 256  # messages in flight; emigrants beyond them are dropped
 _STOP = -1.0  # instead of a target island: the search has ended
+_FORMAT = Format("migration log")
 
 
 class Arrival(NamedTuple):
@@ -66,7 +69,7 @@ class MigrationLog(NamedTuple):
 
     def save(self, path: Path) -> None:
         """Write the log as JSON lines: rounds and generations, then the arrivals."""
-        lines = [json.dumps({"rounds": self.rounds, "generations": self.generations})]
+        lines = [json.dumps(_FORMAT.stamped({"rounds": self.rounds, "generations": self.generations}))]
         lines += [json.dumps(arrival) for arrival in self.arrivals]
         write_atomically(path, "\n".join(lines) + "\n")
 
@@ -81,9 +84,11 @@ class MigrationLog(NamedTuple):
         """
         try:
             first, *lines = path.read_text(encoding="utf-8").splitlines()
+            counts = _FORMAT.read(json.loads(first), path)
             arrivals = [Arrival(*map(int, json.loads(line))) for line in lines]
-            counts = json.loads(first)
             return cls(arrivals, *([int(n) for n in counts[name]] for name in cls._fields[1:]))
+        except VersionError:
+            raise
         except OSError as error:
             raise DataError(f"cannot read the migration log {path}: {error.strerror}") from None
         except (ValueError, KeyError, TypeError) as error:

@@ -12,7 +12,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
-from paropt_hpc.metaheuristics.evaluation_table import EvaluationTable
+from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Objective,
     Results,

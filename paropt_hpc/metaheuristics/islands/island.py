@@ -5,6 +5,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from collections.abc import Sequence
+from paropt_hpc.metaheuristics.islands.cache import Cache
+from paropt_hpc.metaheuristics.objectives.evaluation import from_columns
+from paropt_hpc.metaheuristics.problem import Problem, rows_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
@@ -79,6 +83,9 @@ class Island:
         self.algorithm = algorithm
         self.share = share  # of the evaluations
         self.tally = tally
+        self.cache: Cache | None = None
+        self._signs: Rows | None = None  # of the objectives, if any is maximised
+        self._exact = False  # whether the last generation ends at `share`
         self.stopped = False
         self.ahead = 0  # evaluations of an interrupted generation
         self.found: tuple[float, float, list[float]] | None = None  # the best of them
@@ -86,6 +93,18 @@ class Island:
         self.diversity = 1.0
         columns = algorithm.space.upper - algorithm.space.lower
         self._uniform = columns / np.sqrt(12)
+
+    def prepare(self, problem: Problem, cache: Cache | None) -> None:
+        """Take what is known before the first generation; only the first island tries the guess."""
+        columns, self.cache, self._exact = problem.columns, cache, problem.exact_budget
+        self._signs = columns.signs if (columns.signs < 0).any() else None
+        if problem.guess is not None and self.number == 0:
+            self.algorithm.start_from(problem.guess)
+        if problem.earlier:
+            values, k = np.array([one.values for one in problem.earlier]), columns.outputs
+            f = (values[:, 0] if k == 1 else values[:, :k]) * columns.signs
+            violation = values[:, k] if columns.constrained else None
+            self.algorithm.learn_from(rows_of(problem.earlier, columns.space), f, violation)
 
     def finished(self, budget: Budget) -> bool:
         """Return whether the island has reached a limit or its algorithm is done."""
@@ -111,17 +130,18 @@ class Island:
             if self._advance_natively(evaluator, until - 1, budget, should_stop):
                 continue
             x = algorithm.ask()
-            results = self._evaluated(x, evaluator, should_stop())
+            left = self.share - algorithm.evaluations if self._exact and self.share else len(x)
+            results, fresh = self._results(x[:left], evaluator, should_stop())
             skipped = bool((results.status == SKIPPED).any())
-            if skipped and not self.tally.is_exhausted_by(results.status):
+            if skipped and not self.tally.is_exhausted_by(fresh.status):
                 self.stopped = True  # a resumed run evaluates the rest
                 self._leave(x, results)
                 return
             last = algorithm.generation + 1 >= until or results.stop
             if last:
                 self._update_statistics(x, results.f)
-            algorithm.tell(x, results.f, results.violation)
-            self.tally.add(results)
+            self._tell(x, results)
+            self.tally.add(fresh)
             if self.tally.exhausted:
                 self._give_up(evaluator.comm)
             if results.stop:
@@ -149,12 +169,39 @@ class Island:
         known = a.best_violation, a.best_f, a.best_x.tolist()
         return min(known, self.found or known)
 
-    def _evaluated(self, x: Rows, evaluator: Evaluator, stop: bool) -> Results:
-        """Evaluate a generation; if rows were skipped, the run stops."""
-        table = getattr(evaluator, "table", None)
+    def _tell(self, x: Rows, results: Results) -> None:
+        """Update the algorithm; rows beyond an exact budget rank last, and do not count."""
+        f, violation = results.f, results.violation
+        if beyond := len(x) - len(f):
+            f = np.concatenate([f, np.full((beyond, *f.shape[1:]), np.nan)])
+            violation = None if violation is None else np.append(violation, [np.nan] * beyond)
+        self.algorithm.tell(x, f, violation)
+        self.algorithm.evaluations -= beyond
+        self.algorithm.failures -= beyond
+
+    def _results(self, x: Rows, evaluator: Evaluator, stop: bool) -> tuple[Results, Results]:
+        """Return the minimised results of a generation, and the results of its new points."""
+        if self.cache is None or self.cache.cost.is_cheap:
+            results = fresh = self._evaluated(x, evaluator, stop)
+        else:
+            results, fresh = self.cache.complete(
+                x, lambda places: self._evaluated(x[places], evaluator, stop, places)
+            )
+            if len(fresh.status):
+                self.cache.cost.add(evaluator.total, len(fresh.status))
+        if self._signs is not None:
+            results = results._replace(f=results.f * self._signs)
+        return results, fresh
+
+    def _evaluated(self, x: Rows, evaluator: Evaluator, stop: bool, places: Sequence[int] | None = None) -> Results:
+        """Evaluate a generation, or its rows at `places`; if rows were skipped, the run stops."""
+        if not len(x):
+            stop = bool(evaluator.comm.gather_scalars(stop).any())
+            return Results(np.empty(0), np.empty(0, np.uint8), {}, 0.0, stop)
+        table, algorithm = getattr(evaluator, "table", None), self.algorithm
         if table is None:
             return evaluator.evaluate(x, stop)
-        table.at(self.number, self.algorithm.generation + 1, self.algorithm.evaluations, self.tally)
+        table.at(self.number, algorithm.generation + 1, algorithm.evaluations, self.tally, places)
         results = evaluator.evaluate(x, stop)
         table.judge(evaluator.total, len(x))
         return results._replace(stop=results.stop or bool((results.status == SKIPPED).any()))
@@ -166,6 +213,8 @@ class Island:
 
         The last one before a synchronisation runs in Python, which needs its values.
         """
+        if self._signs is not None or not (self.cache is None or self.cache.cost.is_cheap):
+            return False
         algorithm, objective = self.algorithm, evaluator.objective
         function = objective.function if isinstance(objective, Vectorised) else None
         most = max(1, _NUMBERS // (algorithm.population_size * algorithm.space.dimension))
@@ -194,8 +243,9 @@ class Island:
         error = self.tally.error([text for text in gathered if text])
         algorithm = self.algorithm
         if algorithm.best_x is not None:
-            best = f"; the best value was {algorithm.best_f:.10g} at {algorithm.best_x.tolist()}"
-            error.args = (f"{error}{best}",)
+            value = algorithm.best_f * (1 if self._signs is None else self._signs[0])
+            point = algorithm.space.decode(algorithm.best_x)
+            error.args = (f"{error}; the best value was {value:.10g} at {point}",)
         raise on_every_rank(error)
 
     def report(self, budget: Budget) -> Report:
@@ -218,6 +268,8 @@ class Island:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state."""
         self.algorithm.load_state_dict(state["algorithm"])
-        self.tally.load_state_dict(state["tally"])
+        counts = state["tally"]["counts"]  # earlier releases had fewer statuses
+        padded = np.pad(counts, (0, len(Status) - len(counts)))
+        self.tally.load_state_dict(state["tally"] | {"counts": padded})
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]

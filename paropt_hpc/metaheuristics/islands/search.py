@@ -25,8 +25,9 @@ from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.evaluation_table import EvaluationTable
+from paropt_hpc.metaheuristics.front import pareto_front
 from paropt_hpc.metaheuristics.islands.asynchronous import AsyncMigration, MigrationLog, shared
+from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.island import (
     Island,
@@ -36,7 +37,6 @@ from paropt_hpc.metaheuristics.islands.island import (
 )
 from paropt_hpc.metaheuristics.islands.migration import (
     Emigration,
-    Migrants,
     Migration,
     admit,
     between_groups,
@@ -45,10 +45,14 @@ from paropt_hpc.metaheuristics.islands.migration import (
     packed_emigrants,
     unpacked_emigrants,
 )
+from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
+from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.progress import Clock, Moment, Outcome
+from paropt_hpc.metaheuristics.record import Columns, Record
+from paropt_hpc.metaheuristics.resuming import check_unchanged
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy, StopRequest
+from paropt_hpc.runs import Checkpoints, SavePolicy, StopRequest
 from paropt_hpc.runs import stopped as stopped_by
 
 __all__ = ["Budget", "Moment", "Outcome", "Search"]
@@ -81,6 +85,10 @@ class Search:
         or after the generation if no table saves the evaluations.
     settings : mapping, optional
         Names and JSON values of further settings that must not change when the run is resumed.
+    defaults : mapping, optional
+        The values of `settings` that a checkpoint lacks.
+    problem : Problem, optional
+        Direction, starting guess and earlier results; default: minimise, and evaluate every row.
     """
 
     def __init__(
@@ -93,6 +101,8 @@ class Search:
         evaluator: Callable[[Communicator, Objective], Evaluator] = RowSplit,
         max_failures: int = 1000,
         settings: Mapping[str, Any] | None = None,
+        defaults: Mapping[str, Any] | None = None,
+        problem: Problem | None = None,
     ) -> None:
         listed = [algorithms] if isinstance(algorithms, Algorithm) else list(algorithms)
         self.comm = comm
@@ -103,7 +113,7 @@ class Search:
             _check_islands(listed, objective.outputs)
             if self.migration is not None:
                 self.topology = self.migration.between(len(listed))
-        self.settings = dict(settings or {})
+        self.settings, self._defaults = dict(settings or {}), dict(defaults or {})
         self.algorithms = listed
         self.groups = min(comm.size, len(listed))
         group = comm.rank * self.groups // comm.size
@@ -133,10 +143,25 @@ class Search:
         self._synced = 0  # generation of the last synchronisation
         self._stride = 1
         self._history: list[Moment] = []
+        self._problem = problem
+        self._sign = 1.0 if problem is None else float(problem.columns.signs[0])
+        self._cache = None if problem is None else self._prepare(problem, objective)
+
+    def _prepare(self, problem: Problem, objective: Objective) -> Cache | None:
+        """Pass a problem to this group's islands, and return the cache that they share."""
+        cache = None
+        if problem.distinct:
+            cache = Cache(problem.columns.space, objective, self.algorithms[0].population_size)
+            cache.add(problem.earlier)
+        for island in self._islands:
+            island.prepare(problem, cache)
+        return cache
 
     def keep(self, table: EvaluationTable) -> None:
         """Save all further evaluations in a table."""
         self.evaluator.table = self._table = table
+        if self._cache is not None:
+            self._cache.add(table.past)
 
     def run(
         self,
@@ -176,7 +201,7 @@ class Search:
             raise ConfigError(f"every must be at least 1 generation, got {every}")
         if resume and checkpoints is not None:
             self.resume(checkpoints)
-        self._share_out(budget)
+        budget = self._share_out(budget)
         clock = Clock(budget.seconds, observer if self.comm.rank == 0 else None)
         self._policy = SavePolicy()
         with self._requested() as request:
@@ -238,7 +263,7 @@ class Search:
             raise ConfigError(
                 f"the log has {len(replay.generations)} islands, the search {len(self.algorithms)}"
             )
-        self._share_out(budget)
+        budget = self._share_out(budget)
         k = len(self.algorithms)
         owners = [-(-(i * self.groups // k) * self.comm.size // self.groups) for i in range(k)]
         parts = self.comm, self.group, owners, self.migration, self.topology, replay
@@ -300,11 +325,13 @@ class Search:
         self._table.stops = lambda: request.number > 0
         return request
 
-    def _share_out(self, budget: Budget) -> None:
+    def _share_out(self, budget: Budget) -> Budget:
+        """Divide the evaluations; return the budget of the islands, which always minimise."""
         k, total = len(self.algorithms), budget.evaluations
         for island in self._islands:
             i = island.number
             island.share = None if total is None else total * (i + 1) // k - total * i // k
+        return replace(budget, target=budget.target and self._sign * budget.target)
 
     def _next(self, every: int | None, budget: Budget) -> int:
         """Return the generation of the next synchronisation."""
@@ -323,6 +350,8 @@ class Search:
         reports = self._patience.raise_on_all_ranks(
             lambda: self._advance_own(until, budget, should_stop)
         )
+        if self._cache is not None:
+            self._cache.exchange(self.comm, sends=self.group.rank == 0)
         due = self.comm.rank == 0 and self._policy.due
         return self._gathered([report._replace(due=due) for report in reports])
 
@@ -399,8 +428,8 @@ class Search:
         return Moment(
             max(report.generation for report in reports),
             sum(report.evaluations for report in reports),
-            min(_feasible(report) for report in reports),
-            math.fsum(medians) / len(medians) if medians else math.nan,
+            self._sign * min(_feasible(report) for report in reports),
+            self._sign * math.fsum(medians) / len(medians) if medians else math.nan,
             math.fsum(report.diversity for report in reports) / len(reports),
         )
 
@@ -448,7 +477,8 @@ class Search:
         if found is None:
             return
         with self.comm.raise_on_all_ranks():
-            self._check(found)
+            saved = found.position.get("search", {})
+            check_unchanged(saved, self._identity(), self._defaults, found.folder)
             for island in self._islands:
                 try:
                     island.load_state_dict(found.state(_part(island.number)))
@@ -470,15 +500,6 @@ class Search:
             about["migration"] = asdict(replace(self.migration, topology=name))
         return about | self.settings
 
-    def _check(self, found: Checkpoint) -> None:
-        saved, mine = found.position.get("search", {}), self._identity()
-        for key in {*saved, *mine}:
-            if saved.get(key) != mine.get(key):
-                raise ConfigError(
-                    f"cannot resume: {key} was {saved.get(key)!r} when {found.folder} was "
-                    f"made and is {mine.get(key)!r} now; restore it, or start anew"
-                )
-
     def _row_of(self, island: int) -> Rows | None:
         """Return the best row of an island on all ranks; collective."""
         best_x = self.algorithms[island].best_x
@@ -489,26 +510,38 @@ class Search:
         gathered = np.concatenate(self.comm.allgather_bytes(row.view(np.uint8)))
         return gathered.view(np.float64) if gathered.size else None
 
-    def _front(self) -> tuple[Rows, Rows] | None:
-        """Return the non-dominated members of all islands; None for one objective; collective."""
-        if self.algorithms[0].objectives is not None:
-            return None
+    def members(self) -> list[Record]:
+        """Return the feasible members of all islands and their best points; collective."""
         own = [np.empty(0)]
         for island in self._islands if self.group.rank == 0 else ():
-            fit, (x, f) = fit_members(island.algorithm), island.algorithm.population()
-            first = fit[non_dominated_ranks(f[fit]) == 0]
-            front = Migrants(x[first], f[first])
-            own.append(packed_emigrants(Emigration(-1, island.number, 0, front)))
+            algorithm = island.algorithm
+            fit, (x, f) = fit_members(algorithm), algorithm.population()
+            if algorithm.objectives is None:  # the others cannot be on the front
+                fit = fit[non_dominated_ranks(f[fit]) == 0]
+            x, f = x[fit], f[fit]
+            if algorithm.best_x is not None:
+                x, f = np.vstack([x, algorithm.best_x]), np.append(f, algorithm.best_f)
+            own.append(np.column_stack([x, f]).ravel())
         messages = self.comm.allgather_bytes(np.concatenate(own).view(np.uint8))
-        gathered = [
-            guests for packed in messages for guests in unpacked_emigrants(packed.view(np.float64))
+        columns = self._columns()
+        d, feasible = columns.space.dimension, [0.0] * columns.constrained
+        lines = np.concatenate(messages).view(np.float64).reshape(-1, d + columns.outputs)
+        return [
+            Record(i, line[:d], (line[d:] * columns.signs).tolist() + feasible)
+            for i, line in enumerate(lines)
         ]
-        x, f = (np.concatenate([one.guests[part] for one in gathered]) for part in (0, 1))
-        if not len(f):
-            return x, f
-        # In the order of the first objective, without the duplicates from migration.
-        together = np.unique(np.column_stack([f, x])[non_dominated_ranks(f) == 0], axis=0)
-        return together[:, f.shape[1] :], together[:, : f.shape[1]]
+
+    def _columns(self) -> Columns:
+        if self._problem is not None:
+            return self._problem.columns
+        return Columns(self.algorithms[0].space, self.evaluator.objective.outputs)
+
+    def _front(self) -> tuple[Rows, Rows] | None:
+        """Return the non-dominated points; None for one objective; collective."""
+        if self.algorithms[0].objectives is not None:
+            return None
+        earlier = () if self._problem is None else self._problem.earlier
+        return pareto_front([*earlier, *self.members()], self._columns())
 
     def _causes(self) -> dict[str, str]:
         """Return the cause of one failure of each status, from the lowest rank that has one."""
@@ -536,14 +569,14 @@ class Search:
         point = self.algorithms[0].space.decode(np.array(row))
         named = point.items() if isinstance(point, dict) else [("x", point)]
         text = ", ".join(f"{name} = {value}" for name, value in named)
-        return f"{progress}, the best value so far is {value:.10g} at {text[:_LONG]}"
+        return f"{progress}, the best value so far is {self._sign * value:.10g} at {text[:_LONG]}"
 
     def _outcome(self, reports: list[Report], reason: str, seconds: float) -> Outcome:
         best = min(reports, key=lambda r: (r.best_violation, r.best_f))
         counts = np.sum([report.counts for report in reports], axis=0)
         return Outcome(
             best_x=self._row_of(best.island),
-            best_f=best.best_f,
+            best_f=self._sign * best.best_f,
             best_violation=best.best_violation,
             evaluations=sum(report.evaluations for report in reports),
             generations=max(report.generation for report in reports),
@@ -553,6 +586,7 @@ class Search:
             history=[*self._history, self._moment(reports)],
             causes=self._causes() if counts[1:].any() else {},
             front=self._front(),
+            reused=int(sum(r.evaluations for r in reports) - counts.sum()) if self._cache else 0,
         )
 
 

@@ -26,11 +26,13 @@ from paropt_hpc.errors import (
     on_every_rank,
 )
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.record import Columns, Record, best_of
+from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
+from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
+from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
-from paropt_hpc.metaheuristics.trial_table import TrialTable
+from paropt_hpc.metaheuristics.trials.recording import TrialTable
+from paropt_hpc.metaheuristics.trials.suggestions import Suggestions
 from paropt_hpc.metaheuristics.trials.threads import Channel, run_in_threads
 from paropt_hpc.metaheuristics.trials.trial import (
     CONTINUE,
@@ -65,6 +67,7 @@ def run_trials(
     max_failures: int = 20,
     observer: Callable[[list[Record], int], object] | None = None,
     threads: int = 1,
+    problem: Problem | None = None,
 ) -> list[Record]:
     """Evaluate the suggestions of a sampler until the budget is spent; collective.
 
@@ -96,6 +99,9 @@ def run_trials(
         Called with the records and the number of running evaluations, on rank 0.
     threads : int
         Evaluations that a single rank runs at the same time, for objectives that wait for programs.
+    problem : Problem, optional
+        Direction, starting guess and earlier results; default: minimise, and evaluate every
+        suggestion.
 
     Returns
     -------
@@ -121,12 +127,13 @@ def run_trials(
             )
         )
     manager = None
+    problem = problem or Problem(Columns(sampler.space, sampler.outputs))
     with StopRequest("the running evaluations") as request:
         with comm.raise_on_all_ranks():
             if comm.rank == 0:
-                table = table or TrialTable(Columns(sampler.space, sampler.outputs))
+                table = table or TrialTable(problem.columns)
                 parts = sampler, budget, pruner, table, part, max_failures, observer, request
-                manager = Manager(*parts)
+                manager = Manager(*parts, problem)
         if comm.size == 1:
             assert manager is not None
             if threads > 1:
@@ -143,14 +150,11 @@ def run_trials(
                 manager.alone(comm, objective)
         else:
             _spread(comm, manager, objective, sampler, ranks_per_trial, request)
-    own = [] if manager is None else manager.table.records
-    plain = [vars(record) | {"row": record.row.tolist()} for record in own]
-    gathered = json.loads(comm.gather_texts(json.dumps(plain))[0])
-    records = [Record(**one | {"row": np.array(one["row"])}) for one in gathered]
+    records = broadcast_records(comm, [] if manager is None else manager.table.records)
     signal = int(comm.gather_scalars(0 if manager is None else manager.signal)[0])
     if signal:
         folder = table.path.parent if table is not None and table.path is not None else None
-        raise stopped(signal, _so_far(records, sampler), folder)
+        raise stopped(signal, _so_far(records, problem.columns), folder)
     return records
 
 
@@ -182,12 +186,12 @@ def _spread(
     group.free()
 
 
-def _so_far(records: list[Record], sampler: Sampler) -> str:
-    best = best_of(records) if sampler.outputs == 1 else None
+def _so_far(records: list[Record], columns: Columns) -> str:
+    best = columns.best(records)
     found = ""
     if best is not None:
         found = (
-            f", the best value so far is {best.values[0]:.6g} at {sampler.space.decode(best.row)}"
+            f", the best value so far is {best.values[0]:.6g} at {columns.space.decode(best.row)}"
         )
     return f"after {len(records)} evaluations{found}"
 
@@ -211,35 +215,33 @@ class Manager:
         max_failures: int,
         observer: Callable[[list[Record], int], object] | None,
         request: StopRequest,
+        problem: Problem,
     ) -> None:
-        limits = [limit for limit in (budget.evaluations, sampler.limit) if limit is not None]
-        if max_failures < 1:
-            raise ConfigError(f"max_failures must be at least 1, got {max_failures}")
+        self._tally = Tally(max_failures)
         first, step = part
         if not 0 <= first < step:
             raise ConfigError(f"part must be (k, n) with 0 <= k < n, got {part}")
         self.sampler, self.pruner, self.table = sampler, pruner, table
         self._budget, self._started = budget, time.monotonic()
         self.signal = 0
-        self._max_failures, self._observer, self._request = max_failures, observer, request
-        self._failed = 0  # in a row
-        self._best: float | None = None  # feasible value, of one objective
+        self._columns, self._observer, self._request = problem.columns, observer, request
+        self._best = problem.columns.best(problem.earlier)
         self._running: dict[int, tuple[int, Rows]] = {}  # number and row by leader
         self._heard: dict[int, float] = {}  # time of each leader's last message
         self._ends = False  # after an error: results of running trials are ignored
         done = {record.number for record in table.records}
-        self._left = (number for number in itertools.count(first, step) if number not in done)
-        self._limit = min(limits, default=math.inf)
-        self._next = next(self._left)
+        left = (number for number in itertools.count(first, step) if number not in done)
+        self._suggestions = Suggestions(sampler, problem, left, budget.evaluations)
         self._learn(table.records)
 
     def alone(self, comm: Communicator, objective: TrialObjective) -> None:
         """Run all trials on this rank."""
         while not self._is_over():
             self._learn(self.table.refresh())
-            row = self.sampler.suggest(self._next)
-            assert row is not None  # nothing is running that it could wait for
-            number, self._next = self._next, next(self._left)
+            if (taken := self._suggestions.take()) is None:
+                assert self._suggestions.spent  # nothing is running that it could wait for
+                return
+            number, row = taken
 
             def ask(step: int, value: float, number: int = number) -> int:
                 return self._request.number or self._decide(number, step, value)
@@ -284,10 +286,9 @@ class Manager:
         for leader in leaders:
             if leader in self._running or self._is_over():
                 continue
-            row = self.sampler.suggest(self._next)
-            if row is None:
+            if (taken := self._suggestions.take()) is None:
                 break
-            number, self._next = self._next, next(self._left)
+            number, row = taken
             _post(channel, leader, {"number": number, "row": row.tolist()})
             self._running[leader] = (number, row)
             self._heard[leader] = time.monotonic()
@@ -345,25 +346,23 @@ class Manager:
         """Return whether no more trials should start."""
         budget, best = self._budget, self._best
         late = budget.seconds is not None and time.monotonic() - self._started > budget.seconds
-        good = budget.target is not None and best is not None and best <= budget.target
-        spent = self._next >= self._limit
-        return late or good or spent or self._failed_too_often or self._stop_signal() > 0
+        good, spent = self._columns.reaches(best, budget.target), self._suggestions.spent
+        return late or good or spent or self._tally.exhausted or self._stop_signal() > 0
 
     def _learn(self, records: list[Record]) -> None:
         """Pass finished trials to sampler and pruner, those of other searches included."""
-        for record in records:
-            self.sampler.tell(record)
-            if self.pruner is not None:
+        if not records:
+            return
+        self._suggestions.tell(records)
+        self._best = self._columns.best(records + ([self._best] if self._best else []))
+        if self.pruner is not None:
+            for record in records:
                 self.pruner.tell(record)
-            feasible = record.status == Status.OK and not any(record.values[1:])
-            if self.sampler.outputs == 1 and feasible:
-                best = math.inf if self._best is None else self._best
-                self._best = min(record.values[0], best)
 
     def _decide(self, number: int, step: int, value: float) -> int:
         """Return `PRUNE` or `CONTINUE` for a value that a trial has reported."""
         pruned = self.pruner is not None and self.pruner.prunes(number, step, value)
-        return PRUNE if pruned or self._failed_too_often or self._ends else CONTINUE
+        return PRUNE if pruned or self._tally.exhausted or self._ends else CONTINUE
 
     def _record(self, number: int, row: Rows, message: dict[str, Any]) -> None:
         failed = message["status"] not in (Status.OK, Status.PRUNED)
@@ -378,23 +377,20 @@ class Manager:
         if len(self.table.records) == 1 and self.table.path is not None:
             _log.info("first evaluation saved in %s; %s", self.table.path, how_to_resume())
         self._learn([record])
-        self._failed = self._failed + 1 if failed else 0
+        status = np.array([record.status if failed else Status.OK], np.uint8)
+        self._tally.add(Results(np.zeros(1), status, {0: record.cause}, record.seconds))
         if self._observer is not None:
             self._observer(self.table.records, len(self._running))
 
-    @property
-    def _failed_too_often(self) -> bool:
-        return self._failed >= self._max_failures
-
     def _check(self) -> None:
-        if self._failed_too_often:
-            best = (
-                "none has succeeded" if self._best is None else f"the best value was {self._best}"
-            )
-            raise EvaluationError(
-                f"{self._failed} evaluations in a row have failed, the last one: "
-                f"{self.table.records[-1].cause}; {best}"
-            )
+        if self._tally.exhausted:
+            failed = [record for record in self.table.records if record.failed]
+            cause = failed[-self._tally.limit].cause
+            if self._best is not None:
+                cause += f"; the best value was {self._best.values[0]}"
+            elif len(failed) == len(self.table.records):
+                cause += "; none has succeeded"
+            raise self._tally.error([cause])
 
 
 class Worker:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.objectives.evaluation import (
@@ -174,7 +175,8 @@ def trial_objective(objective: Objective) -> TrialObjective:
     """Return an objective of rows as an objective for `run_trials`."""
 
     def evaluate(trial: Trial) -> Any:
-        results = objective(trial.row[None])
+        with numbered([trial.number]):
+            results = objective(trial.row[None])
         if results.status[0]:
             raise _Failed(int(results.status[0]), results.texts.get(0, ""))
         (values,) = results.columns()

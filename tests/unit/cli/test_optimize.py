@@ -18,8 +18,8 @@ from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.experiments import load_tuning, optimise, plot_convergence
 from paropt_hpc.metaheuristics import Columns, Real, Record, Space, Status
 from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.minimise import minimise
-from paropt_hpc.metaheuristics.sample import read_evaluations
 
 pytestmark = pytest.mark.timeout(240)
 

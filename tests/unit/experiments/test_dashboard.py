@@ -8,7 +8,7 @@ from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import optimise, show_dashboard
 from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.sample import read_evaluations
+from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.settings import validate
 
 optuna_dashboard = pytest.importorskip("optuna_dashboard")

@@ -9,9 +9,10 @@ import pytest
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError, EvaluationError, StoppedError
-from paropt_hpc.metaheuristics import evaluation_table
 from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.islands import cache, recording
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.settings import validate
 
 SPACE = {
@@ -128,7 +129,7 @@ def test_a_line_for_each_evaluation(tmp_path):
 
 
 def test_an_evaluation_is_on_disk_before_the_next_begins(tmp_path, monkeypatch):
-    monkeypatch.setattr(evaluation_table, "_PAUSE", 0)
+    monkeypatch.setattr(recording, "_PAUSE", 0)
     monkeypatch.chdir(tmp_path)
     search("run", "reading", generations=2)
     assert called == list(range(20))
@@ -197,17 +198,17 @@ def test_a_truncated_line_is_evaluated_again(tmp_path):
 
 
 def test_only_the_first_short_evaluations_are_kept_by_default(tmp_path, monkeypatch):
-    monkeypatch.setattr(evaluation_table, "_CHEAP", 1e9)  # all are short
-    found = set()
-    for evaluations, kept in (("auto", 1000), (True, 1500), (False, 0)):
-        folder = tmp_path / str(evaluations)
-        summary = search(folder, generations=150, run={"evaluations": evaluations})
-        assert summary["kept"] == kept
-        assert len(lines_of(folder) if kept else []) == kept
-        found.add(tuple(summary["best_row"]))
-    assert len(found) == 1
+    monkeypatch.setattr(cache, "_CHEAP", 1e9)  # all are short
+    auto, every, none = (
+        search(tmp_path / str(kept), generations=150, run={"evaluations": kept})
+        for kept in ("auto", True, False)
+    )
+    assert 1000 <= auto["kept"] == len(lines_of(tmp_path / "auto")) < 1010
+    assert every["kept"] == len(lines_of(tmp_path / "True")) == 1500 - every["reused"]
+    assert none["kept"] == 0
+    assert auto["best_row"] == every["best_row"] == none["best_row"]
     resumed = search(tmp_path / "auto", generations=160, run={"resume": True})
-    assert resumed["kept"] == 1000
+    assert resumed["kept"] == auto["kept"]
 
 
 def test_evaluations_of_benchmarks_are_kept_on_request(tmp_path):
@@ -240,23 +241,22 @@ def test_a_killed_search_of_several_objectives_is_resumed(tmp_path):
     assert len(lines) == 30
     failed = sum(line["status"] != "ok" for line in lines)
     resumed = search(tmp_path / "parts", run={"resume": True}, **tables)
-    assert len(called) == 20 + failed
+    assert len(called) == 20 + failed - resumed["reused"]
     assert resumed["evaluations"] == 50 > whole["evaluations"]
 
 
-def test_a_late_success_replaces_the_evaluations_after_the_failure(tmp_path):
+def test_a_late_success_replaces_the_failure_and_no_success(tmp_path):
     recovered.clear()
     with pytest.raises(KeyboardInterrupt):  # the fifth fails, so that later points differ
         search(tmp_path, "recovering_bowl")
     recovered.append("well")
-    assert len(lines_of(tmp_path)) == 35
-    search(tmp_path, "recovering_bowl", run={"resume": True})
-    numbers = [int(line["number"]) for line in lines_of(tmp_path)]
-    assert sorted(numbers) == list(range(1, 51))
-    again = search(tmp_path / "well", "recovering_bowl")
-    order = sorted(without_seconds(tmp_path), key=lambda line: int(line["number"]))
-    assert order == without_seconds(tmp_path / "well")
-    assert again["kept"] == 50
+    before = without_seconds(tmp_path)
+    assert len(before) == 35
+    resumed = search(tmp_path, "recovering_bowl", run={"resume": True})
+    after = without_seconds(tmp_path)
+    assert after[:34] == before[:4] + before[5:]
+    assert search(tmp_path / "well", "recovering_bowl")["best_row"] == resumed["best_row"]
+    assert all(line in after for line in without_seconds(tmp_path / "well"))
 
 
 def test_files_of_the_user_are_left_alone(tmp_path):
@@ -273,8 +273,8 @@ def test_files_of_the_user_are_left_alone(tmp_path):
 
 
 def test_the_table_is_written_before_each_checkpoint(tmp_path, monkeypatch):
-    monkeypatch.setattr(evaluation_table, "_PAUSE", 1e9)  # only a checkpoint writes them
-    monkeypatch.setattr(evaluation_table, "_LONG", 1e9)
+    monkeypatch.setattr(recording, "_PAUSE", 1e9)  # only a checkpoint writes them
+    monkeypatch.setattr(recording, "_LONG", 1e9)
     monkeypatch.chdir(tmp_path)
     search("run", "reading", generations=3, run={"checkpoint_every": 1})
     assert called == [0] * 10 + [10] * 10 + [20] * 10
@@ -282,25 +282,27 @@ def test_the_table_is_written_before_each_checkpoint(tmp_path, monkeypatch):
 
 def test_a_temporarily_full_disk_loses_no_evaluation(tmp_path, monkeypatch):
     search(tmp_path / "whole", generations=1)
-    whole = evaluation_table.append
+    whole = os.write
 
-    def full_once(path, text):
-        monkeypatch.setattr(evaluation_table, "append", whole)
-        whole(path, text[:7])
-        raise DataError("no space")
+    def full_once(file, content):
+        if not content.startswith(b"1,"):
+            return whole(file, content)
+        monkeypatch.setattr(os, "write", whole)
+        return whole(file, content[:7])
 
-    monkeypatch.setattr(evaluation_table, "append", full_once)
-    monkeypatch.setattr(evaluation_table, "_PAUSE", 0)
+    monkeypatch.setattr(os, "write", full_once)
+    monkeypatch.setattr(recording, "_PAUSE", 0)
     search(tmp_path / "full", generations=1)
     assert without_seconds(tmp_path / "full") == without_seconds(tmp_path / "whole")
 
 
 def test_a_full_disk_ends_the_search_at_a_checkpoint(tmp_path, monkeypatch):
-    def full(path, text):
-        raise DataError("no space")
+    def full(table, records, sync=False):
+        if records:
+            raise DataError("no space")
 
-    monkeypatch.setattr(evaluation_table, "append", full)
-    monkeypatch.setattr(evaluation_table, "_PAUSE", 0)
+    monkeypatch.setattr(Table, "append", full)
+    monkeypatch.setattr(recording, "_PAUSE", 0)
     with pytest.raises(DataError, match="no space"):
         search(tmp_path, run={"checkpoint_every": 2})
     assert len(called) == 20

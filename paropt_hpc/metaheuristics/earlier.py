@@ -1,0 +1,78 @@
+"""Earlier results: the table of another search, or one that the user has made."""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.cells import UnknownChoice
+from paropt_hpc.metaheuristics.record import Columns, Record, table_files
+from paropt_hpc.metaheuristics.spreadsheet import Row
+from paropt_hpc.metaheuristics.table_format import Reader, read_bytes
+
+__all__ = ["earlier_files", "read_earlier"]
+
+_log = logging.getLogger(__name__)
+
+
+def earlier_files(names: str | Sequence[str]) -> list[Path]:
+    """Return the tables that ``run.earlier`` names, directly or by their run folder."""
+    files = []
+    for name in [names] if isinstance(names, str) else names:
+        path = Path(name).expanduser()
+        if not (found := [path] if path.is_file() else table_files(path)):
+            raise DataError(
+                f"run.earlier must be a CSV file or a run folder with evaluations.csv, got {name!r}"
+            )
+        files += found
+    return files
+
+
+def read_earlier(file: Path, columns: Columns) -> list[Record]:
+    """Return the successful evaluations in a table whose points belong to the space.
+
+    It needs a column for each variable and each value; all others may be missing.
+
+    Raises
+    ------
+    DataError
+        If a column is missing or a cell is invalid; it names the line.
+    """
+    reader, space = Reader.of(columns, read_bytes(file), file), columns.space
+    reader.require()
+    reader.check_rest()
+    rows = [row for row in reader.sheet.rows if not reader.is_remark(row)]
+    done = [row for row in rows if reader.has_result(row)]
+    vectors = np.array([_vector(reader, row) for row in done], float).reshape(-1, space.dimension)
+    parts = zip(done, space.rows_of(vectors), space.contains(vectors), strict=True)
+    records = [Record(row.line, x, _values(reader, row)) for row, x, inside in parts if all(inside)]
+    _log.log(
+        logging.INFO if records else logging.WARNING,
+        "%d earlier results from %s; left out: %d outside the space, %d without a value",
+        len(records), file, len(done) - len(records), len(rows) - len(done),
+    )  # fmt: skip
+    names = (name for i, name in enumerate(reader.sheet.header) if i not in reader.places)
+    if unused := [name for name in names if name.strip() not in ("", "reports", "stage")]:
+        _log.warning("%s: no variables of this search, and not used: %s", file, ", ".join(unused))
+    return records
+
+
+def _vector(reader: Reader, row: Row) -> list[float]:
+    """Return the point of a row; NaN if it has another choice or another fixed value."""
+    columns = reader.columns
+    try:
+        for index, only in enumerate(columns.fixed, columns.point.stop):
+            if reader.places[index] is not None:
+                reader.parse(row, index, only.parse)
+        return reader.vector(row)
+    except DataError as error:
+        if not isinstance(error.__cause__, UnknownChoice):
+            raise
+        return [np.nan] * columns.space.dimension
+
+
+def _values(reader: Reader, row: Row) -> list[float]:
+    values, k = reader.values(row), reader.columns.outputs
+    return values[:k] + [max(0.0, violation) for violation in values[k:]]

@@ -1,0 +1,138 @@
+"""The run folder of a search, whichever scheduler runs it."""
+
+import json
+import logging
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.earlier import earlier_files
+from paropt_hpc.metaheuristics.progress import Moment, plain
+from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
+from paropt_hpc.metaheuristics.resuming import check_unchanged
+from paropt_hpc.metaheuristics.table import has_values, remove_tables
+from paropt_hpc.runs import RunFolder, write_atomically
+from paropt_hpc.runs.formats import Format
+from paropt_hpc.runs.run_folder import check_version
+
+__all__ = ["SearchFolder", "read_evaluations"]
+
+_log = logging.getLogger(__name__)
+_IDENTITY = Format("objective.json")
+
+
+class SearchFolder:
+    """Locks ``run.dir``, and writes all of it but table and checkpoints; on rank 0 only.
+
+    A resumed search changes nothing before :meth:`begin`.
+
+    Parameters
+    ----------
+    config : SearchConfig
+    facts : mapping
+        Names and values, besides the settings, that must not change when the search is resumed.
+
+    Attributes
+    ----------
+    table : Path
+        The file of this search in the table of evaluations.
+
+    Raises
+    ------
+    ConfigError
+        If the folder is in use, or has results that this search neither resumes nor overwrites.
+    """
+
+    def __init__(self, config: SearchConfig, facts: Mapping[str, Any]) -> None:
+        run, path = config.run, config.folder
+        assert path is not None
+        self._path, self._config = path, config
+        self._identity = config.identity() | config.objective.digests() | dict(facts)
+        part = run.part if run.parts > 1 else None
+        self.table = path / ("evaluations.csv" if part is None else f"evaluations-{part}.csv")
+        own = {file.resolve() for file in table_files(path)}
+        if any(file.resolve() in own for file in earlier_files(run.earlier)):
+            raise ConfigError(f"run.earlier is the table in run.dir, {path}; name another run.dir")
+        replaces = run.overwrite and not run.resume
+        used = not replaces and has_values(path)
+        if run.resume and (used or _has_other_results(path)):
+            self._check_same()
+        self._files = RunFolder(path, config, run, used=used, part=part)
+        if replaces:
+            remove_tables(path)
+        elif not (used or _has_other_results(path)):  # only failures, perhaps in other columns
+            for file in table_files(path) if part is None else [self.table]:
+                file.unlink(missing_ok=True)
+
+    def _check_same(self) -> None:
+        check_version(self._path)
+        config, saved = self._config, load_saved(self._path)
+        stored = _read_identity(self._path / "objective.json")
+        before = (stored or saved.identity()) | self._course(saved)
+        now = self._identity | self._course(config)
+        check_unchanged(before, now, config.defaults(), self._path)
+        vectors = config.objective.rows or config.objective.kind == "compiled"
+        logarithms = any(variable.log for variable in config.space.values())
+        if vectors and logarithms and "objective.maximize" not in stored:
+            _log.warning(
+                "the release that began %s passed logarithms to the function, so its values do not "
+                "belong to its points; start anew in another run.dir", self._path,
+            )  # fmt: skip
+
+    def _course(self, config: SearchConfig) -> dict[str, Any]:
+        """Return what else decides which point has which number, unless a checkpoint knows it."""
+        course: dict[str, Any] = {"space (the order of its variables)": list(config.space)}
+        if not (config.algorithm.is_sampler or any(self._path.glob("checkpoints/step-*"))):
+            course |= {"run.seed": config.run.seed, "islands": config.islands.model_dump()}
+        return course
+
+    def begin(self) -> None:
+        """Write the settings and remove the old summary, once the search can start."""
+        self._files.begin()
+        text = json.dumps(_IDENTITY.stamped(self._identity), indent=1)
+        write_atomically(self._path / "objective.json", text + "\n")
+
+    def write_history(self, history: Iterable[Moment]) -> None:
+        """Replace ``metrics.jsonl``."""
+        self._files.write_metrics(plain(moment._asdict()) for moment in history)
+
+    def finish(self, summary: dict[str, Any]) -> None:
+        """Write the summary, which marks the result as complete."""
+        self._files.write_summary(summary)
+
+    def close(self) -> None:
+        """Let other jobs use the folder."""
+        self._files.close()
+
+
+def _has_other_results(path: Path) -> bool:
+    metrics = path / "metrics.jsonl"
+    if metrics.exists() and metrics.stat().st_size:
+        return True
+    return any(path.glob("summary*.json")) or any(path.glob("checkpoints/step-*"))
+
+
+def _read_identity(path: Path) -> dict[str, Any]:
+    """Return the content of ``objective.json``, which islands of earlier releases lack."""
+    try:
+        stored = dict(json.loads(path.read_bytes()))
+    except FileNotFoundError:
+        return {}
+    except (OSError, ValueError, TypeError) as error:
+        raise DataError(f"cannot read {path}: {error}; restore it, or remove it") from None
+    return _IDENTITY.read(stored, path)
+
+
+def read_evaluations(folder: Path) -> tuple[Columns, list[Record]]:
+    """Return the table of evaluations in a run folder; local.
+
+    Raises
+    ------
+    ConfigError, DataError
+        If the settings or the table cannot be read.
+    """
+    check_version(folder)
+    columns = load_saved(folder).columns()
+    return columns, latest(record for file in table_files(folder) for record in columns.read(file))

@@ -1,0 +1,98 @@
+"""The results of the points that a search has evaluated, so that it pays for none twice.
+
+The algorithm gets the same values as without the cache, so it takes the same way.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.metaheuristics.objectives.evaluation import SKIPPED, Objective, Results, from_columns
+from paropt_hpc.metaheuristics.problem import point_keys, rows_of
+from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.space import Rows, Space
+
+__all__ = ["Cache", "Cost"]
+
+_CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time
+_FREE = 1000  # evaluations that are kept however short they are
+_MAX_GENERATION = 100_000  # rows; nobody has more with an expensive objective
+
+
+class Cost:
+    """The mean duration of evaluations, which decides whether keeping them pays."""
+
+    def __init__(self) -> None:
+        self._seconds, self._count = 0.0, 0
+        self.is_cheap = False
+
+    def add(self, seconds: float, count: int) -> None:
+        """Count evaluations with their total duration; once cheap, they stay so."""
+        self._seconds += seconds
+        self._count += count
+        self.is_cheap |= self._count >= _FREE and self._seconds < _CHEAP * self._count
+
+
+class Cache:
+    """Status and values by point, the same on all ranks of a group.
+
+    Parameters
+    ----------
+    space : Space
+    objective : Objective
+    generation : int
+        Rows of a generation.
+    """
+
+    def __init__(self, space: Space, objective: Objective, generation: int) -> None:
+        self._space, self._objective = space, objective
+        self.cost = Cost()
+        self.cost.is_cheap = generation > _MAX_GENERATION
+        self._known: dict[bytes, list[float]] = {}
+        self._new: list[bytes] = []  # since the last exchange
+        self._exchanges = True
+
+    def add(self, records: Sequence[Record]) -> None:
+        """Keep successes of the past. A failure is tried again, since its cause may be gone."""
+        done = [record for record in records if record.values]
+        keys = point_keys(self._space, rows_of(done, self._space))
+        self._known.update((key, [0, *one.values]) for key, one in zip(keys, done, strict=True))
+
+    def complete(
+        self, x: Rows, evaluate: Callable[[Sequence[int]], Results]
+    ) -> tuple[Results, Results]:
+        """Return the results of all rows, and of the new ones, whose indices `evaluate` gets."""
+        keys = point_keys(self._space, x)
+        places: dict[bytes, int] = {}
+        for place, key in enumerate(keys):
+            if key not in self._known:
+                places.setdefault(key, place)
+        fresh = evaluate(list(places.values()))
+        lines = np.column_stack([fresh.status, fresh.columns()]).tolist()
+        found = dict(zip(places, lines, strict=True))
+        # An objective that always fails must be called until `max_failures` ends the search.
+        if self._known or not fresh.status.all():
+            ended = {key: line for key, line in found.items() if line[0] != SKIPPED}
+            self._known |= ended
+            self._new += ended
+        if len(places) == len(x):
+            return fresh, fresh
+        whole = np.array([found.get(key) or self._known[key] for key in keys], np.float64)
+        status = whole[:, 0].astype(np.uint8)
+        results = from_columns(whole[:, 1:], status, {}, fresh.seconds, self._objective)
+        return results._replace(stop=fresh.stop), fresh
+
+    def exchange(self, comm: Communicator, *, sends: bool) -> None:
+        """Learn the new points of the other groups, of which one rank `sends`; collective."""
+        if not self._exchanges:
+            return
+        own = None
+        if sends and not self.cost.is_cheap:
+            own = {key.hex(): self._known[key] for key in self._new}
+        self._new.clear()
+        parts = [json.loads(text) for text in comm.gather_texts(json.dumps(own))]
+        self._exchanges = any(part is not None for part in parts)
+        for part in filter(None, parts):
+            self._known.update((bytes.fromhex(key), line) for key, line in part.items())

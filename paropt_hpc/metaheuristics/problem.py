@@ -1,0 +1,50 @@
+"""What both schedulers need to know besides the objective and the algorithm."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass
+from hashlib import blake2b
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.metaheuristics.record import Columns, Record
+from paropt_hpc.metaheuristics.space import Rows, Space
+
+__all__ = ["Problem", "broadcast_records", "point_keys", "rows_of"]
+
+
+@dataclass(frozen=True)
+class Problem:
+    """The direction of a search, and what is known before it starts; the same on all ranks."""
+
+    #: its space, its outputs, and which of them are maximised
+    columns: Columns
+    #: a row to evaluate first
+    guess: Rows | None = None
+    #: successful evaluations of other searches
+    earlier: Sequence[Record] = ()
+    #: evaluate no point twice
+    distinct: bool = False
+    #: end at the budget of evaluations, even within a generation
+    exact_budget: bool = False
+
+
+def point_keys(space: Space, rows: Rows) -> list[bytes]:
+    """Return for each row a short key, which is the same if the objective gets the same values."""
+    vectors = space.vectors(rows, fixed=False) + 0.0  # without -0.0
+    return [blake2b(vector.tobytes(), digest_size=16).digest() for vector in vectors]
+
+
+def rows_of(records: Sequence[Record], space: Space) -> Rows:
+    """Return the rows of records, shape (len(records), dimension)."""
+    return np.array([record.row for record in records]).reshape(-1, space.dimension)
+
+
+def broadcast_records(comm: Communicator, records: Sequence[Record]) -> list[Record]:
+    """Return the records of rank 0 on all ranks; collective."""
+    if comm.size == 1:
+        return list(records)
+    plain = [vars(one) | {"row": one.row.tolist()} for one in records if comm.rank == 0]
+    gathered = json.loads(comm.gather_texts(json.dumps(plain))[0])
+    return [Record(**one | {"row": np.array(one["row"])}) for one in gathered]

@@ -1,0 +1,268 @@
+"""A search from its settings on either scheduler, with its table and checkpoints."""
+
+import logging
+import math
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from paropt_hpc.runs import stopped
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import StoppedError, is_on_every_rank
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.folder import SearchFolder
+from paropt_hpc.metaheuristics.front import pareto_front
+from paropt_hpc.metaheuristics.islands.evaluators import RowSplit
+from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
+from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
+from paropt_hpc.metaheuristics.islands.search import Search
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
+from paropt_hpc.metaheuristics.problem import Problem, broadcast_records, point_keys, rows_of
+from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures
+from paropt_hpc.metaheuristics.record import Record, table_files
+from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.metaheuristics.trials.recording import TrialTable
+from paropt_hpc.metaheuristics.trials.repeats import Listed, Repeats
+from paropt_hpc.metaheuristics.trials.scheduler import run_trials
+from paropt_hpc.metaheuristics.trials.trial import Trial, TrialObjective, trial_objective
+from paropt_hpc.runs import Checkpoints
+
+__all__ = ["Ended", "Observer", "Run"]
+
+_log = logging.getLogger(__name__)
+_PAUSE = 5.0  # seconds between two writes of the metrics
+
+Observer = Callable[[Moment, float], object]
+
+
+class Ended(NamedTuple):
+    """What a scheduler leaves."""
+
+    outcome: Outcome
+    #: all evaluations of a sampler; of islands their members, if the objective is noisy
+    found: list[Record]
+    #: evaluations of the run that this one has resumed
+    before: int
+    #: rows of the table
+    kept: int
+
+
+@dataclass
+class Run:
+    """Connects a scheduler to settings, folder and observer; all methods are collective."""
+
+    config: SearchConfig
+    comm: Communicator
+    problem: Problem
+    budget: Budget
+    #: on rank 0, if there is one
+    folder: SearchFolder | None
+    observer: Observer | None
+
+    def islands(self, objective: Objective, algorithms: list[Algorithm]) -> Ended:
+        """Search by generations."""
+        config, place = self.config, self.config.folder
+        if self.comm.rank == 0:
+            _warn_of_idle_ranks(objective, algorithms, self.comm.size)
+        search = Search(
+            self.comm,
+            algorithms,
+            objective,
+            migration=config.migration(),
+            evaluator=ManagerWorker if config.run.evaluator == "manager" else RowSplit,
+            max_failures=config.run.max_failures,
+            settings=config.identity(),
+            defaults=config.defaults(),
+            problem=self.problem,
+        )
+        checkpoints = None if place is None else Checkpoints(place / "checkpoints", self.comm)
+        if checkpoints is not None and config.run.resume:
+            search.resume(checkpoints)
+        done, table = search.evaluated, None
+        if place is not None and config.keeps_evaluations:
+            columns, always = self.problem.columns, config.run.evaluations is True
+            parts = place, self.comm, columns.space, objective
+            table = EvaluationTable(*parts, always=always, done=done, columns=columns)
+            search.keep(table)
+        self._begin()
+        with self._saving_on_error(search, table):
+            outcome = self._generations(search, checkpoints)
+        kept = 0 if table is None else table.close()
+        found = search.members() if config.objective.noisy else []
+        search.free()
+        return Ended(outcome, found, sum(done.values()), kept)
+
+    def _begin(self) -> None:
+        with self.comm.raise_on_all_ranks():
+            if self.folder is not None:
+                self.folder.begin()
+
+    @contextmanager
+    def _saving_on_error(self, search: Search, table: EvaluationTable | None) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:
+            if table is not None and is_on_every_rank(error):
+                table.close()
+            elif table is not None:
+                table.flush()
+            if self.folder is not None and isinstance(error, StoppedError):
+                self.folder.write_history(search.history)
+            raise
+
+    def _generations(self, search: Search, checkpoints: Checkpoints | None) -> Outcome:
+        """Run the islands, and save checkpoints or a log of migrations."""
+        written = 0.0
+
+        def observe(moment: Moment, seconds: float) -> None:
+            nonlocal written
+            if self.observer is not None:
+                self.observer(moment, seconds)
+            if self.folder is not None and seconds - written > _PAUSE:
+                written = seconds
+                self.folder.write_history([*search.history, moment])
+
+        if not self.config.islands.asynchronous:
+            every = self.config.run.checkpoint_every
+            return search.run(self.budget, checkpoints=checkpoints, every=every, observer=observe)
+        outcome, log = search.run_asynchronous(self.budget, observer=observe)
+        with self.comm.raise_on_all_ranks():
+            if self.folder is not None:
+                log.save(self.folder.table.with_name("migration.jsonl"))
+        return outcome
+
+    def trials(self, objective: TrialObjective, sampler: Sampler, threads: int) -> Ended:
+        """Search by a sampler."""
+        started, pruner, table = time.perf_counter(), None, None
+        about, run, training = self.config.algorithm, self.config.run, self.config.objective.train
+        with self.comm.raise_on_all_ranks():
+            if self.comm.rank == 0:
+                sampler.check_budget(self.budget.evaluations)
+                if about.pruner != "none":
+                    pruner = Pruner(about.pruner, about.first, about.factor)
+            if self.folder is not None:
+                columns, path = self.problem.columns, self.folder.table
+                table = TrialTable(columns, path, resume=True, by_number=True)
+        before = 0 if table is None else len(table.records)
+        self._begin()
+        records = run_trials(
+            self.comm,
+            objective,
+            sampler,
+            self.budget,
+            pruner=pruner,
+            table=table,
+            part=(run.part, run.parts),
+            ranks_per_trial=1 if training is None else int(self.config.objective.ranks),
+            threads=threads,
+            max_failures=run.max_failures,
+            observer=self._reporting(started),
+            problem=self.problem,
+        )
+        outcome = self._outcome(records, time.perf_counter() - started)
+        return Ended(outcome, records, before, len(records))
+
+    def _reporting(self, started: float) -> Callable[[list[Record], int], None]:
+        """Return what passes the progress of trials to the observer; it sees each record once."""
+        columns = self.problem.columns
+        best, seen = columns.best(self.problem.earlier), 0
+
+        def tell(records: list[Record], running: int) -> None:
+            nonlocal best, seen
+            best, seen = columns.best(records[seen:] + ([best] if best else [])), len(records)
+            if self.observer is not None:
+                value = math.nan if best is None or any(best.values[1:]) else best.values[0]
+                moment = Moment(0, seen, value, math.nan, math.nan)
+                self.observer(moment, time.perf_counter() - started)
+
+        return tell
+
+    def _outcome(self, records: list[Record], seconds: float) -> Outcome:
+        columns, budget, known = self.problem.columns, self.budget, [*self.problem.earlier, *records]
+        best = columns.best(known)
+        reason = "evaluations"  # also if these are all points of a grid
+        if columns.reaches(best, budget.target):
+            reason = "target"
+        elif budget.seconds is not None and seconds > budget.seconds:
+            reason = "seconds"
+        elif len(records) != budget.evaluations and len(known) >= columns.space.count:
+            reason = "exhausted"
+        outcome = Outcome(
+            best_x=None if best is None else best.row,
+            best_f=math.inf if best is None else best.values[0],
+            best_violation=0.0 if best is None else sum(best.values[1:]),
+            evaluations=len(records),
+            generations=0,
+            failures={},
+            reason=reason,
+            seconds=seconds,
+            history=[],
+            front=None if columns.outputs == 1 else pareto_front(known, columns),
+        )
+        return count_failures(outcome, records)
+
+    def repeat_best(self, objective: TrialObjective, ended: Ended, threads: int) -> Ended:
+        """Replace the luckiest value of a noisy objective by a mean."""
+        columns, started = self.problem.columns, time.perf_counter()
+        table, done = None, []
+        with self.comm.raise_on_all_ranks():
+            if self.folder is not None and self.config.keeps_evaluations:
+                table = Table(columns, self.folder.table)
+                done = [record for record in table.open() if record.stage != "search"]
+
+        def evaluate(rows: list[Rows], stage: str, first: int) -> list[Record]:
+            def staged(record: Record) -> Record:
+                return replace(record, number=first + record.number, stage=stage)
+
+            def repeat(trial: Trial) -> object:
+                trial.number += first
+                return objective(trial)
+
+            def save(records: list[Record], running: int) -> None:
+                if table is not None:
+                    table.append([staged(records[-1])], sync=True)
+
+            listed = Listed(
+                columns.space, rows=rows, outputs=columns.outputs, constrained=columns.constrained
+            )
+            try:
+                records = run_trials(
+                    self.comm, repeat, listed, Budget(len(rows)),
+                    max_failures=self.config.run.max_failures, observer=save, threads=threads,
+                )  # fmt: skip
+            except StoppedError as error:
+                where = "while the best points were repeated"
+                raise stopped(error.signal, where, self.config.folder) from None
+            return [staged(record) for record in records]
+
+        repeats = Repeats(columns, broadcast_records(self.comm, done), evaluate)
+        found = [*self.problem.earlier, *ended.found]
+        outcome = repeats.settle(ended.outcome, found, self.config.repeats)
+        outcome = replace(outcome, seconds=outcome.seconds + time.perf_counter() - started)
+        added = (outcome.evaluations - ended.outcome.evaluations) * self.config.keeps_evaluations
+        return Ended(outcome, ended.found, ended.before + len(done), ended.kept + added)
+
+
+def _warn_of_idle_ranks(objective: Objective, algorithms: list[Algorithm], ranks: int) -> None:
+    """Warn if a generation is too small for all ranks, or for all cores that run programs.
+
+    The default population does not follow from their number, or the result would depend on it.
+    """
+    if not isinstance(objective, Scalar):
+        return  # evaluated all at once, mostly by native code
+    at_once, points = ranks * objective.threads, sum(one.population_size for one in algorithms)
+    if points < at_once:
+        _log.warning(
+            "%d evaluations can run at the same time, but a generation of %r has only %d; "
+            "set algorithm.population = %d to use all ranks and cores",
+            at_once, algorithms[0].name, points, -(-at_once // len(algorithms)),
+        )  # fmt: skip
+
+

@@ -1,0 +1,192 @@
+"""The table of evaluations in a run folder, which both schedulers write.
+
+New rows are appended in the layout that the file has, so a user may sort it, add notes and save it
+from a spreadsheet. Writers that cannot share a file, machines or jobs of an array, each have their
+own, such as ``evaluations-8.csv``.
+"""
+
+import errno
+import logging
+import os
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
+from paropt_hpc.metaheuristics.spreadsheet import Dialect, parse_sheet
+from paropt_hpc.metaheuristics.table_format import Layout, Reader, read_bytes
+from paropt_hpc.runs import replacing
+
+__all__ = ["Table", "has_values", "remove_tables"]
+
+_log = logging.getLogger(__name__)
+_ENDS = ("\n", "\r")
+
+
+class Table:
+    """Reads all files of a table, and appends to one; local. Methods raise DataError.
+
+    Parameters
+    ----------
+    columns : Columns
+    path : Path
+        The file for new records, see `table_files`.
+    """
+
+    def __init__(self, columns: Columns, path: Path) -> None:
+        self.columns, self.path = columns, path
+        self._own = Layout(Dialect().line(columns.header))
+        self._layout = self._own
+        self._followed: dict[Path, tuple[bytes, int]] = {}  # head, and bytes read, of other files
+
+    def open(self) -> list[Record]:
+        """Return the records of all files, and prepare this one; no other process may write it."""
+        records: list[Record] = []
+        torn = b""
+        for file in table_files(self.path.parent):
+            reader, found = self.columns.parse(read_bytes(file), file)
+            records += found.values()
+            if file == self.path:
+                torn = _torn_end(reader, found)
+                self._layout = reader.layout if reader.sheet.header else self._own
+        # Even without a record: a file that is not writable must fail before the first evaluation.
+        self._write([], drop=len(torn), sync=True)
+        return latest(records)
+
+    def append(self, records: Sequence[Record], *, sync: bool = False) -> None:
+        """Append records by a single write, so that the lines of several processes stay whole.
+
+        With `sync` they also survive a failure of the machine.
+        """
+        self._write(records, drop=0, sync=sync)
+
+    def _write(self, records: Sequence[Record], drop: int, sync: bool) -> None:
+        try:
+            self.path.parent.mkdir(parents=True, exist_ok=True)
+            with self.path.open("a+b", buffering=0) as file:
+                if drop:
+                    file.truncate(file.tell() - drop)
+                before = self._before_next_row(file.fileno())
+                encode = self._layout.dialect.encode
+                content = before + encode(self._layout.text(self.columns.lines(records)))
+                written = os.write(file.fileno(), content)
+                if written < len(content):
+                    if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
+                        file.truncate(file.tell() - written)
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                if sync:
+                    os.fsync(file.fileno())
+        except OSError as error:
+            raise DataError(
+                f"cannot write the evaluations to {self.path}: {error.strerror}"
+            ) from None
+
+    def _before_next_row(self, file: int) -> bytes:
+        """Return the header or newline that the file lacks; a user may just have saved it."""
+        size = os.lseek(file, 0, os.SEEK_END)
+        head = self._layout.dialect.encode(self._layout.head)
+        if size and os.pread(file, len(head), 0) != head:
+            reader = Reader.of(self.columns, read_bytes(self.path), self.path)
+            reader.require("number", "status")
+            self._layout = reader.layout
+        if not size:
+            return head
+        dialect = self._layout.dialect
+        for _ in range(2):  # another rank may be in the middle of its write
+            end = os.pread(file, 2, max(0, os.lseek(file, 0, os.SEEK_END) - 2))
+            if end.endswith(tuple(map(dialect.encode, _ENDS))):
+                return b""
+            time.sleep(0.02)
+        return dialect.encode(dialect.newline)
+
+    def follow(self) -> list[Record]:
+        """Return what others have appended to their files since the last call, perhaps more."""
+        others = (file for file in table_files(self.path.parent) if file != self.path)
+        return latest([record for file in others for record in self._appended(file)])
+
+    def _appended(self, file: Path) -> list[Record]:
+        head, start = self._followed.pop(file, (b"", 0))
+        if read_bytes(file, 0, len(head)) != head or file.stat().st_size < start:
+            head, start = b"", 0
+        if not (new := read_bytes(file, start)):
+            self._followed[file] = head, start
+            return []
+        try:
+            reader, found = self.columns.parse(head + new, file)
+        except DataError:
+            if not start:
+                raise
+            return self._appended(file)  # it was edited: read all of it
+        sheet = reader.sheet
+        if sheet.rest is None and sheet.rows and sheet.rows[-1].text.endswith(_ENDS):
+            head, start = sheet.dialect.encode(sheet.head), start + len(new)
+        self._followed[file] = head, start
+        return list(found.values())
+
+    def merge(self) -> int:
+        """Move the records of the other files into this one; return how many the search has.
+
+        Failures that have been repeated are removed. A row or a file with notes always stays.
+        """
+        reader, own = self.columns.parse(read_bytes(self.path), self.path)
+        moved: list[Record] = []
+        emptied = []
+        for file in table_files(self.path.parent):
+            if file != self.path:
+                other, found = self.columns.parse(read_bytes(file), file)
+                if not any(other.has_notes(row) for row in other.sheet.rows):
+                    moved += found.values()
+                    emptied.append(file)
+        valid = set(latest([*own.values(), *moved]))
+        obsolete = {line for line, one in own.items() if one not in valid and one.failed}
+        sheet, layout = reader.sheet, reader.layout
+        kept = [row.text for row in sheet.rows if row.line not in obsolete or reader.has_notes(row)]
+        text = sheet.head + "".join(kept)
+        text += "" if text.endswith(_ENDS) else sheet.dialect.newline
+        text += layout.text(
+            self.columns.lines([one for one in moved if one in valid or not one.failed])
+        )
+        with replacing(self.path) as merged:
+            merged.write(sheet.dialect.encode(text))
+        for file in emptied:
+            file.unlink()
+        return sum(one.stage == "search" for one in valid)
+
+
+def _torn_end(reader: Reader, found: Collection[int]) -> bytes:
+    """Warn of rows that were cut off; return the last row if a crash has left it without an end."""
+    sheet = reader.sheet
+    cut = [row for row in sheet.rows if row.line not in found and not reader.is_remark(row)]
+    cut += [sheet.rest] if sheet.rest else []
+    for row in cut[:10]:
+        _log.warning(
+            "%s, line %d is incomplete and not used: %r", reader.source, row.line, row.text
+        )
+    if cut and (cut[-1] is sheet.rest or not cut[-1].text.endswith(_ENDS)):
+        return sheet.dialect.encode(cut[-1].text)
+    return b""
+
+
+def has_values(folder: Path) -> bool:
+    """Return whether a folder has a table with more than failures, or one that a user has made."""
+    failures = {status.label for status in Status} - {Status.OK.label, Status.PRUNED.label}
+    for path in table_files(folder):
+        content = read_bytes(path)
+        head = content.partition(b"\n")[0]
+        if content and not (head.startswith(b"number,") and head.endswith(b",cause,seconds")):
+            return True
+        if b",ok," in content:
+            return True
+        sheet = parse_sheet(content, str(path), lambda cells: "number" in cells)
+        for row in sheet.rows:
+            if len(row.cells) != len(sheet.header) or row.cells[-3] not in failures:
+                return True
+    return False
+
+
+def remove_tables(folder: Path) -> None:
+    """Remove the tables of an earlier search."""
+    for path in table_files(folder):
+        path.unlink(missing_ok=True)

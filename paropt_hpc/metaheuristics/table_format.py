@@ -1,0 +1,322 @@
+"""The format of a table of evaluations: the names of its columns, and what its rows mean.
+
+Columns are found by name. A row is an evaluation, a remark of the user, or the beginning of an
+evaluation that a crash has cut off. Any other row is refused with its line.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.cells import Choices, Parser, parse_whole, parser_of
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.metaheuristics.spreadsheet import (
+    Dialect,
+    Row,
+    Sheet,
+    as_text,
+    decimal_marks,
+    parse_number,
+    parse_sheet,
+)
+
+__all__ = ["Header", "Layout", "Reader", "read_bytes"]
+
+_T = TypeVar("_T")
+_FIRST = ["number", "island", "generation"]
+_LAST = ["status", "cause", "seconds"]
+_STATUS = {status.label.casefold(): status for status in Status}
+_MISSING = {"", "-", "nan", "na", "n/a", "#n/a", "none", "null", "inf", "-inf"}
+_STAGES = ("search", "select", "estimate")
+
+
+class Header:
+    """The names of the columns; see `Columns` for parameters and attributes."""
+
+    def __init__(self, space: Space, outputs: int, constrained: bool, extra: list[str]) -> None:
+        self.space, self.outputs, self.constrained = space, outputs, constrained
+        self.names = [
+            column for name, one in space.variables.items() for column in _names(name, one.size)
+        ]
+        self.fixed: list[Choices] = []
+        variables = list(self.names)
+        for name, value in space.fixed.items():
+            each = value.ravel().tolist() if isinstance(value, np.ndarray) else None
+            variables += _names(name, None if each is None else len(each))
+            self.fixed += [Choices([one]) for one in each or [value]]
+        values = ["value"] if outputs == 1 else [f"value_{i + 1}" for i in range(outputs)]
+        values += ["violation"] * constrained
+        after = [*values, *extra, *_LAST]
+        own = {*_FIRST, *after}
+        unique = [f"space.{name}" if name in own else as_text(name) for name in variables]
+        self.header = [*_FIRST, *unique, *after]
+        self._bare = [*_FIRST, *variables, *after]  # as users and earlier releases write them
+        self.point = slice(3, 3 + len(self.names))
+        self.values = slice(3 + len(variables), 3 + len(variables) + len(values))
+        #: index of each column that is no variable
+        self.own = {name: self.header.index(name) for name in own}
+
+    @cached_property
+    def parsers(self) -> list[Parser]:
+        """A parser for each column of the point."""
+        variables = self.space.variables.values()
+        return [parser for one in variables for parser in [parser_of(one)] * (one.size or 1)]
+
+    @cached_property
+    def _simplified(self) -> set[str]:
+        return {_simple(name) for name in self.header}
+
+    def count_known(self, cells: list[str]) -> int:
+        """Return how many names of columns are among some cells."""
+        return len(self._simplified.intersection(map(_simple, cells)))
+
+    def places(self, cells: list[str]) -> list[int | None]:
+        """Return where each column is in the header of a file; None if it is missing.
+
+        Raises
+        ------
+        ValueError
+            If a column is there twice.
+        """
+        places: list[int | None] = [None] * len(self.header)
+        renamed = set(self.header).difference(self._bare).intersection(map(str.strip, cells))
+        names = self.header if renamed else self._bare
+        spellings: tuple[Callable[[str], str], ...] = (str, str.strip, _simple)
+        for spell in spellings:
+            taken = set(places)
+            free: dict[str, list[int]] = {}
+            for place, cell in enumerate(cells):
+                if place not in taken:
+                    free.setdefault(spell(cell), []).append(place)
+            wanted = {i: spell(name) for i, name in enumerate(names) if places[i] is None}
+            counts = Counter(wanted.values())
+            for i, name in wanted.items():
+                if len(found := free.get(name, [])) > counts[name]:
+                    raise ValueError(f"there are {len(found)} columns {name!r}")
+                places[i] = found.pop(0) if found else None
+        return places
+
+
+def _names(name: str, size: int | None) -> list[str]:
+    if size is None:
+        return [name or "x"]
+    return [f"{name}[{i}]" if name else f"x{i}" for i in range(size)]
+
+
+def _simple(name: str) -> str:
+    return name.strip().removeprefix("'").casefold()
+
+
+@dataclass(frozen=True)
+class Layout:
+    """How rows are written to a file, which a user may have rearranged."""
+
+    #: the text before the first row
+    head: str
+    dialect: Dialect = field(default_factory=Dialect)
+    #: for each column of the file its index in `Header.header`, None for one of the user
+    order: Sequence[int | None] | None = None
+
+    def text(self, lines: Iterable[Sequence[Any]]) -> str:
+        """Return lines, whose cells are in the order of `Header.header`, as text of this file."""
+        if (order := self.order) is not None:
+            lines = (["" if i is None else line[i] for i in order] for line in lines)
+        return "".join(map(self.dialect.line, lines))
+
+
+class Reader:
+    """Interprets the rows of a file; all methods raise DataError with file, line and column.
+
+    Parameters
+    ----------
+    columns : Header
+    sheet : Sheet
+    source : str
+        Name of the file, for messages.
+    """
+
+    def __init__(self, columns: Header, sheet: Sheet, source: str) -> None:
+        self.columns, self.sheet, self.source = columns, sheet, source
+        try:
+            self.places = columns.places(sheet.header)
+        except ValueError as error:
+            raise self.fault(Row(len(sheet.head.splitlines()), [], ""), str(error)) from None
+        self._ours = {place: i for i, place in enumerate(self.places) if place is not None}
+        point = zip(self.places[columns.point], columns.space.kinds, strict=True)
+        numeric = [place for place, kind in point if kind == "real"]
+        numeric += [*self.places[columns.values], self.places[-1]]
+        self._marks = decimal_marks([_at(row, place) for row in sheet.rows for place in numeric])
+
+    @classmethod
+    def of(cls, columns: Header, content: bytes, source: Path) -> "Reader":
+        """Return the reader of the content of a file."""
+        return cls(columns, parse_sheet(content, str(source), columns.count_known), str(source))
+
+    @property
+    def layout(self) -> Layout:
+        """How to write further rows."""
+        order = [self._ours.get(place) for place in range(len(self.sheet.header))]
+        dialect = replace(self.sheet.dialect, decimal="," if self._marks == "," else ".")
+        return Layout(self.sheet.head, dialect, order)
+
+    def require(self, *names: str) -> None:
+        """Raise unless the file has the columns of point and values, and those of `names`."""
+        columns, indices = self.columns, range(len(self.places))
+        needed = [columns.own[name] for name in names if name in columns.own]
+        needed += [*indices[columns.point], *indices[columns.values]]
+        if missing := [columns.header[i] for i in needed if self.places[i] is None]:
+            raise DataError(
+                f"{self.source} holds evaluations of another search: its columns are "
+                f"{', '.join(self.sheet.header)[:200]}; add {', '.join(missing)[:200]} "
+                f"in line {max(1, len(self.sheet.head.splitlines()))}, or use another table"
+            )
+
+    def fault(self, row: Row, text: str) -> DataError:
+        """Return the error that refuses a row."""
+        return DataError(
+            f"{self.source}, line {row.line}: {text}; correct this line, the file is unchanged"
+        )
+
+    def text(self, row: Row, name: str) -> str:
+        """Return the cell of a column that is no variable; empty if there is no such column."""
+        index = self.columns.own.get(name)
+        return "" if index is None else _at(row, self.places[index])
+
+    def parse(self, row: Row, index: int, parser: Callable[[str, str], _T]) -> _T:
+        """Return the meaning of a cell; the cause of an error is that of the parser."""
+        try:
+            return parser(_at(row, self.places[index]), self._marks)
+        except ValueError as error:
+            raise self.fault(row, f"{self.columns.header[index]} {error}") from error
+
+    def is_remark(self, row: Row) -> bool:
+        """Return whether a row is empty, a sentence, only notes, or the header once more."""
+        filled = [text for place in self._ours if (text := _at(row, place).strip())]
+        if len(filled) != 1:
+            return not filled or row.cells == self.sheet.header or row.text.startswith("#")
+        # A row with another separator than the header is a single cell too.
+        return not filled[0].lstrip("+-.")[:1].isdigit()
+
+    def is_cut_off(self, row: Row) -> bool:
+        """Return whether a row ends before its status, as after a crash or with a full disk."""
+        place = self.places[self.columns.own["status"]]
+        if place is None or len(row.cells) > place + 1:
+            return False
+        return _STATUS.keys().isdisjoint(re.split(r"\s*[,;|\t]\s*", row.text.strip().casefold()))
+
+    def has_result(self, row: Row) -> bool:
+        """Return whether a row is a success; without a status, whether it has values."""
+        if self.is_cut_off(row):
+            return False
+        if self.text(row, "status").strip():
+            return self.status(row) == Status.OK
+        width = len(self.sheet.header)
+        if any(row.cells[width:]) or len(row.cells) == 1:  # decimal commas, or another separator
+            raise self.fault(row, f"it has {len(row.cells)} cells, the header {width}")
+        cells = (_at(row, place) for place in self.places[self.columns.values])
+        return _MISSING.isdisjoint(map(_simple, cells))
+
+    def has_notes(self, row: Row) -> bool:
+        """Return whether the user has added something to a row."""
+        return any(cell for place, cell in enumerate(row.cells) if place not in self._ours)
+
+    def check_rest(self) -> None:
+        """Raise if an open quotation is more than the end of a row that a crash has cut off."""
+        if (rest := self.sheet.rest) is None:
+            return
+        index = self._ours.get(len(rest.cells) - 1)
+        variables = self.columns.space.variables.values()
+        texts = [as_text(str(text)) for one in variables for text in getattr(one, "choices", ())]
+        last = rest.cells[-1]
+        single = "\n" not in last and "\r" not in last
+        if index is None or not (single or any(text.startswith(last) for text in texts)):
+            raise self.fault(rest, "a quotation mark is not closed")
+
+    def vector(self, row: Row) -> list[float]:
+        """Return the point of a row, as in `Space.vectors`."""
+        parsers = enumerate(self.columns.parsers, self.columns.point.start)
+        return [self.parse(row, index, parser) for index, parser in parsers]
+
+    def values(self, row: Row) -> list[float]:
+        """Return the objectives and the violation."""
+        indices = range(len(self.places))[self.columns.values]
+        return [self.parse(row, index, parse_number) for index in indices]
+
+    def status(self, row: Row) -> Status:
+        """Return how the evaluation has ended."""
+        return self.parse(row, self.columns.own["status"], _parse_status)
+
+    def fields(self, row: Row) -> dict[str, Any]:
+        """Return the fields of a `Record`, except for its row."""
+        status, own = self.status(row), self.columns.own
+        fields = {
+            "number": self.parse(row, own["number"], parse_whole),
+            "status": status,
+            "values": [] if status else self.values(row),
+            "cause": self.text(row, "cause").removeprefix("'"),
+            "reports": [],
+        }
+        for name, parser in _OPTIONAL.items():
+            if self.text(row, name).strip():
+                fields[name] = self.parse(row, own[name], parser)
+        return fields
+
+    def points(self, rows: Sequence[Row]) -> Rows:
+        """Return the points of rows as rows of the space, to which they must belong."""
+        space = self.columns.space
+        vectors = np.array([self.vector(row) for row in rows], float).reshape(-1, space.dimension)
+        for i, column in np.argwhere(~space.contains(vectors))[:1]:
+            name, value = self.columns.names[column], vectors[i, column]
+            raise self.fault(rows[i], f"{name} is {value:.12g}, which [space] does not allow")
+        return space.rows_of(vectors)
+
+
+def _at(row: Row, place: int | None) -> str:
+    return "" if place is None or place >= len(row.cells) else row.cells[place]
+
+
+def _parse_status(cell: str, marks: str) -> Status:
+    if (status := _STATUS.get(_simple(cell))) is None:
+        raise ValueError(f"must be one of {', '.join(one.label for one in Status)}, got {cell!r}")
+    return status
+
+
+def _parse_stage(cell: str, marks: str) -> str:
+    if _simple(cell) not in _STAGES:
+        raise ValueError(f"must be one of {', '.join(_STAGES)}, got {cell!r}")
+    return _simple(cell)
+
+
+def _parse_reports(cell: str, marks: str) -> list[tuple[int, float]]:
+    try:
+        pairs = (pair.split(":") for pair in _simple(cell).split())
+        return [(int(step), float(value)) for step, value in pairs]
+    except ValueError:
+        raise ValueError(f"must be pairs such as 1:0.5 2:0.4, got {cell[:40]!r}") from None
+
+
+_OPTIONAL: dict[str, Callable[[str, str], Any]] = {
+    "island": parse_whole,
+    "generation": parse_whole,
+    "seconds": parse_number,
+    "reports": _parse_reports,
+    "stage": _parse_stage,
+}
+
+
+def read_bytes(path: Path, start: int = 0, count: int = -1) -> bytes:
+    """Return the content of a table, or a part; raises DataError."""
+    try:
+        with path.open("rb") as file:
+            file.seek(start)
+            return file.read(count)
+    except OSError as error:
+        raise DataError(f"cannot read the evaluations in {path}: {error.strerror}") from None

@@ -1,0 +1,75 @@
+"""The table of a search by a sampler, which saves each evaluation as soon as it has ended.
+
+Several searches may share a table, such as the tasks of a job array. Each appends to a separate
+file, such as ``evaluations-3.csv``, and reads the files of the others.
+"""
+
+import csv
+import io
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.record import Columns, Record, table_files
+
+__all__ = ["TrialTable"]
+
+
+class TrialTable:
+    """Records in the order in which they ended; rank 0 only.
+
+    Parameters
+    ----------
+    columns : Columns
+    path : Path, optional
+        The file for new records, see `table_files`. Default: they are in memory only.
+    resume : bool
+        Continue with the records in the folder, except for failures after the last success;
+        otherwise there must be none.
+    by_number : bool
+        Take these records in the order of their numbers, however the rows are sorted.
+
+    Attributes
+    ----------
+    records : list of Record
+        The records of all files, without the repeats of a noisy objective.
+
+    Raises
+    ------
+    DataError
+        If a file cannot be written or read, or if there are records without `resume`.
+    """
+
+    def __init__(self, columns: Columns, path: Path | None = None, *, resume: bool = False, by_number: bool = False) -> None:
+        self.columns, self.path = columns, path
+        self._table = None if path is None else Table(columns, path)
+        found = [] if self._table is None else self._table.open()
+        if path is not None and found and not resume:
+            raise DataError(
+                f"{path.parent} already holds {len(found)} evaluations; continue with "
+                "--resume, or name another folder"
+            )
+        self.records = [record for record in found if record.stage == "search"]
+        if by_number:
+            self.records.sort(key=lambda record: record.number)
+        while self.records and self.records[-1].failed:
+            self.records.pop()  # is repeated, since the cause may be gone
+        self._numbers = {record.number for record in self.records}
+
+    def refresh(self) -> list[Record]:
+        """Add the new records of other searches, and return them."""
+        found = [] if self._table is None else self._table.follow()
+        new = [record for record in found if record.number not in self._numbers]
+        self._numbers.update(record.number for record in new)
+        self.records += new
+        return new
+
+    def add(self, record: Record) -> None:
+        """Append a record; it is on the disk when this returns."""
+        self.records.append(record)
+        self._numbers.add(record.number)
+        if self._table is not None:
+            self._table.append([record], sync=True)

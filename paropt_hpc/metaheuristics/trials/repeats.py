@@ -1,0 +1,153 @@
+"""The end of a search with a noisy objective: its best points are evaluated again.
+
+The best single value is mostly luck. So half of the repeats select among the best points, by
+successive halving. The other half estimates the value of the winner: these draws have had no part
+in its selection, so their mean is unbiased.
+"""
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from paropt_hpc.metaheuristics.front import pareto_front
+from paropt_hpc.metaheuristics.problem import point_keys, rows_of
+from paropt_hpc.metaheuristics.progress import Outcome, count_failures
+from paropt_hpc.metaheuristics.record import Columns, Record
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.space import Rows
+
+__all__ = ["Listed", "Repeats"]
+
+_log = logging.getLogger(__name__)
+_MAX_CANDIDATES = 16
+_MIN_DRAWS = 3  # of each point of a front
+
+
+@dataclass(kw_only=True, eq=False)
+class Listed(Sampler):
+    """Suggests some rows in turn."""
+
+    rows: Sequence[Rows]
+
+    def suggest(self, number: int) -> Rows:
+        """Return the row of this number."""
+        return self.rows[number]
+
+    def tell(self, record: Record) -> None:
+        """Do nothing: the points are fixed."""
+
+
+class Repeats:
+    """Decides which points to repeat; every rank decides the same.
+
+    Parameters
+    ----------
+    columns : Columns
+    done : sequence of Record
+        Repeats of the run that this one resumes; they are not made again.
+    evaluate : callable
+        Takes rows, their stage and their first number, and returns their records; collective.
+    """
+
+    def __init__(
+        self,
+        columns: Columns,
+        done: Sequence[Record],
+        evaluate: Callable[[list[Rows], str, int], list[Record]],
+    ) -> None:
+        self._columns, self._evaluate = columns, evaluate
+        self._records = list(done)
+        self._number = max((record.number + 1 for record in done), default=0)
+
+    def settle(self, outcome: Outcome, found: Sequence[Record], count: int) -> Outcome:
+        """Return the outcome of a search after `count` repeats of the best that it has `found`."""
+        # Samplers count from 0, islands from 1.
+        self._number = max(self._number, outcome.evaluations + (outcome.generations > 0))
+        if outcome.front is not None:
+            outcome = self._settle_front(outcome, outcome.front[0], count)
+        elif ranked := self._ranked(found):
+            best, spent = self._select(ranked, count // 2)
+            outcome = self._settle_best(outcome, best, count - spent)
+        outcome = replace(outcome, evaluations=outcome.evaluations + len(self._records))
+        return count_failures(outcome, self._records)
+
+    def _select(self, ranked: list[Record], count: int) -> tuple[Rows, int]:
+        """Return the winner among the first points, and how many of `count` repeats it took."""
+        rounds = max(r for r in range(_MAX_CANDIDATES.bit_length()) if r * 2**r <= count)
+        left, draws, spent = ranked[: 2**rounds], 0, 0
+        while len(left) > 1:
+            more = count // rounds // len(left)
+            draws, spent = draws + more, spent + more * len(left)
+            groups = self._draw([one.row for one in left], "select", draws)
+            order = self._ranked([one for group in groups for one in group]) or left
+            left = order[: (len(left) + 1) // 2]
+        return left[0].row, spent
+
+    def _settle_best(self, outcome: Outcome, row: Rows, count: int) -> Outcome:
+        (draws,) = self._draw([row], "estimate", count)
+        if not draws:
+            _log.warning("all repeats of the best point have failed; the result is a single value")
+            return outcome
+        value, *violation = _mean(draws).values
+        return replace(
+            outcome, best_x=row, best_f=value, best_violation=sum(violation, 0.0),
+            errors=_error(draws)[None, :1], repeats=len(draws),
+        )  # fmt: skip
+
+    def _settle_front(self, outcome: Outcome, rows: Rows, count: int) -> Outcome:
+        """Repeat points that are spread over a front, and return the front of their means."""
+        points = list(dict(zip(self._keys(rows), rows, strict=True)).values())
+        if not points:
+            return outcome
+        size = min(len(points), max(1, count // _MIN_DRAWS))
+        chosen = [points[round(i)] for i in np.linspace(0, len(points) - 1, size)]
+        groups = [group for group in self._draw(chosen, "estimate", count // size) if group]
+        front = pareto_front([_mean(group) for group in groups], self._columns)
+        known = {group[0].row.tobytes(): _error(group) for group in groups}
+        errors = np.array([known[row.tobytes()][: self._columns.outputs] for row in front[0]])
+        return replace(outcome, front=front, errors=errors, repeats=count // size)
+
+    def _draw(self, rows: list[Rows], stage: str, count: int) -> list[list[Record]]:
+        """Return the successes among the first `count` draws of each row in a stage."""
+
+        def draws() -> list[list[Record]]:
+            groups = self._by_point([one for one in self._records if one.stage == stage])
+            return [groups.get(key, [])[:count] for key in self._keys(np.array(rows))]
+
+        pairs = zip(rows, draws(), strict=True)
+        if missing := [row for row, group in pairs for _ in range(count - len(group))]:
+            self._records += self._evaluate(missing, stage, self._number)
+            self._number += len(missing)
+        return [[one for one in group if one.values] for group in draws()]
+
+    def _ranked(self, records: Sequence[Record]) -> list[Record]:
+        """Return each point with its mean, the best first."""
+        groups = self._by_point([one for one in records if one.values]).values()
+        return sorted(map(_mean, groups), key=self._columns.rank)
+
+    def _by_point(self, records: list[Record]) -> dict[bytes, list[Record]]:
+        ordered = sorted(records, key=lambda one: one.number)
+        groups: dict[bytes, list[Record]] = {}
+        keys = self._keys(rows_of(ordered, self._columns.space))
+        for key, record in zip(keys, ordered, strict=True):
+            groups.setdefault(key, []).append(record)
+        return groups
+
+    def _keys(self, rows: Rows) -> list[bytes]:
+        return point_keys(self._columns.space, rows)
+
+
+def _mean(draws: list[Record]) -> Record:
+    return replace(draws[0], values=np.mean([one.values for one in draws], axis=0).tolist())
+
+
+def _error(draws: list[Record]) -> Rows:
+    """Return the standard error of each mean; NaN for a single draw."""
+    values = np.array([one.values for one in draws])
+    if len(draws) < 2:
+        return np.full(values.shape[1], np.nan)
+    error: Rows = values.std(axis=0, ddof=1) / math.sqrt(len(draws))
+    return error
