@@ -3,10 +3,13 @@
 import io
 import itertools
 import math
+import re
+import warnings
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from paropt_hpc.experiments.analysis import Analysis, Point
+from paropt_hpc.experiments.plot_text import MISSING_GLYPH, legend, literal
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -43,30 +46,33 @@ def _svg(plot: Callable[["Axes"], None]) -> str:
 
     settings: Any = {"svg.hashsalt": "paropt", "font.size": 9, "axes.spines.top": False}
     settings |= {"axes.spines.right": False, "svg.fonttype": "none", "savefig.transparent": True}
-    with rc_context(settings):
+    with rc_context(settings), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", MISSING_GLYPH)  # the browser draws the text
         figure = Figure(figsize=(6.4, 3.4), layout="constrained")
         plot(figure.add_subplot())
         text = io.StringIO()
         figure.savefig(text, format="svg", metadata={"Date": None})
     svg = text.getvalue()[text.getvalue().index("<svg") :]
     # Black parts take the text colour of the page, which may be light or dark.
-    return svg.replace("#000000", "currentColor").replace("<text", '<text fill="currentColor"')
+    svg = re.sub("#000000(?=[^<]*>)", "currentColor", svg)
+    return svg.replace("<text", '<text fill="currentColor"')
 
 
 def _losses(axes: "Axes", points: list[Point], key: str, label: str) -> None:
     """Draw the mean loss of every epoch: all repeats, one colour a point."""
+    lines = {}
     for point, color in zip(points, itertools.cycle(COLORS), strict=False):
-        for number, run in enumerate(point.runs):
+        for run in point.runs:
             x = [record[key] for record in run.records]
             y = [record["loss"] for record in run.records]
-            name = point.name if number == 0 else None
-            axes.plot(x, y, color=color, linewidth=1, alpha=0.8, label=name)
+            axes.plot(x, y, color=color, linewidth=1, alpha=0.8)
+        lines[axes.lines[-1]] = point.name
     axes.set(xlabel=label, ylabel="training loss (nats)", yscale="log")
-    axes.legend(frameon=False, fontsize=7)
+    legend(axes, lines, frameon=False, fontsize=7)
 
 
 def _time_split(axes: "Axes", points: list[Point]) -> None:
-    names = [point.name for point in points]
+    names = [literal(point.name) for point in points]
     steps = [max(1, point.runs[0].summary["steps"]) for point in points]
     walls = [1e3 * p.spread("wall_s").median / n for p, n in zip(points, steps, strict=True)]
     communicating = [w * p.spread("comm_share").median for p, w in zip(points, walls, strict=True)]
@@ -79,7 +85,11 @@ def _time_split(axes: "Axes", points: list[Point]) -> None:
 
 
 def _bytes(axes: "Axes", points: list[Point]) -> None:
-    axes.barh([p.name for p in points], [p.bytes_per_step.median for p in points], color=COLORS[2])
+    axes.barh(
+        [literal(p.name) for p in points],
+        [p.bytes_per_step.median for p in points],
+        color=COLORS[2],
+    )
     axes.invert_yaxis()
     axes.set(xlabel="bytes", xscale="symlog")
 
@@ -89,7 +99,8 @@ def _scaling(axes: "Axes", analysis: Analysis, points: list[Point]) -> None:
     for point in points:
         groups.setdefault(point.others, []).append(point)
     most = max(point.ranks for point in points)
-    axes.plot([1, most], [1, most], color="#bbbbbb", linestyle="--", label="linear")
+    axes.plot([1, most], [1, most], color="#bbbbbb", linestyle="--")
+    lines = {axes.lines[-1]: "linear"}
     styles = zip(itertools.cycle(COLORS), itertools.cycle(MARKERS), strict=False)
     for (others, group), (color, marker) in zip(groups.items(), styles, strict=False):
         known = [
@@ -98,7 +109,8 @@ def _scaling(axes: "Axes", analysis: Analysis, points: list[Point]) -> None:
         known = [(ranks, ratio) for ranks, ratio in known if math.isfinite(ratio)]
         if known:
             name = ", ".join(label for _, label in others) or "all"
-            axes.plot(*zip(*known, strict=True), color=color, marker=marker, label=name)
+            axes.plot(*zip(*known, strict=True), color=color, marker=marker)
+            lines[axes.lines[-1]] = name
     ticks = sorted({1, *(point.ranks for point in points)})
     axes.set(xlabel="ranks", ylabel="speed-up to the target", xticks=ticks)
-    axes.legend(frameon=False, fontsize=7)
+    legend(axes, lines, frameon=False, fontsize=7)

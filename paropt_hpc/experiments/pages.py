@@ -1,6 +1,7 @@
 """The report of an experiment, as Markdown and as a single HTML file."""
 
 import math
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -28,6 +29,8 @@ HEADER = (
     "sent per step",
 )
 
+# The last character of each match has a meaning in Markdown: also that of a list or an emoji.
+_MARKUP = re.compile(r"[\\`*\[\]<>|$~&#]|(?<![^\W_])_|_(?![^\W_])|^(?:[-+]|\d+[.)])(?= )|:(?=\w+:)")
 
 # The columns that fit on a terminal.
 _BRIEF = (
@@ -43,7 +46,7 @@ _BRIEF = (
 def overview(analysis: Analysis) -> tuple[list[str], list[list[str]]]:
     """Return header and rows of the most important figures, medians alone."""
     columns = [HEADER.index(name) for name in _BRIEF]
-    rows = [[row[i].split(" (")[0] for i in columns] for row in table(analysis)]
+    rows = [[row[i].split(" (")[0] if i else row[i] for i in columns] for row in table(analysis)]
     return ["run", "reached", "time", "speed-up", "epochs", "accuracy"], rows
 
 
@@ -78,11 +81,16 @@ def _formatted(spread: Spread, form: Callable[[float], str]) -> str:
 
 def markdown(analysis: Analysis) -> str:
     """Return the report as Markdown: the table and the verdicts."""
-    lines = [f"# {analysis.title}", "", _preamble(analysis), ""]
+    lines = [f"# {_escaped(analysis.title)}", "", _preamble(analysis), ""]
     lines += [f"| {' | '.join(HEADER)} |", f"|{'---|' * len(HEADER)}"]
-    lines += [f"| {' | '.join(row)} |" for row in table(analysis)]
-    lines += ["", "## What it means", "", *(f"- {text}" for text in verdicts(analysis))]
+    lines += [f"| {' | '.join(map(_escaped, row))} |" for row in table(analysis)]
+    lines += ["", "## What it means", "", *(f"- {_escaped(text)}" for text in verdicts(analysis))]
     return "\n".join(lines) + "\n"
+
+
+def _escaped(text: str) -> str:
+    """Return a text in one line that Markdown shows as it is."""
+    return _MARKUP.sub(lambda found: f"{found[0][:-1]}\\{found[0][-1]}", " ".join(text.split()))
 
 
 def write_report(analysis: Analysis, folder: Path) -> list[Path]:

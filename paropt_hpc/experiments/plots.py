@@ -1,5 +1,7 @@
 """Plots of trainings, searches and tunings, from their run folders; need matplotlib."""
 
+import textwrap
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -7,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.experiments.plot_text import MISSING_GLYPH, add_fonts, legend, literal
 from paropt_hpc.metaheuristics import Columns, Record, Status, non_dominated_ranks
 from paropt_hpc.runs import read_metrics, replacing
 
@@ -61,15 +64,15 @@ def plot_losses(runs: Mapping[str, list[dict[str, Any]]], path: Path) -> Path | 
     if (figure := _figure(10, 4)) is None:
         return None
     time, sent = figure.subplots(1, 2, sharey=True)
-    for name, records in runs.items():
+    for records in runs.values():
         losses = np.array([record["loss"] for record in records], np.float64)  # NaN for None
-        time.plot([record["wall_s"] for record in records], losses, label=name)
+        time.plot([record["wall_s"] for record in records], losses)
         sent.plot([record["bytes_sent"] / 1e6 for record in records], losses)
     time.set(xlabel="seconds", ylabel="training loss")
     if any((record["loss"] or 0) > 0 for records in runs.values() for record in records):
         time.set_yscale("log")
     sent.set(xlabel="megabytes that rank 0 sent", xscale="log")
-    time.legend()
+    legend(time, dict(zip(time.lines, runs, strict=True)))
     return _saved(figure, path)
 
 
@@ -120,23 +123,25 @@ def plot_evaluations(
     if not done or (figure := _figure(10, 7)) is None:
         return None
     values = np.array([record.values[: columns.outputs] for record in done])
+    minimized = values * columns.signs
     best = np.array([not any(record.values[columns.outputs :]) for record in done])  # feasible
     if columns.outputs == 1:
         first = figure.add_subplot(2, 3, (1, 2 if shares else 3))
         numbers = [i for i, record in enumerate(records, 1) if record.status == Status.OK]
-        so_far = np.minimum.accumulate(np.where(best, values[:, 0], np.inf))
+        so_far = columns.signs * np.minimum.accumulate(np.where(best, minimized[:, 0], np.inf))
         first.plot(numbers, values, "o", markersize=3, label="evaluations")
         first.step(numbers, so_far, where="post", label="best so far")
         first.set(xlabel="evaluations, by time of completion", ylabel="value")
         if shares:  # unknown for few evaluations
             second = figure.add_subplot(2, 3, 3)
-            second.barh(list(shares)[::-1], list(shares.values())[::-1])
+            second.barh(range(len(shares)), shares.values(), tick_label=[*map(_name, shares)])
+            second.invert_yaxis()
             second.set_xlabel("importance")
-        order = np.lexsort((values[:, 0], ~best))
+        order = np.lexsort((minimized[:, 0], ~best))
         best[order[max(1, len(done) // 10) :]] = False
     else:
         first = figure.add_subplot(2, 1, 1)
-        best[best] = non_dominated_ranks(values[best]) == 0
+        best[best] = non_dominated_ranks(minimized[best]) == 0
         first.plot(*values[~best, :2].T, ".", color="#bbbbbb", label="evaluations")
         first.plot(*values[best, :2].T, "o", color="C1", markersize=4, label="not dominated")
         first.set(xlabel="value 1", ylabel="value 2")
@@ -145,6 +150,11 @@ def plot_evaluations(
     first.legend()
     _parallel(figure.add_subplot(2, 1, 2), columns, done, best)
     return _saved(figure, folder / "evaluations.png")
+
+
+def _name(name: str) -> str:
+    """Return the name of a variable as a label that leaves room for the plot."""
+    return "\n".join(map(literal, textwrap.wrap(name, 24)))
 
 
 def _scale(values: NDArray[np.float64]) -> str:
@@ -162,7 +172,7 @@ def _parallel(axes: Any, columns: Columns, done: list[Record], best: NDArray[np.
         shown = lines[:: -(-len(lines) // _LINES) or 1].T
         axes.plot(places, shown, ".-", color=color, linewidth=width, markersize=3)
     crowded = len(places) * max(map(len, columns.names)) > 100  # letters that fit side by side
-    axes.set_xticks(places, columns.names, rotation=90 if crowded else 0)
+    axes.set_xticks(places, [*map(_name, columns.names)], rotation=90 if crowded else 0)
     title = f"the best {best.sum():,} of {len(done):,} in colour"
     axes.set(ylabel="position in the range", title=title)
 
@@ -177,6 +187,8 @@ def _figure(width: float, height: float) -> Any:
 
 
 def _saved(figure: Any, path: Path) -> Path:
-    with replacing(path) as file:
+    add_fonts(figure)
+    with replacing(path) as file, warnings.catch_warnings():
+        warnings.filterwarnings("ignore", MISSING_GLYPH)
         figure.savefig(file, dpi=120, format="png")
     return path

@@ -1,21 +1,31 @@
 """The sweep of an experiment: every combination of its axes, several times each."""
 
 import itertools
-import json
+import math
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, field_validator
+from pydantic import Field, field_validator, model_validator
 
-from paropt_hpc.settings import Section, load
+from paropt_hpc.settings import Section, load, toml_value
 from paropt_hpc.train.config import Config, load_config
 
 __all__ = ["RANKS", "Run", "Sweep", "Target", "config_of", "load_sweep"]
 
 RANKS = "ranks"
+MAX_RUNS = 10_000
+# Assigned last, so that they remove settings without effect: a density, if nothing is compressed.
+_CHOICES = (
+    "strategy.name",
+    "exchange.name",
+    "compress.method",
+    "train.optimizer",
+    "train.schedule",
+)
 _LABEL = "label"
 # Settings that every run has by itself, and why they cannot be on an axis.
 _OWN = {
@@ -61,14 +71,26 @@ class Sweep(Section):
                 raise ValueError(f"axis 'ranks' must hold numbers of at least 1, got {values}")
             if any(isinstance(v, dict) and not isinstance(v.get(_LABEL), str) for v in values):
                 raise ValueError(f'a table on axis {name!r} needs a label = "..."')
-            labels = [_folder_name(_name(v)) for v in values]
-            twice = next((label for label in labels if labels.count(label) > 1), None)
+            labels = Counter(_folder_name(_name(v)) for v in values)
+            twice = next((label for label in labels if labels[label] > 1), None)
             if twice is not None:
                 raise ValueError(f"axis {name!r} has {twice!r} twice; both would share a folder")
             for key in {name, *(key for v in values if isinstance(v, dict) for key in v)}:
                 if key in _OWN:
                     raise ValueError(f"{key!r} cannot be on an axis: {_OWN[key]}")
         return axes
+
+    @model_validator(mode="after")
+    def _is_within_limit(self) -> "Sweep":
+        sizes = {f"axes.{name}": len(values) for name, values in self.axes.items()}
+        sizes["repeats"] = self.repeats
+        if (count := math.prod(sizes.values())) > MAX_RUNS:
+            factors = " x ".join(f"{size:,} ({name})" for name, size in sizes.items())
+            raise ValueError(
+                f"a sweep may have at most {MAX_RUNS:,} runs, got {count:,} = {factors}; "
+                "list fewer values, or search among them with paropt tune"
+            )
+        return self
 
     def runs(self) -> list["Run"]:
         """Return every run of the experiment, repeats next to one another."""
@@ -101,7 +123,8 @@ class Run:
     def assignments(self, folder: Path) -> list[str]:
         """Return the settings as arguments of ``--set``."""
         values = {**self.settings, "run.seed": self.seed, "run.dir": str(folder / self.name)}
-        return [f"{key}={_toml(value)}" for key, value in values.items()]
+        keys = sorted(values, key=lambda key: key in _CHOICES)
+        return [f"{key}={toml_value(values[key])}" for key in keys]
 
 
 def load_sweep(path: Path) -> Sweep:
@@ -113,7 +136,7 @@ def load_sweep(path: Path) -> Sweep:
         Naming the key, what was expected, and what was found.
     """
     sweep = load(Sweep, path)
-    for run in sweep.runs():
+    for run in sweep.runs()[:: sweep.repeats]:
         config_of(sweep, path, run, Path())
     return sweep
 
@@ -138,11 +161,3 @@ def _folder_name(text: str) -> str:
 
 def _name(value: Any) -> str:
     return str(value[_LABEL] if isinstance(value, dict) else value)
-
-
-def _toml(value: Any) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, list):
-        return f"[{', '.join(map(_toml, value))}]"
-    return repr(value) if isinstance(value, (int, float)) else json.dumps(str(value))

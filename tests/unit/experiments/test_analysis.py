@@ -1,14 +1,16 @@
 """Figures and verdicts from folders whose content is known."""
 
+import html
 import json
 import math
 import shutil
 import subprocess
 
 import pytest
+from markdown_it import MarkdownIt
 
 from paropt_hpc.experiments import analyse, load_sweep, verdicts, write_report
-from paropt_hpc.experiments.pages import HEADER, table
+from paropt_hpc.experiments.pages import HEADER, overview, table
 
 SWEEP = """
 base = "base.toml"
@@ -195,3 +197,14 @@ def test_a_browser_shows_the_report(experiment, tmp_path, scheme, paper):
         (slice(1240, 1540), slice(0, 590)),
     ]:
         assert drawn[rows, columns].mean() > 0.005
+
+
+@pytest.mark.slow
+def test_a_label_stays_text(experiment):
+    label = "_a|b (c) $_d_$ *e* <f> #000000 温"
+    analysis = experiment({(label, 1): (10, 2.0)}, SWEEP.replace("dense", label))
+    assert overview(analysis)[1][0][0] == f"{label}, 1 rank"
+    text, page = (path.read_text() for path in write_report(analysis, experiment.folder))
+    shown = f"{html.escape(label)}, 1 rank"
+    assert f"<td>{shown}</td>" in MarkdownIt().enable("table").render(text)
+    assert page.count(f">{shown}</text>") == 4  # in each plot

@@ -1,12 +1,14 @@
 """Optuna's dashboard shows the evaluations of a search."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments import optimise, show_dashboard
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.experiments import dashboard, optimise, show_dashboard
+from paropt_hpc.metaheuristics import Record
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.settings import validate
@@ -52,3 +54,12 @@ def test_any_search_is_shown(tmp_path, monkeypatch, name):
 def test_a_folder_without_a_search_is_named(tmp_path):
     with pytest.raises(ConfigError, match=r"cannot read .*config\.toml"):
         show_dashboard(tmp_path)
+
+
+def test_the_table_may_be_unreadable_for_a_while_and_be_sorted(tmp_path, monkeypatch, caplog):
+    old, new = (Record(number, [0.0], [1.0]) for number in (0, 1))
+    reads = [DataError("line 3"), DataError("line 3"), (None, [new, old]), (None, [old, new])]
+    monkeypatch.setattr(dashboard, "read_evaluations", Mock(side_effect=reads))
+    following = dashboard._new_records(tmp_path, [old])
+    assert [next(following) for _ in reads] == [[], [], [new], []]
+    assert caplog.text.count("line 3") == 1

@@ -52,11 +52,11 @@ def test_every_combination_runs_once_per_repeat(write):
 def test_a_run_has_assignments_for_set(write, tmp_path):
     run = load_sweep(write(SWEEP)).runs()[4]
     assert run.assignments(tmp_path) == [
-        'compress.method="topk"',
         "compress.density=0.01",
         "train.nesterov=true",
         "run.seed=5",
         f'run.dir="{tmp_path}/{run.name}"',
+        'compress.method="topk"',
     ]
 
 
@@ -103,3 +103,8 @@ def test_runs_with_other_settings_are_not_reused(write, tmp_path):
     (tmp_path / "base.toml").write_text("[train]\nepochs = 3\nlr = 0.5\n")
     with pytest.raises(ConfigError, match=r"made when train\.lr was .*, and it is 0\.5 now"):
         check_settings(sweep, path, tmp_path)
+
+
+def test_too_many_runs_are_refused_by_their_count(write):
+    with pytest.raises(ConfigError, match=r"at most 10,000 runs, got 8,000,000,000 = .*repeats"):
+        load_sweep(write(SWEEP.replace("repeats = 2", "repeats = 1_000_000_000")))
