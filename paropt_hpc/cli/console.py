@@ -4,6 +4,8 @@ import itertools
 import logging
 import math
 import os
+import re
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -27,6 +29,7 @@ from paropt_hpc.cluster import Check, Fact
 from paropt_hpc.experiments import comparison as compare_runs
 from paropt_hpc.experiments import figures
 from paropt_hpc.metaheuristics import Columns, Moment, Record, Status
+from paropt_hpc.metaheuristics.objectives.program import FIRST_RESULT
 from paropt_hpc.train.meter import Observer
 
 __all__ = [
@@ -42,6 +45,8 @@ __all__ = [
     "progress",
     "search",
     "search_progress",
+    "searches",
+    "show_first_result",
     "show_log",
     "summary",
     "table",
@@ -57,44 +62,59 @@ _FIRST_STEPS = {
     "paropt submit -- python train.py": "run a program on a Slurm cluster",
     "paropt --help": "all commands; COMMAND --help has an example",
 }
+_COUNTS = {
+    "reused": "known points, not run again",
+    "earlier": "earlier results",
+    "pruned": "stopped by the pruner",
+}
 _PROGRESS = logging.getLogger("paropt_hpc.progress")
 _BETWEEN_LINES = 5.0  # seconds
 _BEST = 3  # number of points that are printed
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 LAUNCHERS = ("mpiexec", "mpirun", "hydra", "prterun", "prted", "orted", "srun")
 
 
 def line(text: str) -> None:
     """Print one line of output."""
-    _out().print(escape(text), highlight=False, soft_wrap=True)
+    _out().print(_literal(text), highlight=False, soft_wrap=True)
 
 
 def error(text: str) -> None:
     """Print an error on standard error."""
-    _err().print(f"[red]paropt: error:[/] {escape(text)}", highlight=False, soft_wrap=True)
+    _err().print("[red]paropt: error:[/]", _literal(text), highlight=False, soft_wrap=True)
 
 
 def warning(text: str) -> None:
     """Print a warning on standard error."""
-    _err().print(f"[yellow]paropt: warning:[/] {escape(text)}", highlight=False, soft_wrap=True)
+    _err().print("[yellow]paropt: warning:[/]", _literal(text), highlight=False, soft_wrap=True)
 
 
 def note(text: str) -> None:
     """Print a message about the state of a run on standard error."""
-    _err().print(f"paropt: {escape(text)}", highlight=False, soft_wrap=True)
+    _err().print("paropt:", _literal(text), highlight=False, soft_wrap=True)
+
+
+class _Handler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        (warning if record.levelno >= logging.WARNING else note)(record.getMessage())
+
+
+_HANDLER = _Handler()
 
 
 def show_log() -> None:
     """Print the log messages of the package, except its progress lines."""
-
-    def show(record: logging.LogRecord) -> None:
-        (warning if record.levelno >= logging.WARNING else note)(record.getMessage())
-
-    handler = logging.Handler()
-    handler.emit = show  # type: ignore[method-assign]
     log = logging.getLogger("paropt_hpc")
-    log.addHandler(handler)
+    log.addHandler(_HANDLER)
     log.setLevel(logging.INFO)
     _PROGRESS.setLevel(logging.WARNING)
+
+
+def show_first_result(shown: bool) -> None:
+    """Set whether this rank prints what it reads from its first program."""
+    FIRST_RESULT.setLevel(logging.INFO if shown else logging.WARNING)
+    if _HANDLER not in logging.getLogger("paropt_hpc").handlers:
+        FIRST_RESULT.addHandler(_HANDLER)
 
 
 def summary(values: Mapping[str, Any]) -> None:
@@ -267,20 +287,43 @@ def _describer() -> Callable[[Moment, float], str]:
     return describe
 
 
-def search(values: Mapping[str, Any]) -> None:
-    """Print the results of a search."""
+def search(values: Mapping[str, Any], *, point: bool = True) -> None:
+    """Print the results of a search; with `point` also the values of its variables."""
+    table(["", "result"], _search_rows(values) + (_point_rows(values) if point else []))
+
+
+def searches(summaries: Mapping[str, Mapping[str, Any]]) -> None:
+    """Print the results of several searches side by side."""
+    rows = []
+    for rows_of in (_search_rows, _point_rows):
+        columns = [{row[0]: row[1] for row in rows_of(values)} for values in summaries.values()]
+        labels = dict.fromkeys(label for column in columns for label in column)
+        rows += [[label, *(column.get(label, "-") for column in columns)] for label in labels]
+    table(["", *summaries], rows)
+
+
+def _point_rows(values: Mapping[str, Any]) -> list[list[str]]:
+    best = values["best"] if isinstance(values["best"], dict) else {}
+    return [[name, _short(value)] for name, value in best.items()]
+
+
+def _search_rows(values: Mapping[str, Any]) -> list[list[str]]:
+    reused = values.get("reused", 0)
     failed = ", ".join(f"{count:,} {cause}" for cause, count in values["failures"].items())
-    best_f, best, front = values["best_f"], values["best"], values["front"]
+    best_f, front = values["best_f"], values["front"]
     if front is not None:
         rows = [["front", f"{len(front):,} points, in summary.json"]]
+    elif (error := values.get("best_error")) is not None:
+        mean = f"best value, mean of {values['best_repeats']:,}"
+        rows = [[mean, f"{best_f:.10g}"], ["its standard error", f"{error:.2g}"]]
     else:
         rows = [["best value", "none" if best_f is None else f"{best_f:.10g}"]]
     if values["best_violation"]:
         rows.append(["constraint violation", f"{values['best_violation']:.4g}"])
     rows += [
         ["evaluations", f"{values['evaluations']:,}"],
-        *([["stopped by the pruner", f"{values['pruned']:,}"]] if values.get("pruned") else []),
-        ["saved evaluations", _kept(values["kept"], values["evaluations"])],
+        *([label, f"{values[key]:,}"] for key, label in _COUNTS.items() if values.get(key)),
+        ["saved evaluations", _kept(values.get("kept", 0), values["evaluations"] - reused)],
         *([["generations", f"{values['generations']:,}"]] if values["generations"] else []),
         ["failed", failed or "none"],
         *([f"{cause}, for instance", text] for cause, text in values["causes"].items()),
@@ -289,9 +332,7 @@ def search(values: Mapping[str, Any]) -> None:
         ["evaluations/s", _rate(values["evaluations_per_s"])],
         ["ranks", f"{values['ranks']}"],
     ]
-    if values["generations"] and isinstance(best, dict):  # of samplers see `evaluations`
-        rows += [[name, _short(value)] for name, value in best.items()]
-    table(["", "result"], rows)
+    return rows
 
 
 def _kept(kept: int, evaluations: int) -> str:
@@ -305,7 +346,8 @@ def _kept(kept: int, evaluations: int) -> str:
 def evaluations(columns: Columns, records: list[Record], shares: Mapping[str, float]) -> None:
     """Print the best points side by side, with a line for each variable, important ones first."""
     done = sorted(
-        (r for r in records if r.status == Status.OK), key=lambda r: tuple(r.values[::-1])
+        (r for r in records if r.status == Status.OK),
+        key=lambda r: tuple(columns.minimized(r).values[::-1]),
     )[:_BEST]
     if not done:
         return
@@ -316,6 +358,7 @@ def evaluations(columns: Columns, records: list[Record], shares: Mapping[str, fl
     rows += [
         [name, *map(_short, variables[name]), *share.get(name, [])] for name in shares or variables
     ]
+    rows += [[name, *[_short(value)] * len(done)] for name, value in columns.space.fixed.items()]
     table(["", *(f"evaluation {one.number}" for one in done), *["importance"] * bool(shares)], rows)
 
 
@@ -324,6 +367,8 @@ def _rate(value: float) -> str:
 
 
 def _short(value: Any) -> str:
+    if isinstance(value, str):
+        return value
     if isinstance(value, list):
         value = " ".join(map(_short, value))
     text = f"{value:.6g}" if isinstance(value, float) else str(value)
@@ -371,15 +416,22 @@ def table(header: Sequence[str], rows: list[list[str]]) -> None:
     """Print rows below a header; only the first column is left-aligned."""
     printed = Table(box=box.SIMPLE_HEAD)
     for number, title in enumerate(header):
-        printed.add_column(escape(title), justify="right" if number else "left", overflow="fold")
+        printed.add_column(_literal(title), justify="right" if number else "left", overflow="fold")
     for row in rows:
-        printed.add_row(*(escape(cell) for cell in row))
+        printed.add_row(*map(_literal, row))
     _out().print(printed, highlight=False)
 
 
+def _literal(text: str) -> Text:
+    """Return a text without markup; what a terminal would obey or cannot show is escaped."""
+    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
+    visible = _CONTROL.sub(lambda found: repr(found[0])[1:-1], text)
+    return Text(visible.encode(encoding, "backslashreplace").decode(encoding))
+
+
 def _out() -> Console:
-    return Console(force_terminal=_on_terminal(1))
+    return Console(force_terminal=_on_terminal(1), emoji=False)
 
 
 def _err() -> Console:
-    return Console(stderr=True, force_terminal=_on_terminal(2))
+    return Console(stderr=True, force_terminal=_on_terminal(2), emoji=False)

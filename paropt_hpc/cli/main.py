@@ -13,8 +13,6 @@ import traceback
 import warnings
 from collections.abc import Callable
 from dataclasses import asdict
-from functools import partial
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated, TextIO
 
@@ -22,9 +20,12 @@ import typer
 from typer.main import get_command
 
 from paropt_hpc import __version__
+from paropt_hpc._deprecation import compat
 from paropt_hpc.cli import console
 from paropt_hpc.cli.advise import advise_command
+from paropt_hpc.cli.check import check_search
 from paropt_hpc.cli.experiment import experiment_command
+from paropt_hpc.cli.search_results import show_results
 from paropt_hpc.cli.submit import SubmitCommand, submit_command
 from paropt_hpc.cluster import describe, in_job, inspect, preflight, run_selftest
 from paropt_hpc.comm import Communicator, world
@@ -43,16 +44,11 @@ from paropt_hpc.errors import (
 from paropt_hpc.experiments import (
     load_tuning,
     optimise,
-    plot_convergence,
-    plot_evaluations,
     plot_losses,
     plot_training,
     show_dashboard,
 )
-from paropt_hpc.metaheuristics import importance
 from paropt_hpc.metaheuristics.config import SearchConfig, load_search
-from paropt_hpc.metaheuristics.folder import read_evaluations
-from paropt_hpc.metaheuristics.record import table_files
 from paropt_hpc.runs import read_metrics, write_atomically
 from paropt_hpc.train import Config, Summary, load_config, read_summary, train
 
@@ -61,6 +57,7 @@ __all__ = ["main"]
 # Seconds that other ranks wait for rank 0 to print the error if MPI has not started: a launcher may
 # end all ranks as soon as one exits.
 _WAIT_FOR_RANK_0 = 1.0
+_DEPRECATED = ".* is deprecated; use "
 _CTRL_C = 130  # exit status
 
 app = typer.Typer(
@@ -87,12 +84,11 @@ def main(arguments: list[str] | None = None) -> None:
         sys.exit(0)
     if launched_rank(os.environ) == 0:
         console.show_log()
-    show_before = warnings.showwarning
-    warnings.showwarning = _show_warning
-    try:
+    with warnings.catch_warnings():
+        warnings.showwarning = _show_warning
+        if launched_rank(os.environ) == 0:
+            warnings.filterwarnings("once", _DEPRECATED, DeprecationWarning)
         status = _run(get_command(app), arguments)
-    finally:
-        warnings.showwarning = show_before
     sys.exit(status)
 
 
@@ -104,8 +100,8 @@ def _show_warning(
     file: TextIO | None = None,
     line: str | None = None,
 ) -> None:
-    """Print a UserWarning in one line, and other warnings as Python does."""
-    if issubclass(category, UserWarning):
+    """Print a warning for users in one line, and other warnings as Python does."""
+    if issubclass(category, UserWarning | DeprecationWarning):
         console.warning(str(message))
     else:
         print(warnings.formatwarning(message, category, filename, lineno, line), file=sys.stderr)
@@ -236,7 +232,12 @@ def train_command(
 
 @app.command(epilog="mpiexec -n 4 paropt optimize search.toml --set islands.count=4")
 def optimize(
-    config_file: ConfigFile, assignments: Assignments = None, resume: Resume = False
+    config_file: ConfigFile,
+    assignments: Assignments = None,
+    resume: Resume = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Run one evaluation, and show command, files and value.")
+    ] = False,
 ) -> None:
     """Minimise a function, a program or a training, without gradients.
 
@@ -246,7 +247,7 @@ def optimize(
     A short configuration: `objective.command = "./simulate {x}"`; `space.x = {low = 0, high = 1}`.
     """
     given = [*(assignments or []), *(["run.resume=true"] if resume else [])]
-    _search(config_file, lambda: load_search(config_file, given))
+    _search(config_file, lambda: load_search(config_file, given), check=check)
 
 
 @app.command(epilog="mpiexec -n 5 paropt tune tune.toml --set tune.trials=40")
@@ -260,7 +261,7 @@ def tune(config_file: ConfigFile, assignments: Assignments = None, resume: Resum
     _search(config_file, lambda: load_tuning(config_file, given))
 
 
-def _search(config_file: Path, load: Callable[[], SearchConfig]) -> None:
+def _search(config_file: Path, load: Callable[[], SearchConfig], *, check: bool = False) -> None:
     """Run the search of a configuration, and print its results; collective."""
     with world() as comm:
         with comm.raise_on_all_ranks():
@@ -268,33 +269,25 @@ def _search(config_file: Path, load: Callable[[], SearchConfig]) -> None:
             if config.run.dir is None:
                 run = config.run.model_copy(update={"dir": str(Path("runs") / config_file.stem)})
                 config = config.model_copy(update={"run": run})
+        if check:
+            check_search(config, comm)
+            return
+        # Rank 0 may only manage, and the first result of one rank is enough.
+        console.show_first_result(comm.rank == min(1, comm.size - 1))
         folder = Path(str(config.run.dir)).absolute()  # an objective may change the current one
         if in_job():
             preflight(comm, folder)
+        if "tune" in type(config).model_fields:  # settings or trials of the first release
+            compat("search_tuning.command:run")(config, comm)
+            return
         with console.search_progress(comm.rank) as observer:
             summary = optimise(config, comm, observer)
         if comm.rank == 0:
-            console.search(summary)
-            _show_evaluations(folder, config)
+            show_results(summary, config, folder)
             console.line(f"results in {config.run.dir}")
         if summary["best_f"] is None and not summary["front"]:
             causes = ", ".join(f"{cause} ({text})" for cause, text in summary["causes"].items())
             raise on_every_rank(EvaluationError(f"no evaluation has returned a value: {causes}"))
-
-
-def _show_evaluations(folder: Path, config: SearchConfig) -> None:
-    """Plot a finished search from its files; for samplers also print the best points."""
-    plots = [] if config.algorithm.is_sampler else [partial(plot_convergence, folder)]
-    if table_files(folder):
-        columns, records = read_evaluations(folder)
-        shares = importance(columns, records)
-        if config.algorithm.is_sampler and columns.outputs == 1:
-            console.evaluations(columns, records, shares)
-        plots.append(partial(plot_evaluations, folder, columns, records, shares))
-    if config.run.plots and find_spec("matplotlib") is None:
-        console.line("no plot without matplotlib: pip install 'paropt-hpc[plots]'")
-    for plot in plots if config.run.plots else ():
-        plot()
 
 
 @app.command(epilog="paropt dashboard runs/calibrate")
@@ -319,11 +312,17 @@ def compare(
         typer.Option(metavar="FILE", help="Draw loss against time and against bytes, as a PNG."),
     ] = None,
 ) -> None:
-    """Print the figures of finished trainings side by side, and draw their losses."""
+    """Print the figures of finished trainings or searches side by side, and draw losses."""
     names = [folder.resolve().name for folder in folders]
     if len({*names}) < len(names):
         names = [str(folder) for folder in folders]
-    console.comparison(dict(zip(names, map(read_summary, folders), strict=True)))
+    summaries = dict(zip(names, map(read_summary, folders), strict=True))
+    if all("best_f" in summary for summary in summaries.values()):
+        if plot is not None:
+            raise ConfigError("--plot draws trainings; the plots of a search are in its folder")
+        console.searches(summaries)
+        return
+    console.comparison(summaries)
     runs = dict(zip(names, map(read_metrics, folders), strict=True))
     console.losses(runs)
     if plot is not None and plot_losses(runs, plot) is None:

@@ -140,6 +140,9 @@ def _split(command: str) -> list[str]:
         raise ConfigError(f"command {command!r} cannot be split: {error}") from None
     if not words:
         raise ConfigError("command must name a program, got nothing")
+    for word in words:
+        if re.search(r"\{\w+$", word) and word.count("{") == 1:
+            raise ConfigError(f"bad braces in {word!r}: close the placeholder, or double the brace")
     if Path(words[0]).name == "ssh":  # which passes its words to a shell
         return words
     for word in filter(_OPERATOR.fullmatch, _RAW_WORD.findall(command)):

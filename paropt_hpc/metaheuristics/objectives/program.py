@@ -167,7 +167,7 @@ class Program:
 
     def __call__(self, row: NDArray[np.float64]) -> Any:
         """Run the program for a row."""
-        folder, good = self._new_folder(), False
+        folder, good = self.new_folder(evaluation_name()), False
         kept = "" if self._keep == "none" else f"; see {Path(*folder.parts[-2:])}"
         try:
             reading = self.run(self.prepare(row, folder), row, folder)
@@ -229,8 +229,8 @@ class Program:
             name = (evaluation_name() or "the first evaluation").replace("-", " ")
             FIRST_RESULT.info("%s %s %s", name, event, text)
 
-    def _new_folder(self) -> Path:
-        name = evaluation_name()
+    def new_folder(self, name: str | None) -> Path:
+        """Create an empty folder: ``NAME``, or ``NAME.2`` if that exists."""
         if self._folder is not None:
             self._folder.mkdir(parents=True, exist_ok=True)
             for attempt in itertools.count(1) if name else ():

@@ -1,0 +1,148 @@
+"""``paropt optimize --check``: one evaluation, with all that goes into it and comes out of it."""
+
+import itertools
+import math
+import shlex
+import time
+from pathlib import Path
+
+from paropt_hpc.cli import console
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import EvaluationError
+from paropt_hpc.experiments import optimise
+from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.objectives.deck import Entry
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Rows
+from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
+from paropt_hpc.metaheuristics.objectives.program import STREAMS, Program
+from paropt_hpc.metaheuristics.progress import plain
+from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.settings import validate
+
+__all__ = ["check_search"]
+
+_MAX_FILES, _MAX_LINES = 20, 8  # that are shown
+_WEEK = 7 * 86400.0  # seconds that the other ranks wait for the evaluation
+_ORIGINS = {"templates": "filled in from", "copies": "copied from", "links": "linked to"}
+
+
+def check_search(config: SearchConfig, comm: Communicator) -> None:
+    """Evaluate one point and print how; collective. Changes no result of a search.
+
+    Raises
+    ------
+    ConfigError, EvaluationError
+        On every rank, if the search would not start, or the evaluation fails.
+    """
+    with comm.raise_on_all_ranks():
+        objective, space = _built(config)
+    start = time.perf_counter()
+    if objective is None:
+        _train(config, comm)
+    with comm.patience(_WEEK), comm.raise_on_all_ranks():
+        if comm.rank == 0:
+            if objective is not None:
+                _evaluate(objective, space, config.first_row(space))
+            seconds, count = time.perf_counter() - start, config.budget.evaluations
+            total = f"; {_duration(seconds * count)} for {count:,}, one at a time" if count else ""
+            _show("time", _duration(seconds) + total)
+
+
+def _built(config: SearchConfig) -> tuple[Objective | None, Space]:
+    """Return objective and space, after all checks with which a search starts."""
+    if config.algorithm.is_sampler:
+        objective, sampler = config.build_sampler()
+        return objective, sampler.space
+    objective, algorithms = config.build()
+    return objective, algorithms[0].space
+
+
+def _evaluate(objective: Objective, space: Space, row: Rows) -> None:
+    _show_point(plain(space.decode(row)))
+    if isinstance(program := getattr(objective, "function", None), Program):
+        _run(program, row)
+        return
+    results = objective(row[None])
+    if results.status[0]:
+        raise EvaluationError(f"the evaluation has failed: {results.texts[0]}")
+    _show("value", ", ".join(map(repr, results.columns()[0].tolist())))
+
+
+def _run(program: Program, row: Rows) -> None:
+    try:
+        folder = program.new_folder("check")
+        _show("folder", str(folder))
+        command = program.prepare(row, folder)
+        _show_files(program.deck.files, folder)
+        _show("command", shlex.join(command))
+        try:
+            reading = program.run(command, row, folder)
+        finally:
+            _show_output(program, folder)
+    except (RuntimeError, OSError) as error:
+        raise EvaluationError(f"the evaluation has failed: {error}") from None
+    if not all(map(math.isfinite, reading.values)):
+        raise EvaluationError(f"the evaluation has failed: read {reading}")
+    _show("value", str(reading))
+
+
+def _train(config: SearchConfig, comm: Communicator) -> None:
+    once = {"algorithm": {"name": "random"}, "budget": {"evaluations": 1}}
+    settings = config.model_dump(include={"objective", "space"}) | once
+    settings["run"] = {"seed": config.run.seed, "max_failures": 1}
+    summary = optimise(validate(SearchConfig, settings, "--check"), comm)
+    if comm.rank == 0:
+        _show_point(summary["best"])
+        _show("value", repr(summary["best_f"]))
+
+
+def _show_point(point: object) -> None:
+    values = point if isinstance(point, dict) else {"x": point}
+    _show("point", *(f"{name} = {excerpt(str(value))}" for name, value in values.items()))
+
+
+def _show_files(files: dict[Path, Entry], folder: Path) -> None:
+    """Print the input files, first those with replaced placeholders, with these lines."""
+    changes = {name: _changed_lines(entry, folder / name) for name, entry in files.items()}
+    for name in sorted(files, key=lambda name: not changes[name])[:_MAX_FILES]:
+        kind, source, *_ = files[name]
+        origin = "from objective.inputs" if source is None else f"{_ORIGINS[kind]} {source}"
+        _show("file", f"{name}, {origin}", *_some(changes[name], _MAX_LINES))
+    if len(files) > _MAX_FILES:
+        _show("file", f"and {len(files) - _MAX_FILES:,} more")
+
+
+def _changed_lines(entry: Entry, path: Path) -> list[str]:
+    if entry.text is None:
+        return []
+    before = {*entry.text.splitlines()}
+    lines = path.read_text(entry.encoding, "surrogateescape").splitlines()
+    return [f"line {i}: {excerpt(line)}" for i, line in enumerate(lines, 1) if line not in before]
+
+
+def _show_output(program: Program, folder: Path) -> None:
+    for title, name in zip(("stdout", "stderr"), STREAMS, strict=True):
+        if (folder / name).exists():
+            with (folder / name).open("rb") as file:
+                last = [*itertools.islice(lines_backwards(file), _MAX_LINES + 1)]
+            _show(
+                title, *["..."] * (len(last) > _MAX_LINES), *map(excerpt, last[:_MAX_LINES][::-1])
+            )
+    files = {path.relative_to(folder) for path in folder.rglob("*") if path.is_file()}
+    written = files - {*program.deck.files, *map(Path, STREAMS)}
+    _show("written", *_some(sorted(map(str, written)), _MAX_LINES))
+
+
+def _some(lines: list[str], count: int) -> list[str]:
+    return lines if len(lines) <= count else [*lines[:count], f"and {len(lines) - count:,} more"]
+
+
+def _show(title: str, *lines: str) -> None:
+    for i, line in enumerate(lines):
+        console.line(f"{'' if i else title:9}{line}")
+
+
+def _duration(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.3g} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:,.1f} h"
