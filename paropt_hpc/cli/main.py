@@ -317,7 +317,7 @@ def compare(
     if len({*names}) < len(names):
         names = [str(folder) for folder in folders]
     summaries = dict(zip(names, map(read_summary, folders), strict=True))
-    if all("best_f" in summary for summary in summaries.values()):
+    if all({"best_f", "reason"} <= summary.keys() for summary in summaries.values()):
         if plot is not None:
             raise ConfigError("--plot draws trainings; the plots of a search are in its folder")
         console.searches(summaries)

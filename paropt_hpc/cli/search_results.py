@@ -9,7 +9,7 @@ from paropt_hpc.cli import console
 from paropt_hpc.experiments import plot_convergence, plot_evaluations
 from paropt_hpc.metaheuristics import Columns, Record, Status, importance
 from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.sample import read_evaluations
+from paropt_hpc.metaheuristics.folder import read_evaluations
 
 __all__ = ["show_results"]
 

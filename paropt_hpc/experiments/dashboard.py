@@ -7,7 +7,7 @@ from pathlib import Path
 
 from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.metaheuristics import Record
-from paropt_hpc.metaheuristics.sample import read_evaluations
+from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import add_records, study_of
 
 __all__ = ["show_dashboard"]

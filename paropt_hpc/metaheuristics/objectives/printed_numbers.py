@@ -25,7 +25,7 @@ _NUMBER = re.compile(
 _START = re.compile(r"[-+]*+\.?\d")
 _UNIT = r"(?:[/*·.]?(?:[^\W\d_⁰¹²³⁴-⁹]|[%°])++(?:\^?-?[1-4]|⁻?[¹²³])?)*+"
 # What changes the value is no unit: half an exponent, a prefix, an imaginary part, a product.
-_IS_UNIT = re.compile(rf"(?!(?:[eEDkMGuµnpij]|(?i:meg)|st|nd|rd|th)$|[xX].){_UNIT}")
+_IS_UNIT = re.compile(rf"(?!(?:[eEDkMGuµnpij]|(?i:meg)|st|[nr]d|th)$|[xX].){_UNIT}")
 _WORD = re.compile(
     r"\*{3,}|(?:[\w.,+\-/\\^%°·⁻\u00d7]|(?<=[\d.])[#:](?=[\dIQS])|(?<=\w)\*(?=\w))++"
 )

@@ -73,11 +73,17 @@ def test_any_json_keeps_its_braces(value):
         ("cat ./deck.txt", {"templates": {"deck.txt": "deck.in"}}),
         ("cat deck.in", {"templates": {"deck.txt": "deck.in"}}),
         ("cp deck.in result.txt", {"templates": ["deck.in"], "output": "result.txt"}),
-        ("dd if=deck.in of=./case/result.txt", {"templates": "deck.in", "output": "case/result.txt"}),
+        (
+            "dd if=deck.in of=./case/result.txt",
+            {"templates": "deck.in", "output": "case/result.txt"},
+        ),
         ("sh -c 'echo {x0} | tee $1' -o result.txt", {}),
         ("case/run", {"templates": ["case"], "output": "case/result.txt"}),
         ("case/run", {"links": "case", "templates": "case/system", "output": "case/result.txt"}),
-        ("./run", {"copies": {".": "case"}, "templates": "case/system/dict", "output": "result.txt"}),
+        (
+            "./run",
+            {"copies": {".": "case"}, "templates": "case/system/dict", "output": "result.txt"},
+        ),
         ("sh -c 'sh sim.sh {x0} | grep misfit'", {}),
         ("sh -c 'true && sh sim.sh {x0} > result.txt; head -1 result.txt'", {}),
         ("sh -c 'sed s/0.77/{x0}/ < deck.txt'", {}),
@@ -85,7 +91,7 @@ def test_any_json_keeps_its_braces(value):
         ("awk 'BEGIN {if (1 > 0) {print {x0}}}'", {}),
         ("echo '|' \\> {x0}", {}),
     ],
-)  # fmt: skip
+)
 def test_an_evaluation_has_its_own_files(home, command, options):
     assert Program(command, **options)(ROW) == 0.25
     assert {str(path): path.read_text() for path in Path().rglob("*") if path.is_file()} == FILES
