@@ -3,18 +3,16 @@
 import math
 import os
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from collections import Counter
-from collections.abc import Sequence
-from dataclasses import replace
-from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["Clock", "Moment", "Outcome", "count_failures", "plain", "summary_of"]
@@ -148,11 +146,13 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
 
 
 def plain(value: Any) -> Any:
-    """Return a value for JSON; numbers that are not finite become None."""
+    """Return a value for JSON; numbers that are not finite become None, objects text."""
     if isinstance(value, dict):
         return {key: plain(entry) for key, entry in value.items()}
-    if isinstance(value, list):
+    if isinstance(value, list | tuple):
         return [plain(entry) for entry in value]
     if isinstance(value, np.ndarray | np.generic):
         return value.tolist()
+    if not isinstance(value, str | int | float | None):
+        return str(value)
     return None if isinstance(value, float) and not math.isfinite(value) else value

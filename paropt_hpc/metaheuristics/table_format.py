@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -201,14 +201,15 @@ class Reader:
         """Return whether a row is empty, a sentence, only notes, or the header once more."""
         filled = [text for place in self._ours if (text := _at(row, place).strip())]
         if len(filled) != 1:
-            return not filled or row.cells == self.sheet.header or row.text.startswith("#")
+            return not filled or row.cells == self.sheet.header
         # A row with another separator than the header is a single cell too.
         return not filled[0].lstrip("+-.")[:1].isdigit()
 
     def is_cut_off(self, row: Row) -> bool:
         """Return whether a row ends before its status, as after a crash or with a full disk."""
         place = self.places[self.columns.own["status"]]
-        if place is None or len(row.cells) > place + 1:
+        whole = len(row.cells) == len(self.sheet.header) and row.text.endswith(("\n", "\r"))
+        if place is None or whole or len(row.cells) > place + 1:
             return False
         return _STATUS.keys().isdisjoint(re.split(r"\s*[,;|\t]\s*", row.text.strip().casefold()))
 

@@ -8,6 +8,7 @@ import pytest
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.experiments import load_tuning, optimise
+from paropt_hpc.metaheuristics import Integer, minimize
 from paropt_hpc.metaheuristics.config import load_search
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.islands import recording
@@ -148,3 +149,36 @@ def test_tuning_with_two_ranks_per_trial(comm, here, report_faults):
         if min((r.values[0] for r in records if r.values), default="none") != summary["best_f"]:
             faults.append(f"{summary}")
     report_faults(faults)
+
+
+@pytest.mark.parametrize("method", ["auto", "random"])
+@pytest.mark.parametrize("noisy", [False, True])
+def test_one_call_shares_the_evaluations(comm, folder, report_faults, method, noisy):
+    calls = []
+
+    def bowl(x):
+        calls.append(x)
+        return (x**2).sum()
+
+    arguments = bowl, [Integer(-5, 5)] * 2, [4, 4], 100, method
+    result = minimize(*arguments, noisy=noisy, folder=folder)
+    counts = comm.gather_scalars(len(calls))
+    alone = minimize(*arguments, noisy=noisy, comm=SerialCommunicator())
+    shared = counts.sum() == result.nfev and counts[method == "random" :].all()
+    report_faults([] if shared and str(result) == str(alone) else [f"{counts}: {result}, {alone}"])
+
+
+@pytest.mark.parametrize("evaluator", ["rows", "manager"])
+def test_reused_points_do_not_change_the_result(comm, here, report_faults, monkeypatch, evaluator):
+    settings = [
+        "space.x.step=2.0",
+        "islands.count=2",
+        "budget.generations=30",
+        "budget.target=-1.0",
+    ]
+    config = load_search(Path("sphere.toml"), [*settings, f"run.evaluator={evaluator}"])
+    summary = minimise(config, comm)
+    monkeypatch.setattr(type(config), "avoids_repeats", False)
+    plain = minimise(config, SerialCommunicator())
+    few = summary["evaluations"] - summary["reused"] <= 6 * 7 * 2 * min(comm.size, 2)
+    report_faults([] if few and summary["best_row"] == plain["best_row"] else [f"{summary}"])

@@ -348,6 +348,12 @@ def problem_of(name):
     if name == "nsga2":
         both = Scalar(lambda row: [row[0] ** 2, (row[0] - 1) ** 2 + row[1] ** 2], outputs=2)
         return SPACE, both, options
+    if name == "binary-pso":
+        return Space(Binary(6)), Scalar(np.sum), options
+    if name == "mmas":
+        distances = np.abs(np.subtract.outer(np.arange(6.0), np.arange(6.0)))
+        length = Scalar(lambda tour: np.abs(tour - np.roll(tour, 1)).sum())
+        return Space(Permutation(6)), length, {"distances": distances}
     return SPACE, Scalar(patchy), options
 
 

@@ -1,0 +1,149 @@
+"""`minimize`, and what it shares with searches from settings, on both schedulers."""
+
+import re
+from functools import partial
+
+import numpy as np
+import pytest
+from scipy.optimize import Bounds
+
+import paropt_hpc
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError, DataError, EvaluationError
+from paropt_hpc.metaheuristics import (
+    ALGORITHMS,
+    SAMPLERS,
+    Categorical,
+    Integer,
+    Real,
+    read_evaluations,
+)
+
+minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
+BOX = [(-1, 1), (-1, 1)]
+BOTH = pytest.mark.parametrize("method", ["cmaes", "steady-ga"])
+OF_NUMBERS = sorted({*ALGORITHMS, *SAMPLERS} - {"nsga2", "mmas", "binary-pso", "gp"})
+
+
+def bowl(x, calls=None):
+    if calls is not None:
+        calls.append(tuple(x))
+    return float(((x - 0.3) ** 2).sum())
+
+
+@pytest.mark.parametrize("bounds", [BOX, np.array(BOX), Bounds([-1, -1], 1), Real(-1, 1, size=2)])
+def test_the_result_is_that_of_scipy(bounds):
+    result = minimize(bowl, bounds, evaluations=301, args=(calls := [],))
+    np.testing.assert_allclose(result.x, [0.3, 0.3], atol=1e-3)
+    assert result.fun == result["fun"] == bowl(result.x)
+    assert result.nfev == len(calls) <= 301
+
+
+def test_named_variables_with_objects_as_choices(tmp_path):
+    bounds = {"x": (0, 1), "y": 2, "mode": ["a", "b"], "how": Categorical([abs, None])}
+
+    def cost(v):
+        return abs(v["x"] - 0.3) + v["y"] + (v["mode"] == "a") + (v["how"] is None)
+
+    result = minimize(cost, bounds, {"mode": "a"}, 300, folder=tmp_path)
+    assert result.x == {"x": pytest.approx(0.3, abs=0.05), "y": 2, "mode": "b", "how": abs}
+    assert len(read_evaluations(tmp_path)[1]) == result.nfev
+
+
+@BOTH
+def test_the_function_gets_its_own_units(method):
+    bounds = [Real(1e-5, 10, log=True), (2, 2), Real(0, 0.35, step=0.1), Integer(2, 11, step=4)]
+    minimize(bowl, bounds, [0.001, 2, 0.3, 10], 80, method, args=(calls := [],))
+    assert calls[0] == (0.001, 2, 0.3, 10)
+    logarithmic, *others = map(set, zip(*calls, strict=True))
+    assert min(logarithmic) >= 1e-5
+    assert all(map(set.issubset, others, [{2}, {0, 0.1, 0.2, 0.3}, {2, 6, 10}]))
+
+
+@BOTH
+def test_maximising_mirrors_minimising(tmp_path, method):
+    low = minimize(bowl, BOX, None, 400, method, target=0.01)
+    for budget in (6, 400):
+        high = minimize(
+            lambda x: -bowl(x), BOX, None, budget, method,
+            target=-0.01, maximize=True, folder=tmp_path, resume=True,
+        )  # fmt: skip
+    assert (high.fun, high.nfev, high.message) == (-low.fun, low.nfev, "the target is reached")
+    assert max(one.values[0] for one in read_evaluations(tmp_path)[1]) == high.fun
+
+
+@pytest.mark.parametrize("method", OF_NUMBERS)
+def test_every_method_takes_a_guess_and_earlier_results(tmp_path, method):
+    table = tmp_path / "lab.csv"
+    table.write_text("Tuesday\nvalue;x1;x0\n0;0,3;0,3\n0,18;0;0\n-1;7;0\n;0,5;0,5\n")
+    result = minimize(bowl, BOX, [0.7, 0.1], 14, method, earlier=table, args=(calls := [],))
+    assert calls[0] == (0.7, 0.1)
+    assert not {(0.3, 0.3), (0, 0)} & {*calls}
+    assert (result.fun, result.x.tolist(), result.nfev) == (0, [0.3, 0.3], len(calls))
+
+
+@pytest.mark.parametrize("method", ["de", "random", "catcma"])
+def test_a_widened_bound_costs_only_the_new_points(tmp_path, method):
+    run = partial(minimize, bowl, evaluations=300, method=method, args=(calls := [],))
+    assert run([Integer(2, 5), Integer(0, 2)], folder=tmp_path).nfev == 12
+    assert run([Integer(0, 5), Integer(0, 2)], earlier=tmp_path).x.tolist() == [0, 0]
+    assert len(calls) == len({*calls}) == 18
+
+
+@BOTH
+def test_no_point_is_evaluated_twice_across_a_resume(tmp_path, method):
+    run = partial(minimize, bowl, [Integer(1, 20)] * 2, method=method)
+    run(evaluations=48, folder=tmp_path, args=(calls := [],))
+    result = run(evaluations=120, folder=tmp_path, resume=True, args=(calls,))
+    run(evaluations=120, args=(whole := [],))
+    assert result.nfev == len(calls) == len({*calls})
+    assert calls == whole
+
+
+def test_a_fixed_variable_can_be_freed_or_changed(tmp_path):
+    first = minimize(bowl, [(-1, 1), 0.3], evaluations=60, folder=tmp_path)
+    assert minimize(bowl, BOX, evaluations=1, earlier=tmp_path).fun == first.fun
+    assert minimize(bowl, [(-1, 1), 1.3], evaluations=1, earlier=tmp_path).fun >= 1
+
+
+@BOTH
+def test_the_answer_for_a_noisy_function_is_a_mean(tmp_path, method):
+    rng, calls = np.random.default_rng(0), []
+
+    def noisy(x):
+        return 10 * bowl(x, calls) + rng.normal()
+
+    run = partial(minimize, noisy, BOX, None, 300, method, noisy=True, folder=tmp_path)
+    result = run()
+    records = read_evaluations(tmp_path)[1]
+    draws = [one.values[0] for one in records if one.stage == "estimate"]
+    assert result.fun == pytest.approx(np.mean(draws))
+    assert result.error == pytest.approx(len(draws) ** -0.5, rel=0.4)
+    assert abs(result.fun - 10 * bowl(result.x)) < 3 * result.error
+    assert min(one.values[0] for one in records) < -1.5
+    assert run(resume=True).fun == result.fun
+    assert result.nfev == len(calls) == len({one.number for one in records}) == 300
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        ({"bounds": (0, 1)}, "list of pairs"),
+        ({"bounds": [(0, None)]}, "bounds[0] must be finite"),
+        ({"bounds": {"a": (1, 0)}}, "bounds['a'] must be"),
+        ({"x0": [0, 2]}, "x0: x1 must be a value of Real(low=-1.0, high=1.0"),
+        ({"x0": [0]}, "x0 must have 2 numbers"),
+        ({"method": "BFGS"}, "got 'BFGS'"),
+        ({"evaluations": 0}, "evaluations"),
+        ({"earlier": "nowhere"}, "must be a CSV file or a run folder"),
+    ],
+)
+def test_bad_arguments(arguments, said):
+    with pytest.raises((ConfigError, DataError), match=re.escape(said)):
+        minimize(bowl, **{"bounds": BOX} | arguments)
+
+
+@BOTH
+def test_a_function_that_always_fails(method):
+    with pytest.raises(EvaluationError, match="ZeroDivisionError"):
+        minimize(lambda x: 1 / 0, BOX, evaluations=9, method=method)
