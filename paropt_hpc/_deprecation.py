@@ -10,13 +10,14 @@ import pkgutil
 import sys
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
-from pathlib import Path
 from types import FrameType, ModuleType
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 _C = TypeVar("_C", bound=type)
+_NOT_THE_USER = {"paropt_hpc", "pydantic", "abc"}
 
 
 def compat(name: str) -> Any:
@@ -30,7 +31,7 @@ def warn(old: str, today: str) -> None:
     level = 1
     while frame is not None:
         file = frame.f_code.co_filename
-        if Path(file).is_relative_to(Path(__file__).parent):
+        if frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_THE_USER:
             level += 1
         elif "importlib._bootstrap" not in file:  # `warnings` does not count those frames
             break
@@ -38,12 +39,41 @@ def warn(old: str, today: str) -> None:
     warnings.warn(f"{old} is deprecated; use {today}", DeprecationWarning, stacklevel=level)
 
 
+def silenced() -> AbstractContextManager[None]:
+    """Return a context for reading what an earlier release wrote: users cannot change that."""
+    return warnings.catch_warnings(action="ignore", category=DeprecationWarning)
+
+
+def accepts(function: Callable[..., Any], *args: Any, **kwargs: Any) -> bool:
+    """Return whether a function of the user can be called with these arguments."""
+    try:
+        inspect.signature(function).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
+
+
+def old_overrides(*names: str) -> Callable[[_C], _C]:
+    """Like `old_members`, for members that subclasses define and today's code has to call."""
+
+    def decorate(base: Any) -> Any:
+        def adapt(cls: type, /, **kwargs: Any) -> None:
+            super(base, cls).__init_subclass__(**kwargs)
+            for name in vars(cls).keys() & names:
+                compat("lookup:override")(f"{base.__name__}.{name}", cls)
+
+        base.__init_subclass__ = classmethod(adapt)
+        return old_members(*names)(base)
+
+    return decorate
+
+
 def old_members(*names: str) -> Callable[[_C], _C]:
     """Give a class the methods and attributes that the table lists as ``Class.name``."""
 
     def decorate(cls: _C) -> _C:
         for name in names:
-            setattr(cls, name, _OldMember(f"{cls.__name__}.{name}"))
+            setattr(cls, name, _OldMember(cls, name))
         return cls
 
     return decorate
@@ -55,7 +85,11 @@ def old_arguments(*names: str, when: Callable[..., bool] | None = None) -> Calla
     `when` gets the positional arguments of a call, and tells whether they are in an old form.
     """
 
-    def decorate(function: _F) -> _F:
+    def decorate(function: Any) -> Any:
+        if isinstance(function, type):  # a dataclass: there is no __init__ to write this above
+            type.__setattr__(function, "__init__", decorate(vars(function)["__init__"]))
+            return function
+
         @functools.wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
             if kwargs.keys().isdisjoint(names) and not (when and when(*args)):
@@ -66,7 +100,7 @@ def old_arguments(*names: str, when: Callable[..., bool] | None = None) -> Calla
         old = [inspect.Parameter(name, kind, default=_Deprecated()) for name in names]
         parameters = sorted([*signature.parameters.values(), *old], key=lambda one: one.kind)
         vars(call)["__signature__"] = signature.replace(parameters=parameters)
-        return cast(_F, call)
+        return call
 
     return decorate
 
@@ -81,8 +115,12 @@ class _Deprecated:
 class _OldMember:
     __isabstractmethod__ = False
 
-    def __init__(self, key: str) -> None:
-        self._key = key
+    def __init__(self, cls: type, name: str) -> None:
+        self._cls, self._key = cls, f"{cls.__name__}.{name}"
+
+    @property
+    def __signature__(self) -> inspect.Signature:
+        return compat("lookup:signature")(self._key, self._cls)
 
     def __get__(self, instance: Any, owner: type) -> Any:
         # `inspect.getmembers` and `mock` read all members of a class: that is no use of them.
@@ -99,6 +137,14 @@ def missing_name(module: str, name: str) -> Any:
     if name.startswith("_") or PathFinder.find_spec(f"{module}.{name}", folders):
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     return compat("lookup:attribute")(module, name)
+
+
+class CallableModule(ModuleType):
+    """A module that hides an old function of the same name in its package."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Call that function."""
+        return getattr(self, self.__name__.rpartition(".")[2])(*args, **kwargs)
 
 
 class _Loader(SourceFileLoader):

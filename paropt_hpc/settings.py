@@ -10,6 +10,7 @@ import json
 import re
 import tomllib
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
@@ -39,6 +40,7 @@ __all__ = [
     "stored_version",
     "to_toml",
     "toml_value",
+    "unknown_keys",
     "validate",
 ]
 
@@ -254,18 +256,23 @@ def toml_value(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")  # TOML forbids DEL
 
 
-def idle_keys(kind: type[Section], values: dict[str, Any]) -> list[str]:
-    """Return each ``section.key`` in unchecked values that only other choices have."""
+def unknown_keys(kind: type[Section], values: dict[str, Any]) -> list[str]:
+    """Return each ``section.key`` in unchecked values that its table, as chosen, does not have."""
     found = []
     for section, field in kind.model_fields.items():
+        table: Any = field.annotation
         given = values.get(section)
-        if not isinstance(given, dict):
-            continue
-        for choice, name in _names(field.annotation, given).items():
-            if str(name) in choice.choices:
-                idle = {*_all_keys(choice)} - {*choice.choices[str(name)].model_fields}
-                found += [f"{section}.{key}" for key in given if key in idle]
+        if isinstance(given, dict) and hasattr(table, "model_fields"):
+            with suppress(ValidationError):  # an unknown choice, which validation reports
+                known = _chosen(table, given).model_fields
+                found += [f"{section}.{key}" for key in given if key not in known]
     return found
+
+
+def idle_keys(kind: type[Section], values: dict[str, Any]) -> list[str]:
+    """Return those of the `unknown_keys` that another choice has."""
+    keys = (key.split(".", 1) for key in unknown_keys(kind, values))
+    return [f"{at}.{key}" for at, key in keys if key in _all_keys(kind.model_fields[at].annotation)]
 
 
 def _assign(values: dict[str, Any], assignment: str) -> None:

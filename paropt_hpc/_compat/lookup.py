@@ -1,5 +1,6 @@
 """Resolve an old module path, name, member or call by the table, and warn."""
 
+import inspect
 import pkgutil
 from collections.abc import Callable
 from importlib import import_module
@@ -9,7 +10,7 @@ from types import ModuleType
 from typing import Any
 
 from paropt_hpc._compat.table import OLD
-from paropt_hpc._deprecation import warn
+from paropt_hpc._deprecation import CallableModule, warn
 
 _ROOT = "paropt_hpc."
 
@@ -57,9 +58,34 @@ def member(key: str, instance: Any) -> Any:
     row = OLD[key]
     if isinstance(row, str):
         warn(key, f"{key.partition('.')[0]}.{row}")
-        return getattr(instance, row)
+        return inherited(instance, key.partition(".")[2], row)
     warn(key, row[1])
     return pkgutil.resolve_name(_ROOT + row[0]).__get__(instance)
+
+
+def signature(key: str, cls: type) -> inspect.Signature:
+    """Return the signature of an old method."""
+    row = OLD[key]
+    found = (
+        getattr(cls, row, None) if isinstance(row, str) else pkgutil.resolve_name(_ROOT + row[0])
+    )
+    return inspect.signature(found if callable(found) else lambda *args, **kwargs: None)
+
+
+def inherited(instance: Any, old: str, new: str) -> Any:
+    """Return today's member, past the subclasses in which `override` leads it back to the old."""
+    *overriding, _ = (cls for cls in type(instance).__mro__ if old in vars(cls))
+    return getattr(super(overriding[-1], instance) if overriding else instance, new)
+
+
+def override(key: str, cls: type) -> None:
+    """Make today's code use what a subclass defines under an old name."""
+    old, row = key.partition(".")[2], OLD.get(f"def {key}", OLD[key])
+    new = row if isinstance(row, str) else row[1]
+    if new not in vars(cls):
+        warn(f"{cls.__name__}.{old}", f"{cls.__name__}.{new}")
+        same = isinstance(row, str)
+        setattr(cls, new, vars(cls)[old] if same else pkgutil.resolve_name(_ROOT + row[0]))
 
 
 def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -85,7 +111,7 @@ def module_spec(name: str) -> ModuleSpec | None:
     return ModuleSpec(name, _Loader(), is_package=any(old.startswith(f"{key}.") for old in OLD))
 
 
-class _OldModule(ModuleType):
+class _OldModule(CallableModule):
     def __getattr__(self, name: str) -> Any:
         if name == "__all__":
             key = self.__name__.removeprefix(_ROOT)
@@ -94,10 +120,6 @@ class _OldModule(ModuleType):
         if name.startswith("__"):
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return attribute(self.__name__, name)
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Call the function of the same name, which importing this module hides in its package."""
-        return getattr(self, self.__name__.rpartition(".")[2])(*args, **kwargs)
 
 
 class _Loader(Loader):

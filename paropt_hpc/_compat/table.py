@@ -7,12 +7,20 @@ today's way for the warning.
 ``a.module``       the modules that have its names now, separated by spaces
 ``a.module:name``  ``module:name``
 ``Class.member``   its new name, or an adapter: a function of ``self``, or a property
+``def Class.old``  for a subclass that defines it: an adapter, and the new name that it gets
 ``function(old)``  the new name of the argument
 ``function(...)``  an adapter, which gets today's function and then the arguments of the call
 =================  ===============================================================================
 """
 
 from paropt_hpc._compat import search_table
+
+_MESH = "Communicator.split, or PyTorch's DeviceMesh"
+_METHOD = "the method of Communicator with this name"
+_NORM = "a PyTorch model with SyncBatchNorm or GhostBatchNorm of paropt_hpc.torch.normalisation"
+_SUM = "paropt_hpc.exchange.sparse_allreduce with a SumMemory"
+_SWEEP = "Sweep and load_sweep of paropt_hpc.experiments"
+_TORCH = "a PyTorch model in model.factory"
 
 OLD: dict[str, str | tuple[str, str]] = {
     # Search
@@ -47,6 +55,153 @@ OLD: dict[str, str | tuple[str, str]] = {
     "metaheuristics.trial": "metaheuristics.trials.trial",
     "metaheuristics.trial_threads": "metaheuristics.trials.threads",
     **search_table.OLD,
+    # Communication
+    "comm.allreduce": "comm.dense_reducer",
+    "comm.allreduce:AllReduce": "comm.dense_reducer:DenseReducer",
+    "comm.choice": "comm.cost_model",
+    "comm.communicator:LAST_WORDS": (
+        "comm.ending:_OUTPUT_DELAY",
+        "Communicator.abort, which waits",
+    ),
+    "comm.gpu_mpi:local_device": "comm.launcher:local_device",
+    "comm.grid": ("_compat.grid", _MESH),
+    "comm.launcher": "comm.ending",
+    "comm.letterbox": "comm.inbox",
+    "comm.letterbox:Letter": "comm.inbox:Received",
+    "comm.letterbox:Letterbox": "comm.inbox:Inbox",
+    "comm.mailbox:Pulse": "comm.mailbox:AsyncAllgather",
+    "comm.neighbor_exchange": ("_compat.comm", _METHOD),
+    "comm.sparse_allreduce": "exchange.sparse",
+    "comm.sparse_ranges": "exchange.sparse_ranges",
+    "comm.tuning": "comm.cost_model comm.measure",
+    "comm:GridShape": ("_compat.grid:GridShape", _MESH),
+    "comm:ProcessGrid": ("_compat.grid:ProcessGrid", _MESH),
+    "comm:grid_shape": ("_compat.grid:grid_shape", _MESH),
+    "comm:neighbor_exchange_bytes": ("_compat.comm:neighbor_exchange_bytes", _METHOD),
+    "comm:sparse_allreduce": ("_compat.comm:sparse_allreduce", _SUM),
+    "comm:remember_ranges": ("_compat.comm:remember_ranges", _SUM),
+    "comm:remembered_ranges": ("_compat.comm:remembered_ranges", _SUM),
+    "comm.sparse_allreduce:sparse_allreduce": ("_compat.comm:sparse_allreduce", _SUM),
+    "comm.sparse_allreduce:remember_ranges": ("_compat.comm:remember_ranges", _SUM),
+    "comm.sparse_allreduce:remembered_ranges": ("_compat.comm:remembered_ranges", _SUM),
+    "comm:SparseResult": "exchange:SparseResult",
+    "Communicator.start": ("_compat.comm:start", 'Communicator.iallreduce(buffer, "mean")'),
+    "Communicator.together": "raise_on_all_ranks",
+    "StepTimes.jitter": "variation",
+    "Table.save": ("_compat.comm:save_table", "Table.to_json"),
+    "Traffic.jitter": "variation",
+    "Traffic.warn_of_jitter": "warn_of_variation",
+    # Kernels and compression
+    "compress.compressor": "compress.topk",
+    "kernels.checks": "kernels.memory",
+    "kernels.device:bring": "kernels.device:to_device_like",
+    "kernels.libsvm": ("_compat.libsvm", "paropt_hpc.train.read_libsvm"),
+    "kernels.reference_libsvm": ("_compat.libsvm", "paropt_hpc.train.read_libsvm"),
+    "kernels.reference:count_libsvm": (
+        "_compat.libsvm:count_libsvm",
+        "paropt_hpc.train.read_libsvm",
+    ),
+    "kernels.reference:parse_libsvm": (
+        "_compat.libsvm:parse_libsvm",
+        "paropt_hpc.train.read_libsvm",
+    ),
+    "Compressor.keep_back": "add_to_residual",
+    "Memory.bring": "from_host",
+    "_Device.bring": "from_host",
+    "_Host.bring": "from_host",
+    "Sparsifier._pick": "pick",
+    "Sparsifier._steps": "steps",
+    # Training
     "runs.settings": "settings",
+    "train.arrays": "kernels.arrays",
+    "train.arrays:lift": "kernels.arrays:copy_to_device",
+    "train.arrays:lower": "kernels.arrays:copy_to_host",
+    "train.arrays:room_for": "kernels.arrays:pinned_like",
+    "train.custom": "runs.user_code",
+    "train.layers": ("_compat.networks", _TORCH),
+    "train.layers:Dense": "train:Linear",
+    "train.loss_scale": "exchange.loss_scale",
+    "train.models": ("_compat.networks", _TORCH),
+    "train.normalisation": ("_compat.normalisation", _NORM),
+    "train.optimizers:Untouched": "train.optimizers:NoOptimizer",
+    "train.readers:Sparse": "train:SparseMatrix",
+    "train.timeline": "train.meter train.trace",
+    "train.timeline:Timeline": ("_compat.training:Timeline", "the setting run.trace"),
+    "train.wire": "exchange.dense kernels.arrays",
+    "train.wire:Wire": "exchange:Exchange",
+    "train.wire:has_spare_core": ("exchange.dense:_has_spare_core", "Dense(comm, overlap=None)"),
+    "train.wire:DenseWire": ("_compat.strategies:dense_wire", "paropt_hpc.exchange.Dense"),
+    "train.wire:HalfWire": ("_compat.strategies:half_wire", "paropt_hpc.exchange.Dense"),
+    "train.wire:AlignedWire": ("_compat.strategies:aligned_wire", "paropt_hpc.exchange.Sparse"),
+    "train.wire:MessageWire": ("_compat.strategies:message_wire", "paropt_hpc.exchange.Sparse"),
+    "train:CNN": ("_compat.networks:CNN", _TORCH),
+    "train:Conv2D": ("_compat.networks:Conv2D", _TORCH),
+    "train:MaxPool": ("_compat.networks:MaxPool", _TORCH),
+    "train:Reshape": ("_compat.networks:Reshape", _TORCH),
+    "train:BatchNorm": ("_compat.normalisation:BatchNorm", _NORM),
+    "train:VirtualBatchNorm": ("_compat.normalisation:VirtualBatchNorm", _NORM),
     "train:Dense": "train:Linear",
+    "train:LossScale": "exchange:LossScale",
+    "train:Sparse": "train:SparseMatrix",
+    "AllReduce(...)": (
+        "_compat.strategies:all_reduce",
+        "exchange=Dense(...) or Sparse(...) of paropt_hpc.exchange",
+    ),
+    "EmbeddingBag(...)": ("_compat.networks:embedding_bag", _NORM),
+    "LocalSGD(...)": (
+        "_compat.strategies:local_sgd",
+        "LocalSGD(comm, optimizer, exchange, period=...)",
+    ),
+    "LocalSGD.algorithm": ("_compat.strategies:algorithm", "Dense.algorithm"),
+    "LocalSGD.outer_lr": ("_compat.strategies:outer_lr", "OuterStep.outer_lr"),
+    "LocalSGD.outer_momentum": ("_compat.strategies:outer_momentum", "OuterStep.outer_momentum"),
+    "MLP(...)": ("_compat.networks:mlp", _NORM),
+    "Model.connect(...)": ("_compat.training:connect", "connect(comm, span)"),
+    "Network.connect(...)": ("_compat.training:connect", "connect(comm, span)"),
+    "Optimizer._apply": ("_compat.training:apply", "Optimizer.apply"),
+    "def Optimizer._apply": ("_compat.training:by_old_apply", "apply"),
+    "Optimizer._buffer": ("_compat.training:buffer", "Optimizer.buffer"),
+    "Strategy.compressors": ("_compat.strategies:compressors", "Strategy.compressor"),
+    "Strategy.meets": "synchronizes",
+    "Summary(comm_jitter)": "comm_variation",
+    "Summary.comm_jitter": "comm_variation",
+    "Trainer.gradient": ("_compat.training:gradient", "Trainer.step.gradient"),
+    "Trainer.step": ("_compat.training:trainer_step", "Trainer.step.take"),
+    "Trainer.timeline": ("_compat.training:timeline", "Trainer.step.spans"),
+    "TrainingStep.__call__": ("_compat.training:step", "Trainer.step.take"),
+    "build_model(...)": ("_compat.training:build_model", "build_model(config, features, classes)"),
+    # Experiments
+    "experiments.analysis:Run": "experiments.analysis:Result",
+    "experiments.matrix": "experiments.sweep",
+    "experiments.matrix:config_of": (
+        "_compat.sweeps:config_of",
+        "paropt_hpc.experiments.sweep.config_of",
+    ),
+    "experiments.runner:launcher": "comm.launcher:mpiexec",
+    "experiments:Cell": "experiments:Run",
+    "experiments.matrix:Cell": "experiments:Run",
+    "experiments:Matrix": ("_compat.sweeps:Matrix", _SWEEP),
+    "experiments:load_matrix": ("_compat.sweeps:load_matrix", _SWEEP),
+    "experiments.matrix:Matrix": ("_compat.sweeps:Matrix", _SWEEP),
+    "experiments.matrix:load_matrix": ("_compat.sweeps:load_matrix", _SWEEP),
+    "Result(cell)": "run",
+    "Result.cell": "run",
+    "Workload.memory(stages)": "shards",
+    "analyse(matrix)": "sweep",
+    "check_settings(matrix)": "sweep",
+    "outcome(cell)": "run",
+    "record_failure(cell)": "run",
+    "run_cells(matrix)": "sweep",
+}
+
+#: Settings of a training that have another name today.
+MOVED_SETTINGS = {
+    "compress.clip_norm": "exchange.clip_norm",
+    "strategy.sparse_scheme": "exchange.scheme",
+    "strategy.wire": "exchange.dtype",
+    "strategy.algorithm": "exchange.algorithm",
+    "strategy.bucket_mb": "exchange.bucket_mb",
+    "strategy.loss_scale": "exchange.loss_scale",
+    "strategy.loss_scale_period": "exchange.loss_scale_period",
+    "strategy.overlap": "exchange.overlap",
 }

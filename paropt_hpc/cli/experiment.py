@@ -6,6 +6,7 @@ from typing import Annotated
 import typer
 
 from paropt_hpc import experiments
+from paropt_hpc._deprecation import warn
 from paropt_hpc.cli import console
 from paropt_hpc.cluster import in_job, preflight
 from paropt_hpc.comm import Communicator, world
@@ -31,6 +32,7 @@ def experiment_command(
         int | None,
         typer.Option("--run", help="Run only this number, on these ranks; for job arrays."),
     ] = None,
+    cell: Annotated[int | None, typer.Option("--cell", hidden=True)] = None,
 ) -> None:
     """Run every combination of some settings, several times each, and report on them.
 
@@ -43,6 +45,9 @@ def experiment_command(
     `base = "digits.toml"`; `target.value = 0.95`; `repeats = 3`; `axes.ranks = [1, 2, 4]`;
     `axes."compress.method" = ["none", "topk"]`.
     """
+    if cell is not None:
+        warn("--cell", "--run")
+        run = cell
     sweep = experiments.load_sweep(sweep_file)
     folder = folder or Path("runs") / sweep_file.stem
     if run is not None:

@@ -4,7 +4,6 @@ import math
 import re
 import shlex
 import sys
-import tomllib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -14,6 +13,7 @@ import jinja2
 
 from paropt_hpc.cluster.durations import slurm_duration
 from paropt_hpc.errors import ConfigError, StoppedError
+from paropt_hpc.settings import read_toml
 from paropt_hpc.train import load_config
 
 __all__ = [
@@ -85,8 +85,8 @@ def purpose(config: Path) -> Purpose:
         It cannot be read, or a setting of a training is wrong.
     """
     try:
-        values = tomllib.loads(config.read_text(encoding="utf-8"))
-    except (OSError, tomllib.TOMLDecodeError, UnicodeDecodeError):
+        values = read_toml(config)
+    except ConfigError:
         values = {}  # `load_config` reports the error
     for key, (template, section) in _COMMANDS.items():
         if key in values:

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self, cast
 
+from paropt_hpc._deprecation import old_members
 from paropt_hpc.comm import native
 from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.cost_model import Choice, agreed_table
@@ -40,6 +41,7 @@ __all__ = ["DEFAULT_TIMEOUT", "Communicator", "SerialCommunicator"]
 DEFAULT_TIMEOUT = 300.0  # seconds; for longer waits see `Communicator.patience`
 
 
+@old_members("start", "together")
 class Communicator(Collectives):
     """A group of ranks, and the collectives and messages between them.
 

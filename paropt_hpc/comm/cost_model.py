@@ -29,6 +29,7 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from paropt_hpc._deprecation import old_members
 from paropt_hpc.errors import ConfigError, on_every_rank
 
 if TYPE_CHECKING:
@@ -141,6 +142,7 @@ class CostModel:
 
 
 @dataclass(frozen=True)
+@old_members("save")
 class Table:
     """The fastest algorithms as measured, by shape and size."""
 

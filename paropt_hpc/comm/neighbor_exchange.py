@@ -7,6 +7,7 @@ their results have the same bits.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import CallableModule
 from paropt_hpc.comm.buffers import as_bytes, as_floats, grown
 from paropt_hpc.comm.lanes import LaneOptions
 from paropt_hpc.comm.topology import Neighbors, PushTopology, Topology
@@ -275,3 +277,6 @@ def _receive_pieces(
         probe.message.Recv(kept[length : length + count])
         length += count
     return kept, length
+
+
+sys.modules[__name__].__class__ = CallableModule  # `comm.neighbor_exchange` was a function

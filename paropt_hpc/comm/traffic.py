@@ -37,6 +37,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from paropt_hpc._deprecation import old_members
+
 __all__ = ["OperationTraffic", "StepTimes", "Traffic"]
 
 
@@ -52,6 +54,7 @@ class OperationTraffic:
 
 
 @dataclass
+@old_members("jitter")
 class StepTimes:
     """Mean and spread of the seconds of communication per step (Welford's recurrence)."""
 
@@ -75,6 +78,7 @@ class StepTimes:
 
 
 @dataclass
+@old_members("jitter", "warn_of_jitter")
 class Traffic:
     """The counters of one communicator; attributes are the totals over all operations.
 

@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import old_overrides
 from paropt_hpc.compress.values import ValueEncoder
 from paropt_hpc.kernels import message, reduce
 from paropt_hpc.settings import Choice
@@ -23,6 +24,7 @@ __all__ = [
 ]
 
 
+@old_overrides("keep_back")
 class Compressor(ABC):
     """Base class of all compressors.
 

@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, reduce, topk
@@ -23,6 +24,8 @@ __all__ = ["Density", "Sparsifier", "SparsifierConfig", "TopK", "TopKConfig", "c
 Density = Annotated[float, Field(gt=0, le=1)]
 
 
+@old_overrides("_pick")
+@old_members("_steps")
 class Sparsifier(Compressor):
     r"""Base class of compressors that send some of the entries.
 

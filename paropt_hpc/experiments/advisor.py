@@ -37,6 +37,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
 
@@ -87,6 +88,7 @@ class Workload:
         """Bytes of activations per sample that a layer passes to the next one."""
         return self.sample_bytes / self.layers
 
+    @old_arguments("stages")
     def memory(self, ranks: int, *, shards: int = 1, extra: int = 0, pieces: int = 1) -> float:
         """Return the bytes that a rank needs: parameters, gradient, states, activations."""
         vectors = 2 + self.states + extra

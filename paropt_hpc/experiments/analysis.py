@@ -11,8 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from paropt_hpc._deprecation import old_arguments, old_members
 from paropt_hpc.experiments.runner import FAILURE, outcome
-from paropt_hpc.experiments.sweep import RANKS, Run, Sweep, Target, config_of
+from paropt_hpc.experiments.sweep import RANKS, Sweep, Target, config_of
+from paropt_hpc.experiments.sweep import Run as SweepRun
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.train import read_summary
 
@@ -35,11 +37,13 @@ class Spread(NamedTuple):
         return cls(statistics.median(known), min(known), max(known))
 
 
+@old_members("cell")
+@old_arguments("cell")
 @dataclass(frozen=True)
 class Result:
     """One finished run."""
 
-    run: Run
+    run: SweepRun
     records: list[dict[str, Any]]  # the metrics of every epoch
     summary: Mapping[str, Any]
     arrived: int | None  # index of the first record at the target
@@ -110,7 +114,7 @@ class Analysis:
     title: str
     target: Target
     points: list[Point]
-    failures: list[tuple[Run, str]]
+    failures: list[tuple[SweepRun, str]]
     missing: int  # runs that have not been made
 
     def baseline(self, point: Point) -> Point:
@@ -131,9 +135,10 @@ class Analysis:
         return Spread(before / now.median, before / now.high, before / now.low)
 
 
+@old_arguments("matrix")
 def analyse(sweep: Sweep, path: Path, folder: Path) -> Analysis:
     """Read the results of an experiment from its folder; local."""
-    groups: dict[tuple[str, ...], list[Run]] = {}
+    groups: dict[tuple[str, ...], list[SweepRun]] = {}
     failures, missing = [], 0
     for run in sweep.runs():
         groups.setdefault(tuple(run.point.values()), []).append(run)
@@ -146,14 +151,14 @@ def analyse(sweep: Sweep, path: Path, folder: Path) -> Analysis:
     return Analysis(path.stem, sweep.target, points, failures, missing)
 
 
-def _point(sweep: Sweep, path: Path, folder: Path, runs: list[Run]) -> Point:
+def _point(sweep: Sweep, path: Path, folder: Path, runs: list[SweepRun]) -> Point:
     config = config_of(sweep, path, runs[0], folder)
     results = [_read(sweep.target, folder, run) for run in runs if outcome(folder, run) == "done"]
     batch = config.train.batch * config.train.accumulate
     return Point(runs[0].point, runs[0].ranks, batch, len(runs), results)
 
 
-def _read(target: Target, folder: Path, run: Run) -> Result:
+def _read(target: Target, folder: Path, run: SweepRun) -> Result:
     place = folder / run.name
     records = read_metrics(place)
     arrived = next((i for i, record in enumerate(records) if target.reached(record)), None)

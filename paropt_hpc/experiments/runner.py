@@ -5,11 +5,11 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError, StoppedError
 from paropt_hpc.experiments.sweep import Run, Sweep, config_of
-from paropt_hpc.train import load_config
-from paropt_hpc.train.config import changed_setting, identity
+from paropt_hpc.train.config import changed_setting, identity, stored_config, with_defaults_of_then
 
 __all__ = [
     "FAILURE",
@@ -26,6 +26,7 @@ FAILURE = "failed.txt"  # why a run failed, in its folder
 Outcome = str
 
 
+@old_arguments("cell")
 def outcome(folder: Path, run: Run) -> Outcome:
     """Return the state of a run in the folder of an experiment; local."""
     place = folder / run.name
@@ -34,6 +35,7 @@ def outcome(folder: Path, run: Run) -> Outcome:
     return "failed" if (place / FAILURE).exists() else "missing"
 
 
+@old_arguments("matrix")
 def check_settings(sweep: Sweep, path: Path, folder: Path) -> None:
     """Raise if the folder has runs with other settings than the present ones; local.
 
@@ -42,12 +44,14 @@ def check_settings(sweep: Sweep, path: Path, folder: Path) -> None:
     ConfigError
         The message names the run and a setting that has changed.
     """
+    # A run that has not begun would get today's defaults, and differ from its repetitions.
+    all_begun = all((folder / run.name / "config.toml").exists() for run in sweep.runs())
     for run in sweep.runs():
         kept = folder / run.name / "config.toml"
         if not kept.exists():
             continue
-        before, now = load_config(kept), config_of(sweep, path, run, folder)
-        found = changed_setting(identity(before), now)
+        before, now = stored_config(kept.parent), config_of(sweep, path, run, folder)
+        found = changed_setting(identity(before), with_defaults_of_then(now) if all_begun else now)
         if found is None and before.train.epochs != now.train.epochs:
             found = "train.epochs", before.train.epochs, now.train.epochs
         if found is not None:
@@ -58,6 +62,7 @@ def check_settings(sweep: Sweep, path: Path, folder: Path) -> None:
             )
 
 
+@old_arguments("cell")
 def record_failure(folder: Path, run: Run, reason: str) -> None:
     """Write the reason why a run has failed into its folder; local."""
     place = folder / run.name
@@ -65,6 +70,7 @@ def record_failure(folder: Path, run: Run, reason: str) -> None:
     (place / FAILURE).write_text(reason + "\n", encoding="utf-8")
 
 
+@old_arguments("matrix")
 def run_cells(
     sweep: Sweep,
     path: Path,

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Protocol
 
+from paropt_hpc._deprecation import compat, warn
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs.checkpoint import check_manifests, flatten
 from paropt_hpc.runs.files import append, replacing, write_atomically
@@ -189,4 +190,16 @@ def read_summary(path: Path) -> dict[str, Any]:
         raise ConfigError(f"{path / 'summary.json'} is damaged: {error}") from None
     if not isinstance(summary, dict):
         raise ConfigError(f"{path / 'summary.json'} is damaged: it is no JSON object")
-    return SUMMARY.read(summary, path / "summary.json")
+    if "comm_jitter" in summary:
+        summary = compat("stored:summary")(summary)
+    return _Summary(SUMMARY.read(summary, path / "summary.json"))
+
+
+class _Summary(dict[str, Any]):
+    """A summary that also answers to the one key that has been renamed."""
+
+    def __missing__(self, key: str) -> Any:
+        if key != "comm_jitter":
+            raise KeyError(key)
+        warn("the key comm_jitter", "comm_variation")
+        return self["comm_variation"]

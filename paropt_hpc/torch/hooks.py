@@ -19,13 +19,18 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.compress import Compressor, Quantize, TopK
+from paropt_hpc.compress import Compressor, Quantize, TopK, why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.kernels import device
+from paropt_hpc.runs.formats import Format
 from paropt_hpc.torch.process_group import ParoptProcessGroup, paropt_group
 
 __all__ = ["CompressionState", "QuantizeState", "TopKState", "quantize_hook", "topk_hook"]
+
+# Version 1 has no key for its version: `torch.distributed.checkpoint` demands every key of a new
+# state from the checkpoint, so that one more would lock out those that exist.
+_FORMAT = Format("hook state")
 
 
 class _Place(NamedTuple):
@@ -90,6 +95,7 @@ class CompressionState(ABC):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load a saved state; the next step continues from it."""
+        state = _FORMAT.read(state, f"the state of {type(self).__name__}")
         self._exchanges.clear()
         self._places.clear()
         self._counters = dict(state["counters"])
@@ -130,7 +136,13 @@ class CompressionState(ABC):
     def _count(self) -> dict[str, int]:
         """Return the step counters of the compressors, which are all equal between two steps."""
         place = next(iter(self._places.values()), None)
-        return self._counters if place is None else place.compressor.counters()
+        if place is not None:
+            return place.compressor.counters()
+        largest = max(param.numel() for param in self._parameters())
+        if self._counters or why_whole(largest, self._ranks().size()):
+            return self._counters
+        # `torch.distributed.checkpoint` loads only the keys that a new state already has.
+        return self.make_compressor(0).counters()
 
     def _ranks(self) -> ParoptProcessGroup:
         self._group = group = paropt_group(self._group)

@@ -5,6 +5,7 @@ from typing import Any, Literal
 
 import numpy as np
 
+from paropt_hpc._deprecation import compat, old_arguments
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
@@ -17,6 +18,9 @@ from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, combine
 
 __all__ = ["AllReduce", "AllReduceConfig"]
 
+_OLD_ARGUMENTS = (
+    "compressor algorithm sparse_scheme local_clip_norm wire loss_scale overlap bucket_bytes"
+)
 _MAX_SKIPPED = 100
 """Updates skipped in a row that end the run with a `DivergenceError`."""
 
@@ -58,6 +62,7 @@ class AllReduce(Strategy):
 
     shared = ("params", "strategy/optimizer", "strategy/exchange/loss_scale", "strategy/skipped")
 
+    @old_arguments(*_OLD_ARGUMENTS.split(), when=lambda *args: len(args) > 4)
     def __init__(
         self,
         comm: Communicator,
@@ -77,6 +82,7 @@ class AllReduce(Strategy):
         if isinstance(exchange, Compressor):
             exchange = Sparse(comm, exchange)
         self.exchange = exchange or Dense(comm)
+        self.compressor = getattr(exchange, "compressor", None)
         self.accumulate = accumulate
         self.clip_norm = clip_norm
         self.weight_decay = weight_decay
@@ -236,6 +242,8 @@ class AllReduce(Strategy):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
+        if "compressor" in state or "loss_scale" in state:
+            state = compat("stored:all_reduce")(state)
         super().load_state_dict(state)
         self.exchange.load_state_dict(state.get("exchange", {}))
         skipped = state["skipped"]

@@ -5,6 +5,7 @@ from inspect import signature
 
 import numpy as np
 
+from paropt_hpc._deprecation import compat, old_arguments
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs.user_code import import_callable
@@ -38,11 +39,14 @@ def worker_count(config: Config, size: int) -> int:
     return config.strategy.workers(size)
 
 
+@old_arguments("data", when=lambda *args: len(args) == 2 and isinstance(args[1], Dataset))
 def build_model(config: Config, features: int, classes: int) -> Model:
     """Return the model that a configuration names, for samples of this shape."""
     settings = config.model
     if settings.factory is not None:
         return _user_model(config, settings.factory, features, classes)
+    if hasattr(settings, "norm"):
+        return compat("settings:old_model")(config, features, classes)
     if settings.name == "softmax":
         return Softmax(features, classes)
     if settings.name == "embedding-bag":
@@ -53,7 +57,7 @@ def build_model(config: Config, features: int, classes: int) -> Model:
 def check_samples(config: Config, data: Dataset) -> None:
     """Raise ConfigError unless the configured model fits the lengths of the samples."""
     name, ragged = config.model.name, data.ragged is not None
-    if config.model.factory is None and ragged != (name == "embedding-bag"):
+    if config.model.factory is None and ":" not in name and ragged != (name == "embedding-bag"):
         has, fits = ("varying length", "'embedding-bag'") if ragged else ("one length", "'mlp'")
         raise ConfigError(f"model.name {name!r} does not fit samples of {has}; use {fits}")
 

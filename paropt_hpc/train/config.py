@@ -9,12 +9,13 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, SerializeAsAny, model_validator
 
+from paropt_hpc._deprecation import compat, silenced
 from paropt_hpc.compress import CompressConfig
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.exchange.dense import DenseConfig
 from paropt_hpc.runs.user_code import import_module
-from paropt_hpc.settings import NotNegative, Positive, Section, load
+from paropt_hpc.settings import NotNegative, Positive, Section, load, unknown_keys
 from paropt_hpc.train.allreduce import AllReduceConfig
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.strategies import StrategyConfig
@@ -119,7 +120,7 @@ class Config(Section):
 
     run: RunConfig = RunConfig()
     data: DataConfig = DataConfig()
-    model: ModelConfig = ModelConfig()
+    model: SerializeAsAny[ModelConfig] = ModelConfig()
     train: SerializeAsAny[TrainConfig] = TrainConfig.model_validate({})
     strategy: SerializeAsAny[StrategyConfig] = AllReduceConfig()
     exchange: SerializeAsAny[ExchangeConfig] = DenseConfig()
@@ -137,10 +138,20 @@ class Config(Section):
             import_module("run.plugins", str(name))
 
     @classmethod
+    def upgraded(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Translate the settings of earlier releases, if there may be any."""
+        tables = (values.get("model"), "name"), (values.get("data"), "format")
+        names = [str(table.get(key)) for table, key in tables if isinstance(table, dict)]
+        old = any(name == "cnn" or ":" in name for name in names)
+        if old or unknown_keys(cls, cls.completed(values)):
+            return compat("settings:upgrade")(values)
+        return values
+
+    @classmethod
     def completed(cls, values: dict[str, Any]) -> dict[str, Any]:
         """Select the sparse exchange for compressed gradients if no exchange is named."""
         exchange, compress = (values.get(name, {}) for name in ("exchange", "compress"))
-        if not (isinstance(exchange, dict) and isinstance(compress, dict)):
+        if not (isinstance(exchange, dict) and isinstance(compress, dict | CompressConfig)):
             return values  # validation reports the error
         if "name" in exchange or compress.get("method", "none") == "none":
             return values
@@ -175,6 +186,31 @@ def load_config(path: Path, assignments: Iterable[str] = ()) -> Config:
     return load(Config, path, assignments)
 
 
+def stored_config(folder: Path) -> Config:
+    """Return the settings in a run folder of any release."""
+    with silenced():
+        return load_config(folder / "config.toml")
+
+
+def with_defaults_of_then(config: Config) -> Config:
+    """Return the settings with which the run in their folder goes on; local.
+
+    Where they leave a key to a default that has changed since, the run keeps its value. So far only
+    local SGD has such keys.
+    """
+    folder, now = config.run.dir, config.strategy
+    if now.name != "localsgd" or folder is None or not Path(folder, "config.toml").exists():
+        return config
+    then = stored_config(Path(folder)).strategy
+    earlier = {"period": 8, "heavy_ball": True}.items()
+    kept = {
+        key: old for key, old in earlier if then.get(key) == old and key not in now.model_fields_set
+    }
+    if not kept:
+        return config
+    return config.model_copy(update={"strategy": then.model_copy(update=dict(now) | kept)})
+
+
 def identity(config: Config) -> dict[str, Any]:
     """Return the settings that a resumed run must not change.
 
@@ -206,18 +242,24 @@ def check_identity(saved: dict[str, Any], config: Config) -> None:
 def changed_setting(saved: dict[str, Any], config: Config) -> tuple[str, Any, Any] | None:
     """Return the first setting that differs between a saved :func:`identity` and `config`.
 
+    A setting that `saved` does not know counts as its default. So the default of a new setting must
+    do what the releases before it did; otherwise the checkpoint needs a migration.
+
     Returns
     -------
     tuple or None
         Its name, the value saved, and that of `config`.
     """
-    for section, values in identity(config).items():
-        before = saved.get(section)
-        if values == before:
-            continue
-        if not isinstance(values, dict) or not isinstance(before, dict):
-            return f"run.{section}", before, values
-        for key, value in values.items():
-            if value != before.get(key):
-                return f"{section}.{key}", before.get(key), value
+    if "wire" in saved.get("strategy", {}) and "exchange" not in saved:
+        saved = compat("stored:identity")(saved)
+    tables = identity(config)
+    if tables.pop("seed") != saved.get("seed"):
+        return "run.seed", saved.get("seed"), config.run.seed
+    for section, values in tables.items():
+        fields = type(getattr(config, section)).model_fields
+        defaults = {key: fields[key].get_default(call_default_factory=True) for key in values}
+        before = defaults | saved.get(section, {})
+        for key, value in before.items():
+            if value != values.get(key):
+                return f"{section}.{key}", value, values.get(key)
     return None

@@ -186,8 +186,13 @@ def read_digits() -> Samples:
             "the digits data set comes with scikit-learn, which is not installed; "
             "pip install 'paropt-hpc[data]'"
         )
-    rows = np.loadtxt(Path(package.origin).parent / "datasets/data/digits.csv.gz", delimiter=",")
-    return rows[:, :-1], rows[:, -1].astype(np.int64)
+    rows = _digit_rows(Path(package.origin).parent / "datasets/data/digits.csv.gz")
+    return rows[:, :-1].astype(np.float64), rows[:, -1].astype(np.int64)
+
+
+@functools.cache
+def _digit_rows(path: Path) -> NDArray[np.uint8]:
+    return np.loadtxt(path, np.uint8, delimiter=",")
 
 
 def read_npz(path: str | Path) -> Samples:

@@ -18,6 +18,7 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from pydantic import Field
 
+from paropt_hpc._deprecation import compat
 from paropt_hpc.comm import (
     Communicator,
     PushTopology,
@@ -347,6 +348,8 @@ class ChocoGossip(Mixing):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         super().load_state_dict(state)
+        if "public" not in state:
+            state = compat("stored:choco")(state)
         self._public[:], self._mixed[:] = state["public"], state["mixed"]
         self.compressor.load_counters(state["compressor"])
 

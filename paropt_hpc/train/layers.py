@@ -1,18 +1,22 @@
 """Layers of a neural network, for machines without PyTorch.
 
-A layer has no state. Its methods get views of the flat vectors that hold all parameters and all
-gradients, and `forward` returns what `backward` needs.
+A layer keeps no parameters. Its methods get views of the flat vectors that hold all parameters and
+all gradients, and `forward` returns what `backward` needs.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.kernels.arrays import Array, blocks, namespace
 
-__all__ = ["Embedding", "Layer", "Linear", "ReLU"]
+__all__ = ["Embedding", "Layer", "Linear", "ReLU", "Reduce"]
+
+#: Replaces a vector by its sum over all ranks.
+Reduce = Callable[[NDArray[np.float64]], None]
 
 
 class Layer(ABC):
@@ -28,6 +32,10 @@ class Layer(ABC):
 
     shapes: Sequence[tuple[int, ...]] = ()
     names: Sequence[str] = ("weight", "bias")
+    #: whether `forward` or `backward` communicates in training
+    collective = False
+    #: whether, as the first layer, it gets each sample as a vector
+    flat_input = True
 
     def init(self, params: Sequence[Array], generator: np.random.Generator) -> None:  # noqa: B027
         """Write initial parameters; they are 0 when this is called."""
@@ -71,6 +79,19 @@ class Layer(ABC):
             Whether the gradient of the input is used; if not, any array may be returned.
         """
 
+    def connect(self, reduce: Reduce) -> None:  # noqa: B027
+        """Receive the function that sums over all ranks, before the first step."""
+
+    def end_epoch(self) -> None:  # noqa: B027
+        """Make the state beside the parameters equal on all ranks; collective."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state beside the parameters; local."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:  # noqa: B027
+        """Restore a saved state; local."""
+
 
 class Linear(Layer):
     """Fully connected layer: ``x @ weights + bias``.
@@ -82,10 +103,12 @@ class Linear(Layer):
     ----------
     inputs, outputs : int
         Widths.
+    bias : bool
+        Whether it has one.
     """
 
-    def __init__(self, inputs: int, outputs: int) -> None:
-        self.shapes = [(inputs, outputs), (outputs,)]
+    def __init__(self, inputs: int, outputs: int, bias: bool = True) -> None:
+        self.shapes = [(inputs, outputs), (outputs,)][: 1 + bias]
 
     def init(self, params: Sequence[Array], generator: np.random.Generator) -> None:
         """Draw the weights; the bias stays 0."""
@@ -95,7 +118,8 @@ class Linear(Layer):
     def forward(self, params: Sequence[Array], x: Array, training: bool) -> tuple[Array, Any]:
         """Return ``x @ weights + bias``; remembers `x`."""
         y = x @ params[0]
-        y += params[1]
+        if len(params) > 1:
+            y += params[1]
         return y, x
 
     def backward(
@@ -109,7 +133,8 @@ class Linear(Layer):
         """Write the gradients of weights and bias, and return that of the input."""
         xp = namespace(delta)
         xp.matmul(saved.T, delta, out=gradient[0])
-        gradient[1][...] = sum_rows(delta)
+        if len(gradient) > 1:
+            gradient[1][...] = sum_rows(delta)
         return delta @ params[0].T if wanted else delta
 
 
@@ -180,7 +205,7 @@ class Embedding(Layer):
         return delta
 
 
-def sum_rows(rows: Array) -> Array:
+def sum_rows(rows: Array, dtype: Any = None) -> Array:
     """Return the sum over the first axis of a matrix.
 
     Short rows are first joined to longer ones, which NumPy sums faster.
@@ -189,11 +214,11 @@ def sum_rows(rows: Array) -> Array:
     together = max(1, 256 // max(1, width))
     whole = n // together * together
     if together == 1 or whole == 0:
-        return rows.sum(axis=0)
-    wide = rows[:whole].reshape(-1, together * width).sum(axis=0)
+        return rows.sum(axis=0, dtype=dtype)
+    wide = rows[:whole].reshape(-1, together * width).sum(axis=0, dtype=dtype)
     total = wide.reshape(together, width).sum(axis=0)
     if whole < n:
-        total += rows[whole:].sum(axis=0)
+        total += rows[whole:].sum(axis=0, dtype=dtype)
     return total
 
 

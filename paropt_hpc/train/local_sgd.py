@@ -1,9 +1,11 @@
 """Local SGD: every rank trains alone for a round, then all synchronise their parameters."""
 
+from numbers import Real
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from paropt_hpc._deprecation import compat, old_arguments, old_members
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange
@@ -16,6 +18,7 @@ from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig
 __all__ = ["LocalSGD", "LocalSGDConfig"]
 
 
+@old_members("algorithm", "outer_lr", "outer_momentum")
 class LocalSGD(Strategy):
     """Every rank trains alone for a round, then all synchronise their parameters [1]_.
 
@@ -45,6 +48,7 @@ class LocalSGD(Strategy):
 
     shared = ("strategy/common", "strategy/momentum")
 
+    @old_arguments("algorithm", when=lambda *args: len(args) > 3 and isinstance(args[3], Real))
     def __init__(
         self,
         comm: Communicator,
@@ -110,7 +114,7 @@ class LocalSGD(Strategy):
         It does not end the round, so evaluations do not change the result of a run.
         """
         if not self._steps:
-            return self._outer.common
+            return self._outer.common if self._outer.anticipated else params.copy()
         mean = params.copy()
         self.comm.allreduce(mean, "mean")
         return mean
@@ -122,6 +126,8 @@ class LocalSGD(Strategy):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
+        if "common" not in state:
+            state = compat("stored:local_sgd")(state, self._outer.common)
         super().load_state_dict(state)
         self._outer.load_state_dict(state)
         self._rounds, self._steps = int(state["rounds"]), int(state["steps"])

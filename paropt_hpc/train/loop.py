@@ -5,11 +5,13 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import asdict, dataclass
+from inspect import isfunction
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from paropt_hpc._deprecation import accepts, compat, old_arguments, old_members
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.errors import ConfigError, DataError, StoppedError
@@ -34,7 +36,7 @@ from paropt_hpc.train.build import (
     check_samples,
     worker_count,
 )
-from paropt_hpc.train.config import Config, check_identity, identity
+from paropt_hpc.train.config import Config, check_identity, identity, with_defaults_of_then
 from paropt_hpc.train.data import Dataset, load_dataset, load_together
 from paropt_hpc.train.delay import describe_compression
 from paropt_hpc.train.meter import Meter, Observer
@@ -61,6 +63,8 @@ class Position(NamedTuple):
     batch: int
 
 
+@old_members("comm_jitter")
+@old_arguments("comm_jitter")
 @dataclass(frozen=True)
 class Summary:
     """The results of a run; times in seconds, sizes in bytes."""
@@ -80,8 +84,8 @@ class Summary:
     seconds: dict[str, float]  # mean over ranks, by kind: compute, compress, ..., other
     straggler: int  # rank whose steps take much longer to compute than the others', else -1
     straggler_factor: float  # by how much; 1 without a straggler
-    sent_whole: str  # why compress.method is set but not used, else empty
-    network: str  # the emulated link, if there is one; else empty
+    sent_whole: str = ""  # why compress.method is set but not used, else empty
+    network: str = ""  # the emulated link, if there is one; else empty
 
 
 def train(config: Config, comm: Communicator, observer: Observer | None = None) -> Summary:
@@ -116,6 +120,7 @@ def train(config: Config, comm: Communicator, observer: Observer | None = None) 
     return trainer.run(observer)
 
 
+@old_members("gradient", "step", "timeline")
 class Trainer:
     """One training run, built from its configuration.
 
@@ -145,7 +150,7 @@ class Trainer:
         on_epoch: Callable[["Trainer", dict[str, Any]], object] = lambda trainer, record: None,
         signal: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.config = config
+        self.config = config = with_defaults_of_then(config) if config.run.resume else config
         self.comm = comm
         self._on_epoch = on_epoch
         self._signal = signal
@@ -173,6 +178,8 @@ class Trainer:
         )
         slowness = debug.slow_factor - 1 if debug.slow_rank == comm.rank else 0.0
         self.step = TrainingStep(self.model, self.strategy, self.data.train, self.params, slowness)
+        if isfunction(getattr(type(self), "step", None)):
+            compat("training:use_own_step")(self)
         self.early = build_early_stopping(config)
         trace = config.run.trace
         self._trace = Trace(Path(trace), comm, self.step.spans) if trace else None
@@ -211,7 +218,10 @@ class Trainer:
         else:
             self.step.gradient = self._xp.zeros_like(self.params)
         self.strategy.start(self.params)
-        self.model.connect(self.comm, self.step.spans.span)
+        if accepts(self.model.connect, self.comm, self.step.spans.span):
+            self.model.connect(self.comm, self.step.spans.span)
+        else:
+            compat("training:connect_by_reduce")(self.model, self.comm, self.step.spans.span)
         total = self.sampler.steps_per_epoch * self.config.train.epochs
         self.meter = Meter(self.comm, self.step.spans, total, observer)
         position = self._resume() if self.config.run.resume else Position(0, 0)
@@ -385,11 +395,11 @@ class Trainer:
 
     def _saved_state(self, found: Checkpoint) -> dict[str, Any]:
         """Return this rank's state from a checkpoint of any number of ranks."""
-        shared = found.state(rank_part(0))
+        shared = _part(found, 0)
         if found.parts == self.comm.size:
-            own = shared if self.comm.rank == 0 else found.state(rank_part(self.comm.rank))
-            return merge(only(shared, self._shared), own)
-        states = [found.state(rank_part(rank)) for rank in range(found.parts)]
+            own = shared if self.comm.rank == 0 else _part(found, self.comm.rank)
+            return merge(own, only(shared, self._shared))
+        states = [_part(found, rank) for rank in range(found.parts)]
         probe = {"probe": states[0]["probe"]}
         models = [state.pop("model", {}) for state in states]
         state = self.strategy.reshard(states, self.comm.rank, self.comm.size) | probe
@@ -485,6 +495,14 @@ class Trainer:
         if self.comm.rank == 0 and self.comm.node_size < size:
             self.comm.traffic.warn_of_variation()
         return summary
+
+
+def _part(found: Checkpoint, rank: int) -> dict[str, Any]:
+    """Return the state that a rank has saved, in today's form."""
+    state, settings = found.state(rank_part(rank)), found.position["config"]
+    if "wire" in settings["strategy"] and "exchange" not in settings:
+        return compat("stored:part")(state, settings["strategy"]["name"])
+    return state
 
 
 def _array_module(config: Config, comm: Communicator) -> Any:

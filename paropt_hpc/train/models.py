@@ -10,18 +10,19 @@ import math
 import tracemalloc
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
+from itertools import chain, count, pairwise
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, namespace
-from paropt_hpc.train.layers import Embedding, Layer, Linear, ReLU
+from paropt_hpc.train.layers import Embedding, Layer, Linear, Reduce, ReLU
 
 __all__ = ["MLP", "Batch", "EmbeddingBag", "Model", "Network", "Softmax", "Source"]
 
@@ -132,7 +133,8 @@ class Model(ABC):
         finally:
             tracemalloc.stop()
 
-    def connect(self, comm: Communicator, span: Span) -> None:  # noqa: B027
+    @old_arguments("reduce", when=lambda *args: len(args) == 2 and callable(args[1]))  # noqa: B027
+    def connect(self, comm: Communicator, span: Span) -> None:
         """Receive the communicator before the first step; collective.
 
         If `loss_and_grad` communicates, it must do so inside ``with span("excluded")``, so that
@@ -183,6 +185,7 @@ class Network(Model):
         if not self.layers:
             raise ConfigError("a network needs a layer with parameters, got none")
         self.size = end
+        self.collective |= any(layer.collective for layer in self.stack)
         self._first = next(i for i, places in enumerate(self._places) if places)
 
     def init(self, seed: int, dtype: np.dtype[Any] | str = "float32") -> NDArray[Any]:
@@ -204,16 +207,16 @@ class Network(Model):
         xp = namespace(params)
         gradient = xp.empty_like(params) if out is None else out
         n = batch.x.shape[0]
-        if n == 0:
+        if n == 0 and not self.collective:
             gradient[:] = 0
             return 0.0, gradient
         views = list(self._views(params))
         logits, saved = self._forward(views, batch.x, training=True)
         losses, delta = _cross_entropy(xp, logits, batch.y)
         delta[xp.arange(n), batch.y] -= 1
-        delta /= n
+        delta /= max(1, n)
         self._backward(views, saved, delta, gradient, ready)
-        return float(losses.mean()), gradient
+        return float(losses.mean()) if n else 0.0, gradient
 
     def evaluate(self, params: Array, batch: Batch) -> tuple[float, int]:
         """Return the summed loss and the number of correctly labelled samples; local."""
@@ -236,8 +239,30 @@ class Network(Model):
         return {
             f"{type(layer).__name__.lower()}{number}.{name}": view
             for number, (layer, views) in enumerate(layers, 1)
-            for name, view in zip(layer.names, views, strict=False)
+            for name, view in zip(chain(layer.names, count(len(layer.names))), views, strict=False)
         }
+
+    @old_arguments("reduce", when=lambda *args: len(args) == 2 and callable(args[1]))
+    def connect(self, comm: Communicator, span: Span) -> None:
+        """Give each layer the function that sums over all ranks."""
+        for layer in self.stack:
+            layer.connect(summing(comm, span))
+
+    def end_epoch(self) -> None:
+        """Make the state of each layer equal on all ranks; collective."""
+        for layer in self.stack:
+            layer.end_epoch()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the states of the layers that have one, by position; local."""
+        return {
+            str(i): state for i, layer in enumerate(self.stack) if (state := layer.state_dict())
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a saved state; local."""
+        for position, own in state.items():
+            self.stack[int(position)].load_state_dict(own)
 
     def _views(self, vector: Array) -> Iterator[list[Array]]:
         """Yield each layer's parameter arrays in a vector of parameters or gradients."""
@@ -248,7 +273,9 @@ class Network(Model):
         self, views: list[list[Array]], x: Array, training: bool
     ) -> tuple[Array, list[Any]]:
         """Return the logits and, for training, what each layer saves for `backward`."""
-        x, saved = x.reshape(x.shape[0], math.prod(x.shape[1:])), []
+        if self.stack[0].flat_input:
+            x = x.reshape(x.shape[0], math.prod(x.shape[1:]))
+        saved = []
         for layer, params in zip(self.stack, views, strict=True):
             x, remembered = layer.forward(params, x, training)
             saved.append(remembered if training else None)
@@ -282,6 +309,7 @@ class MLP(Network):
         Widths of the hidden layers; none makes it softmax regression.
     """
 
+    @old_arguments("norm", when=lambda *args: len(args) > 4)
     def __init__(self, features: int, hidden: Sequence[int], classes: int) -> None:
         self.widths = (features, *hidden, classes)
         if min(self.widths) < 1:
@@ -316,8 +344,19 @@ class EmbeddingBag(Network):
         Number of labels.
     """
 
+    @old_arguments("norm", when=lambda *args: len(args) > 5)
     def __init__(self, tokens: int, width: int, hidden: Sequence[int], classes: int) -> None:
         super().__init__([Embedding(tokens, width), *_dense_layers((width, *hidden, classes))])
+
+
+def summing(comm: Communicator, span: Span) -> Reduce:
+    """Return a function that sums over all ranks, outside the time to compute."""
+
+    def reduce(sums: NDArray[np.float64]) -> None:
+        with span("excluded"):
+            comm.allreduce(sums, "sum")
+
+    return reduce
 
 
 def _dense_layers(widths: Sequence[int]) -> list[Layer]:

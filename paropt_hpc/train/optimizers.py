@@ -11,6 +11,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
+from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import sgd
 from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, blocks, namespace, norm
@@ -22,6 +23,8 @@ Rate = float | Callable[[int], float]
 Momentum = Annotated[float, Field(ge=0, lt=1)]
 
 
+@old_overrides("_apply")
+@old_members("_buffer")
 class Optimizer(ABC):
     """Base class of optimizers.
 

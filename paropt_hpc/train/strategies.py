@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.compress.compressor import Training
@@ -23,6 +24,8 @@ from paropt_hpc.train.optimizers import Optimizer
 __all__ = ["Parts", "Strategy", "StrategyConfig", "combine"]
 
 
+@old_overrides("meets")
+@old_members("compressors")
 class Strategy(ABC):
     """Base class of strategies; with one rank each equals plain SGD.
 

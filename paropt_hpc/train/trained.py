@@ -1,14 +1,18 @@
 """Save a trained model to one file, load it, and apply it to new samples."""
 
+import json
 from pathlib import Path
 from typing import Any
+from zipfile import BadZipFile
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import DataError
+from paropt_hpc._deprecation import silenced
+from paropt_hpc.errors import DataError, VersionError
 from paropt_hpc.runs import replacing
 from paropt_hpc.runs.checkpoint import flatten, unflatten, without
+from paropt_hpc.runs.formats import Format
 from paropt_hpc.train.build import build_model
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.data import Dataset
@@ -20,6 +24,7 @@ __all__ = ["MODEL_FILE", "TrainedModel", "load_model", "save_model"]
 MODEL_FILE = "model.npz"
 # Names of the entries beside the parameters.
 _ABOUT, _STATE = "about", "state/"
+_FORMAT = Format("model")
 
 
 class TrainedModel:
@@ -74,7 +79,7 @@ def save_model(
         about["shift"], about["factor"] = data.scale
     state = flatten(without(model.state_dict(), model.shared), _STATE)
     with replacing(path) as file:
-        np.savez(file, **model.named(params), **state, **flatten({_ABOUT: about}))
+        np.savez(file, **model.named(params), **state, **flatten({_ABOUT: _FORMAT.stamped(about)}))
 
 
 def load_model(path: str | Path) -> TrainedModel:
@@ -92,12 +97,17 @@ def load_model(path: str | Path) -> TrainedModel:
     """
     path = Path(path)
     file = path / MODEL_FILE if path.is_dir() else path
+    if not file.exists() and any(path.glob("checkpoints/step-*")):
+        raise DataError(f"{path} has only checkpoints; paropt train --resume writes {MODEL_FILE}")
     try:
-        with np.load(file, allow_pickle=False) as arrays:
+        with file.open("rb") as opened, np.load(opened, allow_pickle=False) as arrays:
             saved = unflatten(arrays.items())
-        about, state = saved.pop(_ABOUT), saved.pop(_STATE[:-1], {})
-        config = Config.model_validate_json(about["config"])
-    except (OSError, ValueError, KeyError) as error:
+        about, state = _FORMAT.read(saved.pop(_ABOUT), file), saved.pop(_STATE[:-1], {})
+        with silenced():
+            config = Config.model_validate(json.loads(about["config"]))
+    except VersionError:
+        raise
+    except (OSError, ValueError, KeyError, EOFError, BadZipFile) as error:
         raise DataError(f"{file} is not the model of a finished training: {error}") from None
     model = build_model(config, about["features"], about["classes"])
     model.load_state_dict(state)

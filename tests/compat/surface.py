@@ -36,6 +36,8 @@ PUBLIC_MODULES = r"paropt_hpc\.(errors|settings|torch\.\w+|kernels\.(?!reference
 def written(default):
     """Return a default as text that is the same in every process and on every machine."""
     plain = int | float | str | bytes | tuple | list | dict | enum.Enum | None
+    if isinstance(default, BaseModel):
+        return "table"
     if isinstance(default, plain):
         return repr(default)
     return getattr(default, "__name__", type(default).__name__)
@@ -121,7 +123,10 @@ def settings(table, prefix):
         for name, field in kind.model_fields.items():
             key, parts = prefix + name, list(parts_of(field.annotation))
             inner = [part for part in parts if isinstance(part, type(BaseModel))]
-            found.setdefault(key, None if inner or field.is_required() else written(field.default))
+            if found.get(key) is None:
+                found[key] = None if inner or field.is_required() else written(field.default)
+            if name == getattr(kind, "discriminator", None):
+                found[f"{key}={field.default}"] = None
             for part in inner:
                 found |= settings(part, f"{key}.")
             for part in parts:

@@ -1,0 +1,225 @@
+"""The settings of a training in 2dad7c3: keys that have moved, and keys without a successor."""
+
+import math
+from functools import partial
+from typing import Annotated, Any, Literal
+
+import numpy as np
+from pydantic import Field, model_validator
+
+from paropt_hpc._compat.networks import CNN, Norm
+from paropt_hpc._compat.normalisation import BatchNorm, VirtualBatchNorm
+from paropt_hpc._compat.strategies import with_heavy_ball
+from paropt_hpc._compat.table import MOVED_SETTINGS
+from paropt_hpc._deprecation import silenced, warn
+from paropt_hpc.compress import TopK
+from paropt_hpc.compress.compressor import Training
+from paropt_hpc.compress.topk import TopKConfig
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.settings import Positive, Section, idle_keys, unknown_keys
+from paropt_hpc.train import MLP, Config, EmbeddingBag, LocalSGD, Model, StrategyConfig
+from paropt_hpc.train.build import build_model
+from paropt_hpc.train.config import ModelConfig
+from paropt_hpc.train.local_sgd import LocalSGDConfig
+from paropt_hpc.train.strategies import Parts
+
+_MODELS = ("softmax", "mlp", "embedding-bag")
+_MODEL_KEYS = ("channels", "image", "norm", "virtual_batch")
+# 2dad7c3 ignored these where the chosen method does not use them.
+_TOLERATED = {
+    "train": "momentum nesterov trust schedule_epochs schedule_factor schedule_power lr_end",
+    "strategy": "period growth outer_momentum outer_lr servers staleness_bound staleness_policy "
+    "group look_ahead topology order tracking lead gamma",
+    "compress": "density",
+}
+# And these only with this value.
+_NEUTRAL = {
+    "compress.threshold": None,
+    "compress.values": "full",
+    "compress.warmup_epochs": 0,
+    "compress.overshoot": 1,
+    "compress.momentum_correction": False,
+    "strategy.wire": "full",
+    "compress.clip_norm": None,
+}
+
+
+class OldModelConfig(ModelConfig):
+    """A convolutional network, one with normalisation, or a factory in `name`."""
+
+    name: str = "mlp"  # type: ignore[assignment]
+    channels: list[Positive] = Field(default=[8, 16])
+    image: Annotated[list[Positive], Field(min_length=3, max_length=3)] | None = None
+    norm: Literal["none", "batch", "virtual"] = "none"
+    virtual_batch: Annotated[int, Field(ge=2)] = 16
+
+    @model_validator(mode="after")
+    def _is_a_model(self) -> "OldModelConfig":
+        if self.name not in (*_MODELS, "cnn") and ":" not in self.name:
+            raise ValueError(f"model.name should be one of {', '.join(_MODELS)}, got {self.name!r}")
+        if self.factory is not None:
+            raise ValueError("model.name and model.norm do nothing with model.factory; remove them")
+        if self.name == "softmax":
+            raise ValueError("model.norm needs hidden layers; use model.name = 'mlp'")
+        return self
+
+
+def old_model(config: Config, features: int, classes: int) -> Model:
+    """Return the model of an `OldModelConfig`."""
+    old = config.model
+    assert isinstance(old, OldModelConfig)
+    if ":" in old.name:
+        options = {"features": features, "classes": classes} | old.options
+        new = ModelConfig(factory=old.name, options=options, dtype=old.dtype)
+        return build_model(config.model_copy(update={"model": new}), features, classes)
+    if old.norm == "batch" and not config.strategy.in_step:
+        raise ConfigError(
+            f"model.norm = 'batch' needs ranks that take steps together, and with strategy.name = "
+            f"{config.strategy.name!r} they do not; use 'virtual'"
+        )
+    norms: dict[str, Norm] = {
+        "batch": BatchNorm,
+        "virtual": partial(VirtualBatchNorm, batch=old.virtual_batch),
+    }
+    last: Any = old.hidden, classes, norms.get(old.norm)
+    if old.name == "cnn":
+        return CNN(_image(old, features), old.channels, *last)
+    with silenced():
+        return (
+            MLP(features, *last)
+            if old.name == "mlp"
+            else EmbeddingBag(features, old.embedding, *last)
+        )
+
+
+def _image(settings: OldModelConfig, features: int) -> tuple[int, int, int]:
+    """Return height, width and channels of samples of so many features."""
+    side = math.isqrt(features)
+    height, width, channels = settings.image or (side, side, 1)
+    if height * width * channels == features:
+        return height, width, channels
+    if settings.image is None:
+        raise ConfigError(
+            f"samples of {features} features are no square images; "
+            "set model.image = [height, width, channels]"
+        )
+    raise ConfigError(
+        f"model.image = {settings.image} has {height * width * channels} values, "
+        f"but a sample has {features} features"
+    )
+
+
+class _TopKAtLeast(TopK):
+    min_entries = 1
+
+    def start(self, n: int, dtype: Any, xp: Any = np) -> None:
+        if n and not self.momentum:
+            self.density = max(self.density, min(1.0, self.min_entries / n))
+        super().start(n, dtype, xp)
+
+
+class OldTopKConfig(TopKConfig):
+    """Top-k with a smallest number of entries."""
+
+    min_entries: Positive = 1
+
+    def build(self, training: Training) -> TopK:
+        """Return the compressor."""
+        compressor = _TopKAtLeast(self.density)
+        vars(compressor).update(vars(super().build(training)), min_entries=self.min_entries)
+        return compressor
+
+
+class OldLocalSGDConfig(LocalSGDConfig):
+    """Local SGD with the outer momentum of 2dad7c3; `heavy_ball` records that in a run folder."""
+
+    heavy_ball: bool = False
+
+    def build(self, parts: Parts) -> LocalSGD:
+        """Return the strategy."""
+        today = LocalSGDConfig(**self.model_dump(exclude={"heavy_ball"}))
+        return with_heavy_ball(today.build(parts))
+
+
+class OldTables(Section):
+    """The tables that have keys without a successor."""
+
+    model: OldModelConfig | None = None
+    compress: OldTopKConfig | None = None
+    strategy: OldLocalSGDConfig | None = None
+
+
+def upgrade(given: dict[str, Any]) -> dict[str, Any]:
+    """Return unchecked values in today's form, with one warning; errors are left to validation."""
+    names = ("data", "model", "train", "strategy", "exchange", "compress")
+    if not all(isinstance(given.get(name, {}), dict) for name in names):
+        return given
+    values = given | {name: dict(given.get(name, {})) for name in names}
+    advice = _move(values)
+    strategy = values["strategy"]
+    if advice and strategy.get("name") == "localsgd":  # only 2dad7c3 took this file
+        strategy.setdefault("period", 8)
+        if strategy.get("outer_momentum"):
+            strategy.setdefault("heavy_ball", True)
+    advice |= _drop_idle(values) | _keep_old_tables(values)
+    if advice:
+        warn(f"setting {', '.join(advice)}", "; ".join(dict.fromkeys(advice.values())))
+    return values
+
+
+def _move(values: dict[str, Any]) -> dict[str, str]:
+    """Move keys to their tables of today; return today's way for each."""
+    advice, data, exchange = {}, values["data"], values["exchange"]
+    if ":" in str(data.get("format")) and data.get("factory") is None:
+        data["factory"], advice["data.format"] = data.pop("format"), "data.factory"
+    strategy = StrategyConfig.choices.get(str(values["strategy"].get("name", "allreduce")))
+    for old, new in MOVED_SETTINGS.items():
+        (table, key), name = old.split("."), new.removeprefix("exchange.")
+        if old not in unknown_keys(Config, values):
+            continue
+        if name in exchange:
+            raise ValueError(f"{old} is the old name of {new}, and both are set; remove {old}")
+        exchange[name], advice[old] = values[table].pop(key), new
+        used = getattr(strategy, "exchanges", True) and new not in idle_keys(
+            Config, Config.completed(values)
+        )
+        if not used and exchange[name] == _NEUTRAL.get(old, exchange[name]):
+            del exchange[name]
+    return advice
+
+
+def _drop_idle(values: dict[str, Any]) -> dict[str, str]:
+    """Remove the keys that 2dad7c3 ignored; return today's way for each."""
+    dropped = []
+    for name in idle_keys(Config, values):
+        table, key = name.split(".")
+        neutral = name in _NEUTRAL and values[table][key] == _NEUTRAL[name]
+        if neutral or key in _TOLERATED.get(table, "").split():
+            del values[table][key]
+            dropped.append(name)
+    return dict.fromkeys(dropped, "only the keys of the chosen methods: others do nothing")
+
+
+def _keep_old_tables(values: dict[str, Any]) -> dict[str, str]:
+    """Check the tables that need keys without a successor; remove such keys from the others."""
+    model, compress, strategy = values["model"], values["compress"], values["strategy"]
+    unknown, name = unknown_keys(Config, values), str(model.get("name"))
+    advice = {"model.name": "model.factory"} if name == "cnn" or ":" in name else {}
+    needed = {
+        "model": bool(advice) or model.get("norm", "none") != "none",
+        "compress": compress.get("method") == "topk" and compress.get("min_entries", 1) != 1,
+        "strategy": strategy.get("name") == "localsgd" and strategy.get("heavy_ball", False),
+    }
+    ways = {f"model.{key}": "model.factory" for key in _MODEL_KEYS}
+    ways |= {
+        "compress.min_entries": "compress.density",
+        "strategy.heavy_ball": "Nesterov momentum in new runs",
+    }
+    for old in [old for old in ways if old in unknown]:
+        table, key = old.split(".")
+        advice[old] = ways[old]
+        if not needed[table]:
+            del values[table][key]
+    tables = OldTables.model_validate({table: values[table] for table in needed if needed[table]})
+    values.update({table: found for table, found in tables if found is not None})
+    return advice

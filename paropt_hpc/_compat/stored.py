@@ -1,0 +1,61 @@
+"""The migrations of what trainings stored in 2dad7c3.
+
+Its files are marked as version 1, like those of the next release, so they are known by content.
+"""
+
+from typing import Any
+
+from paropt_hpc._deprecation import silenced
+from paropt_hpc.settings import validate
+from paropt_hpc.train import config
+
+State = dict[str, Any]
+
+
+def identity(saved: State) -> State:
+    """Return the settings of a checkpoint in today's form."""
+    values = {table: saved[table] for table in saved if table != "seed"}
+    with silenced():
+        then = validate(config.Config, values | {"run": {"seed": saved["seed"]}}, "the checkpoint")
+    return config.identity(then)
+
+
+def part(state: State, strategy: str) -> State:
+    """Return a rank's part of a checkpoint in today's form."""
+    own = state.get("strategy", {})
+    if strategy == "allreduce":
+        own = all_reduce(own)
+    elif strategy == "localsgd":
+        own = local_sgd(own, state["params"])
+    elif strategy == "choco":
+        own = choco(own)
+    return state | {"strategy": own}
+
+
+def all_reduce(state: State) -> State:
+    """Move what belongs to the exchange."""
+    moved = {"compressor": "compressor", "loss_scale": "loss_scale", "ranges": "bounds"}
+    exchange = {new: state[old] for old, new in moved.items() if old in state}
+    return {key: state[key] for key in state if key not in moved} | {"exchange": exchange}
+
+
+def local_sgd(state: State, params: Any) -> State:
+    """Add the common parameters.
+
+    Without an anchor a round ends with the plain mean, to which any vector leads that is equal on
+    all ranks. The caller sees to that for `params`.
+    """
+    state = dict(state)
+    state["common"] = state.pop("anchor", params)
+    return state
+
+
+def choco(state: State) -> State:
+    """Rename the copy of the parameters that the neighbours know."""
+    return {"public" if key == "told" else key: value for key, value in state.items()}
+
+
+def summary(stored: State) -> State:
+    """Return the summary of a training in today's form."""
+    renamed = {key.replace("comm_jitter", "comm_variation"): one for key, one in stored.items()}
+    return {"sent_whole": "", "network": ""} | renamed

@@ -1,0 +1,104 @@
+"""Let a release write the run folders and states that the tests open.
+
+With the release's source tree built in place:
+
+    PYTHONPATH=TREE python tests/compat/make_fixtures.py tests/fixture/releases/COMMIT
+
+The archive has, for each training, the user's ``NAME.toml``, ``stopped/NAME`` from a run that a
+signal ended inside an epoch, and ``finished/NAME`` from one that was not disturbed.
+"""
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tarfile
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+from paropt_hpc.comm import world
+from paropt_hpc.errors import StoppedError
+from paropt_hpc.train import Config, load_config, train
+
+LARGE = "model.hidden=[55] "  # just enough parameters to be compressed
+TOPK = LARGE + "compress.method='topk' compress.density=0.25 "
+TRAININGS = {
+    "allreduce": "train.optimizer='adam' train.accumulate=2 train.schedule='cosine'",
+    "topk": TOPK + "compress.momentum_correction=true",
+    "localsgd": "strategy.name='localsgd'",
+    "inside-round": "strategy.name='localsgd' strategy.period=10",
+    "outer-momentum": "strategy.name='localsgd' strategy.period=3 strategy.outer_momentum=0.5",
+    "parameter-server": "strategy.name='parameter-server'",
+    "gossip": "strategy.name='gossip' strategy.tracking=true",
+    "async-gossip": "strategy.name='async-gossip' strategy.lead=2",
+    "push-sum": "strategy.name='push-sum'",
+    "choco": TOPK + "strategy.name='choco' train.momentum=0.0",
+}
+WITH_EXCHANGE = {"float16": "exchange.dtype='float16' exchange.loss_scale_period=3"}
+BEFORE_EXCHANGE = {
+    "float16": "strategy.wire='float16' strategy.loss_scale_period=3",
+    "reselect": TOPK + "strategy.sparse_scheme='reselect' compress.min_entries=2000 "
+    "compress.clip_norm=0.5 train.momentum=0.0",
+    "cnn": "model.name='cnn' model.channels=[2] model.norm='batch'",
+    "virtual-norm": "model.norm='virtual' compress.density=0.5 strategy.period=2",
+}
+SWEEP = """base = "localsgd.toml"
+repeats = 3
+target.value = 0.3
+axes.ranks = [2]
+"""
+HAS_EXCHANGE = "exchange" in Config.model_fields
+
+
+def write_settings():
+    for name, own in (TRAININGS | (WITH_EXCHANGE if HAS_EXCHANGE else BEFORE_EXCHANGE)).items():
+        lines = f"model.hidden=[4] train.epochs=3 train.batch=128 train.lr=0.05 {own}".split()
+        values = dict(line.split("=") for line in lines)
+        Path(f"{name}.toml").write_text("".join(f"{k} = {v}\n" for k, v in values.items()))
+
+
+def stop_in_second_epoch(step, total, loss):
+    if step == 14:
+        signal.raise_signal(signal.SIGTERM)
+
+
+def write_trainings():
+    with world() as comm:
+        for path in sorted(Path().glob("*.toml")):
+            train(load_config(path, [f"run.dir=finished/{path.stem}"]), comm)
+            given = [f"run.dir=stopped/{path.stem}", "checkpoint.keep=1"]
+            config = load_config(path, [*given, "checkpoint.every_steps=17"])
+            with suppress(StoppedError):
+                train(config, comm, stop_in_second_epoch)
+
+
+def anonymous(member):
+    """Leave out the names of user and host, and what no test reads."""
+    if Path(member.name).name in (".lock", "log.txt") or member.name.endswith(
+        (".png", ".html", ".svg")
+    ):
+        return None
+    return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+
+
+def main(target):
+    here = Path(__file__).resolve()
+    two_ranks = [*os.environ.get("PAROPT_MPIEXEC", "mpiexec").split(), "-n", "2", sys.executable]
+    with tempfile.TemporaryDirectory() as folder:
+        os.chdir(folder)
+        write_settings()
+        subprocess.run([*two_ranks, here], check=True)
+        for checkpoints in Path().glob("finished/*/checkpoints"):
+            shutil.rmtree(checkpoints)
+        Path("sweep.toml").write_text(SWEEP)
+        subprocess.run([sys.executable, "-m", "paropt_hpc", "experiment", "sweep.toml"], check=True)
+        if HAS_EXCHANGE:
+            subprocess.run([*two_ranks, here.with_name("hook_states.py"), "write"], check=True)
+        with tarfile.open(target / "training.tar.xz", "w:xz") as archive:
+            archive.add(".", filter=anonymous)
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]).resolve()) if sys.argv[1:] else write_trainings()

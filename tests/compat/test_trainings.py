@@ -1,0 +1,214 @@
+"""Run folders that the releases have written open and go on; their examples run unchanged."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from paropt_hpc import experiments
+from paropt_hpc.cli import main
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError, VersionError
+from paropt_hpc.runs import read_metrics, read_summary
+from paropt_hpc.train import Config, Summary, load_config, load_model, train
+from paropt_hpc.train.config import changed_setting, identity
+from paropt_hpc.train.data import read_digits
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
+
+RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
+EXAMPLES = RELEASES / "2dad7c3" / "examples"
+MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
+first_only = pytest.mark.parametrize("names", ["2dad7c3"], indirect=True)
+second_only = pytest.mark.parametrize("names", ["9670a7c"], indirect=True)
+# Stopped once more, so that the second start reads what the migration has left.
+REQUEUE = """
+import sys
+from contextlib import suppress
+from pathlib import Path
+from paropt_hpc.comm import world
+from paropt_hpc.errors import StoppedError
+from paropt_hpc.train import Trainer, load_config, train
+
+with world() as comm:
+    for name in sys.argv[1:]:
+        config = load_config(Path(f"{name}.toml"), [f"run.dir=stopped/{name}", "run.resume=true"])
+        with suppress(StoppedError):
+            Trainer(config, comm, signal=lambda: 15).run()
+        train(config, comm)
+"""
+
+
+@pytest.fixture(params=["2dad7c3", "9670a7c"])
+def names(request, tmp_path, monkeypatch):
+    """Unpack the folders of a release into the working folder; return its trainings."""
+    with tarfile.open(RELEASES / request.param / "training.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return sorted(folder.name for folder in Path("stopped").iterdir())
+
+
+def python(*arguments, launcher=(*MPIEXEC, "-n", "2")):
+    command = [*launcher, sys.executable, *arguments]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def paropt(*arguments):
+    with pytest.raises(SystemExit) as ended:
+        main(list(arguments))
+    assert not ended.value.code
+
+
+def resume(name, *assignments):
+    given = [f"run.dir=stopped/{name}", "run.resume=true", *assignments]
+    return train(load_config(Path(f"{name}.toml"), given), SerialCommunicator())
+
+
+def test_a_requeued_job_ends_as_it_would_have(names):
+    assert not any(Path("stopped").glob("*/summary.json"))
+    first = {name: read_metrics(Path("stopped", name))[0] for name in names}
+    python("-c", REQUEUE, *names)
+    for name in names:
+        now, then = (read_summary(Path(kind, name)) for kind in ("stopped", "finished"))
+        assert read_metrics(Path("stopped", name))[0] == first[name], "it has started again"
+        assert now["steps"] == then["steps"]
+        close = 0.2 if name == "async-gossip" else 1e-4
+        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close), name
+
+
+def test_they_go_on_with_another_number_of_ranks_and_leave_a_model(names):
+    x, y = read_digits()
+    for name in names:
+        before = read_metrics(Path("stopped", name))[0]
+        summary = resume(name)
+        assert summary.final_loss < before["loss"], name
+        right = load_model(f"stopped/{name}").predict(x) == y
+        assert right.mean() == pytest.approx(summary.test_accuracy, abs=0.07), name
+
+
+def test_the_settings_that_a_release_wrote_are_those_of_its_checkpoint(names):
+    for name in names:
+        (manifest,) = Path("stopped", name).glob("checkpoints/*/manifest.json")
+        saved = json.loads(manifest.read_text())["position"]["config"]
+        assert changed_setting(saved, load_config(Path("stopped", name, "config.toml"))) is None
+
+
+def test_a_changed_setting_is_still_refused(names):
+    with pytest.raises(ConfigError, match=r"strategy\.period was [48] .* is 5 now"):
+        resume("localsgd", "strategy.period=5")
+
+
+def test_a_setting_that_a_checkpoint_does_not_know_has_its_default():
+    saved = identity(Config())
+    del saved["model"]["autocast"], saved["train"]["accumulate"], saved["exchange"]
+    assert changed_setting(saved, Config()) is None
+    other = Config.model_validate({"train": {"accumulate": 2}})
+    assert changed_setting(saved, other) == ("train.accumulate", 1, 2)
+
+
+@pytest.mark.slow
+def test_they_are_compared_and_plotted(names, capsys):
+    paropt("compare", "finished/topk", "finished/gossip", "--plot", "losses.png")
+    summary = Summary(**read_summary(Path("finished/topk")))
+    assert f"{summary.final_loss:.4f}" in capsys.readouterr().out
+    assert Path("losses.png").read_bytes().startswith(b"\x89PNG")
+    assert experiments.plot_training(Path("finished/topk")).exists()
+
+
+@pytest.mark.slow
+def test_an_experiment_is_reported_without_running_again(names, capsys):
+    before = {path: path.read_bytes() for path in Path("runs").rglob("summary.json")}
+    Path("runs/sweep/report.md").unlink()
+    paropt("experiment", "sweep.toml")
+    assert capsys.readouterr().out.count(": done") == len(before) == 3
+    assert before == {path: path.read_bytes() for path in before}
+    assert Path("runs/sweep/report.md").exists()
+
+
+@pytest.mark.slow
+@first_only
+def test_the_command_of_an_old_job_array(names):
+    (folder,) = Path("runs/sweep").glob("*-seed-1")
+    then = read_summary(folder)
+    (folder / "summary.json").unlink()
+    python("-m", "paropt_hpc", "experiment", "sweep.toml", "--dir", "runs/sweep", "--cell", "1")
+    assert read_summary(folder)["final_loss"] == pytest.approx(then["final_loss"], rel=1e-4)
+
+
+@second_only
+def test_models_load(names):
+    x, y = read_digits()
+    for folder in Path("finished").iterdir():
+        right = load_model(folder).predict(x) == y
+        assert right.mean() == pytest.approx(read_summary(folder)["test_accuracy"], abs=0.07)
+
+
+@pytest.mark.slow
+@pytest.mark.torch
+@second_only
+def test_the_states_of_the_hooks_load(names):
+    python(Path(__file__).with_name("hook_states.py"), "check")
+
+
+@second_only
+@pytest.mark.parametrize("file", ["config.toml", "summary.json", "manifest.json"])
+def test_a_later_version_is_refused_by_name_and_left_alone(names, file):
+    resume("gossip")
+    folder = Path("stopped/gossip")
+    path = max(folder.rglob(file))
+    path.write_text(re.sub(r'(version"?:? )1', r"\g<1>7", path.read_text()))
+    before = {one: one.read_bytes() for one in folder.rglob("*.*")}
+    for use in (
+        lambda: resume("gossip"),
+        lambda: resume("gossip", "run.resume=false", "run.overwrite=true"),
+        lambda: read_summary(folder),
+        lambda: read_metrics(folder),
+    ):
+        with pytest.raises(VersionError, match=f"{path} has version 7"):
+            use()
+    assert before == {one: one.read_bytes() for one in folder.rglob("*.*")}
+
+
+def test_a_later_model_is_refused(tmp_path):
+    np.savez(tmp_path / "model.npz", **{"about/version": 7})
+    with pytest.raises(VersionError, match=r"model\.npz has version 7"):
+        load_model(tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("example", "output"),
+    [
+        ("library", r"largest error 0\.0000"),
+        ("own_loop", r"weights \[1\. 0\. 0\.\]"),
+        pytest.param("torch_loop", r"loss 0\.0", marks=pytest.mark.torch),
+    ],
+)
+def test_old_examples(example, output):
+    assert re.match(f"2 ranks, {output}", python(EXAMPLES / f"{example}.py").stdout)
+
+
+@pytest.mark.slow
+def test_the_old_demo(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    done = python(EXAMPLES / "demo.py", "--mpiexec", MPIEXEC[0], launcher=())
+    assert "times fewer bytes" in done.stdout
+
+
+@pytest.mark.slow
+def test_the_old_example_of_a_model(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    shutil.copy(EXAMPLES / "own_model.py", tmp_path)
+    given = ["--set=model.name=own_model:make", "--set=train.epochs=4", "--set=run.dir=run"]
+    python("-m", "paropt_hpc", "train", EXAMPLES / "digits_dense.toml", *given)
+    assert read_summary(Path("run"))["test_accuracy"] > 0.9
