@@ -54,6 +54,9 @@ OLD: dict[str, str | tuple[str, str]] = {
     "metaheuristics.manager": "metaheuristics.islands.manager",
     "metaheuristics.trial": "metaheuristics.trials.trial",
     "metaheuristics.trial_threads": "metaheuristics.trials.threads",
+    "metaheuristics.sample": "metaheuristics.minimise metaheuristics.folder",
+    "metaheuristics.trial_table": "metaheuristics.trials.recording",
+    "metaheuristics.evaluation_table": "metaheuristics.islands.recording metaheuristics.table",
     **search_table.OLD,
     # Communication
     "comm.allreduce": "comm.dense_reducer",

@@ -11,6 +11,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels.arrays import namespace
 from paropt_hpc.train import Batch, Config, Model, Shard
+from paropt_hpc.train.build import check_samples
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.layers import Reduce
 from paropt_hpc.train.models import summing
@@ -88,6 +89,7 @@ timeline = property(_timeline)
 
 def build_model(build: Callable[..., Model], config: Config, data: Dataset) -> Model:
     """Return the model for a data set."""
+    check_samples(config, data)
     return build(config, data.features, data.classes)
 
 
