@@ -11,11 +11,13 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import EvaluationError
 from paropt_hpc.experiments import optimise
 from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
 from paropt_hpc.metaheuristics.objectives.deck import Entry
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Rows
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
 from paropt_hpc.metaheuristics.objectives.program import STREAMS, Program
 from paropt_hpc.metaheuristics.progress import plain
+from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.settings import validate
 
@@ -50,11 +52,14 @@ def check_search(config: SearchConfig, comm: Communicator) -> None:
 
 def _built(config: SearchConfig) -> tuple[Objective | None, Space]:
     """Return objective and space, after all checks with which a search starts."""
-    if config.algorithm.is_sampler:
-        objective, sampler = config.build_sampler()
-        return objective, sampler.space
-    objective, algorithms = config.build()
-    return objective, algorithms[0].space
+    objective, space = config.objective_and_space()
+    method = config.build_method(objective, space, exact_budget=False)
+    budget = config.limits(method.limit if isinstance(method, Sampler) else None)
+    if isinstance(method, Sampler):
+        method.check_budget(budget.evaluations)
+    for file in earlier_files(config.run.earlier):
+        read_earlier(file, config.columns(space))
+    return objective, space
 
 
 def _evaluate(objective: Objective, space: Space, row: Rows) -> None:

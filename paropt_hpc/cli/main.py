@@ -274,7 +274,7 @@ def _search(config_file: Path, load: Callable[[], SearchConfig], *, check: bool 
             return
         # Rank 0 may only manage, and the first result of one rank is enough.
         console.show_first_result(comm.rank == min(1, comm.size - 1))
-        folder = Path(str(config.run.dir)).absolute()  # an objective may change the current one
+        folder = config.folder or Path.cwd()
         if in_job():
             preflight(comm, folder)
         if "tune" in type(config).model_fields:  # settings or trials of the first release
