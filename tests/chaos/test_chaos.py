@@ -12,7 +12,7 @@ from faults import FAULTS
 from jobs import NotTried
 from lab import installed, laboratory
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 SEED = 1
 

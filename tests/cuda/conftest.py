@@ -9,7 +9,7 @@ from emulated import emulated_module
 from paropt_hpc.kernels import backend, device
 
 # Threads of a block, and multiprocessors, which set the number of blocks.
-EMULATED = [(256, 1), (64, 3)]
+EMULATED = [pytest.param(sizes, marks=pytest.mark.slow) for sizes in [(256, 1), (64, 3)]]
 
 
 @pytest.fixture(scope="session", params=["gpu", *EMULATED], ids=str)

@@ -97,6 +97,7 @@ def compute(seconds):
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("algorithm", ["shared", "ring", "recursive_doubling", "hierarchical"])
 def test_progresses_while_a_rank_computes(world, report_faults, algorithm):
@@ -121,6 +122,7 @@ def test_progresses_while_a_rank_computes(world, report_faults, algorithm):
     report_faults(faults)
 
 
+@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("algorithm", ["shared", "ring"])
 def test_total_is_well_below_compute_and_communication(world, report_faults, algorithm):

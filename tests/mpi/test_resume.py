@@ -96,10 +96,14 @@ def interrupted(config, comm, step):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("step", [7, 11])  # in an epoch of 12 steps, and before its end
-def test_resume_is_bitwise(comm, folder, way, step):
+def test_resume_is_bitwise(comm, folder, way):
     whole = Trainer(config_of(way), comm)
     summary = whole.run()
+    for step in (7, 11):  # in an epoch of 12 steps, and before its end
+        check_resume(comm, folder / str(step), way, step, whole, summary)
+
+
+def check_resume(comm, folder, way, step, whole, summary):
     config = config_of(way, dir=folder / "run", resume=True)
     interrupted(config, comm, step)
     resumed = Trainer(config, comm)

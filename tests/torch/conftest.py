@@ -5,6 +5,10 @@ import sys
 import pytest
 
 
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.torch)
+
+
 @pytest.fixture
 def start(tmp_path):
     """Return a function that writes a script, runs it, and returns the completed process."""

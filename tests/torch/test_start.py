@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.shutdown
+
 # Begins like most training scripts, which train alone if RANK is missing.
 SCRIPT = """
 import os, torch, sys
@@ -30,6 +32,7 @@ def test_a_script_under_mpiexec(start):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("environment", [{}, {"SLURM_NTASKS": "4", "SLURM_PROCID": "0"}])
 def test_a_script_without_a_launcher(start, environment):
     """Also in a batch script of Slurm, which sets some variables."""
@@ -37,12 +40,14 @@ def test_a_script_without_a_launcher(start, environment):
     assert (done.returncode, done.stdout) == (0, "alone\n"), done.stderr
 
 
+@pytest.mark.slow
 def test_one_process_is_a_group_of_one(start):
     done = start(SCRIPT.replace('if "RANK" in os.environ:', "if os.environ.update("
                  "RANK='0', WORLD_SIZE='1', LOCAL_RANK='0') is None:"))  # fmt: skip
     assert done.stdout == "rank 0 of 1, local ranks add up to 0\n", done.stderr
 
 
+@pytest.mark.slow
 def test_init_without_a_launcher(start):
     done = start("""
 import torch
@@ -54,11 +59,13 @@ raise ValueError(torch.distributed.get_world_size())
     assert "has failed" not in done.stderr
 
 
+@pytest.mark.slow
 def test_an_existing_rank_variable_is_kept(start):
     done = start("import os, torch; print(os.environ['RANK'])", 1, environment={"RANK": "17"})
     assert done.stdout == "17\n"
 
 
+@pytest.mark.slow
 def test_a_backend_for_each_device(start):
     done = start("""
 import torch
@@ -77,6 +84,7 @@ except RuntimeError as error:
     assert done.stdout == "2.0\n" * 2, done.stderr
 
 
+@pytest.mark.slow
 def test_gloo_needs_no_address_either(start):
     done = start("""
 import torch
@@ -89,12 +97,14 @@ torch.distributed.destroy_process_group()  # without it gloo's thread may crash 
     assert done.stdout == "2.0\n" * 2, done.stderr
 
 
+@pytest.mark.slow
 def test_gloo_without_a_launcher_fails_as_in_plain_torch(start):
     done = start('import torch; torch.distributed.init_process_group("gloo")')
     assert done.returncode == 1
     assert "environment variable RANK expected" in done.stderr
 
 
+@pytest.mark.slow
 def test_torchrun_fails_with_the_command_that_works(start):
     torchrun = [
         sys.executable,
@@ -110,6 +120,7 @@ def test_torchrun_fails_with_the_command_that_works(start):
     assert re.search(r"mpiexec -n 2 python \S*train.py", summary), done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begun", [False, True])
 def test_an_exception_on_one_rank_ends_all(start, begun):
     """Also where the others still wait for it in `init_process_group`."""
@@ -128,6 +139,7 @@ torch.distributed.barrier()
     assert "ValueError: no such file" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_rank_that_exits_is_not_waited_for(start):
     done = start("""
 import sys, torch
@@ -140,6 +152,7 @@ torch.distributed.barrier()
     assert "its script has ended before the others" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_rank_may_end_last(start):
     """For example, to save the model."""
     done = start("""
@@ -152,6 +165,7 @@ if torch.distributed.get_rank() == 0:
     assert (done.returncode, done.stdout) == (0, "saved\n"), done.stderr
 
 
+@pytest.mark.slow
 def test_ranks_share_the_cores(start):
     done = start("""
 import os
@@ -163,6 +177,7 @@ print(torch.get_num_threads() * 2 <= max(2, len(os.sched_getaffinity(0))))
     assert done.stdout == "True\n" * 2, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", ["torch.distributed.all_reduce(x)", "model(x).sum().backward()"])
 def test_a_late_rank_is_named(start, what):
     done = start(f"""
@@ -179,6 +194,7 @@ if torch.distributed.get_rank() == 1:
     assert re.search(r"rank\(?s?\)? 1\b", done.stderr), done.stderr
 
 
+@pytest.mark.slow
 def test_a_damaged_package_does_not_keep_torch_from_starting(start, tmp_path):
     package = tmp_path / "paropt_hpc"
     package.mkdir()
@@ -204,6 +220,7 @@ def test_import_torch_loads_little():
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_a_rank_that_never_starts_ends_the_others(start):
     done = start("""
 import os

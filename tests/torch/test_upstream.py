@@ -38,6 +38,7 @@ def run(ranks, folder):
         assert new, done.stderr  # the ranks did not even start
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("ranks", os.environ.get("NP", "4").split())
 def test_paropt_passes_what_gloo_passes(ranks, tmp_path):

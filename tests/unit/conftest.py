@@ -28,15 +28,20 @@ def uncached_backend():
 @pytest.fixture(autouse=True)
 def no_mpi():
     """Fail a test that starts MPI in this process, where a later error could abort all tests."""
+    before = sys.modules.get("mpi4py.MPI")
     yield
-    assert "mpi4py.MPI" not in sys.modules, "start MPI in a process of its own: run_python(...)"
+    assert sys.modules.get("mpi4py.MPI") is before, "start MPI in another process: run_python(...)"
 
 
 native = backend.native_module()
-# All instruction sets split work among threads alike, so that one test with two threads suffices.
-NATIVE_PATHS = (
-    [] if native is None else [*(f"{isa}-1" for isa in native.isas()), f"{native.isa()}-2"]
-)
+NATIVE_PATHS = []
+if native is not None:
+    # The quick tests take the instruction set that this machine uses. All of them split work among
+    # threads alike, so that one test with two threads suffices.
+    NATIVE_PATHS = [
+        pytest.param(f"{isa}-1", marks=() if isa == native.isa() else pytest.mark.slow)
+        for isa in native.isas()
+    ] + [f"{native.isa()}-2"]
 
 
 @pytest.fixture(params=["reference", *NATIVE_PATHS])

@@ -192,6 +192,7 @@ def dense_accuracy(folder):
     return train(config.model_copy(update=plain), SerialCommunicator()).test_accuracy
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_every_command_works_and_learns(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")

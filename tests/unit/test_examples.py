@@ -35,6 +35,7 @@ def test_a_custom_training_loop_in_numpy(ranks):
     assert output == f"{ranks} ranks, weights [1. 0. 0.]\n"
 
 
+@pytest.mark.slow
 def test_a_custom_model_trains(tmp_path, monkeypatch):
     monkeypatch.chdir(EXAMPLES)
     options = ["--set", "model.factory=own_model:make", "--set", "model.options={width = 64}"]
@@ -55,6 +56,7 @@ def test_the_digits_configurations_differ_in_synchronisation_only(name):
     assert other.keys() - dense.keys() <= {"strategy", "compress"}
 
 
+@pytest.mark.slow
 def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PAROPT_LINK", "100Gbit,1us")
@@ -103,6 +105,7 @@ def paropt(*arguments, ranks=1):
     return done.stdout
 
 
+@pytest.mark.slow
 def test_a_program_is_calibrated(tmp_path, monkeypatch):
     """With few evaluations, since each starts Python: enough for a rough result."""
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
@@ -113,6 +116,7 @@ def test_a_program_is_calibrated(tmp_path, monkeypatch):
     assert abs(summary["best"]["rate"] - 0.35) < 0.15
 
 
+@pytest.mark.slow
 def test_a_compiled_function_is_minimised(tmp_path, monkeypatch):
     source = EXAMPLES / "cost.c"
     command = re.search(r"cc (.*) && paropt", source.read_text())[1].split()
@@ -127,6 +131,7 @@ def test_a_compiled_function_is_minimised(tmp_path, monkeypatch):
         assert summary["best_f"] == pytest.approx(-44.06, abs=0.01)
 
 
+@pytest.mark.slow
 def test_the_example_of_tuning(tmp_path):
     few = ["tune.trials=4", f"tune.dir={tmp_path}/run"]
     output = paropt("tune", "examples/tune_digits.toml", *(f"--set={s}" for s in few), ranks=3)
@@ -134,6 +139,7 @@ def test_the_example_of_tuning(tmp_path):
     assert len((tmp_path / "run" / "evaluations.csv").read_text().splitlines()) == 1 + 4
 
 
+@pytest.mark.slow
 def test_the_front_of_a_beam_has_light_and_stiff_designs(tmp_path):
     paropt("optimize", "examples/beam.toml", f"--set=run.dir={tmp_path}/run")
     front = json.loads((tmp_path / "run" / "summary.json").read_text())["front"]
@@ -144,6 +150,7 @@ def test_the_front_of_a_beam_has_light_and_stiff_designs(tmp_path):
     assert (tmp_path / "run" / "evaluations.png").exists()
 
 
+@pytest.mark.slow
 def test_thresholds_equal_those_of_an_exhaustive_search(tmp_path):
     command = ["-m", "mpi4py", EXAMPLES / "thresholds.py", "--picture", tmp_path / "classes.png"]
     found, exact = mpiexec(2, *command).splitlines()
@@ -151,6 +158,7 @@ def test_thresholds_equal_those_of_an_exhaustive_search(tmp_path):
     assert found.removeprefix("thresholds ") == exact.removeprefix("exhaustive ")
 
 
+@pytest.mark.slow
 def test_some_features_are_better_than_all():
     command = ["-m", "mpi4py", EXAMPLES / "feature_selection.py", "--generations", "4"]
     output = mpiexec(2, *command).splitlines()

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PACKED = ["Makefile", "README.md", "LICENSE", "pyproject.toml", "setup.py", "MANIFEST.in"]
 CXX = shutil.which((sysconfig.get_config_var("CXX") or "c++").split()[0])

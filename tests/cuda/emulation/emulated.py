@@ -52,7 +52,9 @@ def _compile_all(sources, flags, target):
 
     def compile_one(source, made):
         language = ["-x", "c++"] if source.suffix == ".cu" else []
-        subprocess.run([CXX, *flags, *language, "-c", source, "-o", made], check=True)
+        # The bindings compute nothing, and optimising pybind11 takes long.
+        level = ["-O0"] if source.parent.name == "bindings" else []
+        subprocess.run([CXX, *flags, *level, *language, "-c", source, "-o", made], check=True)
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(compile_one, sources, objects))

@@ -15,6 +15,10 @@ _LAUNCHER = ("PMI", "PMIX", "OMPI_COMM", "PRTE_", "SLURM_", "FLUX_", "MV2_", "HY
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
+def pytest_itemcollected(item):
+    item.add_marker(pytest.mark.shutdown)
+
+
 def run(command: list[str], variables: dict[str, str]) -> "subprocess.CompletedProcess[str]":
     env = {name: value for name, value in os.environ.items() if not name.startswith(_LAUNCHER)}
     # Open MPI refuses root and counts slots, both wrong in a container.

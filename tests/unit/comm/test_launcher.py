@@ -76,8 +76,9 @@ def test_several_but_mpi_sees_one(run_python):
 
 
 @pytest.mark.skipif(
-    not OTHER_MPIEXEC.exists(), reason="no second MPI: `make test` gets it for the MPI wheels"
+    not OTHER_MPIEXEC.exists(), reason="no second MPI: `make test-all` gets it for the MPI wheels"
 )
+@pytest.mark.slow
 def test_ranks_of_the_other_mpis_launcher(run_ranks):
     done = run_ranks(2, WORLD, mpiexec=OTHER_MPIEXEC)
     assert "of 1>" not in done.stdout

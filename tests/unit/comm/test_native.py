@@ -29,7 +29,7 @@ def with_module_from(folder):
 
 
 needs_other_mpi = pytest.mark.skipif(
-    not OTHER.exists(), reason="no second MPI: `make test` gets it for the MPI wheels"
+    not OTHER.exists(), reason="no second MPI: `make test-all` gets it for the MPI wheels"
 )
 
 
@@ -42,11 +42,13 @@ def assert_refused(done):
     assert "pip install --force-reinstall" in done.stdout
 
 
+@pytest.mark.slow
 @needs_other_mpi
 def test_built_for_another_mpi(run_python):
     assert_refused(run_python(with_module_from(OTHER) + RING))
 
 
+@pytest.mark.slow
 @needs_other_mpi
 def test_built_for_another_mpi_on_two_ranks(run_ranks):
     done = run_ranks(2, with_module_from(OTHER) + RING)
@@ -54,6 +56,7 @@ def test_built_for_another_mpi_on_two_ranks(run_ranks):
     assert done.stdout.count("MPIMismatchError") == 2
 
 
+@pytest.mark.slow
 @needs_other_mpi
 def test_built_for_another_mpi_the_reference_works(run_python):
     done = run_python(with_module_from(OTHER) + RING, PAROPT_BACKEND="reference")

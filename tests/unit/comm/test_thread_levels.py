@@ -40,6 +40,7 @@ with comm.Communicator(MPI.COMM_WORLD) as ranks:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["single", "funneled", "serialized", "multiple"])
 def test_every_collective_at_every_thread_level(run_ranks, level):
     done = run_ranks(2, SOURCE, MPI4PY_RC_THREAD_LEVEL=level)

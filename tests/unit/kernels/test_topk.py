@@ -275,6 +275,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["normal", "ties"])
 @pytest.mark.parametrize("k", [1000, 80_000, 800_000])
 def test_working_memory(k, kind):
