@@ -4,135 +4,49 @@ import logging
 import re
 import tomllib
 from collections.abc import Iterable
-from inspect import signature
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any
 
-from pydantic import ConfigDict, Field, model_validator
+from pydantic import Field, model_validator
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
-from paropt_hpc.metaheuristics.algorithms.constraints import AdaptivePenalty
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
 from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.build import build_objective
-from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig, idle_setting
+from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
 from paropt_hpc.metaheuristics.objectives.functions import function
 from paropt_hpc.metaheuristics.objectives.tsplib import Tour, read_tsplib
 from paropt_hpc.metaheuristics.record import Columns
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, Sampler, make_sampler
+from paropt_hpc.metaheuristics.sections import (
+    AlgorithmConfig,
+    BudgetConfig,
+    IslandsConfig,
+    SearchRunConfig,
+    options_of,
+)
 from paropt_hpc.metaheuristics.space import (
     Rows,
     Space,
 )
-from paropt_hpc.metaheuristics.variables import (
+from paropt_hpc.metaheuristics.variable_config import (
     MAX_VARIABLES,
     VariableConfig,
     build_space,
     guess_row,
     mean_rows,
 )
-from paropt_hpc.settings import Positive, PositiveFloat, Section, load, validate
+from paropt_hpc.settings import Section, load, validate
 
 __all__ = ["SearchConfig", "VariableConfig", "build_space", "load_saved", "load_search"]
 
 _LOG = logging.getLogger(__name__)
-_MAX_ISLANDS = 10_000
 _MAX_COMPLETE = 1000  # islands that are all neighbours
 _REPEATS, _MAX_REPEATS = 40, 200  # of a noisy objective: without a budget of evaluations, with one
-
-
-class AlgorithmConfig(Section):
-    """The algorithm. Its own options stand beside its name: ``population = 50``.
-
-    All take a starting guess: ``start = { rate = 0.3 }``, or a list of numbers.
-    """
-
-    model_config = ConfigDict(extra="allow")
-
-    # an algorithm, or several for the islands in turn; `auto` follows from space and budget
-    name: str | list[str] = "auto"
-    constraints: Literal["rules", "penalty"] = "rules"  # Deb's rules, or an adaptive penalty
-    # for a sampler: stops bad evaluations early if they report values, as trainings do
-    pruner: Literal["none", "median", "asha", "hyperband"] = "none"
-    first: Positive = 1  # for a pruner: first step after which it may stop evaluations
-    factor: Annotated[int, Field(ge=2)] = 3  # for `asha`, `hyperband`: one in `factor` continues
-
-    @property
-    def is_sampler(self) -> bool:
-        """Whether the algorithm is a sampler, which has no generations."""
-        return isinstance(self.name, str) and self.name in SAMPLERS
-
-    @property
-    def guess(self) -> Any:
-        """The starting guess; None also if `start` is a list that CMA-ES takes as its option."""
-        start = (self.model_extra or {}).get("start")
-        names = [self.name] if isinstance(self.name, str) else self.name
-        own = all("start" in _options_of(name) for name in names)
-        return None if own and not isinstance(start, dict) else start
-
-    def options(self) -> dict[str, Any]:
-        """Return the keyword arguments of the algorithm."""
-        options = dict(self.model_extra or {})
-        for name in ("seed", "space", "names", "count", "outputs", "constrained"):
-            if name in options:
-                raise ConfigError(f"algorithm.{name} is not an option; the seed is run.seed")
-        if self.guess is not None:
-            del options["start"]
-        if self.constraints == "penalty":
-            options["constraints"] = AdaptivePenalty()
-        return options
-
-
-def _options_of(name: str) -> set[str]:
-    kind = ALGORITHMS.get(name) or SAMPLERS.get(name)
-    return set() if kind is None else set(signature(kind).parameters)
-
-
-class IslandsConfig(Section):
-    """How many populations, and how they exchange members."""
-
-    count: Annotated[int, Field(ge=1, le=_MAX_ISLANDS)] = 1  # number of islands
-    topology: str = "ring"  # which islands exchange members
-    interval: Positive = 10  # generations between two migrations
-    size: Positive = 2  # members that an island sends at a migration
-    selection: Literal["best", "random", "tournament"] = "best"  # members to send
-    replacement: Literal["worse", "worst", "random", "nearest"] = "worse"  # members to replace
-    asynchronous: bool = False  # islands never wait for each other
-
-
-class BudgetConfig(Section):
-    """Limits of the search, which ends at the first one reached."""
-
-    evaluations: Positive | None = None  # of all islands; the last generation is completed
-    generations: Positive | None = None  # of each island
-    target: float | None = None  # stop at this value or a better one
-    seconds: PositiveFloat | None = None  # time since the start
-
-
-class SearchRunConfig(Section):
-    """The run folder, and how to distribute the work."""
-
-    dir: str | None = None  # run folder; default: `runs/NAME` for `NAME.toml`
-    seed: Annotated[int, Field(ge=0)] = 0  # the same seed gives the same result
-    evaluator: Literal["rows", "manager"] = "rows"  # `manager` is for evaluations of unequal length
-    max_failures: Positive = 1000  # failures in a row that end the run
-    checkpoint_every: Positive | None = None  # generations; default: saving takes 1 % of the time
-    evaluations: Literal["auto"] | bool = "auto"  # save each; `auto`: not if they take < 100 us
-    overwrite: bool = False  # replace the results in a run folder that has some
-    resume: bool = False  # continue from the newest checkpoint, if there is one
-    earlier: str | list[str] = Field(default=[])  # run folders or CSV files with results to reuse
-    plots: bool = True  # plot the search if matplotlib is installed
-    parts: Positive = 1  # for a sampler: searches that share the folder, as in a job array
-    part: Annotated[int, Field(ge=0)] = 0  # number of this search among them, from 0
-
-    def only_for_populations(self) -> str | None:
-        """Return a changed setting that has no effect on a sampler, if there is one."""
-        idle = {"evaluator", "checkpoint_every", "evaluations"}
-        return idle_setting(self, [name for name in type(self).model_fields if name not in idle])
 
 
 class SearchConfig(Section):
@@ -266,9 +180,9 @@ class SearchConfig(Section):
             samplers=samplers and not (cheap or generations),
         )
         options.discard("start")
-        if about.tsplib is not None and options <= _options_of("mmas"):
+        if about.tsplib is not None and options <= options_of("mmas"):
             settings, reason = {"name": "mmas"}, "the objective is a tour"
-        if options - _options_of(settings["name"]) and options <= _options_of("de"):
+        if options - options_of(settings["name"]) and options <= options_of("de"):
             settings, reason = {"name": "de"}, f"it has the options {', '.join(sorted(options))}"
         if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":
             settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
@@ -294,10 +208,11 @@ class SearchConfig(Section):
         """Return the sampler, or an algorithm for each island; local."""
         if self.algorithm.is_sampler or objective is None:
             return self._sampler(space)
+        islands = self._islands(objective, space, None if exact_budget else self.budget.evaluations)
         migration = self.migration()  # refuses a wrong topology
         if self.islands.count > 1:
             migration.between(self.islands.count)
-        return self._islands(objective, space, None if exact_budget else self.budget.evaluations)
+        return islands
 
     def _sampler(self, space: Space) -> Sampler:
         about, name, options = self.objective, str(self.algorithm.name), self.algorithm.options()
@@ -324,21 +239,29 @@ class SearchConfig(Section):
         tour, count = getattr(objective, "function", None), self.islands.count
         if isinstance(tour, Tour) and name in ("mmas", ["mmas"]):
             options.setdefault("distances", tour.distances)
+        if isinstance(size := options.get("population"), int):
+            self._check_first_generation(size * count, limit)
         # One of each kind tells the size of all, before they are made.
         kinds = min(count, 1 if isinstance(name, str) else max(1, len(name)))
         some = make_islands(name, space, kinds, seed=self.run.seed, **options)
-        planned = [some[i % kinds] for i in range(count)]
         nbytes = sum(one.nbytes for one in some) * count // kinds
         check_memory(nbytes, f"islands.count = {count}", "use fewer or smaller islands")
-        first = sum(one.population_size for one in planned)
-        if limit is not None and first > limit:
-            raise ConfigError(
-                f"budget.evaluations must be at least {first}, the first generation of {name!r}, "
-                f"got {limit}; or set algorithm.population to at most {limit // count}"
-            )
+        first = sum(some[i % kinds].population_size for i in range(count))
+        self._check_first_generation(first, limit)
         if kinds == count:
             return some
         return make_islands(name, space, count, seed=self.run.seed, **options)
+
+    def _check_first_generation(self, size: int, limit: int | None) -> None:
+        if limit is not None and size > limit:
+            most = limit // self.islands.count
+            remedy = (
+                f"set algorithm.population to at most {most}" if most else "lower islands.count"
+            )
+            raise ConfigError(
+                f"budget.evaluations must be at least {size}, the first generation of "
+                f"{self.algorithm.name!r}, got {limit}; or {remedy}"
+            )
 
     def _first_mean(self, space: Space, start: Any) -> Any:
         """Return the option `start` of CMA-ES as rows."""

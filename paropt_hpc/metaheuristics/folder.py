@@ -57,19 +57,20 @@ class SearchFolder:
             raise ConfigError(f"run.earlier is the table in run.dir, {path}; name another run.dir")
         replaces = run.overwrite and not run.resume
         used = not replaces and has_values(path)
-        if run.resume and (used or _has_other_results(path)):
+        has_results = used or _has_other_results(path)
+        if run.resume and has_results:
             self._check_same()
         self._files = RunFolder(path, config, run, used=used, part=part)
-        if replaces:
+        # A table of failures alone may have other columns; but other parts may be reading it.
+        if replaces or (not has_results and part is None):
             remove_tables(path)
-        elif not (used or _has_other_results(path)):  # only failures, perhaps in other columns
-            for file in table_files(path) if part is None else [self.table]:
-                file.unlink(missing_ok=True)
 
     def _check_same(self) -> None:
         check_version(self._path)
-        config, saved = self._config, load_saved(self._path)
+        config = saved = self._config
         stored = _read_identity(self._path / "objective.json")
+        if (self._path / "config.toml").exists() or not (stored or self._has_checkpoint(config)):
+            saved = load_saved(self._path)
         before = (stored or saved.identity()) | self._course(saved)
         now = self._identity | self._course(config)
         check_unchanged(before, now, config.defaults(), self._path)
@@ -81,10 +82,13 @@ class SearchFolder:
                 "belong to its points; start anew in another run.dir", self._path,
             )  # fmt: skip
 
+    def _has_checkpoint(self, config: SearchConfig) -> bool:
+        return not config.algorithm.is_sampler and any(self._path.glob("checkpoints/step-*"))
+
     def _course(self, config: SearchConfig) -> dict[str, Any]:
         """Return what else decides which point has which number, unless a checkpoint knows it."""
         course: dict[str, Any] = {"space (the order of its variables)": list(config.space)}
-        if not (config.algorithm.is_sampler or any(self._path.glob("checkpoints/step-*"))):
+        if not (config.algorithm.is_sampler or self._has_checkpoint(config)):
             course |= {"run.seed": config.run.seed, "islands": config.islands.model_dump()}
         return course
 

@@ -2,7 +2,6 @@
 
 import logging
 import math
-import operator
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +18,7 @@ from paropt_hpc.metaheuristics.minimise import search
 from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
 from paropt_hpc.metaheuristics.progress import Outcome
 from paropt_hpc.metaheuristics.space import Categorical, Fixed, Real, Rows, Space, Variable
-from paropt_hpc.metaheuristics.variables import guess_row
+from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.settings import validate
 

@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from paropt_hpc.runs import stopped
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
@@ -20,10 +19,10 @@ from paropt_hpc.metaheuristics.islands.evaluators import RowSplit
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.search import Search
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
-from paropt_hpc.metaheuristics.problem import Problem, broadcast_records, point_keys, rows_of
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar
+from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures
-from paropt_hpc.metaheuristics.record import Record, table_files
+from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
@@ -31,8 +30,8 @@ from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.repeats import Listed, Repeats
 from paropt_hpc.metaheuristics.trials.scheduler import run_trials
-from paropt_hpc.metaheuristics.trials.trial import Trial, TrialObjective, trial_objective
-from paropt_hpc.runs import Checkpoints
+from paropt_hpc.metaheuristics.trials.trial import Trial, TrialObjective
+from paropt_hpc.runs import Checkpoints, stopped
 
 __all__ = ["Ended", "Observer", "Run"]
 
@@ -97,7 +96,17 @@ class Run:
         kept = 0 if table is None else table.close()
         found = search.members() if config.objective.noisy else []
         search.free()
-        return Ended(outcome, found, sum(done.values()), kept)
+        return Ended(self._with_earlier(outcome), found, sum(done.values()), kept)
+
+    def _with_earlier(self, outcome: Outcome) -> Outcome:
+        """Take an earlier result that is better; a checkpoint may be older than ``run.earlier``."""
+        columns = self.problem.columns
+        if (best := columns.best(self.problem.earlier)) is None:
+            return outcome
+        sign, value, violation = columns.signs[0], best.values[0], sum(best.values[1:], 0.0)
+        if (violation, sign * value) >= (outcome.best_violation, sign * outcome.best_f):
+            return outcome
+        return replace(outcome, best_x=best.row, best_f=value, best_violation=violation)
 
     def _begin(self) -> None:
         with self.comm.raise_on_all_ranks():
@@ -185,7 +194,11 @@ class Run:
         return tell
 
     def _outcome(self, records: list[Record], seconds: float) -> Outcome:
-        columns, budget, known = self.problem.columns, self.budget, [*self.problem.earlier, *records]
+        columns, budget, known = (
+            self.problem.columns,
+            self.budget,
+            [*self.problem.earlier, *records],
+        )
         best = columns.best(known)
         reason = "evaluations"  # also if these are all points of a grid
         if columns.reaches(best, budget.target):
@@ -264,5 +277,3 @@ def _warn_of_idle_ranks(objective: Objective, algorithms: list[Algorithm], ranks
             "set algorithm.population = %d to use all ranks and cores",
             at_once, algorithms[0].name, points, -(-at_once // len(algorithms)),
         )  # fmt: skip
-
-

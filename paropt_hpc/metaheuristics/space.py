@@ -17,246 +17,29 @@ variable        row                            value
 """
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from decimal import Decimal
+from collections.abc import Mapping
 from functools import cached_property
-from typing import Any, ClassVar, TypeAlias
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.variables import (
+    Binary,
+    Categorical,
+    Fixed,
+    Integer,
+    Permutation,
+    Real,
+    Variable,
+    count_values,
+)
 
 __all__ = ["Binary", "Categorical", "Fixed", "Integer", "Permutation", "Real", "Space", "Variable"]
 
 Rows: TypeAlias = NDArray[np.float64]
 _ROUNDING = 1e-8  # relative; spreadsheets save about ten digits
-
-
-@dataclass(frozen=True)
-class Real:
-    """A real number in [low, high].
-
-    Parameters
-    ----------
-    low, high : float
-        Finite, low < high; above 0 if `log`.
-    log : bool
-        Search on a logarithmic scale, e.g. for a learning rate.
-    size : int, optional
-        Length of a vector; default: a single number.
-    step : float, optional
-        Take only low, low + step, low + 2 step and so on; not with `log`.
-    """
-
-    kind: ClassVar[str] = "real"
-    low: float
-    high: float
-    log: bool = False
-    size: int | None = None
-    step: float | None = None
-
-    def __post_init__(self) -> None:
-        _check_range("real", self.low, self.high, self.log, self.size)
-        _check_step(self)
-
-    def bounds(self) -> tuple[float, float]:
-        """Return the bounds of a column."""
-        if self.step:
-            return _step_bounds(self, self.step)
-        return (math.log(self.low), math.log(self.high)) if self.log else (self.low, self.high)
-
-    def decode(self, rows: Rows) -> NDArray[Any]:
-        """Return the values of columns, one row for each point."""
-        if self.step:
-            return _nearest_step(self, self.step, rows)
-        values = _to_12_digits(np.exp(rows)) if self.log else rows
-        return np.clip(values, self.low, self.high)
-
-    def encode(self, value: Any) -> Rows:
-        """Return the columns of a value."""
-        numbers = np.asarray(value, np.float64)
-        return np.log(numbers) if self.log else numbers
-
-
-def _to_12_digits(values: Rows) -> Rows:
-    """Round positive numbers, so that they survive encoding and decoding by logarithms."""
-    scale = 10.0 ** np.minimum(11 - np.floor(np.log10(values)), 300)
-    rounded: Rows = np.rint(values * scale) / scale
-    return rounded
-
-
-@dataclass(frozen=True)
-class Integer:
-    """An integer in [low, high], both included.
-
-    Parameters
-    ----------
-    low, high : int
-        low < high; low at least 1 if `log`.
-    log : bool
-        Search on a logarithmic scale, e.g. for a batch size.
-    size : int, optional
-        Length of a vector; default: a single integer.
-    step : int, optional
-        Take only low, low + step, low + 2 step and so on; not with `log`.
-    """
-
-    kind: ClassVar[str] = "integer"
-    low: int
-    high: int
-    log: bool = False
-    size: int | None = None
-    step: int | None = None
-
-    def __post_init__(self) -> None:
-        _check_range("integer", self.low, self.high, self.log, self.size)
-        _check_step(self)
-        if self.low != int(self.low) or self.high != int(self.high):
-            raise ConfigError(f"integer bounds must be whole, got {self.low} and {self.high}")
-        if max(abs(self.low), abs(self.high)) > 2**53:  # beyond it float64 has gaps
-            raise ConfigError(
-                f"integer bounds must be within 2**53, got {self.low} and {self.high}"
-            )
-
-    def bounds(self) -> tuple[float, float]:
-        """Return the bounds of a column: 0.5 outside, so that all integers are equally likely."""
-        if self.step:
-            return _step_bounds(self, self.step)
-        low, high = self.low - 0.5, self.high + 0.5
-        return (math.log(low), math.log(high)) if self.log else (low, high)
-
-    def decode(self, rows: Rows) -> NDArray[Any]:
-        """Return the values of columns, one row for each point."""
-        if self.step:
-            return _nearest_step(self, self.step, rows).astype(np.int64)
-        values = np.rint(np.exp(rows) if self.log else rows)
-        return np.clip(values, self.low, self.high).astype(np.int64)
-
-    def encode(self, value: Any) -> Rows:
-        """Return the columns of a value."""
-        numbers = np.asarray(value, np.float64)
-        return np.log(numbers) if self.log else numbers
-
-
-@dataclass(frozen=True)
-class Categorical:
-    """One of several values without an order.
-
-    Parameters
-    ----------
-    choices : sequence
-        At least two values of any type that can be compared by ``==``.
-    """
-
-    kind: ClassVar[str] = "categorical"
-    choices: Sequence[Any]
-    size: None = None
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "choices", tuple(self.choices))
-        if len(self.choices) < 2:
-            raise ConfigError(f"a categorical needs at least 2 choices, got {len(self.choices)}")
-
-    def bounds(self) -> tuple[float, float]:
-        """Return the bounds of a column."""
-        return -0.5, len(self.choices) - 0.5
-
-    def decode(self, rows: Rows) -> NDArray[Any]:
-        """Return the values of columns, one row for each point."""
-        places = np.clip(np.rint(rows), 0, len(self.choices) - 1).astype(np.int64)
-        values = np.empty(places.shape, object)
-        for at, place in np.ndenumerate(places):
-            values[at] = self.choices[int(place)]
-        return values
-
-    def encode(self, value: Any) -> Rows:
-        """Return the columns of a value."""
-        if value not in self.choices:
-            raise ValueError(f"value must be one of {self.choices}, got {value!r}")
-        same = (i for i, choice in enumerate(self.choices) if choice is value)  # True equals 1
-        return np.asarray(next(same, self.choices.index(value)), np.float64)
-
-
-@dataclass(frozen=True)
-class Binary:
-    """A truth value.
-
-    Parameters
-    ----------
-    size : int, optional
-        Length of a vector; default: a single truth value.
-    """
-
-    kind: ClassVar[str] = "binary"
-    size: int | None = None
-
-    def __post_init__(self) -> None:
-        _check_size("binary", self.size)
-
-    def bounds(self) -> tuple[float, float]:
-        """Return the bounds of a column."""
-        return 0.0, 1.0
-
-    def decode(self, rows: Rows) -> NDArray[Any]:
-        """Return the values of columns, one row for each point."""
-        return rows >= 0.5
-
-    def encode(self, value: Any) -> Rows:
-        """Return the columns of a value."""
-        return np.asarray(value, bool).astype(np.float64)
-
-
-@dataclass(frozen=True)
-class Permutation:
-    """A permutation of 0 to size - 1, such as a tour.
-
-    Parameters
-    ----------
-    size : int
-        At least 2.
-    """
-
-    kind: ClassVar[str] = "permutation"
-    size: int
-
-    def __post_init__(self) -> None:
-        _check_size("permutation", self.size, minimum=2)
-
-    def bounds(self) -> tuple[float, float]:
-        """Return the bounds of a column."""
-        return 0.0, self.size - 1.0
-
-    def decode(self, rows: Rows) -> NDArray[Any]:
-        """Return the rank of each key; equal keys keep their order."""
-        ranks = np.empty(rows.shape, np.int64)
-        order = np.argsort(rows, axis=1, kind="stable")
-        np.put_along_axis(ranks, order, np.arange(self.size)[None, :], axis=1)
-        return ranks
-
-    def encode(self, value: Any) -> Rows:
-        """Return the columns of a value."""
-        order = np.asarray(value, np.float64)
-        if not np.array_equal(np.sort(order.ravel()), np.arange(self.size)):
-            raise ValueError(f"value must be a permutation of 0 to {self.size - 1}, got {value!r}")
-        return order
-
-
-@dataclass(frozen=True)
-class Fixed:
-    """A named value that the objective gets, but that is not searched.
-
-    Parameters
-    ----------
-    value : object
-        A number, an array, or any other value.
-    """
-
-    value: Any
-
-
-Variable: TypeAlias = Real | Integer | Categorical | Binary | Permutation
 _VARIABLES = (Real, Integer, Categorical, Binary, Permutation)
 
 
@@ -346,7 +129,7 @@ class Space:
         """How many values each column has, infinite for a real one."""
         levels = np.empty(self.dimension)
         for name, variable in self.variables.items():
-            levels[self.columns[name]] = _levels(variable)
+            levels[self.columns[name]] = count_values(variable)
         return levels
 
     @cached_property
@@ -522,61 +305,3 @@ def _repeated(value: Any, count: int) -> NDArray[Any]:
     values = np.empty(count, object)
     values.fill(value)
     return values
-
-
-def _levels(variable: Variable) -> ArrayLike:
-    if isinstance(variable, Permutation):
-        return np.arange(variable.size, 0, -1)
-    if isinstance(variable, Categorical):
-        return len(variable.choices)
-    if isinstance(variable, Binary):
-        return 2
-    if isinstance(variable, Real) and not variable.step:
-        return math.inf
-    return _steps(variable, variable.step or 1) + 1
-
-
-def _steps(variable: Real | Integer, step: float) -> int:
-    """Return how many steps fit into the range; in decimal, where 0.3 / 0.1 is 3."""
-    span = Decimal(str(variable.high)) - Decimal(str(variable.low))
-    return int(span / Decimal(str(step)) + Decimal("1e-9"))
-
-
-def _step_bounds(variable: Real | Integer, step: float) -> tuple[float, float]:
-    """Return bounds half a step outside, so that all values are equally likely."""
-    return variable.low - step / 2, variable.low + (_steps(variable, step) + 0.5) * step
-
-
-def _nearest_step(variable: Real | Integer, step: float, rows: Rows) -> Rows:
-    """Return the nearest values as one would type them: 0.3, not 0.30000000000000004."""
-    steps = np.clip(np.rint((rows - variable.low) / step), 0, _steps(variable, step))
-    digits = max(-int(Decimal(str(one)).as_tuple().exponent) for one in (variable.low, step))
-    values = np.round(variable.low + steps * step, min(digits, 300)) + 0.0  # never -0.0
-    return np.clip(values, variable.low, variable.high)
-
-
-def _check_step(variable: Real | Integer) -> None:
-    step, span = variable.step, variable.high - variable.low
-    if step is None:
-        return
-    if variable.log:
-        raise ConfigError("step and log exclude each other; remove one, or list the choices")
-    if not (span / 2**53 < step < math.inf and _steps(variable, step)):
-        raise ConfigError(f"step must be above 0 and at most the range, {span:g}, got {step}")
-    if isinstance(variable, Integer) and step != int(step):
-        raise ConfigError(f"the step of an integer must be whole, got {step}")
-
-
-def _check_range(kind: str, low: float, high: float, log: bool, size: int | None) -> None:
-    _check_size(kind, size)
-    if not (math.isfinite(low) and math.isfinite(high) and low < high):
-        raise ConfigError(f"a {kind} needs finite bounds with low < high, got {low} and {high}")
-    if not math.isfinite(high - low):
-        raise ConfigError(f"the range of a {kind} must be finite, got {low} to {high}")
-    if log and low <= 0:
-        raise ConfigError(f"a {kind} on a log scale needs a lower bound above 0, got {low}")
-
-
-def _check_size(kind: str, size: int | None, minimum: int = 1) -> None:
-    if size is not None and (size != int(size) or size < minimum):
-        raise ConfigError(f"the size of a {kind} must be at least {minimum}, got {size}")

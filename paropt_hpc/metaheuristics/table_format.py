@@ -87,7 +87,8 @@ class Header:
             If a column is there twice.
         """
         places: list[int | None] = [None] * len(self.header)
-        renamed = set(self.header).difference(self._bare).intersection(map(str.strip, cells))
+        changed = {name.casefold() for name in set(self.header).difference(self._bare)}
+        renamed = any(cell.casefold() in changed for cell in [*cells, *map(str.strip, cells)])
         names = self.header if renamed else self._bare
         spellings: tuple[Callable[[str], str], ...] = (str, str.strip, _simple)
         for spell in spellings:
@@ -198,10 +199,10 @@ class Reader:
             raise self.fault(row, f"{self.columns.header[index]} {error}") from error
 
     def is_remark(self, row: Row) -> bool:
-        """Return whether a row is empty, a sentence, only notes, or the header once more."""
+        """Return whether a row has only notes, words such as units, or the header once more."""
         filled = [text for place in self._ours if (text := _at(row, place).strip())]
         if len(filled) != 1:
-            return not filled or row.cells == self.sheet.header
+            return not any(map(str.isdigit, "".join(filled))) or row.cells == self.sheet.header
         # A row with another separator than the header is a single cell too.
         return not filled[0].lstrip("+-.")[:1].isdigit()
 

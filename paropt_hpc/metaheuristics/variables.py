@@ -1,181 +1,309 @@
-"""The settings of the variables, and a starting guess in their units."""
+"""The kinds of variables: the bounds of their columns, and the values that these stand for."""
 
-from collections.abc import Mapping
-from typing import Any, Literal
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, ClassVar, TypeAlias
 
 import numpy as np
-from pydantic import model_validator
+from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.algorithms.algorithm import numbers
-from paropt_hpc.metaheuristics.objectives.config import idle_setting
-from paropt_hpc.metaheuristics.space import (
-    Binary,
-    Categorical,
-    Fixed,
-    Integer,
-    Permutation,
-    Real,
-    Rows,
-    Space,
-    Variable,
-)
-from paropt_hpc.settings import Positive, PositiveFloat, Section
 
-__all__ = ["MAX_VARIABLES", "VariableConfig", "build_space", "guess_row", "mean_rows"]
+__all__ = [
+    "Binary",
+    "Categorical",
+    "Fixed",
+    "Integer",
+    "Permutation",
+    "Real",
+    "Variable",
+    "count_values",
+]
 
-MAX_VARIABLES = 1_000_000
-_OF_VARIABLE = {
-    "real": ("kind", "low", "high", "log", "size", "step"),
-    "integer": ("kind", "low", "high", "log", "size", "step"),
-    "categorical": ("kind", "choices"),
-    "binary": ("kind", "size"),
-    "permutation": ("kind", "size"),
-}
+Rows: TypeAlias = NDArray[np.float64]
 
 
-class VariableConfig(Section):
-    """A variable of the search. ``name = 2.5`` is short for ``name = { value = 2.5 }``."""
-
-    kind: Literal["real", "integer", "categorical", "binary", "permutation"] = "real"  # type
-    low: float | None = None  # smallest value of a real or an integer
-    high: float | None = None  # largest value of a real or an integer
-    log: bool = False  # search on a logarithmic scale
-    size: Positive | None = None  # length of a vector or a permutation
-    choices: list[Any] | None = None  # values of a categorical
-    step: PositiveFloat | None = None  # of a real or an integer: only low, low + step, ...
-    value: Any = None  # fixes the variable at this value, whatever its bounds or choices
-
-    @model_validator(mode="before")
-    @classmethod
-    def _from_value(cls, values: Any) -> Any:
-        return {"value": values} if isinstance(values, str | int | float) else values
-
-    @classmethod
-    def prepare(cls, values: dict[str, Any]) -> None:
-        """Point to `choices`, which is often called `values`."""
-        if "values" in values:
-            raise ValueError("a variable has no values; did you mean choices?")
-
-    def build(self, name: str) -> Variable | Fixed:
-        """Return the variable."""
-        try:
-            return self._build()
-        except ConfigError as error:
-            raise ConfigError(f"space.{name}: {error}") from None
-
-    def _build(self) -> Variable | Fixed:
-        if self.value is not None:
-            return self._fixed(self.value)
-        if idle := idle_setting(self, _OF_VARIABLE[self.kind]):
-            raise ConfigError(f"{idle} does nothing with kind = {self.kind!r}")
-        if self.kind in ("real", "integer"):
-            return self._number()
-        if self.kind == "categorical":
-            choices = self.choices or []
-            return Fixed(choices[0]) if len(choices) == 1 else Categorical(choices)
-        if self.kind == "binary":
-            return Binary(self.size)
-        return Permutation(self.size or 0)
-
-    def _number(self) -> Real | Integer | Fixed:
-        low, high, step = self.low, self.high, self.step
-        if low is None or high is None:
-            raise ConfigError("low and high must be set")
-        if self.kind == "real":
-            fixed = low == high and np.isfinite(low)
-            return self._fixed(low) if fixed else Real(low, high, self.log, self.size, step)
-        if not (low.is_integer() and high.is_integer()):
-            raise ConfigError(f"bounds must be whole numbers, got {low} and {high}")
-        if step and not step.is_integer():
-            raise ConfigError(f"the step of an integer must be whole, got {step}")
-        if low == high:
-            return self._fixed(int(low))
-        return Integer(int(low), int(high), self.log, self.size, int(step) if step else None)
-
-    def _fixed(self, value: Any) -> Fixed:
-        if self.size is None:
-            return Fixed(value)
-        if isinstance(value, list) and len(value) != self.size:
-            raise ConfigError(f"value must be one number or {self.size}, got {value}")
-        return Fixed(np.full(self.size, value))
-
-
-def build_space(variables: dict[str, VariableConfig]) -> Space:
-    """Return the space of named variables."""
-    sizes = {name: variable.size or 1 for name, variable in variables.items()}
-    if (total := sum(sizes.values())) > MAX_VARIABLES:
-        raise ConfigError(
-            f"a search has at most {MAX_VARIABLES:,} variables, got {total:,}; "
-            f"lower space.{max(sizes, key=sizes.__getitem__)}.size"
-        )
-    return Space({name: variable.build(name) for name, variable in variables.items()})
-
-
-def guess_row(space: Space, guess: Any, setting: str) -> Rows:
-    """Return the row of a starting guess.
+@dataclass(frozen=True)
+class Real:
+    """A real number in [low, high].
 
     Parameters
     ----------
-    space : Space
-    guess : mapping or array_like
-        Values by name, where a variable that is left out starts at its centre; or a vector as
-        `Space.vectors` returns it, with or without the fixed variables.
-    setting : str
-        Its name, for messages.
-
-    Raises
-    ------
-    ConfigError
-        If it is no point of the space.
+    low, high : float
+        Finite, low < high; above 0 if `log`.
+    log : bool
+        Search on a logarithmic scale, e.g. for a learning rate.
+    size : int, optional
+        Length of a vector; default: a single number.
+    step : float, optional
+        Take only low, low + step, low + 2 step and so on; not with `log`.
     """
-    vector = space.vectors((space.lower + space.upper) / 2, fixed=False)
-    named = guess if isinstance(guess, Mapping) else _by_name(space, guess, setting)
-    for name, value in named.items():
-        if name not in space.names:
-            raise ConfigError(f"{setting} has {name!r}; the variables are {', '.join(space.names)}")
-        if name in space.fixed:
-            if np.any(np.asarray(value) != space.fixed[name]):
-                raise ConfigError(f"{setting}: {name} is fixed at {space.fixed[name]}, got {value}")
-            continue
-        variable = space.variables[name]
-        try:
-            choice = isinstance(variable, Categorical)
-            vector[space.columns[name]] = variable.encode(value) if choice else value
-        except (TypeError, ValueError):
-            vector[space.columns[name]] = np.nan
-    inside = space.contains(vector)
-    for name, variable in space.variables.items():
-        if not inside[space.columns[name]].all():
+
+    kind: ClassVar[str] = "real"
+    low: float
+    high: float
+    log: bool = False
+    size: int | None = None
+    step: float | None = None
+
+    def __post_init__(self) -> None:
+        _check_range("real", self.low, self.high, self.log, self.size)
+        _check_step(self)
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the bounds of a column."""
+        if self.step:
+            return _step_bounds(self, self.step)
+        return (math.log(self.low), math.log(self.high)) if self.log else (self.low, self.high)
+
+    def decode(self, rows: Rows) -> NDArray[Any]:
+        """Return the values of columns, one row for each point."""
+        if self.step:
+            return _nearest_step(self, self.step, rows)
+        values = _to_12_digits(np.exp(rows)) if self.log else rows
+        return np.clip(values, self.low, self.high)
+
+    def encode(self, value: Any) -> Rows:
+        """Return the columns of a value."""
+        numbers = np.asarray(value, np.float64)
+        return np.log(numbers) if self.log else numbers
+
+
+def _to_12_digits(values: Rows) -> Rows:
+    """Round positive numbers, so that they survive encoding and decoding by logarithms."""
+    scale = 10.0 ** np.minimum(11 - np.floor(np.log10(values)), 300)
+    rounded: Rows = np.rint(values * scale) / scale
+    return rounded
+
+
+@dataclass(frozen=True)
+class Integer:
+    """An integer in [low, high], both included.
+
+    Parameters
+    ----------
+    low, high : int
+        low < high; low at least 1 if `log`.
+    log : bool
+        Search on a logarithmic scale, e.g. for a batch size.
+    size : int, optional
+        Length of a vector; default: a single integer.
+    step : int, optional
+        Take only low, low + step, low + 2 step and so on; not with `log`.
+    """
+
+    kind: ClassVar[str] = "integer"
+    low: int
+    high: int
+    log: bool = False
+    size: int | None = None
+    step: int | None = None
+
+    def __post_init__(self) -> None:
+        _check_range("integer", self.low, self.high, self.log, self.size)
+        _check_step(self)
+        if self.low != int(self.low) or self.high != int(self.high):
+            raise ConfigError(f"integer bounds must be whole, got {self.low} and {self.high}")
+        if max(abs(self.low), abs(self.high)) > 2**53:  # beyond it float64 has gaps
             raise ConfigError(
-                f"{setting}: {name or 'x'} must be a value of {variable}, got {named[name]!r}"
+                f"integer bounds must be within 2**53, got {self.low} and {self.high}"
             )
-    return space.rows_of(vector)
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the bounds of a column: 0.5 outside, so that all integers are equally likely."""
+        if self.step:
+            return _step_bounds(self, self.step)
+        low, high = self.low - 0.5, self.high + 0.5
+        return (math.log(low), math.log(high)) if self.log else (low, high)
+
+    def decode(self, rows: Rows) -> NDArray[Any]:
+        """Return the values of columns, one row for each point."""
+        if self.step:
+            return _nearest_step(self, self.step, rows).astype(np.int64)
+        values = np.rint(np.exp(rows) if self.log else rows)
+        return np.clip(values, self.low, self.high).astype(np.int64)
+
+    def encode(self, value: Any) -> Rows:
+        """Return the columns of a value."""
+        numbers = np.asarray(value, np.float64)
+        return np.log(numbers) if self.log else numbers
 
 
-def mean_rows(space: Space, start: Any, setting: str) -> Rows:
-    """Return the first mean of CMA-ES, or two corners, as rows; it may lie between integers."""
-    vectors = numbers(setting, start)
-    if vectors.shape[-1:] != (space.dimension,):
-        return guess_row(space, start, setting)
-    low, high = space.vectors(np.array([space.lower, space.upper]), fixed=False)
-    for vector in vectors.reshape(-1, space.dimension):
-        if ((vector < low) | (vector > high)).any():
-            guess_row(space, vector, setting)  # names the variable
-    return space.rows_of(vectors)
+@dataclass(frozen=True)
+class Categorical:
+    """One of several values without an order.
+
+    Parameters
+    ----------
+    choices : sequence
+        At least two values of any type that can be compared by ``==``.
+    """
+
+    kind: ClassVar[str] = "categorical"
+    choices: Sequence[Any]
+    size: None = None
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "choices", tuple(self.choices))
+        if len(self.choices) < 2:
+            raise ConfigError(f"a categorical needs at least 2 choices, got {len(self.choices)}")
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the bounds of a column."""
+        return -0.5, len(self.choices) - 0.5
+
+    def decode(self, rows: Rows) -> NDArray[Any]:
+        """Return the values of columns, one row for each point."""
+        places = np.clip(np.rint(rows), 0, len(self.choices) - 1).astype(np.int64)
+        values = np.empty(places.shape, object)
+        for at, place in np.ndenumerate(places):
+            values[at] = self.choices[int(place)]
+        return values
+
+    def encode(self, value: Any) -> Rows:
+        """Return the columns of a value."""
+        if value not in self.choices:
+            raise ValueError(f"value must be one of {self.choices}, got {value!r}")
+        same = (i for i, choice in enumerate(self.choices) if choice is value)  # True equals 1
+        return np.asarray(next(same, self.choices.index(value)), np.float64)
 
 
-def _by_name(space: Space, guess: Any, setting: str) -> dict[str, Any]:
-    """Return the parts of a vector by the names of their variables."""
-    vector = np.atleast_1d(numbers(setting, guess))
-    sizes = {name: variable.size or 1 for name, variable in space.variables.items()}
-    if vector.shape != (space.dimension,):
-        sizes = {name: sizes.get(name) or np.size(space.fixed[name]) for name in space.names}
-    if vector.shape != (total := sum(sizes.values()),):
-        raise ConfigError(f"{setting} must have {total} numbers, got shape {vector.shape}")
-    named = {}
-    for name, part in zip(sizes, np.split(vector, np.cumsum([*sizes.values()])), strict=False):
-        value = part.squeeze().tolist()
-        choices = dict(enumerate(getattr(space.variables.get(name), "choices", ())))
-        named[name] = choices.get(value, value) if choices else value
-    return named
+@dataclass(frozen=True)
+class Binary:
+    """A truth value.
+
+    Parameters
+    ----------
+    size : int, optional
+        Length of a vector; default: a single truth value.
+    """
+
+    kind: ClassVar[str] = "binary"
+    size: int | None = None
+
+    def __post_init__(self) -> None:
+        _check_size("binary", self.size)
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the bounds of a column."""
+        return 0.0, 1.0
+
+    def decode(self, rows: Rows) -> NDArray[Any]:
+        """Return the values of columns, one row for each point."""
+        return rows >= 0.5
+
+    def encode(self, value: Any) -> Rows:
+        """Return the columns of a value."""
+        return np.asarray(value, bool).astype(np.float64)
+
+
+@dataclass(frozen=True)
+class Permutation:
+    """A permutation of 0 to size - 1, such as a tour.
+
+    Parameters
+    ----------
+    size : int
+        At least 2.
+    """
+
+    kind: ClassVar[str] = "permutation"
+    size: int
+
+    def __post_init__(self) -> None:
+        _check_size("permutation", self.size, minimum=2)
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the bounds of a column."""
+        return 0.0, self.size - 1.0
+
+    def decode(self, rows: Rows) -> NDArray[Any]:
+        """Return the rank of each key; equal keys keep their order."""
+        ranks = np.empty(rows.shape, np.int64)
+        order = np.argsort(rows, axis=1, kind="stable")
+        np.put_along_axis(ranks, order, np.arange(self.size)[None, :], axis=1)
+        return ranks
+
+    def encode(self, value: Any) -> Rows:
+        """Return the columns of a value."""
+        order = np.asarray(value, np.float64)
+        if not np.array_equal(np.sort(order.ravel()), np.arange(self.size)):
+            raise ValueError(f"value must be a permutation of 0 to {self.size - 1}, got {value!r}")
+        return order
+
+
+@dataclass(frozen=True)
+class Fixed:
+    """A named value that the objective gets, but that is not searched.
+
+    Parameters
+    ----------
+    value : object
+        A number, an array, or any other value.
+    """
+
+    value: Any
+
+
+Variable: TypeAlias = Real | Integer | Categorical | Binary | Permutation
+
+
+def count_values(variable: Variable) -> ArrayLike:
+    """Return how many values each column of a variable has; their product counts its values."""
+    if isinstance(variable, Permutation):
+        return np.arange(variable.size, 0, -1)
+    if isinstance(variable, Categorical):
+        return len(variable.choices)
+    if isinstance(variable, Binary):
+        return 2
+    if isinstance(variable, Real) and not variable.step:
+        return math.inf
+    return _steps(variable, variable.step or 1) + 1
+
+
+def _steps(variable: Real | Integer, step: float) -> int:
+    """Return how many steps fit into the range; in decimal, where 0.3 / 0.1 is 3."""
+    span = Decimal(str(variable.high)) - Decimal(str(variable.low))
+    return int(span / Decimal(str(step)) + Decimal("1e-9"))
+
+
+def _step_bounds(variable: Real | Integer, step: float) -> tuple[float, float]:
+    """Return bounds half a step outside, so that all values are equally likely."""
+    return variable.low - step / 2, variable.low + (_steps(variable, step) + 0.5) * step
+
+
+def _nearest_step(variable: Real | Integer, step: float, rows: Rows) -> Rows:
+    """Return the nearest values as one would type them: 0.3, not 0.30000000000000004."""
+    steps = np.clip(np.rint((rows - variable.low) / step), 0, _steps(variable, step))
+    digits = max(-int(Decimal(str(one)).as_tuple().exponent) for one in (variable.low, step))
+    values = np.round(variable.low + steps * step, min(digits, 300)) + 0.0  # never -0.0
+    return np.clip(values, variable.low, variable.high)
+
+
+def _check_step(variable: Real | Integer) -> None:
+    step, span = variable.step, variable.high - variable.low
+    if step is None:
+        return
+    if variable.log:
+        raise ConfigError("step and log exclude each other; remove one, or list the choices")
+    if not (span / 2**53 < step < math.inf and _steps(variable, step)):
+        raise ConfigError(f"step must be above 0 and at most the range, {span:g}, got {step}")
+    if isinstance(variable, Integer) and step != int(step):
+        raise ConfigError(f"the step of an integer must be whole, got {step}")
+
+
+def _check_range(kind: str, low: float, high: float, log: bool, size: int | None) -> None:
+    _check_size(kind, size)
+    if not (math.isfinite(low) and math.isfinite(high) and low < high):
+        raise ConfigError(f"a {kind} needs finite bounds with low < high, got {low} and {high}")
+    if not math.isfinite(high - low):
+        raise ConfigError(f"the range of a {kind} must be finite, got {low} to {high}")
+    if log and low <= 0:
+        raise ConfigError(f"a {kind} on a log scale needs a lower bound above 0, got {low}")
+
+
+def _check_size(kind: str, size: int | None, minimum: int = 1) -> None:
+    if size is not None and (size != int(size) or size < minimum):
+        raise ConfigError(f"the size of a {kind} must be at least {minimum}, got {size}")

@@ -1,6 +1,5 @@
 """The next point to evaluate: the starting guess, then what the sampler suggests if it is new."""
 
-import itertools
 import math
 from collections.abc import Iterator, Sequence
 
@@ -61,7 +60,8 @@ class Suggestions:
 
     def tell(self, records: Sequence[Record]) -> None:
         """Pass on evaluations that have ended."""
-        self._see(rows_of(records, self._space))
+        if self._problem.distinct:
+            self._see(rows_of(records, self._space))
         for record in records:
             self._sampler.tell(self._problem.columns.minimized(record))
 

@@ -100,6 +100,14 @@ def test_no_point_is_evaluated_twice_across_a_resume(tmp_path, method):
     assert calls == whole
 
 
+@BOTH
+def test_earlier_results_reach_a_target_or_join_a_resumed_search(tmp_path, method):
+    (table := tmp_path / "lab.csv").write_text("x0,x1,value\n0.3,0.3,0\n")
+    run = partial(minimize, bowl, BOX, None, 12, method)
+    assert run(earlier=table, target=0).nfev == 0
+    assert run(folder=tmp_path).fun > run(folder=tmp_path, resume=True, earlier=table).fun == 0
+
+
 def test_a_fixed_variable_can_be_freed_or_changed(tmp_path):
     first = minimize(bowl, [(-1, 1), 0.3], evaluations=60, folder=tmp_path)
     assert minimize(bowl, BOX, evaluations=1, earlier=tmp_path).fun == first.fun
