@@ -119,6 +119,8 @@ def plot_evaluations(
     Path or None
         ``evaluations.png`` in the folder; None without matplotlib, or with nothing to draw.
     """
+    # A spreadsheet may have sorted the table.
+    records = sorted(records, key=lambda one: (one.stage != "search", one.generation, one.number))
     done = [record for record in records if record.status == Status.OK]
     if not done or (figure := _figure(10, 7)) is None:
         return None
@@ -131,7 +133,7 @@ def plot_evaluations(
         so_far = columns.signs * np.minimum.accumulate(np.where(best, minimized[:, 0], np.inf))
         first.plot(numbers, values, "o", markersize=3, label="evaluations")
         first.step(numbers, so_far, where="post", label="best so far")
-        first.set(xlabel="evaluations, by time of completion", ylabel="value")
+        first.set(xlabel="evaluations", ylabel="value")
         if shares:  # unknown for few evaluations
             second = figure.add_subplot(2, 3, 3)
             second.barh(range(len(shares)), shares.values(), tick_label=[*map(_name, shares)])

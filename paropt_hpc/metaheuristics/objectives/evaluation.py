@@ -384,10 +384,10 @@ class Vectorised:
 
 def as_objective(function: Any) -> Objective:
     """Return an objective unchanged, and a plain function of one row as a `Scalar`."""
-    if hasattr(function, "outputs") and hasattr(function, "repeatable"):
-        return function
     if getattr(function, "native", None) is not None:  # compiled, and takes all rows
         return Vectorised(function, repeatable=getattr(function, "repeatable", True))
+    if hasattr(function, "outputs") and hasattr(function, "repeatable"):
+        return function
     if not callable(function):
         raise TypeError(f"an objective must be callable, got {type(function).__name__}")
     return Scalar(function)

@@ -5,12 +5,13 @@ it stands where a number may be, but has no certain value, as ``0,125`` and ``**
 words are returned too, so that nobody takes the number before them instead.
 """
 
+import itertools
 import math
 import re
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 
-__all__ = ["Comma", "Number", "numbers_in", "without_uncertainties"]
+__all__ = ["Comma", "Number", "numbers_in", "without_frames", "without_uncertainties"]
 
 Comma = Literal["decimal", "thousands", "separator"]
 
@@ -24,8 +25,10 @@ _NUMBER = re.compile(
 )
 _START = re.compile(r"[-+]*+\.?\d")
 _UNIT = r"(?:[/*·.]?(?:[^\W\d_⁰¹²³⁴-⁹]|[%°])++(?:\^?-?[1-4]|⁻?[¹²³])?)*+"
-# What changes the value is no unit: half an exponent, a prefix, an imaginary part, a product.
-_IS_UNIT = re.compile(rf"(?!(?:[eEDkMGuµnpij]|(?i:meg)|st|[nr]d|th)$|[xX].){_UNIT}")
+# No units are: half an exponent, a prefix, an imaginary part, a product, the end of a file name.
+_IS_UNIT = re.compile(
+    rf"(?!(?:[eEDkMGuµnpij]|(?i:meg)|st|[nr]d|th)$|[xX].|.*(?:\.|(?<=\.))[a-z]{{3,}}$){_UNIT}"
+)
 _WORD = re.compile(
     r"\*{3,}|(?:[\w.,+\-/\\^%°·⁻\u00d7]|(?<=[\d.])[#:](?=[\dIQS])|(?<=\w)\*(?=\w))++"
 )
@@ -36,6 +39,8 @@ _WITH_COMMA = rf"(?:[1-9]\d{{0,2}}(?:\.\d{{3}})++|\d++),\d++{_EXPONENT}?"
 _THOUSANDS = re.compile(rf"[-+]?{_GROUPED}{_UNIT}")
 _DECIMAL = re.compile(rf"[-+]?{_WITH_COMMA}(?:[-+]{_WITH_COMMA})*+(?:[-+]\d{{3}})?{_UNIT}")
 _FRAME = re.compile(r"\s*+(\*++)([^*]++)(\**+)\s*")
+_COUNTER = re.compile(r"[\s=]\d++\W*+$")
+_MAX_FRAMED = 8  # lines
 _MAX_FIELD = 25  # more stars than these are a rule, not a number that has overflowed
 
 _SPELLINGS = [
@@ -43,6 +48,8 @@ _SPELLINGS = [
     for pattern, replacement in (
         (r"[\u2212\u2013]", "-"),
         (r"∞", "inf"),
+        (r"\bNaN[QS]\b", "nan"),
+        (r"(?<=[=:]) *+- ++(?=[\d.])", "-"),
         (r"[$€£¥]|\bcuda:\d+", ""),
         (r"(?<=\d)['_\u2019\u00a0\u2009\u202f](?=\d{3}(?!\d))", ""),  # groups of digits
         (r"(?<=[\w)])(?:\*\*|\*?\^)[({]?(?=[-+]?\d)", "^"),
@@ -87,6 +94,24 @@ def numbers_in(line: str, comma: Comma | None = None) -> list[Number]:
         for part in [word] if _CLOCK.fullmatch(word) else word.split(":"):
             found += _split_at_commas(part.rstrip(".,"), comma)
     return found
+
+
+def without_frames(lines: Iterator[str]) -> Iterator[str]:
+    """Omit equal lines of stars around a few lines of text; a single one may be an overflow."""
+    for line in lines:
+        if line.strip(" *"):
+            yield line
+            continue
+        ahead = list(itertools.islice(lines, _MAX_FRAMED + 1))
+        inside = ahead[: ahead.index(line)] if line in ahead else []
+        # A counter between them suggests a table of steps and overflows.
+        if inside and all(
+            re.search("[A-Za-z]", one) and not _COUNTER.search(one) for one in inside
+        ):
+            ahead.remove(line)
+        else:
+            yield line
+        yield from ahead
 
 
 def without_uncertainties(line: str) -> str:

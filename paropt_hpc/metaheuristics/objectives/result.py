@@ -12,13 +12,16 @@ from paropt_hpc.metaheuristics.objectives.printed_numbers import (
     Comma,
     Number,
     numbers_in,
+    without_frames,
     without_uncertainties,
 )
 
 __all__ = ["Reading", "ResultReader"]
 
 _MAY_HAVE_NUMBER = re.compile(r"[\d*∞]|nan|inf", re.IGNORECASE)
-_NO_VALUE = re.compile(r"(?:\b(?:NA|N/A|n/a|None|null|undefined|missing)|\w ?=)[\s\"'}]*+$")
+_NO_VALUE = re.compile(
+    r"(?:\b(?:NA|N/A|n/a|None|null|undefined|missing)|\w ?= ?[-?#*]*+)[\s\"'}]*+$"
+)
 # Between a label and its number: punctuation, a unit in brackets, "is", "np.float64(".
 _GAP = re.compile(
     r"(?:[(\[](?!(?i:nan|inf))(?:[^\W\d]|%|1/|-(?=[)\]]))[^()\[\]]*+[)\]]|\.{2,}|\.\s|-+>"
@@ -120,7 +123,7 @@ class ResultReader:
     def _last(self, file: BinaryIO) -> tuple[list[Number], str] | None:
         commas = _commas_in_header(file) if self._comma is None else None
         lacking = None
-        for line in lines_backwards(file):
+        for line in without_frames(lines_backwards(file)):
             lacking = lacking or _NO_VALUE.search(line)
             if not _MAY_HAVE_NUMBER.search(line):
                 continue

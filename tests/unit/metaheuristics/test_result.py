@@ -46,6 +46,8 @@ MEANT = {
     "0.5\nngspice-39 v1.2 wrote /tmp/12/out.3": 0.5,
     "0.5\n*** done ***\n" + "*" * 60: 0.5,
     "*** misfit 0.5 ***": 0.5,
+    "**********\nf 0.5\n**********": 0.5,
+    "f = - 0.5": -0.5,
     "10%\r50%\r0.5": 0.5,
     "step 12 misfit -Infinity": -math.inf,
 }
@@ -54,6 +56,7 @@ UNCLEAR = [
     "step 12 misfit ********", "misfit ********", "********", "12********", "*** f ********",
     "1.5E+", "1.5e", "4.7k", "0x1F", "3/4", "1.5x10^-3", "1.5 x 10^-3", "1.5*10**-3", "(1+2j)",
     "1.2345.678", "-1.#IND", "12:30:45", "2024-01-05", "step 12 misfit NA", "misfit =",
+    "f=?", "wrote 3d.vtk", "wrote 0012.png",
 ]  # fmt: skip
 
 
@@ -70,7 +73,7 @@ def test_the_last_number(text, value):
 @pytest.mark.parametrize("line", UNCLEAR)
 def test_an_unclear_result_is_not_replaced_by_an_earlier_number(line):
     with pytest.raises(RuntimeError) as error:
-        read(f"step 11\n{line}\n")
+        read(f"{line}\nstep 11\n{line}\n")
     assert repr(line) in str(error.value)
 
 
