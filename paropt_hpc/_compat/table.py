@@ -123,6 +123,7 @@ OLD: dict[str, str | tuple[str, str]] = {
     "train.custom": "runs.user_code",
     "train.layers": ("_compat.networks", _TORCH),
     "train.layers:Dense": "train:Linear",
+    "train.loop:MEET_EVERY": "train.step:LOSS_SYNC_INTERVAL",
     "train.loss_scale": "exchange.loss_scale",
     "train.models": ("_compat.networks", _TORCH),
     "train.normalisation": ("_compat.normalisation", _NORM),
