@@ -18,9 +18,9 @@ def start(
     return self.iallreduce(buffer, op, algorithm, out)
 
 
-def neighbor_exchange(comm: Communicator, *args: Any, **kwargs: Any) -> None:
+def neighbor_exchange(comm: Communicator, *args: Any, **kwargs: Any) -> Any:
     """Call the method of this name."""
-    comm.neighbor_exchange(*args, **kwargs)
+    return comm.neighbor_exchange(*args, **kwargs)
 
 
 def neighbor_exchange_bytes(comm: Communicator, *args: Any, **kwargs: Any) -> Any:

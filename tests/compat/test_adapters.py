@@ -99,7 +99,7 @@ def test_a_model_and_a_trainer_with_the_old_methods(monkeypatch):
 
 def test_collectives_under_their_old_names():
     comm, x, out = SerialCommunicator(), np.array([1.0, 3.0]), np.empty(2)
-    collectives.neighbor_exchange(comm, x, topology.make("ring", 1), out=out)
+    assert collectives.neighbor_exchange(comm, x, topology.make("ring", 1), out=out) is out
     assert out.tolist() == [1, 3]
     compressor = TopK(0.5)
     compressor.start(2, x.dtype)
