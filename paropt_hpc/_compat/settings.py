@@ -150,7 +150,7 @@ class OldTables(Section):
 
 
 def upgrade(given: dict[str, Any]) -> dict[str, Any]:
-    """Return unchecked values in today's form, with one warning; errors are left to validation."""
+    """Return unchecked values in today's form, with warnings; errors are left to validation."""
     names = ("data", "model", "train", "strategy", "exchange", "compress")
     if not all(isinstance(given.get(name, {}), dict) for name in names):
         return given
@@ -162,8 +162,8 @@ def upgrade(given: dict[str, Any]) -> dict[str, Any]:
         if strategy.get("outer_momentum"):
             strategy.setdefault("heavy_ball", True)
     advice |= _drop_idle(values) | _keep_old_tables(values)
-    if advice:
-        warn(f"setting {', '.join(advice)}", "; ".join(dict.fromkeys(advice.values())))
+    for way in dict.fromkeys(advice.values()):
+        warn(f"setting {', '.join(key for key in advice if advice[key] == way)}", way)
     return values
 
 
