@@ -184,3 +184,32 @@ def improve_tours(
     distances: _Doubles, near: _Indices, kicks: int, key: int, tours: _Indices
 ) -> None: ...
 def ant_tours(attraction: _Doubles, near: _Indices, key: int, tours: _Indices) -> None: ...
+def block_select(
+    params: _T | None,
+    snapshot: _T | None,
+    common: _T | None,
+    residual: _T,
+    ahead: float,
+    code: tuple[int, int],
+    seed: int,
+    out: _Bytes,
+    /,
+) -> bool: ...
+def block_apply(
+    params: _T,
+    snapshot: _T,
+    common: _T,
+    residual: _T,
+    momentum: _T | None,
+    messages: list[_Bytes],
+    code: tuple[int, int],
+    rates: tuple[float, float, float, float],
+    /,
+) -> None: ...
+def block_add(dense: _T, messages: list[_Bytes], code: tuple[int, int], /) -> None: ...
+def block_pack(
+    positions: _I, values: _T, n: int, code: tuple[int, int], seed: int, out: _Bytes, /
+) -> None: ...
+def block_unpack(
+    message: _Bytes, n: int, code: tuple[int, int], positions: _I, values: _T, /
+) -> None: ...

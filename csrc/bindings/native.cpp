@@ -11,6 +11,7 @@
 #include <type_traits>
 
 #include "base/common.hpp"
+#include "block_sync.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -499,6 +500,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("validate_indices", &validate_indices, py::arg("data").noconvert(), py::arg("n"),
         py::arg("k"), py::arg("codec"));
   m.def("read_header", &read_header, py::arg("data").noconvert());
+  define_block_sync(m);
   define_population(m);
   m.def("crc32", &crc32, py::arg("data").noconvert());
 }

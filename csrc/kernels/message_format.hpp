@@ -57,4 +57,7 @@ struct HalfRange<BFloat16> {
   static constexpr std::uint32_t kBeyond = 0x7f7f8000, kLargest = 0x7f7f0000;
 };
 
+// Block records.
+constexpr std::size_t kSyncBlock = 4096;  // entries among which the largest are selected
+
 }  // namespace paropt

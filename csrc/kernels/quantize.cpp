@@ -114,6 +114,8 @@ std::uint64_t value_bytes(ValueType type, std::uint64_t count) {
 QuantizeCounts quantize(ValueType type, const float* values, float* residual, std::size_t count,
                         std::uint64_t seed, std::uint8_t* out) {
   const Job job = {type, values, residual, count, seed, out, out + scale_bytes(type, count)};
+  // Even a parallel region of one thread costs more than the values of a block record.
+  if (0 < count && count <= kBatch) return job.range(0, count);
   const std::size_t chunks = ceil_div(count, kChunk);
   std::size_t saturated = 0, nonfinite = 0;
   [[maybe_unused]] const int threads = threads_for_entries(count);

@@ -13,6 +13,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import old_members
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import backend, device
 
@@ -121,6 +122,7 @@ def to_bytes(name: str, data: Any) -> NDArray[np.uint8]:
     return data
 
 
+@old_members("bring")
 class Memory(Protocol):
     """The interface of the host's and a GPU's memory that kernels use."""
 
@@ -163,6 +165,7 @@ class Memory(Protocol):
         """Return the module that implements the kernels."""
 
 
+@old_members("bring")
 class _Host:
     """Memory of the host: NumPy arrays."""
 
@@ -206,6 +209,7 @@ class _Host:
         return backend.implementation(for_arrays=True)
 
 
+@old_members("bring")
 class _Device:
     """Memory of a GPU; new arrays are of the library of the array `like`."""
 

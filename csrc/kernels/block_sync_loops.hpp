@@ -1,0 +1,174 @@
+// The work of block_sync.cpp on one block; see foreach_isa.hpp.
+//
+// The formulas are written once, for V = float and for a vector of floats. Every product is rounded
+// before it is added, so both give the same bits.
+
+using Floats = float __attribute__((vector_size(16 << PAROPT_LEVEL)));
+using Keys = std::int32_t __attribute__((vector_size(sizeof(Floats))));
+using Words = std::uint32_t __attribute__((vector_size(sizeof(Floats))));
+using Halves = std::uint16_t __attribute__((vector_size(sizeof(Floats) / 2)));
+constexpr std::size_t kFloats = sizeof(Floats) / sizeof(float);
+
+template <class V, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE V read(const T* from) {
+  V x{};
+  if constexpr (std::is_same_v<T, float>) {
+    std::memcpy(&x, from, sizeof x);
+  } else if constexpr (std::is_same_v<V, float>) {
+    x = to_float(*from);
+  } else {
+    Halves halves;
+    std::memcpy(&halves, from, sizeof halves);
+    if constexpr (std::is_same_v<T, BFloat16>) {
+      return reinterpret_cast<V>(__builtin_convertvector(halves, Words) << 16);
+    }
+#if PAROPT_LEVEL == 2
+    x = _mm512_maskz_cvtph_ps(0xffff, reinterpret_cast<__m256i>(halves));
+#elif PAROPT_LEVEL == 1
+    x = _mm256_cvtph_ps(reinterpret_cast<__m128i>(halves));
+#else
+    for (std::size_t i = 0; i < kFloats; ++i) x[i] = to_float(from[i]);
+#endif
+  }
+  return x;
+}
+
+// The nearest bfloat16 is in the upper half of each word.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Words bfloat16_words(Floats x) {
+  const auto bits = reinterpret_cast<Words>(x);
+  return x == x ? bits + 0x7fff + (bits >> 16 & 1) : (bits & 0x80000000) | 0x7fc00000;
+}
+
+template <class T, class V>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void write(T* to, V x) {
+  if constexpr (std::is_same_v<T, float>) {
+    std::memcpy(to, &x, sizeof x);
+  } else if constexpr (std::is_same_v<V, float>) {
+    *to = rounded<T>(x);
+  } else {
+    Halves halves{};
+    if constexpr (std::is_same_v<T, BFloat16>) {
+      halves = __builtin_convertvector(bfloat16_words(x) >> 16, Halves);
+    } else {
+#if PAROPT_LEVEL == 2
+      halves =
+          reinterpret_cast<Halves>(_mm512_maskz_cvtps_ph(0xffff, x, _MM_FROUND_TO_NEAREST_INT));
+#elif PAROPT_LEVEL == 1
+      halves = reinterpret_cast<Halves>(_mm256_cvtps_ph(x, _MM_FROUND_TO_NEAREST_INT));
+#else
+      for (std::size_t i = 0; i < kFloats; ++i) halves[i] = rounded<T>(x[i]).bits;
+#endif
+    }
+    std::memcpy(to, &halves, sizeof halves);
+  }
+}
+
+// The parameters from which a rank continues, as T holds them.
+template <class T, class V>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE V anchor(V common, V residual, float ahead) {
+  const V exact = common - ahead * residual;
+  if constexpr (std::is_same_v<T, BFloat16> && !std::is_same_v<V, float>) {
+    return reinterpret_cast<V>(bfloat16_words(exact) & 0xffff0000);
+  }
+  T held[sizeof(V) / sizeof(float)];
+  write(held, exact);
+  return read<V>(held);
+}
+
+template <class V, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE V accumulate(const SyncArrays<T>& a, std::size_t i,
+                                                float ahead) {
+  V residual = read<V>(a.residual + i);
+  if (a.params == nullptr) return residual;
+  residual += anchor<T>(read<V>(a.common + i), residual, ahead) - read<V>(a.params + i);
+  write(a.residual + i, residual);
+  return residual;
+}
+
+// Add the change of the entries [i, end) to the residual; return its largest magnitude.
+template <class T>
+PAROPT_TARGET std::int32_t accumulate_block(const SyncArrays<T> a, std::size_t i, std::size_t end,
+                                            float ahead) {
+  Keys lanes{};
+  for (; i + kFloats <= end; i += kFloats) {
+    const Keys keys = reinterpret_cast<Keys>(accumulate<Floats>(a, i, ahead)) & 0x7fffffff;
+    lanes = keys > lanes ? keys : lanes;
+  }
+  std::int32_t largest = 0;
+  for (std::size_t j = 0; j < kFloats; ++j) largest = lanes[j] > largest ? lanes[j] : largest;
+  for (; i < end; ++i) largest = std::max(largest, magnitude(accumulate<float>(a, i, ahead)));
+  return largest;
+}
+
+template <class T>
+PAROPT_TARGET bool select_block(const SyncArrays<T>& a, std::size_t first, float ahead,
+                                const BlockRecord& record, std::uint64_t seed, std::int32_t& guess,
+                                std::uint8_t* out) {
+  const std::size_t n = record.n, k = record.k;
+  const std::int32_t largest = accumulate_block(a, first, first + n, ahead);
+  if (a.params != nullptr) {
+    stream_bytes(reinterpret_cast<std::uint8_t*>(a.snapshot + first),
+                 reinterpret_cast<const std::uint8_t*>(a.params + first), n * sizeof(T));
+  }
+  if (largest >= static_cast<std::int32_t>(FloatBits<float>::kInfinity)) {
+    std::fill_n(out, record.bytes, 0);
+    return false;
+  }
+  float* const residual = a.residual + first;
+  alignas(64) std::uint16_t positions[kPaddedBlock];
+  alignas(64) float values[kSyncBlock];
+  top_positions(residual, n, k, largest, guess, positions, Lookahead<T>(a, first + n));
+  for (std::size_t i = 0; i < k; ++i) values[i] = residual[positions[i]];
+  write_record(record, positions, values, seed, out);
+  for (std::size_t i = 0; i < k; ++i) residual[positions[i]] = values[i];
+  return true;
+}
+
+// Sum the records at `offset` of all messages, in their order; return whether all are valid.
+PAROPT_TARGET inline bool sum_records(const BlockMessages& messages, std::size_t offset,
+                                      const BlockRecord& record, float* sum) {
+  alignas(64) std::uint16_t positions[kPaddedBlock];
+  alignas(64) float values[kSyncBlock];
+  std::fill_n(sum, record.n, 0.0f);
+  for (const std::uint8_t* message : messages) {
+    if (!read_record(record, message + offset, positions, values)) return false;
+    for (std::size_t i = 0; i < record.k; ++i) sum[positions[i]] += values[i];
+  }
+  return true;
+}
+
+PAROPT_TARGET inline bool add_block(float* dense, const BlockMessages& messages, std::size_t offset,
+                                    const BlockRecord& record) {
+  alignas(64) float sum[kSyncBlock];
+  if (!sum_records(messages, offset, record, sum)) return false;
+  for (std::size_t i = 0; i < record.n; ++i) dense[i] += sum[i];
+  return true;
+}
+
+template <class V, class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void outer_step(const SyncArrays<T>& a, std::size_t i,
+                                                   const float* sum, const OuterRates& rates) {
+  V mean = rates.share * read<V>(sum);
+  if (a.momentum != nullptr) {
+    const V momentum = rates.momentum * read<V>(a.momentum + i) + mean;
+    write(a.momentum + i, momentum);
+    mean += rates.momentum * momentum;
+  }
+  const V common = read<V>(a.common + i) - rates.rate * mean;
+  const V progress = read<V>(a.params + i) - read<V>(a.snapshot + i);
+  const V params = anchor<T>(common, read<V>(a.residual + i), rates.ahead) + progress;
+  write(a.common + i, common);
+  write(a.params + i, params);
+}
+
+template <class T>
+PAROPT_TARGET bool apply_block(const SyncArrays<T> a, std::size_t first,
+                               const BlockMessages& messages, std::size_t offset,
+                               const BlockRecord record, const OuterRates rates) {
+  alignas(64) float sum[kSyncBlock];
+  if (!sum_records(messages, offset, record, sum)) return false;
+  std::size_t i = 0;
+  for (; i + kFloats <= record.n; i += kFloats) outer_step<Floats>(a, first + i, sum + i, rates);
+  for (; i < record.n; ++i) outer_step<float>(a, first + i, sum + i, rates);
+  return true;
+}

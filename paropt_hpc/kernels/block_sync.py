@@ -1,0 +1,187 @@
+"""The two fused passes of a synchronisation of parameters: `select` and `apply`.
+
+All ranks hold the same ``common`` parameters, and each a ``residual`` of changes that it has not
+sent yet, both in float32. A rank trains from its *anchor*, ``common - ahead * residual`` rounded to
+the dtype of the parameters. Changes are measured from the rounded anchor, so ``common`` keeps what
+is too small for 16 bits. Every product is rounded before it is added.
+
+Top-k is exact within each block of `BLOCK` entries, and ties go to the lowest index. All functions
+raise TypeError or ValueError for an array of the wrong dtype, length or layout.
+"""
+
+import functools
+import itertools
+from collections.abc import Sequence
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import ml_dtypes
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels import backend, reference_block_sync
+from paropt_hpc.kernels.memory import check_array, check_separate
+from paropt_hpc.kernels.quantize import ValueType
+from paropt_hpc.kernels.reference_block_sync import BLOCK, record_of
+
+__all__ = ["BLOCK", "Arrays", "Code", "Rates", "apply", "pack", "reselect", "select", "unpack"]
+
+_Bytes = NDArray[np.uint8]
+_FLOAT32, _UINT8 = (np.dtype(np.float32),), (np.dtype(np.uint8),)
+_PARAMS = (*_FLOAT32, np.dtype(np.float16), np.dtype(ml_dtypes.bfloat16))
+
+
+class Code(NamedTuple):
+    """How blocks are encoded; the size of a message depends on nothing else."""
+
+    #: entries that a whole block keeps, 0 to `BLOCK`; a shorter one keeps its share, rounded up
+    kept: int
+    #: any but float64
+    value_type: ValueType
+
+    def entries(self, n: int) -> int:
+        """Return how many of n entries are kept."""
+        return -(-n * self.kept // BLOCK)
+
+    def nbytes(self, n: int) -> int:
+        """Return the size of a message for n entries."""
+        return _nbytes(self, n)
+
+
+class Arrays(NamedTuple):
+    """Contiguous vectors of one length, which do not overlap."""
+
+    #: float32, float16 or bfloat16
+    params: Any
+    #: the parameters at the time of `select`, in their dtype
+    snapshot: Any
+    common: Any
+    residual: Any
+    #: None without outer momentum
+    momentum: Any = None
+
+
+class Rates(NamedTuple):
+    """The factors of `apply`."""
+
+    share: float
+    rate: float
+    momentum: float
+    ahead: float
+
+
+def select(arrays: Arrays, ahead: float, code: Code, out: _Bytes, seed: int = 0) -> bool:
+    """Encode the largest changes into the ``code.nbytes(n)`` bytes of `out`, in one pass.
+
+    ::
+
+        residual += anchor - params
+        snapshot = params
+        out = quantize(topk(residual))
+        residual -= decode(out)
+
+    `seed` is that of the random rounding of ``qsgd4``.
+
+    Returns
+    -------
+    bool
+        Whether the residual is finite. If not, `out` must not be applied.
+    """
+    _check(arrays)
+    _check_out(out, code, arrays.residual.size)
+    return bool(_kernels().block_select(*arrays[:4], ahead, code, seed % 2**64, out))
+
+
+def apply(arrays: Arrays, messages: Sequence[_Bytes], code: Code, rates: Rates) -> None:
+    """Apply the messages of all ranks in one pass, and keep the progress since `select`.
+
+    ::
+
+        mean = share * sum(decode(messages))
+        momentum = mu * momentum + mean;  mean += mu * momentum       if there is a momentum
+        common -= rate * mean
+        params = anchor + (params - snapshot)
+
+    Raises
+    ------
+    MessageError
+        A message is invalid; other blocks than the damaged one may have been applied.
+    """
+    _check(arrays)
+    _check_messages(messages, code, arrays.residual.size)
+    _kernels().block_apply(*arrays, list(messages), code, rates)
+
+
+def reselect(
+    residual: NDArray[np.float32],
+    messages: Sequence[_Bytes],
+    code: Code,
+    out_code: Code,
+    out: _Bytes,
+    seed: int = 0,
+) -> bool:
+    """Add messages to the residual, and move its largest entries to `out`, as `select` does."""
+    check_array("residual", residual, _FLOAT32, writable=True)
+    _check_messages(messages, code, residual.size)
+    _check_out(out, out_code, residual.size)
+    _kernels().block_add(residual, list(messages), code)
+    return bool(_kernels().block_select(None, None, None, residual, 0, out_code, seed % 2**64, out))
+
+
+def pack(
+    positions: NDArray[np.uint16],
+    values: NDArray[np.float32],
+    n: int,
+    code: Code,
+    out: _Bytes,
+    seed: int = 0,
+) -> None:
+    """Encode entries that were selected elsewhere, such as on a GPU, as `select` would.
+
+    `positions` are within their blocks, and ascend in each. `values` become their rounding errors.
+    """
+    _check_out(out, code, n)
+    check_array("positions", positions, (np.dtype(np.uint16),), length=code.entries(n))
+    check_array("values", values, _FLOAT32, writable=True, length=code.entries(n))
+    _kernels().block_pack(positions, values, n, code, seed % 2**64, out)
+
+
+def unpack(message: _Bytes, n: int, code: Code) -> tuple[NDArray[np.uint16], NDArray[np.float32]]:
+    """Return the positions within their blocks and the values; raise MessageError if invalid."""
+    _check_messages([message], code, n)
+    positions, values = np.empty(code.entries(n), np.uint16), np.empty(code.entries(n), np.float32)
+    _kernels().block_unpack(message, n, code, positions, values)
+    return positions, values
+
+
+@functools.lru_cache(maxsize=4096)
+def _nbytes(code: Code, n: int) -> int:
+    if not 0 <= code.kept <= BLOCK or code.value_type == ValueType.FLOAT64:
+        raise ValueError(f"a block keeps 0 to {BLOCK} entries, of any type but float64, got {code}")
+    return n // BLOCK * record_of(BLOCK, code).nbytes + record_of(n % BLOCK, code).nbytes
+
+
+def _kernels() -> ModuleType:
+    return reference_block_sync if backend.name() == "reference" else backend.implementation()
+
+
+def _check(arrays: Arrays) -> None:
+    check_array("params", arrays.params, _PARAMS, writable=True)
+    named = list(zip(arrays._fields, arrays[: 4 if arrays.momentum is None else 5], strict=False))
+    for name, array in named[1:]:
+        dtypes = (arrays.params.dtype,) if name == "snapshot" else _FLOAT32
+        check_array(name, array, dtypes, writable=True, length=arrays.params.size)
+    for one, other in itertools.combinations(named, 2):
+        check_separate(*one, *other)
+
+
+def _check_out(out: _Bytes, code: Code, n: int) -> None:
+    check_array("out", out, _UINT8, writable=True, length=code.nbytes(n))
+
+
+def _check_messages(messages: Sequence[_Bytes], code: Code, n: int) -> None:
+    for message in messages:
+        check_array("message", message, _UINT8)
+        if message.size != code.nbytes(n):
+            raise MessageError(f"{n} entries must take {code.nbytes(n)} bytes, got {message.size}")
