@@ -2,7 +2,7 @@
 
 mpiexec -n 2 python examples/gpt.py 400
 
-The ranks synchronise after every second step, as over a slow network. The argument is the
+The ranks synchronise half of the model in each step, as over a slow network. The argument is the
 number of steps.
 """
 
@@ -15,8 +15,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from paropt_hpc.torch.muon import muon_and_adamw
-from paropt_hpc.torch.periodic_sync import PeriodicSync
+from paropt_hpc.torch import MuonAdamW, PeriodicSync
 
 LENGTH, WIDTH = 64, 96  # characters, which are bytes
 
@@ -45,8 +44,8 @@ def main(steps):
     dist.init_process_group("paropt")
     torch.manual_seed(0)
     model = GPT()
-    optimizers = muon_and_adamw(model, lr=0.02)
-    sync = PeriodicSync(model, optimizers, local_steps=2, total_steps=steps)
+    optimizer = MuonAdamW(model, lr=0.02)
+    sync = PeriodicSync(model, optimizer, local_steps=2, total_steps=steps)
     sources = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     lines = [line for path in sources for line in path.read_bytes().splitlines()]
     text = b"\n".join(line for line in lines if not line.startswith(b" " * 13))
@@ -58,12 +57,11 @@ def main(steps):
         loss = cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
         model.zero_grad()
         loss.backward()
-        for optimizer in optimizers:
-            optimizer.step()
+        optimizer.step()
         sync.step()
         if dist.get_rank() == 0 and (step + 1) % 100 == 0:
             print(f"step {step + 1}, loss {loss:.2f}", flush=True)
-    sync.synchronise()
+    sync.synchronize()
     if dist.get_rank() == 0:
         print(write(model, "def "))
     dist.destroy_process_group()

@@ -1,7 +1,7 @@
 import torch
 import torch.distributed as dist
 
-from paropt_hpc.torch.periodic_sync import PeriodicSync
+from paropt_hpc.torch import PeriodicSync
 
 dist.init_process_group("paropt")
 torch.set_num_threads(1)
@@ -18,8 +18,8 @@ for _ in range(steps):
     loss = torch.nn.functional.mse_loss(model(x), x[:, :3].sum(dim=1, keepdim=True))
     loss.backward()
     optimizer.step()
-    sync.step()  # every fourth time the ranks synchronise
-sync.synchronise()  # before the model is evaluated or saved
+    sync.step()  # sends a quarter of the model's changes, in the background
+sync.synchronize()  # before the model is evaluated or saved
 if dist.get_rank() == 0:
     print(f"{dist.get_world_size()} ranks, loss {loss.item():.2f}")
 dist.destroy_process_group()

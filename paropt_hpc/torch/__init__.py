@@ -1,4 +1,32 @@
-"""PyTorch support: ``torch.distributed.init_process_group("paropt")``.
+"""PyTorch support: ``torch.distributed.init_process_group("paropt")``, and `PeriodicSync`.
 
-``import torch`` loads :mod:`paropt_hpc.torch.autoload`: a script need not import this package.
+``import torch`` loads :mod:`paropt_hpc.torch.autoload`, and with it this package. So its names are
+imported only when they are asked for.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+__all__ = ["Muon", "MuonAdamW", "PeriodicSync", "largest_changes", "muon_and_adamw", "node_group"]
+
+_MODULES = {
+    "Muon": "muon",
+    "MuonAdamW": "muon",
+    "muon_and_adamw": "muon",
+    "PeriodicSync": "periodic_sync",
+    "largest_changes": "periodic_sync",
+    "node_group": "periodic_sync",
+}
+
+if TYPE_CHECKING:
+    from paropt_hpc.torch.muon import Muon, MuonAdamW, muon_and_adamw
+    from paropt_hpc.torch.periodic_sync import PeriodicSync, largest_changes, node_group
+else:
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *_MODULES]

@@ -1,13 +1,17 @@
 """Muon for the matrices of a model, AdamW for everything else."""
 
 from collections.abc import Callable, Iterable
+from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import AdamW, Optimizer
+from torch.optim.adamw import adamw as adamw_update
 
-__all__ = ["Muon", "muon_and_adamw"]
+from paropt_hpc.errors import ConfigError
+
+__all__ = ["Muon", "MuonAdamW", "muon_and_adamw"]
 
 _QUINTIC = (3.4445, -4.7750, 2.0315)
 _ITERATIONS = 5
@@ -37,10 +41,9 @@ def muon_and_adamw(
     Returns
     -------
     list of torch.optim.Optimizer
-        An optimizer without parameters is left out. `PeriodicSync` takes the list.
+        An optimizer without parameters is left out. `MuonAdamW` is both in one.
     """
-    embedded = {module.weight for module in model.modules() if isinstance(module, _EMBEDDINGS)}
-    matrices = {*_weights(model)[:-1]} - embedded
+    matrices = _hidden_matrices(model)
     params = [param for param in model.parameters() if param.requires_grad]
     hidden = [param for param in params if param in matrices]
     others = [param for param in params if param not in matrices]
@@ -50,6 +53,11 @@ def muon_and_adamw(
     if others:
         optimizers.append(AdamW(others, lr, betas=betas, weight_decay=weight_decay))
     return optimizers
+
+
+def _hidden_matrices(model: nn.Module) -> set[Tensor]:
+    embedded = {module.weight for module in model.modules() if isinstance(module, _EMBEDDINGS)}
+    return {weight for weight in _weights(model)[:-1] if weight not in embedded}
 
 
 def _weights(model: nn.Module) -> list[nn.Parameter]:
@@ -69,8 +77,7 @@ class Muon(Optimizer):
     :math:`O` gives steps as large as those of AdamW [2]_.
 
     Unlike ``torch.optim.Muon`` it takes convolution kernels, as matrices with one row per output
-    channel. On CPUs it computes in the dtype of the parameters, since many CPUs only emulate
-    bfloat16.
+    channel. On CPUs it computes in float32 or float64, since many CPUs only emulate bfloat16.
 
     Parameters
     ----------
@@ -105,26 +112,138 @@ class Muon(Optimizer):
         loss = None if closure is None else closure()
         with torch.no_grad():
             for group in self.param_groups:
-                settings = {name: group[name] for name in self.defaults}
-                for param in group["params"]:
-                    if param.grad is not None:
-                        self._move(param, **settings)
+                _muon_step(group, self.state)
         return loss
 
-    def _move(self, param: Tensor, lr: float, momentum: float, weight_decay: float) -> None:
-        state = self.state[param]
+
+class MuonAdamW(Optimizer):
+    """One optimizer: `Muon` for the hidden matrices of a model, AdamW for its other parameters.
+
+    It splits them as `muon_and_adamw` does and takes the same steps. Each of its parameter groups
+    has an ``"algorithm"``, by default ``"adamw"``.
+
+    Parameters
+    ----------
+    model : torch.nn.Module
+        Its frozen parameters are left out.
+    lr, betas, eps, weight_decay
+        See ``torch.optim.AdamW``.
+    momentum : float
+        Of Muon.
+    muon, adamw : str or iterable of str
+        Parameters or layers that get this algorithm, by names with wildcards, such as
+        ``"*.experts"``. If both name a parameter, it gets AdamW.
+
+    Raises
+    ------
+    ConfigError
+        A name matches no parameter that the algorithm can train.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        lr: float = 1e-3,
+        *,
+        betas: tuple[float, float] = (0.9, 0.99),
+        eps: float = 1e-8,
+        weight_decay: float = 0.1,
+        momentum: float = 0.95,
+        muon: str | Iterable[str] = (),
+        adamw: str | Iterable[str] = (),
+    ) -> None:
+        if not isinstance(model, nn.Module):
+            raise TypeError(
+                f"MuonAdamW takes the model, not its parameters, got {type(model).__name__}"
+            )
+        if not (min(lr, eps, weight_decay, momentum, *betas) >= 0 and max(momentum, *betas) < 1):
+            raise ConfigError(
+                "settings must be at least 0, and betas and momentum below 1, got "
+                f"{lr=}, {betas=}, {eps=}, {weight_decay=}, {momentum=}"
+            )
+        hidden = (_hidden_matrices(model) | _matching(model, muon, 2)) - _matching(model, adamw, 0)
+        groups: dict[str, list[tuple[str, Tensor]]] = {"muon": [], "adamw": []}
+        for name, param in model.named_parameters():
+            if param.requires_grad:
+                groups["muon" if param in hidden else "adamw"].append((name, param))
+        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
+        super().__init__(
+            [{"params": named, "algorithm": name} for name, named in groups.items() if named],
+            defaults | {"momentum": momentum, "algorithm": "adamw"},
+        )
+
+    @property
+    def split(self) -> dict[str, str]:
+        """The algorithm of each parameter, by its name: ``"muon"`` or ``"adamw"``."""
+        return {
+            name: group["algorithm"] for group in self.param_groups for name in group["param_names"]
+        }
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Take a step; return the result of `closure`, which recomputes the gradients."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        with torch.no_grad():
+            for group in self.param_groups:
+                {"muon": _muon_step, "adamw": _adamw_step}[group["algorithm"]](group, self.state)
+        return loss
+
+
+def _matching(model: nn.Module, patterns: str | Iterable[str], min_ndim: int) -> set[Tensor]:
+    named = model.named_parameters(remove_duplicate=False)
+    fitting = {
+        name: param for name, param in named if param.requires_grad and param.ndim >= min_ndim
+    }
+    found: set[Tensor] = set()
+    for pattern in [patterns] if isinstance(patterns, str) else patterns:
+        names = [name for name in fitting if fnmatchcase(f"{name}.", f"{pattern}.*")]
+        if not names:
+            raise ConfigError(
+                f"{pattern!r} matches no trained {'matrix' if min_ndim else 'parameter'}; their "
+                f"names are such as {', '.join(list(fitting)[-3:])}"
+            )
+        found.update(fitting[name] for name in names)
+    return found
+
+
+def _muon_step(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
+    lr, momentum = group["lr"], group["momentum"]
+    for param in (param for param in group["params"] if param.grad is not None):
+        state = states[param]
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(param)
         mean = state["momentum_buffer"].lerp_(param.grad, 1 - momentum)
         update = orthogonal(param.grad.lerp(mean, momentum).flatten(1))
         size = 0.2 * max(update.shape) ** 0.5
-        param.mul_(1 - lr * weight_decay).add_(update.view_as(param), alpha=-lr * size)
+        param.mul_(1 - lr * group["weight_decay"]).add_(update.view_as(param), alpha=-lr * size)
+
+
+def _adamw_step(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
+    params = [param for param in group["params"] if param.grad is not None]
+    for param in params:
+        if not states[param]:
+            moments = {name: torch.zeros_like(param) for name in ("exp_avg", "exp_avg_sq")}
+            states[param] = {"step": torch.zeros((), dtype=torch.float32, device="cpu"), **moments}
+    adamw_update(
+        params,
+        [param.grad for param in params],
+        [states[param]["exp_avg"] for param in params],
+        [states[param]["exp_avg_sq"] for param in params],
+        [],
+        [states[param]["step"] for param in params],
+        amsgrad=False,
+        maximize=False,
+        beta1=group["betas"][0],
+        beta2=group["betas"][1],
+        **{name: group[name] for name in ("lr", "eps", "weight_decay")},
+    )
 
 
 def orthogonal(matrix: Tensor) -> Tensor:
     """Approximate the orthogonal factor of a matrix: all singular values become about 1."""
     a, b, c = _QUINTIC
     x = matrix.bfloat16() if matrix.is_cuda else matrix
+    x = x.float() if x.is_cpu and x.element_size() == 2 else x
     x = x.mT if x.size(0) > x.size(1) else x
     x = x / x.norm().clamp(min=1e-7)
     for _ in range(_ITERATIONS):

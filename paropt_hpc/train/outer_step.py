@@ -46,15 +46,8 @@ class OuterStep:
     def __init__(
         self, exchange: Exchange, outer_momentum: float = 0.0, outer_lr: float = 1.0
     ) -> None:
-        if not 0.0 <= outer_momentum < 1.0:
-            raise ConfigError(f"outer_momentum must be in [0, 1), got {outer_momentum}")
-        if not outer_lr > 0:
-            raise ConfigError(f"outer_lr must be above 0, got {outer_lr}")
-        if exchange.may_overflow:
-            raise ConfigError(
-                "float16 skips steps to find its loss scale, which ranks that train alone cannot "
-                "do; exchange their changes in bfloat16"
-            )
+        check_outer_rates(outer_momentum, outer_lr)
+        check_exchange(exchange)
         self.exchange = exchange
         self.outer_momentum = outer_momentum
         self.outer_lr = outer_lr
@@ -82,12 +75,7 @@ class OuterStep:
             namespace(params).subtract(self.common, params, out=change)
             self._add_unsent(change)
         self.anticipated = 0.0
-        for bucket in self.exchange.buckets:
-            self.exchange.send(change, bucket)
-        if not self.exchange.finish(change, check=True):
-            raise on_every_rank(
-                DivergenceError("parameters are no longer finite; try a lower learning rate")
-            )
+        average_changes(self.exchange, change)
         if self._momentum is not None:
             self._momentum *= self.outer_momentum
             self._momentum += change
@@ -127,3 +115,35 @@ class OuterStep:
         self.exchange.load_state_dict(state.get("exchange", {}))
         if self._momentum is not None:
             self._momentum[:] = state["momentum"]
+
+
+def check_outer_rates(outer_momentum: float, outer_lr: float) -> None:
+    """Raise ConfigError for a value out of its range."""
+    if not 0.0 <= outer_momentum < 1.0:
+        raise ConfigError(f"outer_momentum must be in [0, 1), got {outer_momentum}")
+    if not outer_lr > 0:
+        raise ConfigError(f"outer_lr must be above 0, got {outer_lr}")
+
+
+def check_exchange(exchange: Exchange) -> None:
+    """Raise ConfigError for an exchange that cannot average changes of parameters."""
+    if exchange.may_overflow:
+        raise ConfigError(
+            "float16 skips steps to find its loss scale, which ranks that train alone cannot "
+            "do; exchange their changes in bfloat16"
+        )
+
+
+def average_changes(exchange: Exchange, change: Array) -> None:
+    """Replace a change by the mean of all ranks, or raise `divergence`; collective."""
+    for bucket in exchange.buckets:
+        exchange.send(change, bucket)
+    if not exchange.finish(change, check=True):
+        raise divergence()
+
+
+def divergence() -> Exception:
+    """Return the error that every rank raises for a NaN or an infinity in the parameters."""
+    return on_every_rank(
+        DivergenceError("parameters are no longer finite; try a lower learning rate")
+    )

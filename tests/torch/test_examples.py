@@ -13,6 +13,8 @@ import pytest
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_cnn_reads_digits(start, tmp_path):
     picture = tmp_path / "digits.png"

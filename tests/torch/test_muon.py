@@ -4,9 +4,11 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from regression import error, network, vector
 from torch import nn
 
-from paropt_hpc.torch.muon import Muon, muon_and_adamw, orthogonal
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.muon import Muon, MuonAdamW, muon_and_adamw, orthogonal
 
 
 @given(st.integers(1, 40), st.integers(1, 40), st.integers(0, 99), st.floats(1e-3, 1e3))
@@ -89,3 +91,29 @@ def test_it_learns_images():
 def test_vectors_are_refused():
     with pytest.raises(ValueError, match=r"takes matrices, got a parameter of shape \(3,\)"):
         Muon([nn.Parameter(torch.zeros(3))])
+
+
+def test_one_optimizer_takes_the_steps_of_the_two_also_after_loading():
+    results = []
+    for make in (muon_and_adamw, lambda model, lr: [MuonAdamW(model, lr)]):
+        model = network(width=12)
+        optimizers = make(model, 0.01)
+        for step in range(3):
+            error(model, step).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.load_state_dict(optimizer.state_dict())
+        results.append(vector(model))
+    assert torch.equal(*results)
+
+
+def test_the_split_can_be_seen_and_changed():
+    def with_muon(**names):
+        return [
+            name for name, kind in MuonAdamW(network(), **names).split.items() if kind == "muon"
+        ]
+
+    assert with_muon() == ["0.weight", "2.weight"]
+    assert with_muon(muon="4", adamw=["0.w*"]) == ["2.weight", "4.weight"]
+    with pytest.raises(ConfigError, match=r"'\*\.bias' matches no trained matrix"):
+        with_muon(muon="*.bias")

@@ -136,7 +136,7 @@ def test_unsent_changes_stay_in_the_residual(rank):
     expected = mean(trained(model))
     for _ in range(2):
         sync.step()
-    sync.synchronise()
+    sync.synchronise(flush=False)
     residual = sync.state_dict()[f"rank{rank}"]["outer"]["exchange"]["compressor"]["residual"]
     assert residual.any()
     torch.testing.assert_close(trained(model) - mean(residual), expected, rtol=0, atol=1e-6)
@@ -284,6 +284,9 @@ def test_works_on_a_group_of_gloo(rank):
         ({"local_steps": 0}, "local_steps"),
         ({"outer_momentum": 1}, "outer_momentum"),
         ({"outer_lr": 0}, "outer_lr"),
+        ({"density": 0}, "density must be"),
+        ({"values": "two"}, "values must be"),
+        ({"density": 0.1, "exchange": Dense}, "no effect"),
         ({"total_steps": 0}, "total_steps"),
         ({"exchange": lambda comm: Dense(comm, "float16")}, "in bfloat16"),
     ],
@@ -303,8 +306,8 @@ def test_a_short_run_causes_a_warning(rank, caplog, steps, late):
 def test_unsuitable_models_are_refused():
     model = nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters())
-    with pytest.raises(ConfigError, match="bfloat16"):
-        PeriodicSync(model.bfloat16(), optimizer)
+    with pytest.raises(ConfigError, match="complex64"):
+        PeriodicSync(model.to(torch.complex64), optimizer)
 
 
 def test_whole_gradients_between_nodes_are_refused(size, monkeypatch):
@@ -331,5 +334,6 @@ def test_errors_during_training(rank):
     model.layers[-1].requires_grad_(False)
     if rank == 1:
         nn.init.constant_(model.head.bias, torch.nan)
+    sync.step()  # the others learn it when this message arrives
     with pytest.raises(DivergenceError, match="learning rate"):
         sync.step()

@@ -1,0 +1,264 @@
+"""The class that replaces ``DistributedDataParallel`` on a slow network."""
+
+import contextlib
+import math
+import os
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.checkpoint.stateful import Stateful
+from torch.optim import Optimizer
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import CollectiveTimeout, DataError, RankFailed, on_every_rank
+from paropt_hpc.exchange import Exchange
+from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
+from paropt_hpc.torch.periodic_sync.start import start
+from paropt_hpc.torch.periodic_sync.state import resuming
+from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
+from paropt_hpc.torch.periodic_sync.state.record import Records
+from paropt_hpc.torch.periodic_sync.steps import Steps
+from paropt_hpc.torch.periodic_sync.tensors import local
+from paropt_hpc.torch.process_group import paropt_group
+from paropt_hpc.torch.work import as_torch
+from paropt_hpc.train.outer_step import divergence
+
+
+class PeriodicSync:
+    """Let the ranks train alone, and exchange the largest changes of their parameters meanwhile.
+
+    Each `step` sends the changes of another part of the model. They travel while the next step
+    computes and are applied at its end, so results never depend on timing. What is not sent stays
+    in a residual and is sent later.
+
+    At the start all ranks copy from rank 0 what differs. The state of the optimizer stays local. A
+    single rank trains as without this class.
+
+    Parameters
+    ----------
+    model : torch.nn.Module
+        In float32, bfloat16, float16, float64 or several of them, on any device. The ranks of a
+        ``DistributedDataParallel`` or ``fully_shard`` over `node_group` train as one.
+    optimizer : torch.optim.Optimizer or sequence of them
+        All optimizers of the model, of any type.
+    local_steps : int
+        Steps of a round, in which every parameter is synchronised once.
+    density : float
+        Share of the changes that is sent, the largest in each block of 4,096. A model of fewer
+        entries is sent whole.
+    values : {"two_bit", "sign", "qsgd4", "int8", "bfloat16", "float16", "float32"}
+        How they are sent.
+    exchange : callable, optional
+        Returns an exchange for a communicator, as ``paropt_hpc.exchange.Dense`` does. It replaces
+        streaming, `density` and `values`: at the end of each round it averages the changes of the
+        whole model, on the host, while training waits.
+    outer_momentum, outer_lr : float
+        Of the common parameters; with 0 and 1 they move by the mean change of the ranks. The
+        default rate is 1. For streaming without momentum it grows from 4 ranks on, to 1.5 at 9.
+    total_steps : int, optional
+        Steps of the whole run. With it rank 0 warns at the start if changes are sent too late for a
+        run of this length.
+    group : torch.distributed.ProcessGroup, optional
+        The ranks that train together. Default: all ranks. If it has another backend, a group of the
+        backend paropt is created for the same ranks.
+    state_device : str or torch.device, optional
+        Holds the state, 9 bytes for each trained entry. Default: the device of the parameters if it
+        has room, else the host.
+    save_frozen : bool, optional
+        Whether checkpoints hold frozen parameters that have not changed. Default: unless they are
+        more than two thirds of the model, as with LoRA.
+
+    Attributes
+    ----------
+    steps : int
+        Calls of `step` on this rank, those before a checkpoint included.
+    bytes_sent : int
+        Sent by this rank to the ranks it exchanges with, after the start.
+    seconds_waited : float
+        Time for which this rank has waited for them.
+
+    Examples
+    --------
+    .. code-block:: python
+
+        sync = PeriodicSync(model, optimizer)
+        for x, y in batches:
+            optimizer.zero_grad()
+            loss(model(x), y).backward()
+            optimizer.step()
+            sync.step()
+        sync.synchronize()
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: Optimizer | Iterable[Optimizer],
+        *,
+        local_steps: int = 4,
+        density: float = DENSITY,
+        values: str | None = VALUES,
+        exchange: Callable[[Communicator], Exchange] | None = None,
+        outer_momentum: float = 0.0,
+        outer_lr: float | None = None,
+        total_steps: int | None = None,
+        group: dist.ProcessGroup | None = None,
+        state_device: str | torch.device | None = None,
+        save_frozen: bool | None = None,
+    ) -> None:
+        arguments = Arguments(
+            local_steps, density, values, exchange, outer_momentum, outer_lr, total_steps
+        )
+        arguments.check()
+        self.local_steps, self.steps = local_steps, 0
+        self.bytes_sent, self.seconds_waited = 0, 0.0
+        self._ranks = paropt_group(group)
+        optimizers = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
+        self._replica = Replica(model, optimizers)
+        with self._working():
+            self._team, self._rounds = start(
+                self._everybody(), self._replica, arguments, state_device
+            )
+        self._watcher = self._rounds and Steps(optimizers, self._rounds)
+        self._records = Records(self._replica, self._team, self._rounds, arguments, save_frozen)
+        self._layout = Layout(self._records, self._rounds)
+
+    def step(self) -> None:
+        """Call it after each step of the optimizers, also after a skipped one; collective.
+
+        Raises
+        ------
+        DivergenceError
+            On every rank, within a round after a parameter of any has become NaN or infinite.
+        """
+        with self._working(trains=True), self._as_team():
+            self.steps += 1
+            if self._rounds and self._watcher:
+                self._watcher.count()
+                self._rounds.step(math.ceil(self.local_steps))
+            elif self.steps % self.local_steps < 1:
+                self._check_alone()
+
+    def synchronize(self, *, flush: bool | None = None) -> None:
+        """Give all ranks the same parameters and buffers; collective.
+
+        Call it before you evaluate or export the model, and after the last step. A rank with fewer
+        batches calls it early, and takes part until the others have called it too.
+
+        Parameters
+        ----------
+        flush : bool, optional
+            Whether to send the residuals as well, at a byte for each entry; the same on all ranks.
+            Default: during the first ``10 * local_steps / density`` steps, while they hold much of
+            what was learnt.
+        """
+        with self._working():
+            with self._as_team():
+                if self._rounds and self._watcher:
+                    self._rounds.synchronize(flush)
+                else:
+                    self._check_alone()
+            self._team.equalize(self._replica.untrained())
+        if self._watcher and not self.steps:
+            self._watcher.warn_beyond(1)
+
+    def synchronise(self, *, flush: bool | None = None) -> None:
+        """Call `synchronize`."""
+        self.synchronize(flush=flush)
+
+    def save(self, folder: str | os.PathLike[str], **others: Stateful) -> None:
+        """Write a checkpoint, atomically, at any step and without changing the run; collective.
+
+        It replaces the one in `folder`, and holds model, optimizers and PyTorch's random state of
+        every rank. `others` are further objects with a ``state_dict``, such as ``scheduler=``.
+        """
+        with self._working():
+            with self._team.comm.raise_on_all_ranks():
+                if self._rounds:
+                    self._rounds.check_all_save()
+            resuming.save(self._everybody(), self._records, Path(folder), self.steps, others)
+
+    def load(
+        self, folder: str | os.PathLike[str], *, missing_ok: bool = False, **others: Stateful
+    ) -> int:
+        """Resume from a folder of `save` or of ``torch.distributed.checkpoint``; collective.
+
+        The same ranks continue to the bit. Fewer or more start from the model with all unsent
+        changes applied, each with the optimizers and the `others` of a saved rank.
+
+        Returns
+        -------
+        int
+            `steps`, which stays as it is if there is no checkpoint and `missing_ok` is set.
+
+        Raises
+        ------
+        DataError
+            The checkpoint is missing, damaged or of another model; nothing has changed.
+        """
+        with self._working():
+            steps = resuming.load(self._everybody(), self._records, Path(folder), others)
+        if steps is not None:
+            self.steps = steps
+        elif not missing_ok:
+            raise on_every_rank(
+                DataError(f"{folder} has no checkpoint; pass missing_ok=True to start without one")
+            )
+        return self.steps
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank with model and optimizers; later steps do not change it."""
+        with self._working():
+            return self._layout.arrange(
+                self._records.collect(self.steps, lasting=True), self._ranks.rank()
+            )
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a state that the same rank of as many has saved; every rank loads its own."""
+        with self._working():
+            record = self._records.check(
+                record_of(state, self._ranks.rank(), roles=self._team.roles)
+            )
+            self._records.restore(record)
+        self.steps = record["steps"]
+
+    def _everybody(self) -> Communicator:
+        """Return the communicator of the group, once the user's collectives on it have ended."""
+        self._ranks.sequence.run(lambda: None)
+        return self._ranks.comm
+
+    @contextlib.contextmanager
+    def _working(self, *, trains: bool = False) -> Iterator[None]:
+        # Tensors that are made during an evaluation must be writable afterwards.
+        with torch.inference_mode(False), torch.no_grad():
+            self._replica.prepare(trains=trains)
+            try:
+                yield
+            except (CollectiveTimeout, RankFailed) as error:
+                raise as_torch(error) from error
+
+    @contextlib.contextmanager
+    def _as_team(self) -> Iterator[None]:
+        """Share the errors and the new parameters of the block with the ranks of the team."""
+        team, rounds = self._team, self._rounds
+        team.check_equal()
+        with team.comm.raise_on_all_ranks() if team.comm.size > 1 else contextlib.nullcontext():
+            yield
+        team.follow(rounds.rule.written if rounds else set())
+        if rounds:
+            self.bytes_sent += rounds.bytes_sent
+            self.seconds_waited += rounds.seconds_waited
+            rounds.bytes_sent, rounds.seconds_waited = 0, 0.0
+            rounds.rule.written.clear()
+
+    def _check_alone(self) -> None:
+        """Look for divergence where no exchange does."""
+        if self._team.count == 1:
+            tensors = filter(torch.numel, map(local, self._replica.params))
+            if not all(bound.isfinite() for tensor in tensors for bound in tensor.aminmax()):
+                raise divergence()

@@ -1,0 +1,126 @@
+"""Who exchanges with whom.
+
+A *team* is the ranks that train as one, by DDP or FSDP2; by default each rank is its own. *Peers*
+are the ranks that exchange changes: the first of each team, or those that hold the same shard.
+"""
+
+import functools
+from collections.abc import Mapping
+
+import numpy as np
+import torch.distributed as dist
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.torch.creation import interrupt_at_exit
+from paropt_hpc.torch.periodic_sync import tensors
+from paropt_hpc.torch.periodic_sync.edits import Sample
+from paropt_hpc.torch.periodic_sync.link import Link
+from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.process_group import paropt_group
+
+FOLLOWER = -1
+"""The role of a rank that copies the first of its team; that of any other is its shard."""
+
+
+def node_group() -> dist.ProcessGroup:
+    """Return the process group of all ranks on the node of this rank.
+
+    Collective over all ranks. With an emulated link every rank counts as a node.
+    """
+    comm = paropt_group().comm
+    nodes = comm.allgather_bytes(np.array(comm.node_ranks).view(np.uint8))
+    members = sorted({tuple(node.view(int).tolist()) for node in nodes})
+    group, _ = dist.new_subgroups_by_enumeration(members)
+    return group
+
+
+class Team:
+    """The place of this rank among all ranks; creation and methods are collective.
+
+    Attributes
+    ----------
+    comm, peers : Communicator
+        The ranks of this team, and those with the same place in all teams.
+    number, count : int
+        Of this team, and of all teams.
+    role : int
+    roles : list of int
+        Of this rank, and of all.
+    link : Link or None
+        To the peers; None if this rank exchanges nothing.
+    """
+
+    def __init__(self, everybody: Communicator, replica: Replica) -> None:
+        group = replica.group
+        members = [dist.get_rank()] if group is None else dist.get_process_group_ranks(group)
+        own = members[0], members.index(dist.get_rank()), len(members)
+        firsts, places, sizes = zip(
+            *everybody.gather_vectors(own).astype(int).tolist(), strict=True
+        )
+        _check_teams(everybody, replica, firsts, sizes)
+        self.number, self.count = sorted(set(firsts)).index(members[0]), len(set(firsts))
+        self.roles = [place if replica.sharded or place == 0 else FOLLOWER for place in places]
+        self.role = self.roles[everybody.rank]
+        self.comm, self.peers = _split(everybody, firsts, places), _split(everybody, places, firsts)
+        self.link = _link(self.peers) if self.role != FOLLOWER and self.count > 1 else None
+        self.comm.timeout = self.peers.timeout = everybody.timeout
+        self._replica, self._sample = replica, Sample(replica.params)
+        self._follows = self.comm.size > 1 and self.count > 1 and not replica.sharded
+
+    def check_equal(self) -> None:
+        """Raise ConfigError if the ranks of a team under DDP have trained apart."""
+        if self.comm.size == 1 or self._replica.sharded:
+            return
+        if len(set(self.comm.gather_scalars(tensors.checksum(self._sample.take())))) > 1:
+            raise ConfigError(
+                "the ranks of one DistributedDataParallel have different parameters; run the last "
+                "backward pass of a step outside no_sync(), and load weights on all of them"
+            )
+
+    def follow(self, written: set[int]) -> None:
+        """Copy the trained tensors that the first rank has `written`, through DDP's group."""
+        if self._follows:
+            params = self._replica.params
+            mask = np.array([number in written for number in range(len(params))], np.uint8)
+            self.comm.broadcast(mask)
+            send = functools.partial(dist.broadcast, group=self._replica.group, group_src=0)
+            changed = [params[number] for number in np.flatnonzero(mask)]
+            tensors.broadcast(changed, send, params[0].device, is_root=self.comm.rank == 0)
+
+    def equalize(self, named: Mapping[str, Tensor]) -> None:
+        """Copy the tensors that are not sharded from the first rank of the team."""
+        whole = {name: tensor for name, tensor in named.items() if not isinstance(tensor, DTensor)}
+        tensors.equalize(self.comm, whole, self._replica.caches())
+
+
+def _check_teams(
+    everybody: Communicator, replica: Replica, firsts: tuple[int, ...], sizes: tuple[int, ...]
+) -> None:
+    text = ""
+    if len(set(firsts)) == 1 < everybody.shape.nodes:
+        text = (
+            "fully_shard over all ranks sends whole gradients between nodes; pass it "
+            "mesh=DeviceMesh.from_group(node_group(), device_type)"
+            if replica.sharded
+            else "DistributedDataParallel over all ranks sends whole gradients between nodes; "
+            "pass the model without it, or with process_group=node_group()"
+        )
+    elif replica.sharded and len(set(sizes)) > 1:
+        text = f"all nodes must shard the model over as many ranks, got {sorted(set(sizes))}"
+    if text:
+        raise on_every_rank(ConfigError(text))
+
+
+@functools.cache  # MPI has few communicators, and a program may create many PeriodicSync
+def _split(everybody: Communicator, colors: tuple[int, ...], keys: tuple[int, ...]) -> Communicator:
+    if len(set(colors)) == len(colors):
+        return SerialCommunicator()
+    comm = everybody.split(colors[everybody.rank], keys[everybody.rank])
+    interrupt_at_exit(comm)
+    return comm
+
+
+_link = functools.cache(Link)

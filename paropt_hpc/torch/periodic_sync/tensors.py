@@ -1,0 +1,124 @@
+"""Tensors as bytes: their checksums, and how they become equal on all ranks."""
+
+import json
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.arrays import as_bytes
+
+_PACKET_BYTES = 1 << 25  # hides the latency of a slow link, and is small beside a large model
+
+
+def local(tensor: Tensor) -> Tensor:
+    """Return the entries of a tensor that this rank holds, outside autograd; no copy."""
+    if isinstance(tensor, DTensor):
+        with torch.no_grad():
+            tensor = tensor.to_local()
+    return tensor.detach()
+
+
+def checksum(tensor: Tensor) -> int:
+    """Return a checksum of the values that does not depend on device or memory format."""
+    tensor = local(tensor)
+    if tensor.layout != torch.strided:
+        tensor = tensor.to_sparse_coo().coalesce()
+        return digest([checksum(tensor.indices()), checksum(tensor.values())])
+    return zlib.crc32(as_bytes(_bytes_of(tensor).cpu()).data)
+
+
+def digest(value: object) -> int:
+    """Return 32 bits that stand for a value made of numbers and text."""
+    return zlib.crc32(repr(value).encode())
+
+
+def gathered(comm: Communicator, value: object) -> list[Any]:
+    """Return the value of every rank, as JSON gives it back; collective."""
+    return [json.loads(text) for text in comm.gather_texts(json.dumps(value))]
+
+
+def equalize(
+    comm: Communicator, tensors: Mapping[str, Tensor], caches: Collection[str] = ()
+) -> None:
+    """Copy from rank 0 those tensors whose checksums differ between ranks; collective.
+
+    The names in `caches` may be missing or have another shape on some ranks; they are then left.
+    """
+    if comm.size == 1:
+        return
+    own = {name: (tuple(one.shape), str(one.dtype), checksum(one)) for name, one in tensors.items()}
+    if len(set(comm.gather_scalars(digest(own)))) == 1:
+        return
+    tables = gathered(comm, own)
+    different = []
+    with comm.raise_on_all_ranks():
+        for name in sorted(own):
+            rows = [table.get(name, []) for table in tables]
+            if all(row == rows[0] for row in rows):
+                continue
+            if (
+                all(row[:2] == rows[0][:2] for row in rows)
+                and tensors[name].layout == torch.strided
+            ):
+                different.append(tensors[name])
+            elif name not in caches:
+                raise ConfigError(
+                    f"{name} differs between the ranks, and is sparse or of several shapes; make "
+                    "it equal, or register it as a buffer with persistent=False"
+                )
+    copy_from(comm, 0, different)
+
+
+def copy_from(comm: Communicator, root: int, tensors: Sequence[Tensor]) -> None:
+    """Overwrite tensors with those of `root`; collective."""
+
+    def send(packet: Tensor) -> None:
+        comm.broadcast(as_bytes(packet), root)
+
+    broadcast(tensors, send, torch.device("cpu"), is_root=comm.rank == root)
+
+
+def broadcast(
+    tensors: Sequence[Tensor],
+    send: Callable[[Tensor], object],
+    device: torch.device,
+    *,
+    is_root: bool,
+) -> None:
+    """Overwrite tensors with those of the root, packed into few calls of `send` on `device`."""
+    for batch in _batches(tensors):
+        pieces = [_bytes_of(local(tensor)).to(device) for tensor in batch]
+        packet = pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+        send(packet)
+        if not is_root:
+            received = torch.split(packet, [len(piece) for piece in pieces])
+            for tensor, piece in zip(batch, received, strict=True):
+                if 0 in tensor.stride():  # an expanded tensor cannot be written
+                    tensor.data = tensor.detach().clone()
+                local(tensor).copy_(piece.view(tensor.dtype).view(local(tensor).shape))
+
+
+def _bytes_of(tensor: Tensor) -> Tensor:
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def _batches(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    batch: list[Tensor] = []
+    size = 0
+    # Wide types first, so that each tensor is aligned in its packet.
+    for tensor in sorted(tensors, key=lambda tensor: -tensor.element_size()):
+        nbytes = local(tensor).nbytes
+        if batch and size + nbytes > _PACKET_BYTES:
+            yield batch
+            batch, size = [], 0
+        if nbytes:
+            batch.append(tensor)
+            size += nbytes
+    if batch:
+        yield batch

@@ -1,0 +1,71 @@
+"""What PeriodicSync decides without communication: parts, bytes, and the place of its state."""
+
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from paropt_hpc.torch.periodic_sync.parts import Extent, cut
+from paropt_hpc.torch.periodic_sync.rule import Rule
+from paropt_hpc.torch.periodic_sync.settings import Arguments
+from paropt_hpc.torch.periodic_sync.start import device_with_room
+
+DEFAULT = Arguments(4, 1 / 16, "two_bit", None, 0, None, None)
+
+
+def rule_of(params, peers):
+    extents = [Extent(one.numel(), 0, one.numel()) for one in params]
+    return Rule(params, extents, DEFAULT.completed(10**6, peers), torch.device("cpu"))
+
+
+@settings(derandomize=True, database=None, deadline=None)
+@given(
+    st.lists(st.integers(0, 50) | st.integers(0, 10**7), min_size=1),
+    st.integers(1, 9),
+    st.integers(1, 17),
+)
+def test_parts_are_even_and_have_every_entry_once(sizes, count, owners):
+    parts, at = cut([Extent(size, 0, size) for size in sizes], count, owners), 0
+    for part in parts:
+        assert abs(sum(segment.size for segment in part) - sum(sizes) / count) <= 4097
+        for segment in part:
+            assert segment.offset == at == sum(sizes[: segment.tensor]) + segment.start
+            assert segment.start + segment.size <= sizes[segment.tensor]
+            at += segment.size
+    assert at == sum(sizes)
+
+
+@pytest.mark.parametrize("peers", [6, 7, 16, 64])
+def test_many_ranks_send_less_than_twice_the_bytes_of_four(peers):
+    def most_bytes(peers):
+        rule = rule_of([torch.zeros(n) for n in (300_000, 512, 100_001)], peers)
+        sent, sums = (rule.range_bytes(0, code) for code in rule.settings.codes())
+        return (peers - 1) * (16 + max(sums)) + (sum(sent) - min(sent))
+
+    assert most_bytes(peers) < 2 * most_bytes(4)
+
+
+def test_the_state_takes_nine_bytes_for_each_entry():
+    rule = rule_of([torch.zeros(16, 4096)], 2)
+    assert sum(vector.nbytes for vector in rule.vectors.values()) == 9 * 16 * 4096
+
+
+def test_the_state_leaves_a_device_that_lacks_room(monkeypatch, caplog):
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (8e9, 16e9))
+    assert device_with_room(torch.device("cuda:1"), 10**8) == torch.device("cuda:1")
+    assert device_with_room(torch.device("cuda:1"), 10**9) == torch.device("cpu")
+    assert "state on the host" in caplog.text
+
+
+def test_parameters_on_another_device_than_the_state_are_written_back(monkeypatch):
+    def exchanged():
+        rule = rule_of([torch.zeros(20_000)], 2)
+        rule.params[0].copy_(torch.linspace(-1, 2, 20_000))
+        code = rule.settings.codes()[0]
+        rule.apply(1, [rule.select(1, code, 0)[0]], code, {0})
+        return rule.params[0]
+
+    expected, to = exchanged(), torch.Tensor.to
+    monkeypatch.setattr(torch.Tensor, "to", lambda tensor, place: to(tensor, place, copy=True))
+    assert torch.equal(exchanged(), expected)
+    assert not torch.equal(expected, torch.linspace(-1, 2, 20_000))
