@@ -1,63 +1,48 @@
-"""Loss of a pretrained language model that 4 ranks fine-tune with DDP and with PeriodicSync.
+"""Time and loss of fine-tuning over a slow link: PeriodicSync, DDP, and one rank alone.
 
     pip install transformers
-    mpiexec -n 4 python benchmarks/bench_finetuning.py --json benchmarks/results/finetuning.json
+    sudo python benchmarks/bench_finetuning.py --json benchmarks/results/finetuning.json
 
-The model is distilgpt2 from Hugging Face, with 82 million parameters; it learns the sources of
-Python's standard library.
+distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the sources of Python's
+standard library; a rank reads one window in a step. The learning rate of each method is halved or
+doubled until both neighbours are worse, on another part of the text than the reported one.
+PeriodicSync trains between two hosts. DDP would take hours there, so it trains without the link, and
+a step is timed over it. The default takes about two hours on two cores.
 """
 
 import argparse
-import json
 import math
-from collections.abc import Callable
+import time
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
-from harness import machine
 from language_model import LENGTH, batch, library
+from launching import launch, write
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
-from torch.optim import AdamW
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from paropt_hpc.compress import TopK
-from paropt_hpc.exchange import Sparse
-from paropt_hpc.torch.periodic_sync import PeriodicSync
-from paropt_hpc.torch.process_group import paropt_group
+from paropt_hpc.torch import PeriodicSync
 
 NAME = "distilbert/distilgpt2"
-WARMUP, EVERY = 20, 40  # steps of warm-up, and between measurements of the loss
-WINDOWS = 64  # of the text for the measurements
-
-# The forward pass, a call after each step, and one at the end.
-Joined = tuple[nn.Module, Callable[[], None], Callable[[], None]]
-
-
-def ddp(model: nn.Module, optimizer: AdamW) -> Joined:
-    """Synchronise gradients in every step."""
-    return DistributedDataParallel(model), lambda: None, lambda: None
+LINK = 1e8, 0.0
+WINDOWS = 16  # of each of the two parts of the text that measure the loss
+#: Ranks, link and first learning rate.
+METHODS = {
+    "PeriodicSync": (2, LINK, 4e-4),
+    "DDP": (2, None, 4e-4),
+    "one rank alone": (1, None, 2e-4),
+}
 
 
-def periodic(model: nn.Module, optimizer: AdamW) -> Joined:
-    """Synchronise the largest changes every 4 steps, as over a slow link."""
-    top = TopK(1 / 16, values="two_bit")
-    sync = PeriodicSync(model, optimizer, exchange=lambda comm: Sparse(comm, top, "allgather"))
-    return model, sync.step, sync.synchronise
-
-
-METHODS = {"DDP": ddp, "PeriodicSync": periodic}
-
-
-def read() -> tuple[Tensor, Tensor]:
-    """Return the tokens for training, and those for measurements."""
+def read() -> tuple[Tensor, Tensor, Tensor]:
+    """Return the tokens for training, for the choice of a rate, and for reported losses."""
     text = library().decode(errors="replace")
     tokens = torch.tensor(AutoTokenizer.from_pretrained(NAME)(text, verbose=False)["input_ids"])
-    kept = WINDOWS * LENGTH + 1
-    return tokens[:-kept], tokens[-kept:]
+    return tokens.tensor_split([len(tokens) * percent // 100 for percent in (90, 95)])
 
 
 def loss_of(model: nn.Module, windows: tuple[Tensor, Tensor]) -> Tensor:
@@ -68,60 +53,72 @@ def loss_of(model: nn.Module, windows: tuple[Tensor, Tensor]) -> Tensor:
 
 @torch.no_grad()
 def measured(model: nn.Module, text: Tensor) -> float:
-    """Return the loss on a whole text; each rank reads a part of it."""
-    starts = torch.arange(0, len(text) - LENGTH, LENGTH)[dist.get_rank() :: dist.get_world_size()]
-    mean = torch.stack([loss_of(model, batch(text, start)) for start in starts.split(1)]).mean()
-    dist.all_reduce(mean)
-    return mean.item() / dist.get_world_size()
+    """Return the loss on windows from all over a text; each rank reads some of them."""
+    starts = (torch.arange(WINDOWS) * (len(text) // WINDOWS))[
+        dist.get_rank() :: dist.get_world_size()
+    ]
+    total = sum(loss_of(model, batch(text, start)) for start in starts.split(1))
+    dist.all_reduce(total)
+    return total.item() / WINDOWS
 
 
 def schedule(step: int, steps: int) -> float:
     """Return the factor of the learning rate: a linear warm-up, then a cosine down to a tenth."""
-    return min(1, (step + 1) / WARMUP) * (0.55 + 0.45 * math.cos(math.pi * step / steps))
+    return min(1, 8 * (step + 1) / steps) * (0.55 + 0.45 * math.cos(math.pi * step / steps))
 
 
-def train(method: str, lr: float, steps: int, text: tuple[Tensor, Tensor]) -> dict[str, Any]:
-    """Fine-tune the model; return losses by step, and the bytes that a rank sends per step."""
-    model = AutoModelForCausalLM.from_pretrained(NAME)
-    optimizer = AdamW(model.parameters(), lr, fused=True)
+def train(method: str, lr: float, steps: int) -> dict[str, Any]:
+    """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
+    text, choose, report = read()
+    forward = model = AutoModelForCausalLM.from_pretrained(NAME, dtype=torch.float32)
+    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: schedule(step, steps))
-    forward, after_step, finish = METHODS[method](model, optimizer)
-    comm, sent = paropt_group().comm, 0
-    draws = torch.Generator().manual_seed(0)
-    curve = [(0, measured(model, text[1]))]
-    for step in range(1, steps + 1):
-        before = comm.traffic.bytes_sent
-        starts = torch.randint(len(text[0]) - LENGTH, (dist.get_world_size(),), generator=draws)
-        loss_of(forward, batch(text[0], starts[dist.get_rank()][None])).backward()
+    sync = PeriodicSync(model, optimizer) if method == "PeriodicSync" else None
+    if method == "DDP":
+        forward = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
+    torch.manual_seed(dist.get_rank())
+    dist.barrier()
+    began = time.perf_counter()
+    for start in torch.randint(len(text) - LENGTH, (steps, 1)):
+        loss_of(forward, batch(text, start)).backward()
         optimizer.step()
         optimizer.zero_grad()
         rates.step()
-        after_step()
-        if step == steps:
-            finish()
-        sent += comm.traffic.bytes_sent - before
-        if step % EVERY == 0 or step == steps:
-            curve.append((step, measured(model, text[1])))
-    return {"method": method, "lr": lr, "curve": curve, "step_bytes": sent / steps}
+        if sync:
+            sync.step()
+    if sync:
+        sync.synchronize()
+    seconds = time.perf_counter() - began
+    return {
+        "lr": lr,
+        "seconds": seconds,
+        "choose": measured(model, choose),
+        "loss": measured(model, report),
+    }
+
+
+def tuned(method: str, steps: int) -> list[dict[str, Any]]:
+    """Return the runs of a method, the best first."""
+    ranks, link, best = METHODS[method]
+    runs: dict[float, dict[str, Any]] = {}
+    while untried := [lr for lr in (best, best / 2, best * 2) if lr not in runs]:
+        runs[untried[0]] = launch(train, ranks, link, method=method, lr=untried[0], steps=steps)
+        best = min(runs, key=lambda lr: runs[lr]["choose"])
+    return sorted(runs.values(), key=lambda run: run["choose"])
 
 
 def main() -> None:
-    """Train with each method; rank 0 prints and saves the results."""
+    """Train with each method, and write the results."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path, required=True)
-    parser.add_argument("--steps", type=int, default=160)
-    parser.add_argument("--lr", type=float, default=2e-4)
+    parser.add_argument("--json", type=Path)
+    parser.add_argument("--steps", type=int, default=480)
     options = parser.parse_args()
-    torch.set_num_threads(1)
-    dist.init_process_group("paropt")
-    text, runs = read(), []
+    still = launch(train, 2, LINK, method="DDP", lr=0, steps=1)
+    result = {"subject": "finetuning", "steps": options.steps, "first_loss": still["loss"]}
+    result |= {"ddp_step_s": still["seconds"], "runs": {}}
     for method in METHODS:
-        runs.append(train(method, options.lr, options.steps, text))
-        if dist.get_rank() == 0:
-            print(json.dumps(runs[-1]), flush=True)
-            result = {"subject": "finetuning", "machine": machine(), "runs": runs}
-            options.json.write_text(json.dumps(result, indent=1) + "\n", encoding="utf-8")
-    dist.destroy_process_group()
+        result["runs"][method] = tuned(method, options.steps)
+        write(options.json, result)
 
 
 if __name__ == "__main__":

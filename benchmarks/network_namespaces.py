@@ -35,12 +35,13 @@ class SlowNetwork:
     """A switch with `hosts` hosts, each on a link of `rate` bits per second in either direction.
 
     A context manager: on exit it removes the hosts and kills all processes in them, also after
-    Ctrl-C or SIGTERM.
+    Ctrl-C or SIGTERM. Packets from and to the first host take `delay` seconds longer.
     """
 
-    def __init__(self, hosts: int, rate: float) -> None:
+    def __init__(self, hosts: int, rate: float, delay: float = 0.0) -> None:
         self.addresses = [f"{_NETWORK}.{host + 1}" for host in range(hosts)]
-        self._rate = rate
+        self._rate, self._delay = rate, delay
+        self._filter: subprocess.Popen[bytes] | None = None
         self._prefix = f"paropt-{os.getpid()}-"
         self._names = [f"{self._prefix}{address}" for address in self.addresses]
         self._switch = f"{self._prefix}switch"
@@ -96,6 +97,26 @@ class SlowNetwork:
             _ip("-n", name, "link", "set", "eth0", "up")
             self._shape(name, "eth0")
             self._shape(self._switch, port)
+        if self._delay:
+            self._delay_port("port0")
+
+    def _delay_port(self, port: str) -> None:
+        """Lead a port through VDE's filter between two taps, since not every kernel has netem."""
+        if not (shutil.which("vde_switch") and shutil.which("wirefilter")):
+            sys.exit("a delay needs VDE: apt-get install vde-switch vde-wirefilter")
+        _ip("-n", self._switch, "link", "add", "before", "up", "type", "bridge")
+        _ip("-n", self._switch, "link", "set", port, "master", "before")
+        for tap, bridge in (("near", "before"), ("far", "switch")):
+            _ip("-n", self._switch, "tuntap", "add", tap, "mode", "tap")
+            _ip("-n", self._switch, "link", "set", tap, "master", bridge, "up")
+        inside, hub = ["ip", "netns", "exec", self._switch], f"{self._folder.name}/hub"
+        _run(*inside, "vde_switch", "--daemon", "--hub", "--tap", "near", "--sock", hub)
+        # It ends when its input does.
+        self._filter = subprocess.Popen(
+            [*inside, "wirefilter", "-v", f"{hub}:tap://far", "-d", f"{1000 * self._delay:g}"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+        )
 
     def _shape(self, name: str, interface: str) -> None:
         # A bucket for a millisecond makes up for timers that fire late. Slow links need more, which
@@ -128,6 +149,8 @@ class SlowNetwork:
                 _kill(int(process))
             # This also deletes its interfaces and the other ends of their pairs.
             subprocess.run(["ip", "netns", "delete", name], stderr=subprocess.DEVNULL, check=False)
+        if self._filter is not None:
+            self._filter.communicate()
         self._folder.cleanup()
         if self._handler is not None:
             signal.signal(signal.SIGTERM, self._handler)  # type: ignore[arg-type]

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "kernels/block_sync.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -89,6 +90,19 @@ void check_sgd(const std::vector<float>& gradient) {
   take(params), take(velocity);
 }
 
+template <class T>
+void check_block_sync(std::vector<float> common) {
+  std::vector<T> params(kMax), snapshot(kMax);
+  std::vector<float> residual(kMax, 0.3f), momentum(kMax, -0.1f);
+  const paropt::SyncArrays<T> arrays = {params.data(),   snapshot.data(), common.data(),
+                                        residual.data(), momentum.data(), kMax};
+  const paropt::BlockCode code = {300, paropt::ValueType::two_bit};
+  std::vector<std::uint8_t> bytes(code.bytes(kMax));
+  paropt::block_select(arrays, 0.25f, code, 7, bytes.data());
+  paropt::block_apply(arrays, {bytes.data(), bytes.data()}, code, {0.5f, 0.7f, 0.9f, 0.25f});
+  take(bytes), take(params), take(common), take(residual);
+}
+
 }  // namespace
 
 int main() {
@@ -100,5 +114,8 @@ int main() {
   check_codecs(check_topk<float>(), values);
   check_values(values);
   check_sgd(values);
+  check_block_sync<float>(values);
+  check_block_sync<paropt::Float16>(values);
+  check_block_sync<paropt::BFloat16>(values);
   std::printf("%08x\n", static_cast<unsigned>(digest));
 }
