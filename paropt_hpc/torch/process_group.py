@@ -303,10 +303,18 @@ class ParoptProcessGroup(dist.ProcessGroup):
             if operation not in ("sum", "mean"):
                 raise RuntimeError(f"complex numbers have only SUM and AVG, got {operation}")
             self._reduce(torch.view_as_real(tensor), operation)
+        elif operation == "mean" and not tensor.is_floating_point():
+            total = tensor.long()
+            self._reduce(total, "sum")
+            self._divide(total, tensor)
         elif tensor.is_contiguous():
             self.comm.allreduce(as_array(tensor), operation)
         else:
             in_place(tensor, lambda whole: self.comm.allreduce(as_array(whole), operation))
+
+    def _divide(self, total: torch.Tensor, mean: torch.Tensor) -> None:
+        """Write the mean of integers, truncated as by NCCL; Lightning averages batch sizes."""
+        mean.copy_(total.div(self.comm.size, rounding_mode="trunc"))
 
     def _add_sparse(self, tensor: torch.Tensor, operation: str) -> None:
         """Sum sparse tensors, whose indices may differ between ranks."""
@@ -332,6 +340,11 @@ class ParoptProcessGroup(dist.ProcessGroup):
         """Reduce `source` over all ranks, and write this rank's part into `output`."""
         if output.is_complex():
             output, source = torch.view_as_real(output), torch.view_as_real(source)
+        if operation == "mean" and not output.is_floating_point():
+            total = output.long()
+            self._reduce_part(total, source.long(), "sum")
+            self._divide(total, output)
+            return
         whole = as_array(source.contiguous())
         in_place(output, lambda part: self.comm.reduce_scatter(whole, as_array(part), operation))
 

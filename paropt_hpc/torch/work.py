@@ -16,6 +16,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import torch
 from torch.distributed import DistBackendError
 from torch.distributed import _Work as Work
 from torch.futures import Future
@@ -78,6 +79,7 @@ class Started(Work):
         super().__init__()
         self._call: Callable[[], None] | None = call
         self._result = result
+        self._inference = torch.is_inference_mode_enabled()
         self._error: Exception | None = None
         self._running = threading.Lock()
         self._running.acquire()
@@ -87,7 +89,8 @@ class Started(Work):
         """Run the collective, then the callbacks of its future."""
         assert self._call is not None
         try:
-            self._call()
+            with torch.inference_mode(self._inference):  # only in it may its tensors be written
+                self._call()
         except Exception as error:
             self._error = as_torch(error)
         self._call = None  # frees the objects that only the call needed

@@ -56,6 +56,28 @@ def test_mean(size):
     assert torch.equal(tensor, torch.full((5,), (size - 1) / 2))
 
 
+@pytest.mark.parametrize("dtype", [torch.int8, torch.int32, torch.int64], ids=str)
+@pytest.mark.parametrize("sign", [1, -1])
+def test_the_mean_of_integers_is_truncated(rank, size, dtype, sign):
+    """Their sum need not fit into the dtype."""
+    own = torch.tensor(sign * (100 + 3 * rank), dtype=dtype)
+    part = torch.empty(1, dtype=dtype)
+    dist.reduce_scatter_tensor(part, own.repeat(size), ReduceOp.AVG)
+    dist.all_reduce(own, ReduceOp.AVG)
+    assert own.item() == part.item() == sign * (100 + 3 * (size - 1) // 2)
+
+
+@pytest.mark.parametrize("async_op", [False, True])
+def test_tensors_of_inference_mode(rank, size, async_op):
+    """Lightning evaluates in this mode, which the thread of a group does not inherit."""
+    with torch.inference_mode():
+        own, parts = torch.tensor([2 * rank]), [torch.tensor([0]) for _ in range(size)]
+        dist.all_reduce(own, ReduceOp.AVG, async_op=async_op)
+        dist.all_gather(parts, own, async_op=async_op)
+        dist.barrier()
+    assert torch.cat(parts).tolist() == [size - 1] * size
+
+
 @pytest.mark.parametrize(
     "dtype", [torch.bool, torch.complex64, torch.float8_e4m3fn, torch.int16], ids=str
 )
