@@ -5,16 +5,12 @@ from contextlib import suppress
 from typing import Any
 
 from paropt_hpc.metaheuristics.space import Binary, Categorical, Variable
-from paropt_hpc.metaheuristics.spreadsheet import as_text, parse_number
+from paropt_hpc.metaheuristics.spreadsheet import FALSE, TRUE, as_text, parse_number
 
 __all__ = ["Choices", "Parser", "UnknownChoice", "parse_whole", "parser_of"]
 
 #: Takes a cell and the decimal marks of its file; raises ValueError.
 Parser = Callable[[str, str], float]
-
-# Spreadsheets write truth values in the language of their user.
-_TRUE = ("true", "yes", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar")
-_FALSE = ("false", "no", "falsch", "faux", "falso", "onwaar")
 
 
 class UnknownChoice(ValueError):
@@ -59,7 +55,7 @@ def _meaning(cell: str, marks: str) -> float | str:
     with suppress(ValueError):
         return float(f"{parse_number(cell, marks):.9g}")
     word = " ".join(cell.split()).lstrip("'").casefold()
-    return "true" if word in _TRUE else "false" if word in _FALSE else word
+    return "true" if word in (*TRUE, "yes") else "false" if word in (*FALSE, "no") else word
 
 
 def parser_of(variable: Variable) -> Parser:

@@ -104,6 +104,10 @@ class SearchConfig(Section):
             )
         if about.noisy and self.run.parts > 1:
             raise ValueError("objective.noisy needs one search that ends last; remove run.parts")
+        if about.noisy and self.budget.target is not None:
+            raise ValueError(
+                "with objective.noisy one lucky value would reach budget.target; remove it"
+            )
         if budget is not None and budget <= self.repeats:
             raise ValueError(
                 f"budget.evaluations must be above objective.repeats, {self.repeats}, got {budget}"

@@ -56,6 +56,11 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
     names = (name for i, name in enumerate(reader.sheet.header) if i not in reader.places)
     if unused := [name for name in names if name.strip() not in ("", "reports", "stage")]:
         _log.warning("%s: no variables of this search, and not used: %s", file, ", ".join(unused))
+    fixed = range(columns.point.stop, columns.values.start)
+    if absent := [columns.header[i] for i in fixed if reader.places[i] is None]:
+        _log.warning(
+            "%s has no column for %s; the fixed values are assumed", file, ", ".join(absent)
+        )
     return records
 
 

@@ -2,9 +2,11 @@
 
 import json
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
@@ -13,11 +15,11 @@ from paropt_hpc.metaheuristics.progress import Moment, plain
 from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.resuming import check_unchanged
 from paropt_hpc.metaheuristics.table import has_values, remove_tables
-from paropt_hpc.runs import RunFolder, write_atomically
+from paropt_hpc.runs import RunFolder, read_summary, write_atomically
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.run_folder import check_version
 
-__all__ = ["SearchFolder", "read_evaluations"]
+__all__ = ["SearchFolder", "read_evaluations", "warn_of_other_objective"]
 
 _log = logging.getLogger(__name__)
 _IDENTITY = Format("objective.json")
@@ -55,6 +57,11 @@ class SearchFolder:
         own = {file.resolve() for file in table_files(path)}
         if any(file.resolve() in own for file in earlier_files(run.earlier)):
             raise ConfigError(f"run.earlier is the table in run.dir, {path}; name another run.dir")
+        check_version(path)
+        self._stored = _read_identity(path / "objective.json")
+        self._summary = _summary_in(path)
+        if part is None and _has_only_failed(self._summary) and not has_values(path):
+            run = run.model_copy(update={"overwrite": True, "resume": False})
         replaces = run.overwrite and not run.resume
         used = not replaces and has_values(path)
         has_results = used or _has_other_results(path)
@@ -66,14 +73,17 @@ class SearchFolder:
             remove_tables(path)
 
     def _check_same(self) -> None:
-        check_version(self._path)
         config = saved = self._config
-        stored = _read_identity(self._path / "objective.json")
+        stored = self._stored
         if (self._path / "config.toml").exists() or not (stored or self._has_checkpoint(config)):
             saved = load_saved(self._path)
         before = (stored or saved.identity()) | self._course(saved)
         now = self._identity | self._course(config)
         check_unchanged(before, now, config.defaults(), self._path)
+        if saved.run.earlier and not config.run.earlier:
+            _log.warning(
+                "run.earlier was %r; without it these results are not used", saved.run.earlier
+            )
         vectors = config.objective.rows or config.objective.kind == "compiled"
         logarithms = any(variable.log for variable in config.space.values())
         if vectors and logarithms and "objective.maximize" not in stored:
@@ -92,8 +102,19 @@ class SearchFolder:
             course |= {"run.seed": config.run.seed, "islands": config.islands.model_dump()}
         return course
 
-    def begin(self) -> None:
-        """Write the settings and remove the old summary, once the search can start."""
+    def begin(self, records: Sequence[Record] = ()) -> None:
+        """Write the settings and remove the old summary, once the search can start.
+
+        It warns if the `records` in the table lack the best value of that summary.
+        """
+        best = self._summary.get("best_f")
+        own = not (self._summary.get("earlier") or self._config.objective.noisy)
+        values = [record.values[0] for record in records if record.values]
+        if best is not None and own and values and not np.isclose(values, best, 1e-5, 0).any():
+            _log.warning(
+                "the best value, %r at %s, is in no row of %s: it was rounded or removed",
+                best, str(self._summary.get("best"))[:300], self.table,
+            )  # fmt: skip
         self._files.begin()
         text = json.dumps(_IDENTITY.stamped(self._identity), indent=1)
         write_atomically(self._path / "objective.json", text + "\n")
@@ -111,6 +132,39 @@ class SearchFolder:
         self._files.close()
 
 
+def _summary_in(path: Path) -> dict[str, Any]:
+    try:
+        return read_summary(path)
+    except ConfigError:
+        return {}
+
+
+def _has_only_failed(summary: dict[str, Any]) -> bool:
+    """Return whether a summary is of a search in which all evaluations have failed."""
+    failures = summary.get("failures")
+    if not isinstance(failures, dict) or summary.get("best_f", 0) is not None:
+        return False
+    return bool(0 < sum(failures.values()) == summary["evaluations"] - summary.get("reused", 0))
+
+
+def warn_of_other_objective(file: Path, config: SearchConfig) -> None:
+    """Warn if earlier results are in the run folder of a search with another objective."""
+    if file not in table_files(file.parent):
+        return
+    try:
+        stored = _read_identity(file.with_name("objective.json"))
+        before = config.defaults() | (stored or load_saved(file.parent).identity())
+    except (ConfigError, DataError):  # it is no run folder
+        return
+    for name, value in (config.identity() | config.objective.digests()).items():
+        harmless = name in ("objective.maximize", "objective.noisy")
+        if name.startswith("objective.") and not harmless and before.get(name) != value:
+            _log.warning(
+                "%s was %r for %s and is %r now; remove run.earlier unless the values still hold",
+                name, before.get(name), file, value,
+            )  # fmt: skip
+
+
 def _has_other_results(path: Path) -> bool:
     metrics = path / "metrics.jsonl"
     if metrics.exists() and metrics.stat().st_size:
@@ -126,7 +180,10 @@ def _read_identity(path: Path) -> dict[str, Any]:
         return {}
     except (OSError, ValueError, TypeError) as error:
         raise DataError(f"cannot read {path}: {error}; restore it, or remove it") from None
-    return _IDENTITY.read(stored, path)
+    identity = _IDENTITY.read(stored, path)
+    if "objective.function" not in identity:
+        raise DataError(f"{path} is not of a search; move it, or name another run.dir")
+    return identity
 
 
 def read_evaluations(folder: Path) -> tuple[Columns, list[Record]]:

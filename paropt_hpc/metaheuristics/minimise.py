@@ -8,7 +8,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
-from paropt_hpc.metaheuristics.folder import SearchFolder
+from paropt_hpc.metaheuristics.folder import SearchFolder, warn_of_other_objective
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, summary_of
@@ -100,6 +100,8 @@ def search(
         columns = config.columns(space)
         files = earlier_files(config.run.earlier) if comm.rank == 0 else []
         earlier = [record for file in files for record in read_earlier(file, columns)]
+        for file in files:
+            warn_of_other_objective(file, config)
     earlier = broadcast_records(comm, earlier)
     problem = Problem(columns, guess, earlier, config.avoids_repeats, given is not None)
     with ExitStack() as held:

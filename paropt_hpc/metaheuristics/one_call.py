@@ -4,7 +4,8 @@ import logging
 import math
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import nullcontext
 from dataclasses import fields
 from typing import Any
@@ -17,8 +18,8 @@ from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import search
 from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
 from paropt_hpc.metaheuristics.progress import Outcome
-from paropt_hpc.metaheuristics.space import Categorical, Fixed, Real, Rows, Space, Variable
-from paropt_hpc.metaheuristics.variable_config import guess_row
+from paropt_hpc.metaheuristics.space import Categorical, Fixed, Integer, Real, Rows, Space, Variable
+from paropt_hpc.metaheuristics.variable_config import VariableConfig, guess_row
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.settings import validate
 
@@ -70,9 +71,9 @@ def minimize(
     x0: Any = None,
     evaluations: int | None = None,
     method: str = "auto",
-    seed: int | None = 0,
+    seed: int | np.random.Generator | None = 0,
     *,
-    args: tuple[Any, ...] = (),
+    args: Any = (),
     options: Mapping[str, Any] | None = None,
     target: float | None = None,
     maximize: bool = False,
@@ -91,7 +92,7 @@ def minimize(
     f : callable
         ``f(x, *args)`` returns a number. A call that raises or returns NaN ranks behind all others.
     bounds : sequence, scipy.optimize.Bounds, mapping or Space
-        For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a list of
+        For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
         texts to choose from, or a fixed value. x is a vector, or a dict if they have names.
     x0 : array_like or mapping, optional
         A starting guess, which is evaluated first.
@@ -100,7 +101,7 @@ def minimize(
     method : str
         An algorithm or a sampler. ``auto`` takes a population algorithm, whose result is the same
         on any number of ranks.
-    seed : int, optional
+    seed : int or numpy.random.Generator, optional
         The same seed gives the same result; None is 0.
     args : tuple
         Further arguments of `f`.
@@ -131,9 +132,12 @@ def minimize(
     """
     with world() if comm is None else nullcontext(comm) as ranks:
         with ranks.raise_on_all_ranks():
-            if not callable(f):
-                raise TypeError(f"f must be callable, got {type(f).__name__}")
+            if resume and folder is None:
+                raise ConfigError("resume needs the folder of the search")
+            if isinstance(seed, np.random.Generator):
+                seed = int(seed.integers(1 << 62))
             space, point = _space(bounds)
+            function = _Function(f, args if isinstance(args, tuple) else (args,), point)
             guess = None if x0 is None else guess_row(space, x0, "x0")
             paths = [earlier] if isinstance(earlier, str | os.PathLike) else earlier
             settings = {
@@ -150,18 +154,59 @@ def minimize(
             }
             config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
         check_agreement(ranks, {"x0": _plain(guess)})
-        # Not repeatable: no two ranks call it for the same point, however cheap it is.
-        objective = Scalar(lambda row: f(point(row), *args), repeatable=False)
-        outcome, _ = search(config, ranks, given=(objective, space, guess))
-        if outcome.failures and outcome.best_x is not None and ranks.rank == 0:
-            _log.warning("some evaluations have failed: %s", _failures(outcome))
+        outcome = function.search(config, ranks, space, guess)
     return _result(outcome, point, str(config.algorithm.name))
 
 
+class _Function:
+    """The user's function, called with rows."""
+
+    def __init__(
+        self, f: Callable[..., Any], args: tuple[Any, ...], point: Callable[[Rows], Any]
+    ) -> None:
+        if not callable(f):
+            raise TypeError(f"f must be callable, got {type(f).__name__}")
+        self._f, self._args, self._point = f, args, point
+        self._first_error: Exception | None = None
+
+    def __call__(self, row: Rows) -> Any:
+        try:
+            return self._f(self._point(row), *self._args)
+        except Exception as error:
+            self._first_error = self._first_error or error
+            raise
+
+    def search(
+        self, config: SearchConfig, comm: Communicator, space: Space, guess: Rows | None
+    ) -> Outcome:
+        """Return an outcome with a best point, or raise with the function's first traceback."""
+        # Not repeatable: no two ranks call it for the same point, however cheap it is.
+        given = Scalar(self, repeatable=False), space, guess
+        data = self._args, getattr(self._f, "args", ()), getattr(self._f, "keywords", {})
+        facts = {"args (their checksum)": _checksum(data)} if config.folder else {}
+        try:
+            outcome, _ = search(config, comm, facts=facts, given=given)
+        except EvaluationError as error:
+            raise error from self._first_error
+        if outcome.best_x is None:
+            text = f"no evaluation has returned a value: {_failures(outcome)}"
+            raise on_every_rank(EvaluationError(text)) from self._first_error
+        if outcome.failures and comm.rank == 0:
+            _log.warning("some evaluations have failed: %s", _failures(outcome))
+        return outcome
+
+
+def _checksum(data: Any) -> int:
+    """Return a checksum of numbers, texts and arrays; of other objects only the type counts."""
+    if isinstance(data, np.ndarray | np.generic) and data.dtype != object:
+        return zlib.crc32(data.tobytes())
+    if isinstance(data, dict | list | tuple):
+        data = str([_checksum(one) for one in (data.items() if isinstance(data, dict) else data)])
+    return zlib.crc32(ascii(data if isinstance(data, str | int | float) else type(data)).encode())
+
+
 def _result(outcome: Outcome, point: Callable[[Rows], Any], method: str) -> OptimizeResult:
-    if outcome.best_x is None:
-        text = f"no evaluation has returned a value: {_failures(outcome)}"
-        raise on_every_rank(EvaluationError(text))
+    assert outcome.best_x is not None
     return OptimizeResult(
         x=point(outcome.best_x),
         fun=outcome.best_f,
@@ -208,6 +253,15 @@ def _variable(given: Any, name: object) -> Variable | Fixed:
         return given
     if isinstance(given, str) or not np.iterable(given):
         return Fixed(given)
+    if isinstance(given, Mapping):
+        return validate(VariableConfig, dict(given), f"bounds[{name!r}]").build(str(name))
+    if isinstance(given, range) and given:
+        (first, last), step = sorted((given[0], given[-1])), abs(given.step)
+        return (
+            Integer(first, last, step=step if step > 1 else None) if first < last else Fixed(first)
+        )
+    if isinstance(given, Set):  # its order differs between processes
+        return Categorical(sorted(given, key=str))
     values = list(given)
     if values and all(isinstance(one, str | bool) for one in values):
         return Categorical(values) if len(values) > 1 else Fixed(values[0])
@@ -229,6 +283,7 @@ def _budget(evaluations: float | None, space: Space) -> Any:
 
 
 def _name(f: Callable[..., Any]) -> str:
+    f = getattr(f, "func", f)  # of functools.partial
     named = f if hasattr(f, "__qualname__") else type(f)
     return f"{getattr(named, '__module__', '')}:{named.__qualname__}"
 

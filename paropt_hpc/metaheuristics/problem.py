@@ -26,7 +26,7 @@ class Problem:
     earlier: Sequence[Record] = ()
     #: evaluate no point twice
     distinct: bool = False
-    #: end at the budget of evaluations, even within a generation
+    #: for one island: the budget counts only calls of the objective, and may end a generation
     exact_budget: bool = False
 
 

@@ -3,7 +3,7 @@
 import logging
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -90,7 +90,7 @@ class Run:
             parts = place, self.comm, columns.space, objective
             table = EvaluationTable(*parts, always=always, done=done, columns=columns)
             search.keep(table)
-        self._begin()
+        self._begin(table.past if table is not None and table.keeps else [])
         with self._saving_on_error(search, table):
             outcome = self._generations(search, checkpoints)
         kept = 0 if table is None else table.close()
@@ -108,10 +108,10 @@ class Run:
             return outcome
         return replace(outcome, best_x=best.row, best_f=value, best_violation=violation)
 
-    def _begin(self) -> None:
+    def _begin(self, records: Sequence[Record]) -> None:
         with self.comm.raise_on_all_ranks():
             if self.folder is not None:
-                self.folder.begin()
+                self.folder.begin(records)
 
     @contextmanager
     def _saving_on_error(self, search: Search, table: EvaluationTable | None) -> Iterator[None]:
@@ -160,7 +160,7 @@ class Run:
                 columns, path = self.problem.columns, self.folder.table
                 table = TrialTable(columns, path, resume=True, by_number=True)
         before = 0 if table is None else len(table.records)
-        self._begin()
+        self._begin([] if table is None else table.records)
         records = run_trials(
             self.comm,
             objective,

@@ -13,7 +13,17 @@ from typing import Any, NamedTuple
 
 from paropt_hpc.errors import DataError
 
-__all__ = ["Dialect", "Row", "Sheet", "as_text", "decimal_marks", "parse_number", "parse_sheet"]
+__all__ = [
+    "FALSE",
+    "TRUE",
+    "Dialect",
+    "Row",
+    "Sheet",
+    "as_text",
+    "decimal_marks",
+    "parse_number",
+    "parse_sheet",
+]
 
 _SEPARATORS = ",;\t|"
 _MAX_TITLE = 50  # lines above the header
@@ -23,8 +33,17 @@ _BOM = "\ufeff"
 _NUMBER = re.compile(r"[-+]?(\d+([.,]\d*)?|[.,]\d+)([eE][-+]?\d+)?", re.ASCII)
 _GROUPED = re.compile(r"[-+]?[1-9]\d{0,2}([., '\xa0\u202f])\d{3}(\1\d{3})*(?!\1)[.,]\d+")
 _AMBIGUOUS = re.compile(r"[-+]?[1-9]\d{0,2}[.,]\d{3}")  # 1,234: a fraction, or thousands
-# What spreadsheets take for a formula, a number, a date, a time or a truth value.
-_CONVERTED = re.compile(r"\s*[-+=@']|[\t\r]|\.?\d[-+\d.,:/%e ]*$|(true|false)$", re.IGNORECASE)
+# Spreadsheets write truth values in the language of their user.
+TRUE = ("true", "wahr", "vrai", "verdadero", "verdadeiro", "vero", "waar")
+FALSE = ("false", "falsch", "faux", "falso", "onwaar")  # codespell:ignore
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_CONVERTED = re.compile(
+    r"\s*[-+=@'#]|[\t\r]"  # formulas and errors
+    r"|\s*[$€£(]?\.?\d[-+\d.,:/%e )]*([ap]m)?$"  # numbers, dates and times
+    rf"|\d+[-/ ]?{_MONTH}[-/ \d]*$|{_MONTH}[-/ ]?\d+$"
+    rf"|({'|'.join(TRUE + FALSE)})$",
+    re.IGNORECASE,
+)
 
 
 @dataclass(frozen=True)

@@ -9,6 +9,7 @@ import errno
 import logging
 import os
 import time
+from collections import deque
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from paropt_hpc.runs import replacing
 __all__ = ["Table", "has_values", "remove_tables"]
 
 _log = logging.getLogger(__name__)
+_RECENT = 4_000_000  # numbers that the newest records may take in memory
 _ENDS = ("\n", "\r")
 
 
@@ -39,6 +41,8 @@ class Table:
         self.columns, self.path = columns, path
         self._own = Layout(Dialect().line(columns.header))
         self._layout = self._own
+        self._recent: deque[Record] = deque(maxlen=_RECENT // (columns.space.dimension + 50))
+        self._last = 0, b""  # place and content of the end of the last write
         self._followed: dict[Path, tuple[bytes, int]] = {}  # head, and bytes read, of other files
 
     def open(self) -> list[Record]:
@@ -58,7 +62,8 @@ class Table:
     def append(self, records: Sequence[Record], *, sync: bool = False) -> None:
         """Append records by a single write, so that the lines of several processes stay whole.
 
-        With `sync` they also survive a failure of the machine.
+        With `sync` they also survive a failure of the machine. Recent records are written again if
+        they are gone: a spreadsheet saves the file as it was when it was opened.
         """
         self._write(records, drop=0, sync=sync)
 
@@ -70,18 +75,34 @@ class Table:
                     file.truncate(file.tell() - drop)
                 before = self._before_next_row(file.fileno())
                 encode = self._layout.dialect.encode
-                content = before + encode(self._layout.text(self.columns.lines(records)))
+                lines = self.columns.lines([*self._lost(file.fileno()), *records])
+                content = before + encode(self._layout.text(lines))
                 written = os.write(file.fileno(), content)
                 if written < len(content):
                     if file.tell() == os.fstat(file.fileno()).st_size:  # no other rank has written
                         file.truncate(file.tell() - written)
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+                self._recent += records
+                if end := content[-256:]:
+                    self._last = file.tell() - len(end), end
                 if sync:
                     os.fsync(file.fileno())
         except OSError as error:
             raise DataError(
                 f"cannot write the evaluations to {self.path}: {error.strerror}"
             ) from None
+
+    def _lost(self, file: int) -> list[Record]:
+        """Return the recent records that the file lacks, if somebody else has rewritten it."""
+        place, end = self._last
+        if not self._recent or os.pread(file, len(end), place) == end:
+            return []
+        try:
+            present = {(one.key, one.failed) for one in self.columns.read(self.path)}
+        except DataError as error:  # the search goes on, and its user can still correct the line
+            _log.warning("%s", error)
+            return []
+        return [one for one in self._recent if (one.key, one.failed) not in present]
 
     def _before_next_row(self, file: int) -> bytes:
         """Return the header or newline that the file lacks; a user may just have saved it."""
@@ -150,6 +171,7 @@ class Table:
         )
         with replacing(self.path) as merged:
             merged.write(sheet.dialect.encode(text))
+        self._last = 0, b""
         for file in emptied:
             file.unlink()
         return sum(one.stage == "search" for one in valid)
@@ -164,9 +186,12 @@ def _torn_end(reader: Reader, found: Collection[int]) -> bytes:
         _log.warning(
             "%s, line %d is incomplete and not used: %r", reader.source, row.line, row.text
         )
-    if cut and (cut[-1] is sheet.rest or not cut[-1].text.endswith(_ENDS)):
-        return sheet.dialect.encode(cut[-1].text)
-    return b""
+    if not cut:
+        return b""
+    last = cut[-1]
+    ours = reader.text(last, "number").isdecimal() and not reader.has_notes(last)
+    torn = last is sheet.rest or (ours and not last.text.endswith(_ENDS))
+    return sheet.dialect.encode(last.text) if torn else b""
 
 
 def has_values(folder: Path) -> bool:

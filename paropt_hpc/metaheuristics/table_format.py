@@ -174,6 +174,11 @@ class Reader:
         needed = [columns.own[name] for name in names if name in columns.own]
         needed += [*indices[columns.point], *indices[columns.values]]
         if missing := [columns.header[i] for i in needed if self.places[i] is None]:
+            if len(self.sheet.header) == 1 and "," in self.sheet.header[0]:
+                raise DataError(
+                    f"{self.source} has all of its header in one cell; split the cells at the "
+                    "commas (Text to Columns), and save it again"
+                )
             raise DataError(
                 f"{self.source} holds evaluations of another search: its columns are "
                 f"{', '.join(self.sheet.header)[:200]}; add {', '.join(missing)[:200]} "
@@ -234,12 +239,12 @@ class Reader:
         """Raise if an open quotation is more than the end of a row that a crash has cut off."""
         if (rest := self.sheet.rest) is None:
             return
-        index = self._ours.get(len(rest.cells) - 1)
+        index = self._ours.get(len(rest.cells) - 1)  # 0 is the number, which is never quoted
         variables = self.columns.space.variables.values()
         texts = [as_text(str(text)) for one in variables for text in getattr(one, "choices", ())]
         last = rest.cells[-1]
         single = "\n" not in last and "\r" not in last
-        if index is None or not (single or any(text.startswith(last) for text in texts)):
+        if not index or not (single or any(text.startswith(last) for text in texts)):
             raise self.fault(rest, "a quotation mark is not closed")
 
     def vector(self, row: Row) -> list[float]:

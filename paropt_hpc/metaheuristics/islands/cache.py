@@ -9,7 +9,12 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.metaheuristics.objectives.evaluation import SKIPPED, Objective, Results, from_columns
+from paropt_hpc.metaheuristics.objectives.evaluation import (
+    SKIPPED,
+    Objective,
+    Results,
+    from_columns,
+)
 from paropt_hpc.metaheuristics.problem import point_keys, rows_of
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -53,12 +58,28 @@ class Cache:
         self._known: dict[bytes, list[float]] = {}
         self._new: list[bytes] = []  # since the last exchange
         self._exchanges = True
+        self.idle = 0  # rows since the last generation with a new point
 
     def add(self, records: Sequence[Record]) -> None:
         """Keep successes of the past. A failure is tried again, since its cause may be gone."""
         done = [record for record in records if record.values]
         keys = point_keys(self._space, rows_of(done, self._space))
         self._known.update((key, [0, *one.values]) for key, one in zip(keys, done, strict=True))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it has all points of the space."""
+        return len(self._known) >= self._space.count
+
+    def affordable(self, x: Rows, calls: int) -> int:
+        """Return how many leading rows take at most this number of evaluations."""
+        new = set()
+        for place, key in enumerate(point_keys(self._space, x) if calls < len(x) else ()):
+            if key not in self._known:
+                new.add(key)
+            if len(new) > calls:
+                return place
+        return len(x)
 
     def complete(
         self, x: Rows, evaluate: Callable[[Sequence[int]], Results]
@@ -70,6 +91,7 @@ class Cache:
             if key not in self._known:
                 places.setdefault(key, place)
         fresh = evaluate(list(places.values()))
+        self.idle = 0 if places else self.idle + len(x)
         lines = np.column_stack([fresh.status, fresh.columns()]).tolist()
         found = dict(zip(places, lines, strict=True))
         # An objective that always fails must be called until `max_failures` ends the search.

@@ -1,18 +1,15 @@
 """An island: an algorithm with its counters, and its report to all ranks."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from collections.abc import Sequence
-from paropt_hpc.metaheuristics.islands.cache import Cache
-from paropt_hpc.metaheuristics.objectives.evaluation import from_columns
-from paropt_hpc.metaheuristics.problem import Problem, rows_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -21,10 +18,12 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Tally,
     Vectorised,
 )
+from paropt_hpc.metaheuristics.problem import Problem, rows_of
 
 __all__ = ["Budget", "Island", "Report"]
 
 _SAMPLE = 512  # rows from which diversity is estimated
+_MAX_IDLE = 5000  # known points in a row, after which an exact budget is left unspent
 _NUMBERS = 1 << 20  # matrix elements between two checks of the clock: some milliseconds
 
 
@@ -85,7 +84,7 @@ class Island:
         self.tally = tally
         self.cache: Cache | None = None
         self._signs: Rows | None = None  # of the objectives, if any is maximised
-        self._exact = False  # whether the last generation ends at `share`
+        self._exact = False  # see `Problem.exact_budget`
         self.stopped = False
         self.ahead = 0  # evaluations of an interrupted generation
         self.found: tuple[float, float, list[float]] | None = None  # the best of them
@@ -111,7 +110,8 @@ class Island:
         algorithm = self.algorithm
         return (
             algorithm.done
-            or (self.share is not None and algorithm.evaluations >= self.share)
+            or (self.share is not None and self._spent >= self.share)
+            or self._finds_nothing_new(budget)
             or (budget.generations is not None and algorithm.generation >= budget.generations)
             or (
                 budget.target is not None
@@ -119,6 +119,27 @@ class Island:
                 and algorithm.best_f <= budget.target
             )
         )
+
+    @property
+    def _spent(self) -> int:
+        return self.tally.evaluations if self._exact else self.algorithm.evaluations
+
+    def _finds_nothing_new(self, budget: Budget) -> bool:
+        """Return whether only known points follow, and no limit that counts them would end that."""
+        if self.cache is None:
+            return False
+        if self._exact:
+            return self.cache.is_full or self.cache.idle >= _MAX_IDLE
+        return self.share is None and budget.generations is None and self.cache.is_full
+
+    def _affordable(self, x: Rows) -> Rows:
+        """Return the rows of a generation that the budget allows."""
+        if not self._exact or self.share is None:
+            return x
+        left = self.share - self._spent
+        if self.cache is None or self.cache.cost.is_cheap:
+            return x[:left]
+        return x[: self.cache.affordable(x, left)]
 
     def advance(
         self, evaluator: Evaluator, until: int, budget: Budget, should_stop: Callable[[], bool]
@@ -130,8 +151,7 @@ class Island:
             if self._advance_natively(evaluator, until - 1, budget, should_stop):
                 continue
             x = algorithm.ask()
-            left = self.share - algorithm.evaluations if self._exact and self.share else len(x)
-            results, fresh = self._results(x[:left], evaluator, should_stop())
+            results, fresh = self._results(self._affordable(x), evaluator, should_stop())
             skipped = bool((results.status == SKIPPED).any())
             if skipped and not self.tally.is_exhausted_by(fresh.status):
                 self.stopped = True  # a resumed run evaluates the rest
@@ -187,13 +207,15 @@ class Island:
             results, fresh = self.cache.complete(
                 x, lambda places: self._evaluated(x[places], evaluator, stop, places)
             )
-            if len(fresh.status):
+            if len(fresh.status) and not self._exact:  # or its result would depend on the clock
                 self.cache.cost.add(evaluator.total, len(fresh.status))
         if self._signs is not None:
             results = results._replace(f=results.f * self._signs)
         return results, fresh
 
-    def _evaluated(self, x: Rows, evaluator: Evaluator, stop: bool, places: Sequence[int] | None = None) -> Results:
+    def _evaluated(
+        self, x: Rows, evaluator: Evaluator, stop: bool, places: Sequence[int] | None = None
+    ) -> Results:
         """Evaluate a generation, or its rows at `places`; if rows were skipped, the run stops."""
         if not len(x):
             stop = bool(evaluator.comm.gather_scalars(stop).any())

@@ -187,6 +187,7 @@ class EvaluationTable:
         """Write the rest, and merge the files of all machines; return the number of lines."""
         with self._comm.raise_on_all_ranks():
             self.flush()
+            self._table.append([])
         kept, stale = self._comm.gather_vectors([self._kept, self._stale]).sum(axis=0)
         with self._comm.raise_on_all_ranks():
             if self._comm.rank == 0 and (stale or len(table_files(self._table.path.parent)) > 1):

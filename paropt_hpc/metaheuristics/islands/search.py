@@ -412,8 +412,12 @@ class Search:
             return ""
         if budget.generations and all(r.generation >= budget.generations for r in reports):
             return "generations"
-        if budget.evaluations and sum(r.evaluations for r in reports) >= budget.evaluations:
+        exact = self._problem is not None and self._problem.exact_budget
+        spent = sum(r.counts.sum() if exact else r.evaluations for r in reports)
+        if budget.evaluations and spent >= budget.evaluations:
             return "evaluations"
+        if self.groups == 1 and self._cache is not None and self._cache.is_full:
+            return "exhausted"
         return "convergence"
 
     def _why(self, stopped: bool, clock: "Clock", request: StopRequest) -> tuple[int, bool]:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.metaheuristics import Columns, read_evaluations
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
@@ -131,3 +131,25 @@ def test_records_are_not_scanned_after_each_evaluation(tmp_path, monkeypatch):
     monkeypatch.setattr(Columns, "rank", lambda self, one: ranked.append(one) or rank(self, one))
     search(tmp_path, "random", 100, algorithm={"name": "random"})
     assert 100 <= len(ranked) <= 600
+
+
+@BOTH
+def test_a_rounded_table_is_pointed_out(tmp_path, caplog, name):
+    search(tmp_path, name)
+    search(tmp_path, name, run={"resume": True})
+    assert "rounded" not in caplog.text
+    path = tmp_path / "evaluations.csv"
+    path.write_bytes(re.sub(rb"(\.\d\d)\d+", rb"\1", path.read_bytes()))
+    search(tmp_path, name, run={"resume": True})
+    assert "it was rounded or removed" in caplog.text
+
+
+def test_a_file_of_the_user_is_not_taken_for_ours(tmp_path):
+    (tmp_path / "objective.json").write_text("{}")
+    with pytest.raises(DataError, match="is not of a search"):
+        search(tmp_path, "de")
+
+
+def test_a_target_out_of_reach_ends_with_the_last_point(tmp_path):
+    summary = search(tmp_path, "de", space={"x": {"kind": "binary"}}, budget={"target": -1.0})
+    assert (summary["reason"], summary["kept"]) == ("exhausted", 2)

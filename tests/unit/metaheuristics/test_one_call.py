@@ -21,7 +21,7 @@ from paropt_hpc.metaheuristics import (
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 BOX = [(-1, 1), (-1, 1)]
-BOTH = pytest.mark.parametrize("method", ["cmaes", "steady-ga"])
+BOTH = pytest.mark.parametrize("method", ["auto", "steady-ga"])
 OF_NUMBERS = sorted({*ALGORITHMS, *SAMPLERS} - {"nsga2", "mmas", "binary-pso", "gp"})
 
 
@@ -40,7 +40,12 @@ def test_the_result_is_that_of_scipy(bounds):
 
 
 def test_named_variables_with_objects_as_choices(tmp_path):
-    bounds = {"x": (0, 1), "y": 2, "mode": ["a", "b"], "how": Categorical([abs, None])}
+    bounds = {
+        "x": {"low": 0, "high": 1},
+        "y": 2,
+        "mode": ["a", "b"],
+        "how": Categorical([abs, None]),
+    }
 
     def cost(v):
         return abs(v["x"] - 0.3) + v["y"] + (v["mode"] == "a") + (v["how"] is None)
@@ -92,12 +97,34 @@ def test_a_widened_bound_costs_only_the_new_points(tmp_path, method):
 
 @BOTH
 def test_no_point_is_evaluated_twice_across_a_resume(tmp_path, method):
-    run = partial(minimize, bowl, [Integer(1, 20)] * 2, method=method)
-    run(evaluations=48, folder=tmp_path, args=(calls := [],))
-    result = run(evaluations=120, folder=tmp_path, resume=True, args=(calls,))
-    run(evaluations=120, args=(whole := [],))
-    assert result.nfev == len(calls) == len({*calls})
-    assert calls == whole
+    calls = []
+    run = partial(minimize, lambda x: bowl(x, calls), [range(1, 21)] * 2, method=method)
+    run(evaluations=48, folder=tmp_path)
+    assert run(evaluations=120, folder=tmp_path, resume=True).nfev == 120
+    assert len(calls) == len({*calls}) == 120
+
+
+def test_a_population_that_finds_nothing_new_ends():
+    assert minimize(bowl, [range(2)] * 2).message == "all points have been evaluated"
+    result = minimize(bowl, [range(99)] * 2, method="de", options={"population": 20})
+    assert result.message == "the algorithm has converged"
+
+
+def test_other_data_is_not_resumed(tmp_path):
+    run = partial(
+        minimize, lambda x, data: bowl(x - data), BOX, None, 6, folder=tmp_path, resume=True
+    )
+    assert run(args=np.zeros(2)).fun == run(args=np.zeros(2)).fun
+    with pytest.raises(ConfigError, match="cannot resume: args"):
+        run(args=np.ones(2))
+
+
+def test_earlier_results_of_another_function_are_pointed_out(tmp_path, caplog):
+    minimize(bowl, BOX, None, 6, folder=tmp_path)
+    minimize(bowl, BOX, None, 6, earlier=tmp_path)
+    assert "objective.function was" not in caplog.text
+    minimize(sum, BOX, None, 6, earlier=tmp_path)
+    assert "objective.function was" in caplog.text
 
 
 @BOTH
@@ -152,6 +179,8 @@ def test_bad_arguments(arguments, said):
 
 
 @BOTH
-def test_a_function_that_always_fails(method):
-    with pytest.raises(EvaluationError, match="ZeroDivisionError"):
-        minimize(lambda x: 1 / 0, BOX, evaluations=9, method=method)
+def test_a_function_that_always_fails_can_be_fixed(tmp_path, method):
+    with pytest.raises(EvaluationError, match="ZeroDivisionError") as failed:
+        minimize(lambda x: 1 / 0, BOX, None, 9, method, folder=tmp_path)
+    assert isinstance(failed.value.__cause__, ZeroDivisionError)
+    assert minimize(bowl, BOX, None, 9, method, folder=tmp_path).failures == {}

@@ -183,3 +183,22 @@ def test_only_the_new_rows_of_another_search_are_read(tmp_path):
     for part in (RECORDS[:5], [], RECORDS[5:]):
         other.append(part)
         assert plain(one.follow()) == plain(part)
+
+
+@pytest.mark.parametrize("last", ["2026-01-05 checked", "mean,,,0.5", "fine, so far"])
+def test_a_last_line_of_the_user_stays(tmp_path, last):
+    content = (text_of(RECORDS) + last).encode()
+    (path := tmp_path / "evaluations.csv").write_bytes(content)
+    assert plain(Table(COLUMNS, path).open()) == plain(RECORDS)
+    assert path.read_bytes() == content + b"\n"
+
+
+def test_rows_return_that_were_added_while_a_spreadsheet_had_the_file(tmp_path):
+    written = Table(COLUMNS, path := tmp_path / "evaluations.csv")
+    written.append(RECORDS[:2])
+    edited = path.read_bytes().replace(b"\n", b",note\n")
+    written.append(RECORDS[2:8])
+    path.write_bytes(edited)
+    written.append(RECORDS[8:])
+    assert path.read_bytes().startswith(edited)
+    assert plain(parsed(path.read_bytes())) == plain(RECORDS)
