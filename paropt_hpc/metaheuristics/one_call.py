@@ -119,7 +119,8 @@ def minimize(
     folder : path, optional
         A run folder for the table of evaluations and checkpoints; default: nothing is written.
     resume : bool
-        Continue the search in `folder`.
+        Continue the search in `folder`. If its budget has cut a generation short, it then takes
+        another way than a single longer search.
     comm : Communicator, optional
         The ranks that search together; default: all.
 

@@ -68,7 +68,7 @@ def test_the_function_gets_its_own_units(method):
 @BOTH
 def test_maximising_mirrors_minimising(tmp_path, method):
     low = minimize(bowl, BOX, None, 400, method, target=0.01)
-    for budget in (6, 400):
+    for budget in (9, 400):  # first one whole generation
         high = minimize(
             lambda x: -bowl(x), BOX, None, budget, method,
             target=-0.01, maximize=True, folder=tmp_path, resume=True,
