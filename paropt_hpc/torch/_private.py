@@ -1,0 +1,237 @@
+"""Every private name of PyTorch that this package uses; review this file for each new version.
+
+``import torch`` loads it, so it imports nothing heavy at the top.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
+
+BatchNorm = _BatchNorm
+if dist.is_available():
+    from torch._C._distributed_c10d import Work as Work
+
+WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The attributes in which `torch.compile` and activation checkpointing keep a module."""
+
+# ---- tensors, modules, optimizers -----------------------------------------------------------
+
+
+def version(tensor: Tensor) -> int:
+    """Return how often a tensor was changed in place."""
+    return tensor._version
+
+
+def uncompiled(model: nn.Module) -> nn.Module:
+    """Return the module inside the wrapper of `torch.compile`; any other as it is."""
+    return getattr(model, "_orig_mod", model)
+
+
+def own_parameters(layer: nn.Module) -> Mapping[str, Tensor | None]:
+    """Return the parameters of the layer itself, a shared one under each of its names."""
+    return layer._parameters
+
+
+def children(layer: nn.Module) -> Mapping[str, nn.Module | None]:
+    """Return the direct children, a shared one under each of its names."""
+    return layer._modules
+
+
+def non_persistent_buffers(layer: nn.Module) -> set[str]:
+    """Return the names of the layer's own buffers that `state_dict` leaves out."""
+    return layer._non_persistent_buffers_set
+
+
+def hook_states(model: nn.Module) -> list[object]:
+    """Return the states of the communication hooks of a DistributedDataParallel."""
+    return [state for _, state in vars(model).get("_comm_hooks", ())]
+
+
+def takes_step_hooks(optimizer: object) -> bool:
+    """Return False for a wrapper that only imitates an optimizer of PyTorch."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
+def unflatten_state_dict(flat: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
+    """Nest the entries of a distributed checkpoint again."""
+    from torch.distributed.checkpoint import _nested_dict
+
+    return _nested_dict.unflatten_state_dict(flat, paths)
+
+
+def never_compile(function: Callable[..., Any]) -> None:
+    """Hide a function from torch.compile: a compiled DDP calls collectives in its forward pass.
+
+    `torch.compiler.disable` would import the compiler into every run. If these names are gone,
+    everything but such a model works.
+    """
+    with contextlib.suppress(ImportError, AttributeError):
+        from torch._C._dynamo import eval_frame
+
+        skip = eval_frame._FrameAction.SKIP
+        eval_frame.set_code_exec_strategy(
+            function.__code__, eval_frame._FrameExecStrategy(skip, skip)
+        )
+
+
+# ---- registration ---------------------------------------------------------------------------
+
+
+class _Plugins(dict[str, Any]):
+    """Up to 2.13, a group such as "cpu:gloo" gets no default backend if `keys` lists any plugin."""
+
+    def keys(self) -> Any:
+        return dict.fromkeys(name for name in self if name != "PAROPT").keys()
+
+
+def is_registered() -> bool:
+    """Return whether torch knows the backend paropt."""
+    return "PAROPT" in dist.Backend._plugins
+
+
+def register(create: Callable[..., dist.ProcessGroup]) -> None:
+    """Register the backend paropt, without an effect on groups of other backends."""
+    dist.Backend.register_backend("paropt", create, extended_api=True, devices=["cpu"])
+    dist.Backend._plugins = _Plugins(dist.Backend._plugins)
+
+
+def rendezvous_handlers() -> dict[str, Any]:
+    """Return torch's handlers by scheme; it has no public way to replace one."""
+    handlers: dict[str, Any] = dist.rendezvous.__globals__["_rendezvous_handlers"]
+    return handlers
+
+
+# ---- what torch does not pass to a backend --------------------------------------------------
+
+
+def _variables_of(function: str) -> Mapping[str, Any]:
+    """Return the variables of the running call of a function of torch.distributed, if any."""
+    frame, module = inspect.currentframe(), vars(dist.distributed_c10d)
+    while frame is not None:
+        if frame.f_code.co_name == function and frame.f_globals is module:
+            return frame.f_locals
+        frame = frame.f_back
+    return {}
+
+
+def requested_backend() -> str:
+    """Return the backend that `init_process_group` is starting; empty outside that call."""
+    return str(_variables_of("init_process_group").get("backend", "")).lower()
+
+
+def requested_devices() -> tuple[Mapping[str, str], torch.device | None]:
+    """Return the backend of each device type, and the `device_id`, of the group being created."""
+    call = _variables_of("_new_process_group_helper")
+    if not call:
+        return {}, None
+    return call["backend_config"].get_device_backend_map(), call["device_id"]
+
+
+def ungrouped_batch() -> tuple[object, int]:
+    """Return identity and length of a running `batch_isend_irecv` that torch does not group.
+
+    Up to 2.13 it groups the messages of no subclass of ProcessGroup. Otherwise (None, 0).
+    """
+    call = _variables_of("batch_isend_irecv")
+    return (call["reqs"], len(call["p2p_op_list"])) if "reqs" in call else (None, 0)
+
+
+# ---- process groups -------------------------------------------------------------------------
+
+
+def unlisted_group(
+    backend: str, options: Any, backend_options: Any, device_id: torch.device | None
+) -> dist.ProcessGroup:
+    """Create a group of another backend from the options of ours; collective over its ranks.
+
+    `new_group` cannot run yet, and would choose a name that may differ between ranks. The group
+    stays out of torch's tables, where a search by ranks would find it in place of ours.
+    """
+    c10d: Any = dist.distributed_c10d
+    name = f"{options.group_id}:{backend}"
+    group: dist.ProcessGroup = c10d._new_process_group_helper(
+        options.group_size,
+        options.group_rank,
+        list(options.global_ranks_in_group),
+        dist.Backend(backend),
+        options.store,
+        name,
+        backend_options=backend_options,
+        timeout=options.timeout,
+        device_id=device_id,
+    )[0]
+    world = c10d._world
+    for table in (world.pg_map, world.pg_names, world.pg_backend_config, world.pg_group_ranks):
+        table.pop(group, None)
+    del world.tags_to_pg[world.pg_to_tag.pop(group)]
+    world.tags_to_pg[""].remove(group)
+    c10d._unregister_process_group(name)
+    return group
+
+
+def backend_of(group: dist.ProcessGroup, device: torch.device) -> Any:
+    """Return the backend to which a group passes the tensors of a device."""
+    return group._get_backend(device)
+
+
+def timeout_of(group: dist.ProcessGroup) -> timedelta | None:
+    """Return the timeout of a group of gloo or NCCL; None for a backend that does not tell."""
+    with contextlib.suppress(AttributeError, IndexError, RuntimeError):
+        timeout: timedelta = backend_of(group, group._device_types[0]).options._timeout
+        return timeout
+    return None
+
+
+def coalesced(group: Any, device: torch.device, calls: list[Callable[[], Work]]) -> Work:
+    """Start several operations of a group as one."""
+    group._start_coalescing(device)
+    for call in calls:
+        call()
+    work: Work = group._end_coalescing(device)
+    return work
+
+
+class GroupMethods:
+    """The private methods that torch calls on a `ParoptProcessGroup`, by its public ones."""
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        return [torch.device("cpu")]
+
+    def _get_backend(self: Any, device: torch.device) -> Any:
+        return self.get_backend(device)
+
+    def _start_coalescing(self: Any, device: torch.device) -> None:
+        if device.type != "cpu":
+            self.elsewhere(device)._start_coalescing(device)
+
+    def _end_coalescing(self: Any, device: torch.device) -> Any:
+        if device.type == "cpu":
+            return self.sequence.start(lambda: None, [])  # ends after those before it
+        return self.elsewhere(device)._end_coalescing(device)
+
+    def _allgather_base(self: Any, output: Tensor, *arguments: Any) -> Any:
+        if output.is_cpu:
+            return self.all_gather_single(output, *arguments)
+        return self.elsewhere(output.device)._allgather_base(output, *arguments)
+
+    def _reduce_scatter_base(self: Any, output: Tensor, *arguments: Any) -> Any:
+        if output.is_cpu:
+            return self.reduce_scatter_single(output, *arguments)
+        return self.elsewhere(output.device)._reduce_scatter_base(output, *arguments)
+
+
+class MessageMethods:
+    """The private methods that torch calls on the work of a message, by its public ones."""
+
+    def _source_rank(self: Any) -> Any:
+        return self.source_rank()
