@@ -6,7 +6,7 @@
 distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the sources of Python's
 standard library; a rank reads one window in a step. The learning rate of each method is halved or
 doubled until both neighbours are worse, on another part of the text than the reported one.
-PeriodicSync trains between two hosts. DDP would take hours there, so it trains without the link, and
+PeriodicSync trains between two hosts. DDP would take hours there, so it trains without a link, and
 a step is timed over it. The default takes about two hours on two cores.
 """
 
