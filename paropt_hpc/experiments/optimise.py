@@ -3,10 +3,11 @@
 import json
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, cast
 
 from pydantic import Field
 
+from paropt_hpc._deprecation import compat, old_members
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Moment, Random, Space, Trial
@@ -21,6 +22,7 @@ from paropt_hpc.train.data import load_together
 __all__ = ["TuneConfig", "load_tuning", "optimise"]
 
 
+@old_members("objective", "schedule")
 class TuneSection(Section):
     """What to train, and how to search."""
 
@@ -45,6 +47,13 @@ class TuneConfig(Section):
 
     tune: TuneSection = TuneSection()
     space: dict[str, VariableConfig] = Field(default={})
+
+    @classmethod
+    def upgraded(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Accept ``tune.objective`` and ``tune.schedule``."""
+        if isinstance(tune := values.get("tune"), dict) and {"objective", "schedule"} & {*tune}:
+            values = compat("search_tuning.settings:upgrade")(values)
+        return values
 
     def search(self) -> SearchConfig:
         """Convert these settings to those of a search."""
@@ -78,6 +87,9 @@ def load_tuning(path: Path, assignments: Iterable[str] = ()) -> SearchConfig:
         raise ConfigError("tune.train must name a file, the settings of the training to tune")
     if not config.space:
         raise ConfigError(f'{path}: there is nothing to tune; add a table [space."train.lr"]')
+    folder = Path(config.tune.dir or Path("runs") / path.stem)
+    if type(config.tune) is not TuneSection or any(folder.glob("trials*.jsonl")):
+        return cast(SearchConfig, compat("search_tuning.settings:old_search")(config))
     return config.search()
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic import Field, model_validator
 
+from paropt_hpc._deprecation import old_members
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
@@ -49,6 +50,7 @@ _MAX_COMPLETE = 1000  # islands that are all neighbours
 _REPEATS, _MAX_REPEATS = 40, 200  # of a noisy objective: without a budget of evaluations, with one
 
 
+@old_members("tune")
 class SearchConfig(Section):
     """All settings of a search."""
 

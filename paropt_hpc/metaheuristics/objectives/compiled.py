@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import old_arguments, old_members
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 
@@ -18,6 +19,7 @@ Rows = NDArray[np.float64]
 _SIGNATURE = "(float64*, int64) -> float64"  # as numba writes it
 
 
+@old_members("outputs", "constrained")
 class Compiled:
     """A compiled function of one row, called for many rows, for :class:`.Vectorised`.
 
@@ -46,6 +48,9 @@ class Compiled:
     >>> make("de", Space.box([0, 0], [1, 1])).advance(Compiled(cost), 100)  # doctest: +SKIP
     """
 
+    repeatable = True
+
+    @old_arguments("threads", "repeatable")
     def __init__(self, function: Callable[..., Any]) -> None:
         self._raises: Callable[[Rows], Any] | None = None
         if isinstance(function, ctypes._CFuncPtr):  # type: ignore[attr-defined]
