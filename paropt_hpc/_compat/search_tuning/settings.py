@@ -37,7 +37,7 @@ def upgrade(values: dict[str, Any]) -> dict[str, Any]:
     validate(OldKeys, {key: tune[key] for key in OldKeys.model_fields if key in tune}, "[tune]")
     for old, new in (("objective", "figure"), ("schedule", "pruner")):
         if old in tune:
-            warn(f"tune.{old}", f"tune.{new}")
+            warn(f"tune.{old}", f"tune.{new} = {tune[old]!r}".replace("halving", "asha"))
             tune.setdefault(new, tune.pop(old))  # today's key wins, as from --set
     if tune.get("pruner") == "halving":
         tune |= {"pruner": "none", "halving": True}

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc import metaheuristics as today
 from paropt_hpc._compat.search_tuning.pruning import Pruner
-from paropt_hpc._compat.search_tuning.samplers import Sampler
+from paropt_hpc._compat.search_tuning.samplers import Sampler, Suggestion
 from paropt_hpc._compat.search_tuning.table import Record, TrialTable
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
@@ -50,7 +50,7 @@ def tune(
     observer: Callable[[list[Record], int], object] | None = None,
 ) -> list[Record]:
     """Evaluate `trials` suggestions, by default all that the sampler has; see `run_trials`."""
-    count, kept = 1, table or TrialTable()
+    count, kept, adapter = 1, table or TrialTable(), _Sampler(sampler)
     with comm.raise_on_all_ranks():
         if comm.rank == 0:  # the others need no sampler
             count = min((n for n in (trials, sampler.limit) if n is not None), default=0)
@@ -58,14 +58,15 @@ def tune(
             raise ConfigError(f"trials must be at least 1, got {trials}")
 
     def evaluate(new: today.Trial) -> float:
-        trial = Trial(new.number, new.params[0], new.params[1], new.comm, new._ask)
+        params, budget = adapter.last or new.params  # on one rank, tuples stay tuples
+        trial = Trial(new.number, params, budget, new.comm, new._ask)
         new.reports, trial._show_life = trial.steps, new.show_life
         return float(objective(trial))
 
     records = today.run_trials(
         comm,
         evaluate,
-        _Sampler(sampler),
+        adapter,
         today.Budget(evaluations=count),
         pruner=None if pruner is None else _Pruner(pruner),
         table=_Table(kept),
@@ -112,10 +113,11 @@ class _Sampler(today.Sampler):
     def __init__(self, old: Sampler) -> None:
         super().__init__(_SPACE)
         self._old = old
+        self.last: Suggestion | None = None
 
     def suggest(self, number: int) -> Rows | None:
-        suggestion = self._old.suggest(number)
-        return None if suggestion is None else _SPACE.encode(suggestion)
+        self.last = self._old.suggest(number)
+        return None if self.last is None else _SPACE.encode(self.last)
 
     def tell(self, record: today.Record) -> None:
         self._old.tell(_old(record))

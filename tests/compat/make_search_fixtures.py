@@ -1,0 +1,146 @@
+"""Let a release write the searches and tunings of tests/fixture/releases/COMMIT/search.tar.xz.
+
+    PYTHONPATH=BUILT_CHECKOUT_OF_COMMIT python tests/compat/make_search_fixtures.py COMMIT
+
+For each NAME.toml the archive has runs/NAME, unfinished, and in resumed/NAME the results that the
+release itself gets by ``--resume``.
+"""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+MODEL = """import itertools, os, signal
+
+calls = itertools.count(1)
+
+def bowl(p):
+    return 1 + (p["x"] - 0.3) ** 2 + 3 * (p["y"] + 1) ** 2
+
+def preempted(p):
+    if next(calls) == 21 and "PREEMPT" in os.environ:
+        signal.raise_signal(signal.SIGTERM)
+    return bowl(p)
+
+def fragile(p):
+    return float("nan") if p["x"] < -1 else bowl(p)
+
+def pair(p):
+    return bowl(p), max(0.0, 1 - p["x"])
+
+def mixed(p):
+    return abs(p["rate"] - 0.01) + abs(p["n"] - 3) + len(p["kind"]) + p["on"]
+
+def bits(p):
+    return float(sum(1.1**i * bit for i, bit in enumerate(p["bits"])))
+"""
+PLANE = "space.x = {low = -2, high = 2}\nspace.y = {low = -2, high = 2}\n"
+MIXED = """space.rate = {low = 1e-4, high = 1, log = true}
+space.n = {kind = "integer", low = 1, high = 9}
+space.kind = {kind = "categorical", choices = ["a", "bb", "-O2"]}
+space.on = {kind = "binary"}
+"""
+CITIES = "DIMENSION: 30\nEDGE_WEIGHT_TYPE: EUC_2D\nNODE_COORD_SECTION\n" + "".join(
+    f"{i} {i**3 % 101} {i**5 % 103}\n" for i in range(1, 31)
+)
+TRAINING = "train.epochs = 3\ntrain.batch = 256\n"
+
+
+def function(name, space=PLANE):
+    return f'objective.function = "stored_model:{name}"\n{space}'
+
+
+def search(algorithm, objective=None, *lines, evaluations=80):
+    """Return settings, and the assignments of the unfinished run."""
+    named = [f'algorithm.name = "{algorithm}"'] if algorithm else []
+    text = [objective or function("bowl"), *named, *lines, f"budget.evaluations = {evaluations}"]
+    return "\n".join([*text, "run.plots = false\n"]), [f"budget.evaluations={evaluations // 2}"]
+
+
+def population(algorithm, objective=None, *lines, **budget):
+    return search(algorithm, objective, "algorithm.population = 8", *lines, **budget)
+
+
+def tuning(*lines, first=("tune.trials=3",)):
+    text = ['space."train.lr" = {low = 1e-3, high = 0.3, log = true}', "[tune]"]
+    return "\n".join([*text, 'train = "training.toml"', "trials = 6", *lines, ""]), first
+
+
+RASTRIGIN = 'objective = {benchmark = "rastrigin", dimension = 2}'
+BOTH = {
+    **{n: population(n) for n in ("de", "lshade", "pso", "ga", "sa", "tempering", "sep-cmaes")},
+    "cmaes": population("cmaes", None, "algorithm.start = [1.0, 1.0]"),
+    "ipop-cmaes": population("ipop-cmaes", RASTRIGIN, evaluations=2000),
+    "nsga2": population("nsga2", function("pair"), "objective.outputs = 2"),
+    "default": population(None),
+    "islands": population("de", RASTRIGIN, "islands = {count = 2, interval = 2}", evaluations=320),
+    "failures": population("pso", function("fragile")),
+    "penalty": population(
+        "de", function("pair"), "objective.constrained = true", 'algorithm.constraints = "penalty"'
+    ),
+    "mixed": population("ga", function("mixed", MIXED)),
+    "program": population("de", f'objective.command = "echo {{y}} {{x}}"\n{PLANE}', evaluations=32),
+    "preempted": (population("de", function("preempted"))[0], []),
+    "tune-random": tuning('sampler = "random"'),
+    "tune-part": tuning('sampler = "random"', first=["tune.parts=2", "tune.part=1"]),
+}
+ONLY = {
+    "2dad7c3": {
+        "jde": population("jde"),
+        "bipop-cmaes": population("bipop-cmaes", RASTRIGIN, evaluations=2000),
+        "binary-pso": population(
+            "binary-pso", function("bits", 'space.bits = {kind = "binary", size = 20}')
+        ),
+        "mmas": population("mmas", 'objective.tsplib = "cities.tsp"', "algorithm.kicks = 0"),
+        "default-with-options": population(None, None, "algorithm.weight = 0.7"),
+        "tune-asha": tuning('schedule = "asha"', 'sampler = "halton"', 'objective = "final_loss"'),
+        "tune-halving": tuning('schedule = "halving"', 'sampler = "random"', first=[]),
+        "tune-tpe": tuning(),
+    },
+    "9670a7c": {
+        **{n: search(n, evaluations=24) for n in ("random", "sobol", "grid", "tpe", "auto")},
+        "catcma": search("catcma", function("mixed", MIXED), evaluations=24),
+        "steady-ga": population("steady-ga", evaluations=24),
+        "tune-asha": tuning('pruner = "asha"', 'figure = "final_loss"'),
+    },
+}
+
+
+def run(name, *arguments):
+    command = ["tune" if name.startswith("tune") else "optimize", f"{name}.toml", *arguments]
+    return subprocess.call([sys.executable, "-B", "-m", "paropt_hpc", *command])
+
+
+def write(name, settings, first):
+    Path(f"{name}.toml").write_text(settings)
+    folder, resumed = Path("runs", name), Path("resumed", name)
+    os.environ["PREEMPT"] = "1"
+    assert run(name, *(f"--set={one}" for one in first)) == (75 if name == "preempted" else 0)
+    del os.environ["PREEMPT"]
+    shutil.copytree(folder, "unfinished", ignore=shutil.ignore_patterns("*.png"))
+    assert run(name, "--resume") == 0
+    shutil.copytree(folder, resumed, ignore=shutil.ignore_patterns("*.png", "checkpoints"))
+    shutil.rmtree(folder)
+    Path("unfinished").rename(folder)
+
+
+def main(commit):
+    target = Path(__file__).resolve().parents[1] / "fixture/releases" / commit / "search.tar.xz"
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        Path("stored_model.py").write_text(MODEL)
+        Path("cities.tsp").write_text(CITIES)
+        Path("training.toml").write_text(TRAINING)
+        for name, (settings, first) in (BOTH | ONLY[commit]).items():
+            write(name, settings, first)
+        with tarfile.open(target, "w:xz") as archive:
+            archive.add(".")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

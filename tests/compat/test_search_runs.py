@@ -1,0 +1,181 @@
+"""Searches and tunings that the releases have written; see make_search_fixtures.py."""
+
+import contextlib
+import functools
+import importlib
+import io
+import json
+import lzma
+import runpy
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from paropt_hpc import comm
+from paropt_hpc.experiments import plot_convergence, plot_evaluations
+from paropt_hpc.metaheuristics.folder import read_evaluations
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
+cli = importlib.import_module("paropt_hpc.cli.main")
+RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
+SCRIPT = runpy.run_path(str(Path(__file__).with_name("make_search_fixtures.py")))
+RUNS = [(commit, name) for commit, own in SCRIPT["ONLY"].items() for name in SCRIPT["BOTH"] | own]
+# These continue with other random numbers than their release.
+DIVERGING = {("2dad7c3", "mixed"), ("2dad7c3", "tune-tpe")}
+
+
+@pytest.fixture(autouse=True)
+def one_rank(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    for module in (cli, comm):
+        monkeypatch.setattr(
+            module, "world", lambda: contextlib.nullcontext(comm.SerialCommunicator())
+        )
+
+
+@functools.cache
+def decompressed(commit):
+    return lzma.decompress((RELEASES / commit / "search.tar.xz").read_bytes())
+
+
+def unpack(commit, *names):
+    with tarfile.open(fileobj=io.BytesIO(decompressed(commit))) as archive:
+        wanted = [one for one in archive if {*Path(one.name).parts[1:2]} <= {*names}]
+        archive.extractall(members=wanted, filter="data")
+
+
+def paropt(*arguments):
+    with pytest.raises(SystemExit) as end:
+        cli.main(list(arguments))
+    return end.value.code
+
+
+def summary(*folder):
+    return json.loads(Path(*folder, "summary.json").read_text())
+
+
+def rows(folder):
+    """Return the lines of all tables of a folder, without headers."""
+    files = [*folder.glob("evaluations*.csv"), *folder.glob("trials*.jsonl")]
+    return {line for file in files for line in file.read_text().splitlines() if line[0] != "n"}
+
+
+@pytest.mark.parametrize(("commit", "name"), [run for run in RUNS if "tune" not in run[1]])
+def test_a_search_continues_as_with_its_release(commit, name):
+    unpack(commit, name)
+    before = rows(Path("runs", name))
+    assert paropt("optimize", f"{name}.toml", "--resume") == 0
+    assert before <= rows(Path("runs", name))
+    found, expected = summary("runs", name), summary("resumed", name)
+    for key in ("evaluations", "generations", "failures"):
+        assert found[key] == expected[key]
+    if name == "nsga2":
+        assert found["front"] == expected["front"]
+    elif (commit, name) not in DIVERGING:
+        assert found["best_row"] == pytest.approx(expected["best_row"], abs=1e-7)
+
+
+@pytest.mark.parametrize("commit", SCRIPT["ONLY"])
+def test_the_stored_settings_resume_and_changed_ones_do_not(commit, capsys):
+    unpack(commit, "mixed")
+    before, arguments = summary("runs/mixed"), ["optimize", "runs/mixed/config.toml", "--resume"]
+    assert paropt(*arguments, "--set=algorithm.tournament=3") == 2
+    assert "algorithm.tournament was" in capsys.readouterr().err
+    assert paropt(*arguments) == 0
+    assert summary("runs/mixed")["best_f"] == before["best_f"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", SCRIPT["ONLY"])
+def test_stored_searches_are_compared_plotted_and_loaded(commit, capsys):
+    unpack(commit, "de", "pso")
+    assert paropt("compare", "runs/de", "runs/pso") == 0
+    printed = capsys.readouterr().out
+    assert all(str(summary("runs", name)["best_f"])[:5] in printed for name in ("de", "pso"))
+    folder = Path("runs/de")
+    assert plot_convergence(folder).read_bytes().startswith(b"\x89PNG")
+    if commit != "2dad7c3":  # which had no table
+        columns, records = read_evaluations(folder)
+        assert len(records) == 40
+        assert min(record.values[0] for record in records) == summary(folder)["best_f"]
+        assert plot_evaluations(folder, columns, records, {}).read_bytes().startswith(b"\x89PNG")
+
+
+def trials(folder):
+    """Return learning rate, value and number of reports of each trial."""
+    if (folder / "config.toml").exists():
+        return {
+            one.number: [*one.row, *one.values, len(one.reports)]
+            for one in read_evaluations(folder)[1]
+        }
+    found = map(json.loads, rows(folder))
+    return {t["number"]: [t["params"]["train.lr"], t["value"], len(t["steps"])] for t in found}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("commit", "name"), [run for run in RUNS if "tune" in run[1]])
+def test_a_tuning_continues_as_with_its_release(commit, name):
+    unpack(commit, name)
+    folder = Path("runs", name)
+    if name == "tune-halving":  # killed in its first rung
+        text = (folder / "trials.jsonl").read_text()
+        (folder / "trials.jsonl").write_text(text[: text.index('{"number": 4')])
+    before = rows(folder)
+    assert paropt("tune", f"{name}.toml", "--resume") == 0
+    assert before < rows(folder)
+    assert list(folder.glob("*.png"))
+    found, expected = trials(folder), trials(Path("resumed", name))
+    assert len(rows(folder)) == len(found) == len(expected)
+    for number in () if (commit, name) in DIVERGING else expected:
+        assert found[number] == pytest.approx(expected[number], rel=1e-3)
+
+
+@pytest.fixture
+def examples():
+    Path("examples").symlink_to(RELEASES / "2dad7c3" / "examples")
+
+
+@pytest.mark.slow
+def test_example_salesman_of_the_first_release(examples):
+    assert paropt("optimize", "examples/salesman.toml") == 0
+    assert summary("runs/salesman")["best_f"] == 6264
+
+
+@pytest.mark.slow
+def test_example_calibration_of_the_first_release(examples, monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    assert paropt("optimize", "examples/calibrate.toml", "--set=budget.evaluations=96") == 0
+    assert summary("runs/calibrate")["best"]["rate"] == pytest.approx(0.35, abs=0.15)
+
+
+@pytest.mark.slow
+def test_example_tuning_of_the_first_release(examples):
+    with pytest.warns(DeprecationWarning, match=r"tune\.schedule is deprecated; use tune\.pruner"):
+        cli.load_tuning(Path("examples/tune_digits.toml"))
+    assert paropt("tune", "examples/tune_digits.toml") == 0
+    _, values, reports = zip(*trials(Path("runs/tune_digits")).values(), strict=True)
+    assert len(values) == 20
+    assert min(reports) == 1 < max(reports)  # some were pruned
+    assert min(values) < 0.06
+
+
+def script(name, monkeypatch, capsys, *arguments):
+    monkeypatch.setattr(sys, "argv", [name, *arguments])
+    runpy.run_path(f"examples/{name}.py", run_name="__main__")
+    return capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_example_thresholds_of_the_first_release(examples, monkeypatch, capsys):
+    found, exact = script("thresholds", monkeypatch, capsys).splitlines()
+    assert found.split()[1:] == exact.split()[1:]
+
+
+@pytest.mark.slow
+def test_example_feature_selection_of_the_first_release(examples, monkeypatch, capsys):
+    lines = script("feature_selection", monkeypatch, capsys, "--generations=4").splitlines()
+    everything, chosen = (float(line.split()[-1]) for line in lines[:2])
+    assert chosen < everything
