@@ -566,15 +566,15 @@ def register(name: str) -> Callable[[_A], _A]:
     return add
 
 
-def make(name: str, space: Space, *, seed: int = 0, **options: Any) -> Algorithm:
+def make(name: str, space: Space | ArrayLike, *, seed: int = 0, **options: Any) -> Algorithm:
     """Return a new algorithm.
 
     Parameters
     ----------
     name : str
         One of `ALGORITHMS`.
-    space : Space
-        The search space.
+    space : Space or array_like, shape (dimension, 2)
+        The search space, or the lower and upper bound of each real variable.
     seed : int
         The same seed, space and options give the same run.
     options
@@ -586,7 +586,15 @@ def make(name: str, space: Space, *, seed: int = 0, **options: Any) -> Algorithm
         If the name or an option is unknown, or a value is out of range.
     """
     if name not in ALGORITHMS:
-        raise ConfigError(f"algorithm must be one of {', '.join(sorted(ALGORITHMS))}, got {name!r}")
+        raise ConfigError(
+            f"algorithm must be one of {', '.join(sorted(ALGORITHMS))}, got {name!r}; "
+            "make_sampler makes samplers such as 'tpe', and minimize takes these and 'auto' too"
+        )
+    if not isinstance(space, Space):
+        bounds = numbers("a space that is no Space", space)
+        if bounds.shape[1:] != (2,):
+            raise ConfigError(f"space must be a Space or pairs (low, high), got {space!r}")
+        space = Space.box(*bounds.T)
     return ALGORITHMS[name](space, seed=seed, **checked_options(ALGORITHMS[name], name, options))
 
 

@@ -349,7 +349,8 @@ def study_of(records: Sequence[Record], columns: Columns, **options: Any) -> Any
     options
         Options of ``optuna.create_study``.
     """
-    study = _optuna().create_study(directions=["minimize"] * columns.outputs, **options)
+    directions = ["minimize" if sign > 0 else "maximize" for sign in columns.signs]
+    study = _optuna().create_study(directions=directions, **options)
     add_records(study, records, columns)
     return study
 

@@ -91,7 +91,7 @@ class Sampler(ABC):
             self.tell(replace(record, number=number))
 
     def check_budget(self, evaluations: int | None) -> None:  # noqa: B027 -- any suits most
-        """Warn if this number of evaluations does not suit the sampler."""
+        """Warn, or raise a ConfigError, if this number of evaluations does not suit."""
 
     def _is_same(self, row: Rows, other: Rows) -> bool:
         """Return whether two rows differ only by rounding, whatever the units of the variables."""

@@ -111,7 +111,7 @@ class Grid(_Sequence):
     points : int
         Number of values of a real or integer variable, equally spaced on its scale, with the
         bounds. Categorical and binary variables use all their values. At most 1,000,000, and
-        1,000,000,000 combinations.
+        1,000,000,000 combinations to evaluate.
     """
 
     points: int = 5
@@ -128,16 +128,22 @@ class Grid(_Sequence):
             for low, high in zip(space.lower[columns], space.upper[columns], strict=True):
                 self._axes.append(_axis(variable, np.linspace(low, high, self.points)))
                 size *= len(self._axes[-1])
-                if size > _MAX_GRID:
-                    raise ConfigError(
-                        f"algorithm.points = {self.points} with {space.dimension} variables makes "
-                        f"a grid of more than {_MAX_GRID:,} points; use fewer, or 'sobol'"
-                    )
+                if size >= 2**63:  # beyond the numbers of evaluations
+                    digits = np.log10(np.minimum(space.levels, self.points)).sum()
+                    raise self._too_large(f"about 10^{digits:.0f}")
         self.limit = size
+
+    def _too_large(self, size: str) -> ConfigError:
+        return ConfigError(
+            f"algorithm.points = {self.points} with {self.space.dimension} variables makes a grid "
+            f"of {size} points, but the limit is {_MAX_GRID:,}; use fewer, or 'sobol'"
+        )
 
     def check_budget(self, evaluations: int | None) -> None:
         """Log the size of the grid; warn if the budget covers only a corner of it."""
         assert self.limit is not None
+        if min(self.limit, evaluations or self.limit) > _MAX_GRID:
+            raise self._too_large(f"{self.limit:,}")
         if evaluations is None or evaluations >= self.limit:
             _LOG.info("the grid has %s points", f"{self.limit:,}")
             return

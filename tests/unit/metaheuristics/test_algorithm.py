@@ -227,6 +227,7 @@ LARGE = [
 
 @pytest.mark.parametrize("violated", [False, True])
 @pytest.mark.parametrize(("name", "variable"), LARGE)
+@pytest.mark.slow
 def test_a_large_population_needs_the_memory_of_at_most_four(name, variable, violated):
     size = 4000 if variable is ORDER else 20000  # permutations are crossed one by one
     space = Space(variable)
@@ -332,3 +333,11 @@ def test_islands_do_not_share_an_adaptive_penalty():
     first.tell(x, sphere(x), np.ones(len(x)))
     assert first.constraints.weight == 6.0
     assert second.constraints.weight == penalty.weight == 3.0
+
+
+def test_pairs_of_bounds_are_a_space():
+    space = make("de", [(-1, 1), (2, 5)]).space
+    assert (space.lower.tolist(), space.upper.tolist()) == ([-1, 2], [1, 5])
+    for wrong in ([-1, 1], {"x": Real(0, 1)}):
+        with pytest.raises(ConfigError, match="Space"):
+            make("de", wrong)

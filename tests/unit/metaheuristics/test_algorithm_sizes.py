@@ -34,15 +34,16 @@ def test_a_huge_covariance_matrix_is_refused():
 @pytest.mark.parametrize(("points", "variables"), [(10, 12), (5, 30), (10**10, 1)])
 def test_a_huge_grid_is_refused_by_name(points, variables):
     with pytest.raises(ConfigError, match=r"algorithm\.points"):
-        make_sampler("grid", Space(Real(0, 1, size=variables)), points=points)
+        make_sampler("grid", Space(Real(0, 1, size=variables)), points=points).check_budget(None)
 
 
 def test_a_grid_warns_if_the_budget_cuts_it_short(caplog):
-    grid = make_sampler("grid", Space(Real(0, 1, size=6)), points=10)
-    grid.check_budget(10**6)
+    grid = make_sampler("grid", Space(Real(0, 1, size=12)), points=10)
+    make_sampler("grid", LINE).check_budget(5)
     assert "WARNING" not in caplog.text
     grid.check_budget(100)
-    assert "4 of 6 variables never change" in caplog.text
+    assert "1,000,000,000,000 points" in caplog.text
+    assert "10 of 12 variables never change" in caplog.text
 
 
 def test_a_grid_has_the_bounds_of_each_column():

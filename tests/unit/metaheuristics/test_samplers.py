@@ -40,7 +40,8 @@ SPACE = Space(
         "weights": Real(0, 1, size=2),
     }
 )
-ALL = [pytest.param(name, marks=pytest.mark.torch) if name == "gp" else name for name in SAMPLERS]
+GP = pytest.param("gp", marks=[pytest.mark.torch, pytest.mark.slow])
+ALL = [GP if name == "gp" else name for name in SAMPLERS]
 MODELS = [name for name in ALL if name not in ("random", "sobol", "halton", "grid")]
 
 
@@ -299,3 +300,9 @@ def test_missing_packages_and_bad_settings_are_named(monkeypatch):
         monkeypatch.setitem(sys.modules, module, None)
         with pytest.raises(ConfigError, match=text):
             make_sampler(name, SPACE).suggest(0)
+
+
+def test_a_study_of_a_maximisation_has_the_largest_value_as_its_best():
+    records = run(Random(SPACE), 5)
+    study = study_of(records, Columns(SPACE, maximize=True))
+    assert study.best_value == max(record.values[0] for record in records)
