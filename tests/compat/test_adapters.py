@@ -152,7 +152,7 @@ def test_settings_without_a_successor_come_back():
         ("strategy.wire='float16' compress.method='topk'", "dtype does nothing"),
         ("compress.values='int8'", "values does nothing"),
         ("model.norm='layer'", "model.norm should be"),
-        ("model.name='cnn' model.hiden=[2]", "did you mean model.hidden"),
+        ("model.name='cnn' model.hidden2=[2]", "did you mean model.hidden"),
     ],
 )
 def test_wrong_old_settings_are_still_refused(text, message):
