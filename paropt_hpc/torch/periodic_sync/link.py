@@ -9,28 +9,28 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.torch import work
+from paropt_hpc.torch.gloo import GlooCommunicator
 from paropt_hpc.torch.periodic_sync.passes import Bytes
 
 _log = logging.getLogger(__name__)
 
 _POLL_SECONDS = 0.002  # MPI moves bytes only while it is called
 _PATIENCE_SECONDS = 60.0
+_EXIT_SECONDS = 10.0  # for the last transfer, whose result this rank does not need
 
 
 class Link:
     """Runs the transfers among some ranks in the background, in the order in which they start."""
 
     def __init__(self, comm: Communicator) -> None:
-        from mpi4py import MPI
-
         self.comm = comm
-        self._threaded = MPI.Query_thread() >= MPI.THREAD_MULTIPLE
+        self._threaded = isinstance(comm, GlooCommunicator) or _mpi_allows_threads()
         self._sequence = work.Sequence(
             work.Threads.SPARE_CORE if self._threaded else work.Threads.NONE
         )
         self._awaited = threading.Event()
         self._last = self._sequence.start(lambda: None, None)
-        atexit.register(self._awaited.set)  # runs before the sequence waits for its thread
+        atexit.register(self._leave)  # runs before the sequence waits for its thread
 
     def start(self, transfer: Callable[[], None]) -> work.Work:
         """Start a function that calls `swap`."""
@@ -55,6 +55,9 @@ class Link:
         """Send a message to each rank, and return one of a known size from each; collective."""
         comm = self.comm
         incoming = [np.empty(size, np.uint8) for size in sizes]
+        if isinstance(comm, GlooCommunicator):  # gloo moves bytes on a thread of its own
+            comm.swap(outgoing, incoming, "PeriodicSync")
+            return incoming
         incoming[comm.rank] = outgoing[comm.rank]
         others = [(comm.rank + shift) % comm.size for shift in range(1, comm.size)]
         requests = [comm.irecv(incoming[rank], rank) for rank in others]
@@ -64,3 +67,16 @@ class Link:
                 pass
             request.wait()
         return incoming
+
+    def _leave(self) -> None:
+        """Keep a transfer that other ranks never join from holding up the end of the script."""
+        self._awaited.set()
+        last = self._last if isinstance(self.comm, GlooCommunicator) else None
+        if isinstance(last, work.Started) and not last.ends_within(_EXIT_SECONDS):
+            self.comm.interrupt("its script has ended before the others")
+
+
+def _mpi_allows_threads() -> bool:
+    from mpi4py import MPI
+
+    return MPI.Query_thread() >= MPI.THREAD_MULTIPLE

@@ -14,12 +14,12 @@ from torch.distributed.tensor import DTensor
 
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.creation import interrupt_at_exit
 from paropt_hpc.torch.periodic_sync import tensors
 from paropt_hpc.torch.periodic_sync.edits import Sample
 from paropt_hpc.torch.periodic_sync.link import Link
 from paropt_hpc.torch.periodic_sync.replica import Replica
-from paropt_hpc.torch.process_group import paropt_group
 
 FOLLOWER = -1
 """The role of a rank that copies the first of its team; that of any other is its shard."""
@@ -28,9 +28,9 @@ FOLLOWER = -1
 def node_group() -> dist.ProcessGroup:
     """Return the process group of all ranks on the node of this rank.
 
-    Collective over all ranks. With an emulated link every rank counts as a node.
+    Collective over all ranks. Each ``torchrun`` counts as a node; with an emulated link, each rank.
     """
-    comm = paropt_group().comm
+    comm = connect().comm
     nodes = comm.allgather_bytes(np.array(comm.node_ranks).view(np.uint8))
     members = sorted({tuple(node.view(int).tolist()) for node in nodes})
     group, _ = dist.new_subgroups_by_enumeration(members)

@@ -1,0 +1,107 @@
+"""The collectives that exchanges, hooks and `PeriodicSync` use, over gloo."""
+
+import functools
+import json
+import logging
+import os
+from collections.abc import Sequence
+from typing import Any, NoReturn
+
+import numpy as np
+import torch.distributed as dist
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import Communicator, agreement, emulated_link
+from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm.collectives import Collectives
+from paropt_hpc.comm.cost_model import Choice
+from paropt_hpc.comm.data_movement import check_parts
+from paropt_hpc.comm.lanes import LaneOptions
+from paropt_hpc.comm.ring_allreduce import DEFAULT_SEGMENT_BYTES, MAX_COUNT
+from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.kernels import device
+from paropt_hpc.torch.gloo.reduction import GlooReducer
+from paropt_hpc.torch.gloo.transport import Bytes, GlooTransport
+
+_log = logging.getLogger(__name__)
+
+
+class GlooCommunicator(Communicator):
+    """The ranks that pass the same `store`; creation is collective over them only."""
+
+    _transport: GlooTransport
+
+    def __init__(self, store: dist.Store, rank: int, size: int, timeout: float) -> None:
+        text = os.environ.get(emulated_link.VARIABLE, "").strip()
+        link = _emulated_link(text) if text else None
+        options = LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, timeout, None, 1, link)
+        transport = GlooTransport(store, rank, size, options)
+        table = None if link is None else link.table(transport.shape)
+        Collectives.__init__(self, transport, Choice(transport.shape, table))
+        self._dense = GlooReducer(transport, self.choice)
+        if len(set(texts := self.gather_texts(text))) > 1:
+            raise ConfigError(f"{emulated_link.VARIABLE} must be equal on all ranks, got {texts}")
+
+    def swap(self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str) -> None:
+        """Send bytes to each rank, and fill a buffer of the right size from each."""
+        began, own = self._transport.begin(), len(outgoing[self.rank])
+        self._transport.swap(outgoing, incoming, operation)
+        sent, received = (sum(map(len, buffers)) - own for buffers in (outgoing, incoming))
+        self._transport.finish(operation, began, sent, received)
+
+    def allgather(self, buffer: NDArray[Any], out: NDArray[Any]) -> None:
+        """Give every rank the buffers of all ranks."""
+        own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
+        check_parts(self._transport, ("buffer", buffer), ("out", out))
+        self.swap([own] * self.size, np.split(result, self.size), "allgather")
+
+    def allreduce(
+        self,
+        buffer: NDArray[Any],
+        op: str = "sum",
+        algorithm: str = "auto",
+        out: NDArray[Any] | None = None,
+    ) -> None:
+        """Reduce a buffer over all ranks; one on a GPU through the host."""
+        if device.is_device(buffer):
+            on_host = device.as_host(buffer).reshape(-1)
+            self._dense.run(on_host, op, algorithm)
+            device.put(on_host, buffer if out is None else out)
+        else:
+            self._dense.run(buffer, op, algorithm, out)
+
+    def split(self, color: int, key: int | None = None) -> Communicator:
+        """Return a new communicator of the ranks that pass the same `color`, ordered by `key`."""
+        colors, keys = self.gather_vectors([color, self.rank if key is None else key]).T
+        return self.subgroup(
+            [int(r) for r in np.argsort(keys, kind="stable") if colors[r] == color]
+        )
+
+    def subgroup(self, ranks: Sequence[int]) -> Communicator:
+        """Return a new communicator of some ranks; collective over these ranks only."""
+        store = dist.PrefixStore(str(list(ranks)), self._transport.store)
+        return GlooCommunicator(store, ranks.index(self.rank), len(ranks), self.timeout)
+
+    def _raise_agreed(self, error: Exception | None, codes: NDArray[Any]) -> NoReturn:
+        if error is not None and (codes == codes[0]).all():
+            raise on_every_rank(error)
+        own = "" if error is None else json.dumps(agreement.describe(error, self.rank))
+        lowest = next(filter(None, self.gather_texts(own)))
+        raise on_every_rank(agreement.rebuild(*json.loads(lowest))) from error
+
+    def _needs_mpi(self, *arguments: Any, **options: Any) -> NoReturn:
+        raise ConfigError(
+            "this operation needs MPI; start the script with mpiexec, or use allreduce, allgather, "
+            "broadcast, allgather_bytes or alltoall_bytes"
+        )
+
+    isend = irecv = gather = scatter = alltoall = reduce_scatter = _needs_mpi
+    neighbor_exchange = neighbor_exchange_bytes = _needs_mpi
+
+
+@functools.cache  # all communicators of a process share its bandwidth
+def _emulated_link(text: str) -> emulated_link.EmulatedLink:
+    link = emulated_link.EmulatedLink(text)
+    if dist.get_rank() == 0:
+        _log.warning("the network is %s: times are those of such a link", link.label)
+    return link

@@ -1,0 +1,67 @@
+"""The dense all-reduce: each rank reduces one chunk of all vectors, and the results are gathered.
+
+A sum of floats depends on its order. So the terms are added as the algorithm would add them that
+runs over MPI, and not by gloo's own all-reduce.
+"""
+
+import functools
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.dense_reducer import DenseReducer, _Reduction
+from paropt_hpc.torch.gloo.transport import GlooTransport
+
+_FOLDS: dict[str, np.ufunc] = {
+    "sum": np.add,
+    "mean": np.add,
+    "min": np.minimum,
+    "max": np.maximum,
+    "prod": np.multiply,
+    "and": np.bitwise_and,
+    "or": np.bitwise_or,
+    "xor": np.bitwise_xor,
+}
+
+
+class GlooReducer(DenseReducer):
+    """Reduces the buffers of a `GlooCommunicator`, always in the foreground."""
+
+    _transport: GlooTransport
+
+    def _reduce(self, reduction: _Reduction) -> int:
+        transport = self._transport
+        self._moving, source, target, op, algorithm = reduction
+        chunks, results = (
+            [chunk.view(np.uint8) for chunk in np.array_split(vector, transport.size)]
+            for vector in (source, target)
+        )
+        own = results[transport.rank]
+        rows = np.empty((transport.size, own.size), np.uint8)
+        transport.swap(chunks, list(rows), "allreduce")
+        with np.errstate(all="ignore"):
+            own.view(source.dtype)[:] = _fold(
+                rows.view(source.dtype), op, algorithm, transport.rank
+            )
+        transport.swap([own] * transport.size, results, "allreduce")
+        return source.nbytes + (transport.size - 2) * own.size
+
+
+def _fold(rows: NDArray[Any], op: str, algorithm: str, owner: int) -> NDArray[Any]:
+    """Reduce the chunk of `owner`, which has a row from each rank; the rows are overwritten."""
+
+    def fold(left: NDArray[Any], right: NDArray[Any]) -> Any:
+        return _FOLDS[op](left, right, out=left)
+
+    narrow = rows.itemsize == 2 and rows.dtype.kind != "i"
+    terms = list(rows.astype(np.float32) if narrow else rows)
+    if algorithm == "ring":
+        terms = terms[owner + 1 :] + terms[: owner + 1]
+    while algorithm == "recursive_doubling" and len(terms) > 1:
+        paired = 2 * len(terms) - (1 << (len(terms) - 1).bit_length())  # leaves a power of two
+        terms[:paired] = map(fold, terms[:paired:2], terms[1:paired:2])
+    result: NDArray[Any] = functools.reduce(fold, terms)
+    if op == "mean":
+        result /= len(rows)
+    return result

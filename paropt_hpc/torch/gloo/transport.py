@@ -1,0 +1,138 @@
+"""Moves the bytes of collectives as gloo's messages between two ranks."""
+
+import contextlib
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.cost_model import Shape
+from paropt_hpc.comm.lanes import LaneOptions
+from paropt_hpc.comm.patience import HOW_TO_WAIT
+from paropt_hpc.comm.transport import Transport
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
+
+Bytes = NDArray[np.uint8]
+
+_TAG, _UNUSED_TAG = 0, 1
+_FOR_EVER = 1e9  # seconds; gloo has no value for "no limit"
+_NOTHING = np.empty(0, np.uint8)
+
+
+class GlooTransport(Transport):
+    """Connects the ranks that pass the same `store`; collective over them only.
+
+    Attributes
+    ----------
+    store : torch.distributed.Store
+        A part of the given store that no earlier transport has used.
+    """
+
+    def __init__(self, store: dist.Store, rank: int, size: int, options: LaneOptions) -> None:
+        super().__init__(options)
+        self.rank, self.size = rank, size
+        # torchrun's store outlives groups and restarts, and keeps their addresses.
+        self.store = dist.PrefixStore(f"paropt/{store.add('paropt/connected', 0)}", store)
+        try:
+            self._gloo = dist.ProcessGroupGloo(self.store, rank, size, self._limit())
+        except RuntimeError as error:
+            raise RankFailed(
+                f"rank {rank} could not connect to all {size} ranks ({error}); all must make this "
+                "call; between nodes, set GLOO_SOCKET_IFNAME to the network interface"
+            ) from error
+        self._find_nodes()
+        if rank == 0:
+            store.add("paropt/connected", 1)
+        self.barrier("connect")
+
+    def _find_nodes(self) -> None:
+        # Each torchrun is a node, also in containers that share a host name.
+        own = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}".encode()
+        arrived = self.swap_messages([np.frombuffer(own, np.uint8)] * self.size, "connect")
+        nodes = [name.tobytes() for name in arrived]
+        self.node_ranks = tuple(rank for rank, node in enumerate(nodes) if node == own)
+        self.node_rank, self.node_size = self.node_ranks.index(self.rank), len(self.node_ranks)
+        sizes = list(Counter(nodes).values())
+        if self.options.link is not None:
+            self.node_ranks, sizes = (self.rank,), [1] * self.size
+        # As under MPI, so that the same algorithms are chosen, and sums have the same order.
+        self.shape = Shape(self.size, len(sizes), max(sizes), 1, shares_memory=True)
+
+    def _limit(self) -> timedelta:
+        return timedelta(seconds=min(self.options.timeout or _FOR_EVER, _FOR_EVER))
+
+    def swap(self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str) -> None:
+        """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
+        incoming[self.rank][:] = outgoing[self.rank]
+        others = [(self.rank + shift) % self.size for shift in range(1, self.size)]
+        began, limit, posted = time.perf_counter(), self._limit(), []
+        try:
+            for post, buffers in (self._gloo.recv, incoming), (self._gloo.send, outgoing):
+                for peer in others:
+                    if buffers[peer].size:
+                        tensor = torch.from_numpy(np.require(buffers[peer], requirements="W"))
+                        posted.append((peer, post([tensor], peer, _TAG)))
+            for peer, work in posted:  # noqa: B007  (the errors name it)
+                work.wait(limit)
+        except RuntimeError as error:
+            self.fail()
+            if time.perf_counter() - began >= (seconds := limit.total_seconds()):
+                raise CollectiveTimeout(
+                    f"{operation} has waited {seconds:g} s for rank {peer}; {HOW_TO_WAIT}"
+                ) from error
+            raise RankFailed(f"rank {peer} has ended or given up before {operation}") from error
+        self._rounds += 1
+        self.waited += time.perf_counter() - began
+
+    def look(self) -> None:
+        """Do nothing: gloo itself notices that a rank has ended."""
+
+    def interrupt(self, reason: str) -> None:
+        """Close the connections, which ends all waits on them; local."""
+        self.fail()
+        for peer in set(range(self.size)) - {self.rank}:
+            with contextlib.suppress(RuntimeError):  # only a timeout makes gloo close them
+                self._gloo.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+
+    def barrier(self, operation: str) -> None:
+        """Wait for all ranks."""
+        self.gather_rows(np.zeros(1, np.uint8), operation)
+
+    def gather_rows(self, own: NDArray[Any], operation: str) -> NDArray[Any]:
+        """Gather vectors of the same length and dtype, as rows of a new array."""
+        rows = np.empty((self.size, own.size), own.dtype)
+        self.swap([own.view(np.uint8)] * self.size, list(rows.view(np.uint8)), operation)
+        return rows
+
+    def gather_messages(
+        self, own: Bytes, lengths: NDArray[np.int64], operation: str
+    ) -> list[Bytes]:
+        """Gather the messages of all ranks; every rank passes all `lengths`."""
+        arrived = [np.empty(length, np.uint8) for length in lengths]
+        self.swap([own] * self.size, arrived, operation)
+        return arrived
+
+    def swap_messages(self, payloads: Sequence[Bytes], operation: str) -> list[Bytes]:
+        """Send one message to each rank; return those received."""
+        sizes = np.array([[payload.size] for payload in payloads], np.int64)
+        lengths = np.empty_like(sizes)
+        self.swap(list(sizes.view(np.uint8)), list(lengths.view(np.uint8)), operation)
+        arrived = [np.empty(length, np.uint8) for length in lengths]
+        self.swap(payloads, arrived, operation)
+        return arrived
+
+    def broadcast(self, flat: Bytes, root: int, operation: str) -> None:
+        """Scatter the bytes of `root` and gather them, so that its link carries them only twice."""
+        pieces, incoming = np.array_split(flat, self.size), [_NOTHING] * self.size
+        incoming[root] = pieces[self.rank]
+        self.swap(pieces if self.rank == root else [_NOTHING] * self.size, incoming, operation)
+        outgoing = [_NOTHING if rank == root else pieces[self.rank] for rank in range(self.size)]
+        self.swap(outgoing, [_NOTHING] * self.size if self.rank == root else pieces, operation)
