@@ -37,8 +37,12 @@ def main(options: argparse.Namespace) -> None:
     trained = [param for param in model.parameters() if param.requires_grad]
     optimizer = torch.optim.AdamW(trained, fused=True)
     sync = PeriodicSync(model, optimizer)
-    task = Task(model=options.model, text=zlib.crc32(text.encode()))
+    task = Task(model=options.model, dtype=str(model.dtype), text=zlib.crc32(text.encode()))
     first = sync.load(options.out / "checkpoint", missing_ok=True, task=task)
+    if first > options.steps:
+        raise DataError(
+            f"{options.out} has {first} steps already; raise --steps, or name another --out"
+        )
     say(f"{options.model} in {model.dtype}, {sum(map(torch.numel, trained)):,} parameters trained")
     where = f"resumed at step {first}" if first else "at the start"
     say(f"{where}: held-out loss {evaluate(model, held_out):.3f}")
@@ -76,11 +80,14 @@ def read(path: Path) -> str:
     with path.open("rb") as file:
         wide = file.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
     try:
-        return path.read_text("utf-16" if wide else "utf-8-sig")
+        text = path.read_text("utf-16" if wide else "utf-8-sig")
     except UnicodeDecodeError as error:
         raise DataError(
             f"{path} is not UTF-8 at byte {error.start}; save it as plain text in UTF-8"
         ) from None
+    if "\0" in text:
+        raise DataError(f"{path} has zero bytes; save it as plain text in UTF-8")
+    return text
 
 
 def split(tokens: list[int], options: argparse.Namespace) -> tuple[Tensor, Tensor]:
@@ -150,7 +157,7 @@ class Task(dict[str, Any]):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Refuse the checkpoint of another task."""
         if state != self:
-            raise DataError("the checkpoint is of another text or model; name another --out")
+            raise DataError("the checkpoint is of another text, model or dtype; name another --out")
 
 
 def say(line: str) -> None:
@@ -174,7 +181,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--batch", type=int, default=1, help="windows of each rank in a step")
     parser.add_argument("--length", type=int, default=128, help="tokens of a window")
-    parser.add_argument("--save-every", type=int, default=20, metavar="STEPS")
+    parser.add_argument("--save-every", type=int, default=10, metavar="STEPS")
     parser.add_argument("--out", type=Path, help="default: runs/TEXT-MODEL")
     options = parser.parse_args()
     if options.lr is None:

@@ -132,7 +132,8 @@ class MuonAdamW(Optimizer):
         Of Muon.
     muon, adamw : str or iterable of str
         Parameters or layers that get this algorithm, by names with wildcards, such as
-        ``"*.experts"``. If both name a parameter, it gets AdamW.
+        ``"*.experts"``. If both name a parameter, it gets AdamW. One of three dimensions that
+        `muon` names is a stack of matrices, unless it is the kernel of a convolution.
 
     Raises
     ------
@@ -162,13 +163,26 @@ class MuonAdamW(Optimizer):
                 f"{lr=}, {betas=}, {eps=}, {weight_decay=}, {momentum=}"
             )
         hidden = (_hidden_matrices(model) | _matching(model, muon, 2)) - _matching(model, adamw, 0)
-        groups: dict[str, list[tuple[str, Tensor]]] = {"muon": [], "adamw": []}
+        kernels = {
+            param
+            for layer in model.modules()
+            if hasattr(layer, "kernel_size")
+            for param in layer.parameters()
+        }
+        stacks = {param for param in _matching(model, muon, 2) - kernels if param.ndim == 3}
+        groups: list[dict[str, Any]] = [
+            {"params": [], "algorithm": "muon"},
+            {"params": [], "algorithm": "muon", "stacked": True},
+            {"params": [], "algorithm": "adamw"},
+        ]
         for name, param in model.named_parameters():
             if param.requires_grad:
-                groups["muon" if param in hidden else "adamw"].append((name, param))
+                groups[int(param in stacks) if param in hidden else -1]["params"].append(
+                    (name, param)
+                )
         defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay}
         super().__init__(
-            [{"params": named, "algorithm": name} for name, named in groups.items() if named],
+            [group for group in groups if group["params"]],
             defaults | {"momentum": momentum, "algorithm": "adamw"},
         )
 
@@ -213,8 +227,12 @@ def _muon_step(group: dict[str, Any], states: dict[Tensor, Any]) -> None:
         if "momentum_buffer" not in state:
             state["momentum_buffer"] = torch.zeros_like(param)
         mean = state["momentum_buffer"].lerp_(param.grad, 1 - momentum)
-        update = orthogonal(param.grad.lerp(mean, momentum).flatten(1))
-        size = 0.2 * max(update.shape) ** 0.5
+        update = param.grad.lerp(mean, momentum)
+        if group.get("stacked"):
+            update = torch.stack([orthogonal(matrix) for matrix in update])
+        else:
+            update = orthogonal(update.flatten(1))
+        size = 0.2 * max(update.shape[-2:]) ** 0.5
         param.mul_(1 - lr * group["weight_decay"]).add_(update.view_as(param), alpha=-lr * size)
 
 

@@ -117,3 +117,15 @@ def test_the_split_can_be_seen_and_changed():
     assert with_muon(muon="4", adamw=["0.w*"]) == ["2.weight", "4.weight"]
     with pytest.raises(ConfigError, match=r"'\*\.bias' matches no trained matrix"):
         with_muon(muon="*.bias")
+
+
+def test_each_expert_of_a_stack_moves_as_a_matrix_of_its_own():
+    model, alone = (
+        nn.ParameterDict({"experts": torch.zeros(9, 4, 5)}),
+        nn.Parameter(torch.zeros(4, 5)),
+    )
+    model["experts"].grad = torch.randn(9, 4, 5, generator=torch.Generator().manual_seed(0))
+    alone.grad = model["experts"].grad[2]
+    MuonAdamW(model, 1, muon="experts").step()
+    Muon([alone], 1).step()
+    torch.testing.assert_close(model["experts"][2], alone)
