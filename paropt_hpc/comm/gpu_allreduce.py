@@ -65,13 +65,14 @@ class Staging:
     ) -> None:
         """Call `work` for each segment, with a copy of `source`; copy the result to `target`.
 
-        Either may be None. Waits for the stream of the array first, and for all copies at the end.
+        Either may be None. Waits for their streams first, and for all copies at the end.
         """
         near = source or target
         assert near is not None
         cuts = _cut(near.size, near.dtype.itemsize)
         slots = self._taken(near, len(cuts))
-        device.required().synchronize(near.stream)
+        for array in {near, target or near}:
+            device.synchronize(array)
 
         def part(number: int) -> NDArray[Any]:
             cut = cuts[number]
@@ -168,10 +169,11 @@ class Gpu:
     def ring(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
         """Sum or average floats by our ring over a GPU-aware MPI, in place."""
         v = device.view(array)
-        device.required().synchronize(v.stream)
+        device.synchronize(v)
         segment = segment_length(v.dtype.itemsize, STAGE_BYTES, transport.options.max_count)
         wait = partial(transport.wait, "allreduce")
-        sent = ring_sum(transport.mpi, device.vector(array), segment, wait)
+        with device.selected(v):
+            sent = ring_sum(transport.mpi, device.vector(array), segment, wait)
         if op == "mean":
             device.divide(array, transport.size)
         return "ring", sent
@@ -181,13 +183,13 @@ class Gpu:
         from mpi4py import MPI
 
         v, flat = device.view(array), device.vector(array)
-        device.required().synchronize(v.stream)
+        device.synchronize(v)
         mpi_op = {"min": MPI.MIN, "max": MPI.MAX}.get(op, MPI.SUM)
         step = transport.options.max_count
+        # Open MPI's Iallreduce takes no memory of a GPU, and the blocking call has no timeout.
+        transport.barrier("allreduce")
         for begin in range(0, flat.size, step):
-            piece = flat[begin : begin + step]
-            request = transport.mpi.Iallreduce(MPI.IN_PLACE, piece, op=mpi_op)
-            transport.complete([request], "allreduce")
+            transport.mpi.Allreduce(MPI.IN_PLACE, flat[begin : begin + step], op=mpi_op)
         if op == "mean":
             device.divide(array, transport.size)
         return "mpi", 0
@@ -205,7 +207,7 @@ class Gpu:
                 self._nccl = _join(transport, nccl, device.required().current_device())
             kind, reduction = getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op])
             self._nccl.allReduce(v.pointer, v.pointer, v.size, kind, reduction, v.stream)
-        device.required().synchronize(v.stream)
+        device.synchronize(v)
         if op == "mean":
             device.divide(array, transport.size)
         return "nccl", 0

@@ -4,9 +4,11 @@ Any object with ``__cuda_array_interface__`` is such an array: those of CuPy, Py
 `DeviceArray`, which needs none of these packages.
 """
 
+import contextlib
 import functools
 import sys
 import threading
+from collections.abc import Iterator
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -166,12 +168,23 @@ class View(NamedTuple):
 
 def is_device(array: Any) -> bool:
     """Return whether an object has ``__cuda_array_interface__``; False for a NumPy array."""
-    return not isinstance(array, np.ndarray) and hasattr(array, "__cuda_array_interface__")
+    if isinstance(array, np.ndarray):
+        return False
+    return hasattr(_detached(array), "__cuda_array_interface__")
+
+
+def _is_tensor(array: Any) -> bool:
+    return isinstance(array, getattr(sys.modules.get("torch"), "Tensor", ()))
+
+
+def _detached(array: Any) -> Any:
+    """Return an array of the same memory: PyTorch exports no tensor that requires a gradient."""
+    return array.detach() if getattr(array, "requires_grad", False) else array
 
 
 def view(array: Any) -> View:
     """Return the attributes of an array on a GPU, from its ``__cuda_array_interface__``."""
-    interface = array.__cuda_array_interface__
+    interface = _detached(array).__cuda_array_interface__
     shape = tuple(map(int, interface["shape"]))
     dtype = np.dtype(interface["typestr"])
     if dtype == np.dtype("V2"):
@@ -179,9 +192,32 @@ def view(array: Any) -> View:
     strides = interface.get("strides")
     packed = strides is None or tuple(strides) == _packed(shape, dtype.itemsize)
     pointer, read_only = interface["data"]
-    return View(
-        int(pointer or 0), shape, dtype, packed, not read_only, int(interface.get("stream") or 0)
-    )
+    stream = interface.get("stream")
+    if stream is None and _is_tensor(array):  # PyTorch's interface has no stream
+        stream = sys.modules["torch"].cuda.current_stream(array.device).cuda_stream
+    return View(int(pointer or 0), shape, dtype, packed, not read_only, int(stream or 0))
+
+
+@contextlib.contextmanager
+def selected(near: View) -> Iterator[None]:
+    """Make the GPU of an array the current one inside the block."""
+    module = required()
+    before = module.current_device()
+    number = module.device_of(near.pointer) if near.pointer else before
+    if number == before:
+        yield
+        return
+    module.set_device(number)
+    try:
+        yield
+    finally:
+        module.set_device(before)
+
+
+def synchronize(near: View) -> None:
+    """Wait for the stream of an array, on its GPU: all default streams have the same handle."""
+    with selected(near):
+        required().synchronize(near.stream)
 
 
 def _packed(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
@@ -267,10 +303,12 @@ def vector(array: Any) -> DeviceArray:
 
 def divide(array: Any, number: float) -> None:
     """Divide an array on a GPU in place, with the operator of its own library or of CuPy."""
-    if not hasattr(type(array), "__itruediv__"):
-        array = cupy().asarray(array)
-    array /= number
-    required().synchronize(view(array).stream)
+    array = _detached(array)
+    with selected(view(array)):
+        if not hasattr(type(array), "__itruediv__"):
+            array = cupy().asarray(array)
+        array /= number
+        synchronize(view(array))
 
 
 class _Memory:
@@ -319,8 +357,8 @@ def put(array: NDArray[Any], target: Any) -> None:
 def copy(source: View, target: View) -> None:
     """Copy a contiguous array to another one on the same GPU, and wait."""
     nbytes = source.size * source.dtype.itemsize
-    required().copy(target.pointer, source.pointer, nbytes, source.stream)
-    required().synchronize(source.stream)
+    required().copy(target.pointer, source.pointer, nbytes, stream_of(source, target))
+    synchronize(source)
 
 
 def clear(array: Any) -> None:
@@ -341,8 +379,9 @@ def empty(size: int, dtype: Any, like: Any) -> Any:
     library = type(like).__module__.partition(".")[0]
     dtype = np.dtype(dtype)
     if library == "cupy":
-        return cupy().empty(size, dtype)
-    if library == "torch":
+        with selected(view(like)):
+            return cupy().empty(size, dtype)
+    if _is_tensor(like):
         torch = import_module("torch")
         return torch.empty(size, dtype=getattr(torch, dtype.name), device=like.device)
     if library == "numba":
@@ -374,10 +413,9 @@ class Stream:
 
 def stream_of(*views: View) -> int:
     """Return the stream of the first array, after waiting for the streams of the others."""
-    streams = {v.stream for v in views if v.pointer}
     stream = next((v.stream for v in views if v.pointer), 0)
-    for other in streams - {stream}:
-        required().synchronize(other)
+    for other in {v.stream: v for v in views if v.pointer and v.stream != stream}.values():
+        synchronize(other)
     return stream
 
 
@@ -398,6 +436,6 @@ def workspace(size: int, near: View, stream: int) -> int:
     key = (module.device_of(near.pointer) if near.pointer else module.current_device(), stream)
     memory = _workspaces.kept.get(key)
     if memory is None or memory.size < size:
-        module.synchronize(stream)  # earlier kernels may still use the old memory
+        synchronize(near._replace(stream=stream))  # earlier kernels may still use the old memory
         memory = _workspaces.kept[key] = _Memory(size, key[0])
     return memory.pointer

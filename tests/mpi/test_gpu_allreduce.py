@@ -193,3 +193,26 @@ def test_a_quantised_message_is_copied_as_encoded(comm, cupy):
     sparse_allreduce(comm, data, there, "allgather", op="mean")
     np.testing.assert_allclose(there.get(), values.get(), atol=1e-2)
     assert set(cupy.fake.log) - {0} == ({data.size} if comm.size > 1 else set())
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "mpi", "shared"])
+def test_the_stream_is_awaited_on_the_gpu_of_the_array(algorithm, comm, cupy, monkeypatch):
+    monkeypatch.setenv(gpu_mpi.VARIABLE, "1")
+    cuda, awaited, synchronize = cupy.fake, set(), cupy.fake.synchronize
+    cuda.device_of = lambda address: 1
+    cuda.synchronize = lambda stream: (awaited.add((stream, cuda.device)), synchronize(stream))
+    assert not faults_of(comm, cupy, 9, np.float32, "mean", algorithm, out=True)
+    assert {number for stream, number in awaited if stream <= 1} == {1}  # the default streams
+    assert cuda.device == 0
+
+
+def test_the_library_gets_no_nonblocking_reduction(comm, cupy, monkeypatch):
+    """Open MPI has none for memory of a GPU."""
+
+    class Blocking(type(comm._transport.mpi)):
+        Iallreduce = None
+
+    with monkeypatch.context() as patch:
+        patch.setenv(gpu_mpi.VARIABLE, "1")
+        patch.setattr(comm._transport, "_comm", Blocking(comm._transport.mpi))
+        assert not faults_of(comm, cupy, 9, np.float32, "sum", "mpi")

@@ -1,0 +1,35 @@
+"""Tensors as arrays on a GPU: PyTorch's own interface, on memory of the fake GPU."""
+
+from types import SimpleNamespace
+
+import fake_gpu
+import numpy as np
+import pytest
+import torch
+
+from paropt_hpc.comm.gpu_allreduce import Staging
+from paropt_hpc.kernels import device
+
+SIDE_STREAM = 77
+
+
+@pytest.fixture
+def cuda(monkeypatch):
+    stream = SimpleNamespace(cuda_stream=SIDE_STREAM)
+    monkeypatch.setattr(torch.Tensor, "is_cuda", True)
+    monkeypatch.setattr(torch.cuda, "current_stream", lambda device: stream)
+    return fake_gpu.install(monkeypatch).fake
+
+
+def test_work_on_the_current_stream_of_torch_is_awaited(cuda):
+    tensor, computed, seen = torch.zeros(2), np.ones(2, np.float32), []
+    cuda.begin_copy(tensor.data_ptr(), computed.ctypes.data, computed.nbytes, SIDE_STREAM)
+    Staging().run(device.view(tensor), None, seen.extend)
+    assert seen == [1, 1]
+
+
+def test_a_parameter_is_an_array(cuda):
+    param = torch.nn.Parameter(torch.ones(2))
+    assert device.is_device(param)
+    device.divide(param, 4)
+    assert device.as_host(param).tolist() == [0.25, 0.25]
