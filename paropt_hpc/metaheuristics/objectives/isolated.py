@@ -18,7 +18,10 @@ _START = 60.0  # seconds for the start of the process and the import of the func
 _LAUNCHER = (
     *("PMI", "PMIX", "OMPI_", "PRTE_", "MPI_LOCAL", "HYDI_", "HYDRA_", "MPIR_", "SLURM_PROC"),
     "SLURM_GPUS",  # by which srun would give each job step all GPUs of a node
+    *("SLURM_STEP_NUM_TASKS", "MV2_COMM_WORLD_", "FLUX_TASK_", "FLUX_JOB_SIZE", "PALS_RANKID"),
 )
+# `import torch` derives these from the launcher's. With them a training would wait for its peers.
+_TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 
 
 class Isolated:
@@ -114,7 +117,11 @@ class Isolated:
 
 def without_launcher(environ: dict[str, str]) -> dict[str, str]:
     """Return an environment without the variables that an MPI launcher sets for its ranks."""
-    return {name: value for name, value in environ.items() if not name.startswith(_LAUNCHER)}
+    return {
+        name: value
+        for name, value in environ.items()
+        if not name.startswith(_LAUNCHER) and name not in _TORCH
+    }
 
 
 def _serve(pipe: Connection, function: Callable[..., Any]) -> None:
