@@ -103,7 +103,7 @@ class Communicator(Collectives):
     ) -> None:
         check_communicator(mpi_comm)
         segment_length(1, segment_bytes, max_count)
-        timeout = _timeout() if timeout is None else timeout
+        timeout = default_timeout() if timeout is None else timeout
         if check is None:
             check = os.environ.get("PAROPT_CHECK", "0") not in ("", "0")
         # One rank sends nothing, so a missing or mismatched native module does not matter.
@@ -179,6 +179,13 @@ class Communicator(Collectives):
             yield
         finally:
             transport.options = before
+
+    def report_waits(self, seconds: float, among: str = "") -> None:
+        """Log a warning that names the missing ranks whenever a wait has lasted `seconds`; local.
+
+        `among` describes the ranks of this communicator, if their numbers are not those of the job.
+        """
+        self._transport.report_waits(seconds, among)
 
     def split(self, color: int, key: int | None = None) -> Communicator:
         """Return a new communicator of the ranks that pass the same `color`.
@@ -277,8 +284,21 @@ class Communicator(Collectives):
         :class:`CollectiveTimeout`, or :meth:`interrupt` on any rank, it is local and does not wait
         for other ranks; MPI then keeps its communicator until the process ends.
         """
-        self._fast = None
         self._transport.barrier_before_free()
+        self._free()
+
+    def release(self) -> None:
+        """Free the communicator after its last use, without waiting for the other ranks; local.
+
+        Unlike :meth:`abandon` it returns the communicators to MPI, which has a limited number,
+        unless a message is unfinished or a collective has failed.
+        """
+        if unfinished(self._transport):
+            self._transport.fail()
+        self._free()
+
+    def _free(self) -> None:
+        self._fast = None
         self._dense.free()
         abandoned.extend(unfinished(self._transport))
         self._transport.free()
@@ -340,7 +360,8 @@ class SerialCommunicator(Communicator):
         raise SystemExit(status)
 
 
-def _timeout() -> float:
+def default_timeout() -> float:
+    """Return the seconds in ``PAROPT_TIMEOUT``, else `DEFAULT_TIMEOUT`."""
     text = os.environ.get("PAROPT_TIMEOUT", "")
     if not text:
         return DEFAULT_TIMEOUT

@@ -72,7 +72,7 @@ class Message:
     ) -> None:
         self._transport = transport
         self._request = request
-        self._fault = fault
+        self.fault = fault
         self._expected = expected
         self._ended = False
         self._error: Exception | None = None
@@ -100,7 +100,7 @@ class Message:
             transport.complete([self], operation)
         except CollectiveTimeout as error:
             raise CollectiveTimeout(
-                f"{self._fault} within {transport.options.timeout:g} s; raise PAROPT_TIMEOUT if it "
+                f"{self.fault} within {transport.options.timeout:g} s; raise PAROPT_TIMEOUT if it "
                 "is only slow"
             ) from error
         seconds = time.perf_counter() - began

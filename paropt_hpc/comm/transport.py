@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import math
 import time
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -31,6 +33,7 @@ from paropt_hpc.comm.lanes import (
     warn_of_private_memory,
 )
 from paropt_hpc.comm.layout import lay_out
+from paropt_hpc.comm.long_waits import LongWaits
 from paropt_hpc.comm.polling import Testable, poll
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout, RankFailed, on_every_rank
@@ -113,6 +116,8 @@ class Transport:
         self._received = np.empty(0, dtype=np.uint8)
         self._kept: dict[type[Any], Any] = {}
         self._failures: Failures | None = None
+        self._long_waits: LongWaits | None = None
+        self._name = ""  # of this rank, in the report of a long wait
         if mpi_comm is not None:
             self._connect(mpi_comm)
         self.checks = check and self.size > 1
@@ -128,7 +133,8 @@ class Transport:
             layout = lay_out(comm, self.options.node_size, self.options.leaders)
             layout.free()
         else:
-            self.lane = Lane(self.module, comm, self.options, self._failures.look)
+            weak = weakref.proxy(self)  # Python cannot collect a cycle through the native lane
+            self.lane = Lane(self.module, comm, self.options, partial(Transport.look, weak))
             layout = self.lane.layout
         self.node_rank, self.node_size = layout.rank, layout.size
         self.node_ranks = layout.members
@@ -150,8 +156,26 @@ class Transport:
         """Whether this communicator uses MPI."""
         return self._comm is not None
 
-    def look(self) -> None:
-        """Raise RankFailed if another rank has failed; called repeatedly during long waits."""
+    def report_waits(self, seconds: float, among: str) -> None:
+        """Carry out :meth:`.Communicator.report_waits`."""
+        self._long_waits = LongWaits(seconds)
+        self._name = f"rank {self.rank}{among and f' (counted among {among})'}"
+
+    def look(self, fault: str = "") -> None:
+        """Raise RankFailed if another rank has failed; called repeatedly during long waits.
+
+        `fault` says what has not happened, if the caller knows for whom it waits.
+        """
+        self._look_for_failures()
+        if self._long_waits is not None:
+            wait = self._calls, self._waiting()  # the latter grows when a wait ends
+            self._long_waits.look(wait, lambda: f"{self._name}; {fault or self._missing()}")
+
+    def _missing(self) -> str:
+        """Return the clauses of a timeout's text between the time and the remedy."""
+        return "; ".join(self.explain("").split("; ")[1:-1])
+
+    def _look_for_failures(self) -> None:
         assert self._failures is not None
         try:
             self._failures.look()
@@ -290,7 +314,7 @@ class Transport:
     def _pace(self, begun: float, seconds: float) -> None:
         """Wait until an emulated link has transferred the data of a collective."""
         assert self.options.link is not None
-        sleep_until(self.options.link.outgoing.occupy(seconds, begun), self.look)
+        sleep_until(self.options.link.outgoing.occupy(seconds, begun), self._look_for_failures)
 
     def _transfer(self, operation: str, nbytes: int) -> tuple[float, float]:
         """Return start and duration of a collective's transfer over an emulated link."""
@@ -331,7 +355,8 @@ class Transport:
         if request.Test():
             return
         start = time.perf_counter()
-        if not poll(request.Test, self.options.timeout or math.inf, self.look):
+        look = partial(self.look, getattr(request, "fault", ""))  # a message knows its partner
+        if not poll(request.Test, self.options.timeout or math.inf, look):
             raise CollectiveTimeout(self.explain(f"{operation} did not end"))
         self.waited += time.perf_counter() - start
 

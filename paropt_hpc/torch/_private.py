@@ -183,12 +183,25 @@ def backend_of(group: dist.ProcessGroup, device: torch.device) -> Any:
     return group._get_backend(device)
 
 
-def timeout_of(group: dist.ProcessGroup) -> timedelta | None:
-    """Return the timeout of a group of gloo or NCCL; None for a backend that does not tell."""
+def store_of(group: dist.ProcessGroup) -> dist.Store:
+    """Return the store of a group."""
+    return dist.distributed_c10d._get_process_group_store(group)
+
+
+def timeout_of(group: dist.ProcessGroup) -> timedelta:
+    """Return the timeout of a group of gloo or NCCL; torch's default for other backends."""
+    timeout: timedelta = dist.constants.default_pg_timeout
     with contextlib.suppress(AttributeError, IndexError, RuntimeError):
-        timeout: timedelta = backend_of(group, group._device_types[0]).options._timeout
-        return timeout
-    return None
+        timeout = backend_of(group, group._device_types[0]).options._timeout
+    return timeout
+
+
+def set_timeout(group: Any, device: torch.device, timeout: timedelta) -> None:
+    """Set the timeout of a group of gloo or NCCL."""
+    if hasattr(group, "set_timeout"):
+        group.set_timeout(timeout)
+    else:
+        backend_of(group, device)._set_default_timeout(timeout)
 
 
 def coalesced(group: Any, device: torch.device, calls: list[Callable[[], Work]]) -> Work:

@@ -5,14 +5,18 @@ It imports nothing heavy and does not start MPI; ``init_process_group`` does bot
 
 from __future__ import annotations
 
+import atexit
+import functools
+import multiprocessing
 import os
-from collections.abc import Iterator
+import sys
+from collections.abc import Callable, Iterator
 from typing import Any
+from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 
-from paropt_hpc.torch import launcher
-from paropt_hpc.torch.ending import end_all_after_exceptions
+from paropt_hpc.torch import _private, ending, launcher
 
 __all__ = ["register"]
 
@@ -23,29 +27,56 @@ def register() -> None:
     Also sets the variables of :func:`paropt_hpc.torch.launcher.ranks` that are not set yet. A
     second call does nothing.
     """
-    if not dist.is_available() or "PAROPT" in dist.Backend._plugins:
+    if not dist.is_available() or _private.is_registered():
         return
     ranks = launcher.ranks(os.environ)
-    if ranks.get("WORLD_SIZE", "1") != "1" and "RANK" not in os.environ:
-        end_all_after_exceptions()
+    sets_rank = ranks.get("WORLD_SIZE", "1") != "1" and "RANK" not in os.environ
+    if sets_rank:
+        atexit.register(ending.end_all_after_failed_start)
     for name, value in ranks.items():
         os.environ.setdefault(name, value)
-    dist.Backend.register_backend("paropt", _create, extended_api=True, devices=["cpu"])
-    # torch has no public way to replace a handler.
-    handlers = dist.rendezvous.__globals__["_rendezvous_handlers"]
-    by_address = handlers["env"]
-
-    def rendezvous(url: str, **options: Any) -> Iterator[tuple[dist.Store, int, int]]:
-        if "MASTER_ADDR" in os.environ:
-            return by_address(url, **options)
-        from paropt_hpc.torch.rendezvous import by_launcher
-
-        return by_launcher(url, by_address, **options)
-
-    handlers["env"] = rendezvous
+    _private.register(_create)
+    handlers = _private.rendezvous_handlers()
+    for scheme in ("env", "tcp", "file"):
+        handlers[scheme] = functools.partial(_rendezvous, handlers[scheme], sets_rank)
 
 
-def _create(options: Any, _: Any = None) -> dist.ProcessGroup:
+def _rendezvous(
+    by_address: Callable[..., Iterator[tuple[dist.Store, int, int]]],
+    sets_rank: bool,
+    url: str,
+    **options: Any,
+) -> Iterator[tuple[dist.Store, int, int]]:
+    """Let the ranks meet by torch's own handler, or over MPI if they have no address."""
+    query = dict(parse_qsl(urlparse(url).query))
+    rank = query.get("rank", os.environ.get("RANK"))
+    size = query.get("world_size", os.environ.get("WORLD_SIZE"))
+    ours = "paropt" in _private.requested_backend()
+    if not ours and not _are_launched(size):
+        return by_address(url, **options)
+    over_mpi = url.startswith("env:") and "MASTER_ADDR" not in os.environ
+    if not ours and (sets_rank or over_mpi) and size != "1" and rank == "0":
+        sys.stderr.write(
+            f"paropt-hpc joins the launcher's {size} processes in one torch.distributed group, by "
+            "RANK and WORLD_SIZE; to switch this off, set TORCH_DEVICE_BACKEND_AUTOLOAD=0\n"
+        )
+    if not over_mpi:
+        return by_address(url, **options)
+    from paropt_hpc.torch.rendezvous import by_launcher
+
+    return by_launcher(url, by_address, **options)
+
+
+def _are_launched(size: str | None) -> bool:
+    """Return whether a group of this size is that of the launcher, not of a script's children."""
+    if size is None or multiprocessing.parent_process() is not None:
+        return False
+    if ranks := launcher.ranks(os.environ):
+        return ranks["WORLD_SIZE"] == size
+    return any(name in os.environ for name in ("PMIX_RANK", "PMI_RANK", "PALS_RANKID"))
+
+
+def _create(options: Any, backend_options: Any = None) -> dist.ProcessGroup:
     from paropt_hpc.torch.creation import create
 
-    return create(options)
+    return create(options, backend_options)

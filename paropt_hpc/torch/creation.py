@@ -17,6 +17,7 @@ from torch.distributed.elastic.multiprocessing.errors import record
 from paropt_hpc import CORES
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed, on_every_rank
+from paropt_hpc.torch import timeouts
 from paropt_hpc.torch.ending import end_all_after_exceptions
 from paropt_hpc.torch.process_group import ParoptProcessGroup
 from paropt_hpc.torch.rendezvous import job, wait_for_all_ranks
@@ -26,18 +27,20 @@ __all__ = ["create", "interrupt_at_exit"]
 
 _EXIT_WINDOW = 2.0  # seconds within which the scripts of all ranks usually end
 _groups: weakref.WeakSet[ParoptProcessGroup] = weakref.WeakSet()
-_private: list[Communicator] = []
+_outside: list[Communicator] = []
 _all_ranks: list[Communicator] = []
 """The communicator of all ranks, in torch's order; empty before the first group."""
 
 
-def create(options: Any) -> ParoptProcessGroup:
+def create(options: Any, backend_options: Any = None) -> ParoptProcessGroup:
     """Create the process group of some ranks; collective over these ranks.
 
     Parameters
     ----------
-    options : torch.distributed._DistributedBackendOptions
-        Its list of ranks is empty for the group of all ranks.
+    options : object
+        What torch passes to a backend. Its list of ranks is empty for the group of all ranks.
+    backend_options : object, optional
+        The script's ``pg_options``, for the backends of other devices.
     """
     ranks = list(options.global_ranks_in_group)
     if not _all_ranks:
@@ -45,17 +48,25 @@ def create(options: Any) -> ParoptProcessGroup:
     if not ranks or not _all_ranks:
         _initialise(*((options.group_rank, options.group_size) if not ranks else _world(ranks)))
     all_ranks = _all_ranks[0]
-    all_ranks.timeout = options.timeout.total_seconds()  # later groups inherit it
+    all_ranks.timeout = timeouts.seconds(options.timeout)  # the new group inherits it
+    all_ranks.report_waits(timeouts.NOTICE_SECONDS)
     whole = len(ranks) in (0, all_ranks.size)
     comm = all_ranks.split(0, options.group_rank) if whole else all_ranks.subgroup(ranks)
+    members = "" if ranks in ([], list(range(all_ranks.size))) else f"the group {ranks}"
+    comm.report_waits(timeouts.NOTICE_SECONDS, members)
     group = ParoptProcessGroup(comm, options.store, Sequence(_threads()))
     _groups.add(group)
+    group.others.connect(options, backend_options)
     return group
 
 
 def interrupt_at_exit(comm: Communicator) -> None:
-    """End the waits of other ranks on a communicator outside the groups if this script ends."""
-    _private.append(comm)
+    """End the waits of other ranks on a communicator outside the groups if this script ends.
+
+    It also reports long waits, as those of the groups do.
+    """
+    comm.report_waits(timeouts.NOTICE_SECONDS, "the ranks that exchange with it")
+    _outside.append(comm)
 
 
 def _initialise(rank: int, size: int) -> None:
@@ -69,12 +80,15 @@ def _initialise(rank: int, size: int) -> None:
             "hand: the launcher does"
         )
         raise on_every_rank(error)
+    if _all_ranks and _all_ranks[0] is not ranks:
+        _all_ranks[0].release()
     _all_ranks[:] = [ranks if given == list(range(size)) else ranks.split(0, rank)]
     _threads()
     if "OMP_NUM_THREADS" not in os.environ:  # by default each rank uses all cores of the node
         torch.set_num_threads(min(torch.get_num_threads(), max(1, _own_cores())))
     if size > 1:
         end_all_after_exceptions()
+        atexit.unregister(_announce_exit)  # of an earlier start
         atexit.register(_announce_exit)
 
 
@@ -82,8 +96,8 @@ def _world(ranks: list[int]) -> tuple[int, int]:
     """Return rank and size if the group of all ranks has another backend."""
     if len(ranks) < dist.get_world_size():
         raise ConfigError(
-            f"the first group of the backend paropt must have all ranks, got {ranks}; name this "
-            'backend in init_process_group, for example "cpu:paropt,cuda:nccl"'
+            f"the first group of the backend paropt must have all ranks, got {ranks}; call "
+            'new_group(backend="paropt") on all ranks before'
         )
     return dist.get_rank(), dist.get_world_size()
 
@@ -94,7 +108,8 @@ def _check_launcher(size: int) -> None:
         program = shlex.join(["python", *_program()])
         raise ConfigError(
             f"the backend paropt needs {size} processes that MPI has started, but these were "
-            f"started by torchrun or one by one; start them with: mpiexec -n {size} {program}"
+            'started by torchrun or one by one; use "gloo" or "nccl", on which PeriodicSync and '
+            f"the hooks also work, or start them with: mpiexec -n {size} {program}"
         )
     if job().size != size:
         error = ConfigError(
@@ -142,5 +157,5 @@ def _announce_exit() -> None:
     try:
         ranks.barrier()
     except (CollectiveTimeout, RankFailed):
-        for comm in [*(group.comm for group in _groups), *_private]:
+        for comm in [*(group.comm for group in _groups), *_outside]:
             comm.interrupt("its script has ended before the others")

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import signal
 import sys
-from types import TracebackType
+import traceback
+from types import CodeType, TracebackType
 
 __all__ = ["end_all_after_exceptions"]
 
@@ -21,14 +23,43 @@ def end_all_after_exceptions() -> None:
     ) -> None:
         # Torch shows the output of a hook only after it returns; this one does not return.
         sys.stderr = sys.__stderr__ or sys.stderr
-        print(f"rank {os.environ.get('RANK')} has failed, all ranks end:", file=sys.stderr)
+        print(f"{_failure()}:", file=sys.stderr)
         previous_hook(kind, error, trace)
-        sys.stderr.flush()
-        from paropt_hpc.comm.ending import abort
-
-        abort(1)
-        # MPI has not started here. Launchers end the others after a signal, not after every status.
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        os.kill(os.getpid(), signal.SIGTERM)
+        _end_all()
 
     sys.excepthook = report
+
+
+def end_all_after_failed_start() -> None:
+    """At exit: end all ranks if a script that names the backend has failed before it started it.
+
+    The others would wait for this one inside the start of MPI, where no message reaches them.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(getattr(sys, "last_traceback", None))]
+    # Debuggers and test runners also keep tracebacks, of exceptions that they have caught.
+    uncaught = frames and frames[0].f_back is None
+    if uncaught and _names_backend((*sys.argv[1:], *(frame.f_code for frame in frames))):
+        print(_failure(), file=sys.stderr)
+        _end_all()
+
+
+def _names_backend(constant: object) -> bool:
+    if isinstance(constant, CodeType):
+        return _names_backend(constant.co_consts)
+    if isinstance(constant, tuple):
+        return any(map(_names_backend, constant))
+    return isinstance(constant, str) and bool(re.search(r"(^|=|cpu:)paropt($|,\w+:)", constant))
+
+
+def _failure() -> str:
+    return f"rank {os.environ.get('RANK')} has failed, all ranks end"
+
+
+def _end_all() -> None:
+    sys.stderr.flush()
+    from paropt_hpc.comm.ending import abort
+
+    abort(1)
+    # MPI has not started here. Launchers end the others after a signal, not after every status.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    os.kill(os.getpid(), signal.SIGTERM)

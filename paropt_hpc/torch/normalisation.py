@@ -10,16 +10,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch._private import BatchNorm
 
 __all__ = ["GhostBatchNorm", "SyncBatchNorm"]
 
 Reduce = Callable[[Tensor], None]
 
 
-def _check(layer: _BatchNorm, x: Tensor) -> None:
+def _check(layer: BatchNorm, x: Tensor) -> None:
     """Raise unless the samples have as many features as the layer."""
     if x.ndim < 2 or x.shape[1] != layer.num_features:
         raise ValueError(
@@ -42,7 +42,7 @@ class _Sum(torch.autograd.Function):
         return _Sum.apply(gradient, context.reduce), None
 
 
-class SyncBatchNorm(_BatchNorm):
+class SyncBatchNorm(BatchNorm):
     """Normalise by mean and variance over the batches of all ranks.
 
     Works on CPUs, unlike ``torch.nn.SyncBatchNorm``. The result is that of one process with the
@@ -121,7 +121,7 @@ class SyncBatchNorm(_BatchNorm):
         self.running_var.lerp_(variance.to(self.running_var.dtype), weight)
 
 
-class GhostBatchNorm(_BatchNorm):
+class GhostBatchNorm(BatchNorm):
     """Normalise small parts of a rank's batch, each by itself; no communication.
 
     This keeps the noise of small batches where the whole one is large (E. Hoffer, I. Hubara,

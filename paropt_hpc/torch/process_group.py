@@ -6,8 +6,8 @@ functions here; :func:`_collective` makes them asynchronous and chooses the back
 
 from __future__ import annotations
 
-import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Any
@@ -18,8 +18,9 @@ import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import work
+from paropt_hpc.torch import _private, work
 from paropt_hpc.torch.arrays import as_array, as_bytes, in_place
+from paropt_hpc.torch.other_devices import OtherDevices
 
 __all__ = ["ParoptProcessGroup", "paropt_group"]
 
@@ -38,22 +39,26 @@ _OPERATIONS = {
     }.items()
 }
 _DONE = work.Done([])
+_beside: weakref.WeakKeyDictionary[dist.ProcessGroup, ParoptProcessGroup] = (
+    weakref.WeakKeyDictionary()
+)
+"""The results of `paropt_group` for groups of other backends."""
 
 
-def _collective(operation: Callable[..., None]) -> Callable[..., work.Work]:
+def _collective(operation: Callable[..., None], name: str = "") -> Callable[..., work.Work]:
     """Turn a blocking collective into a method with torch's interface.
 
     Its first argument holds the tensors of the result, its last one torch's options. Unless these
     have ``asyncOp = False``, it runs on the group's thread. Tensors of other devices go to the
-    backend of their device.
+    backend of their device, by `name` or that of the function.
     """
-    name = operation.__name__
+    name = name or operation.__name__
 
     @functools.wraps(operation)
     def method(self: ParoptProcessGroup, result: Any, *arguments: Any) -> work.Work:
-        tensor = result
-        while isinstance(tensor, list) and tensor:
-            tensor = tensor[0]
+        tensor = _first(result)
+        if tensor is None and arguments:  # `gather` has a result on one rank only
+            tensor = _first(arguments[0])
         if isinstance(tensor, torch.Tensor) and not tensor.is_cpu:
             other: work.Work = getattr(self.elsewhere(tensor.device), name)(result, *arguments)
             return other
@@ -64,26 +69,22 @@ def _collective(operation: Callable[..., None]) -> Callable[..., work.Work]:
         self.sequence.run(operation, self, result, *arguments)
         return _DONE  # torch only waits for it
 
-    _never_compile(method)
+    _private.never_compile(method)
     return method
 
 
-def _never_compile(function: Callable[..., Any]) -> None:
-    """Hide a function from torch.compile: a compiled DDP calls collectives in its forward pass.
-
-    `torch.compiler.disable` would import the compiler into every run. This is private in PyTorch;
-    without it everything but such a model works.
-    """
-    with contextlib.suppress(ImportError, AttributeError):
-        from torch._C._dynamo import eval_frame
-
-        skip = eval_frame._FrameAction.SKIP
-        eval_frame.set_code_exec_strategy(
-            function.__code__, eval_frame._FrameExecStrategy(skip, skip)
-        )
+def _alias(method: Any, name: str) -> Callable[..., work.Work]:
+    """Return a collective under another name, which is also the one that other backends get."""
+    return _collective(method.__wrapped__, name)
 
 
-class ParoptProcessGroup(dist.ProcessGroup):
+def _first(tensors: Any) -> Any:
+    while isinstance(tensors, list):
+        tensors = tensors[0] if tensors else None
+    return tensors
+
+
+class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
     """A process group of torch, on top of a communicator.
 
     Parameters
@@ -106,7 +107,7 @@ class ParoptProcessGroup(dist.ProcessGroup):
         self.sequence = sequence
         self._store = store
         self._name = self._description = ""
-        self._elsewhere: dict[str, dist.ProcessGroup] = {}
+        self.others = OtherDevices()
 
     # ---- collectives, by torch's names ------------------------------------------------------
 
@@ -117,7 +118,7 @@ class ParoptProcessGroup(dist.ProcessGroup):
         for tensor in tensors:
             self._reduce(tensor, operation)
 
-    allreduce_coalesced = allreduce
+    allreduce_coalesced = _alias(allreduce, "allreduce_coalesced")
 
     @_collective
     def reduce(self, tensors: list[torch.Tensor], options: Any) -> None:
@@ -248,6 +249,15 @@ class ParoptProcessGroup(dist.ProcessGroup):
         _scatter_rows(rows, outputs[0])
 
     @_collective
+    def gather_single(self, output: torch.Tensor, own: torch.Tensor, options: Any) -> None:
+        """Concatenate the tensors of all ranks on one rank."""
+        data, root = as_bytes(own.contiguous()), options.rootRank
+        if self.comm.rank == root:
+            in_place(output, lambda whole: self.comm.gather(data, as_bytes(whole), root))
+        else:
+            self.comm.gather(data, None, root)
+
+    @_collective
     def scatter(
         self, outputs: list[torch.Tensor], inputs: list[list[torch.Tensor]], options: Any
     ) -> None:
@@ -264,26 +274,30 @@ class ParoptProcessGroup(dist.ProcessGroup):
         self.sequence.run(self.comm.barrier)
         return work.Done([])
 
-    # Older names, which C++ and other packages still use.
-    _allgather_base = all_gather_single
-    allgather_into_tensor_coalesced = all_gather_single_coalesced
-    _reduce_scatter_base = reduce_scatter_single
-    reduce_scatter_tensor_coalesced = reduce_scatter_single_coalesced
-    alltoall_base = all_to_all_single
+    # The names in older versions of torch.
+    allgather_into_tensor_coalesced = _alias(
+        all_gather_single_coalesced, "allgather_into_tensor_coalesced"
+    )
+    reduce_scatter_tensor_coalesced = _alias(
+        reduce_scatter_single_coalesced, "reduce_scatter_tensor_coalesced"
+    )
+    alltoall_base = _alias(all_to_all_single, "alltoall_base")
 
     # ---- messages ---------------------------------------------------------------------------
 
     def send(self, tensors: list[torch.Tensor], rank: int, tag: int = 0) -> work.Work:
         """Begin to send a tensor to a rank."""
         if not tensors[0].is_cpu:
-            return self.elsewhere(tensors[0].device).send(tensors, rank, tag)
+            return self.others.message("send", tensors, rank, tag)
         request = self.comm.isend(as_bytes(tensors[0].contiguous()), rank, tag)
         return work.Message(request, tensors)
 
     def recv(self, tensors: list[torch.Tensor], rank: int | None, tag: int = 0) -> work.Work:
         """Begin to receive a tensor from a rank; None for any."""
         if not tensors[0].is_cpu:
-            return self.elsewhere(tensors[0].device).recv(tensors, rank, tag)
+            if rank is None:
+                return self.others.message("recv_anysource", tensors, tag)
+            return self.others.message("recv", tensors, rank, tag)
         tensor = tensors[0].detach()
         whole = tensor.contiguous()
         request = self.comm.irecv(as_bytes(whole), rank, tag)
@@ -351,33 +365,16 @@ class ParoptProcessGroup(dist.ProcessGroup):
     # ---- torch's interface of groups and backends -------------------------------------------
 
     def elsewhere(self, device: torch.device) -> dist.ProcessGroup:
-        """Return the group of the same ranks for another device, as in ``cpu:paropt,cuda:nccl``.
+        """Return the group of these ranks for another device, as in ``cpu:paropt,cuda:nccl``."""
+        return self.others.group(device)
 
-        Collective at the first call for a device.
-        """
-        if device.type not in self._elsewhere:
-            configured = dist.distributed_c10d.BackendConfig(
-                dist.Backend(dist.get_backend_config(self))
-            ).get_device_backend_map()
-            backend = configured.get(device.type, "paropt")
-            if backend == "paropt":
-                raise RuntimeError(
-                    f"the backend paropt takes CPU tensors only, got {device}; "
-                    f'name a backend for them: init_process_group("cpu:paropt,{device.type}:nccl")'
-                )
-            self._elsewhere[device.type] = dist.new_group(
-                dist.get_process_group_ranks(self),
-                backend=f"{device.type}:{backend}",
-                use_local_synchronization=True,
-            )
-        return self._elsewhere[device.type]
-
-    @property
-    def _device_types(self) -> list[torch.device]:
-        return [torch.device("cpu")]
-
-    def _get_backend(self, device: torch.device) -> Any:
-        return self if device.type == "cpu" else self.elsewhere(device)._get_backend(device)
+    def get_backend(self, device: torch.device) -> Any:
+        """Return the backend of a device."""
+        # Torch asks every new group for the backend of `device_id`, also one for CPUs only.
+        unserved = device == self.others.bound and device.type not in self.others.groups
+        if device.type == "cpu" or unserved:
+            return self
+        return _private.backend_of(self.elsewhere(device), device)
 
     def getBackendName(self) -> str:
         """Return the name of the backend."""
@@ -416,28 +413,44 @@ class ParoptProcessGroup(dist.ProcessGroup):
 
         Torch shuts groups down in an order that may differ between ranks.
         """
-        self.sequence.stop()
-        self.comm.abandon()
+        self._release()
+        for group in self.others.groups.values():
+            group.shutdown()
 
     def abort(self) -> None:
-        """Do the same as `shutdown`."""
-        self.shutdown()
+        """Do the same as `shutdown`, but abort the groups of other devices."""
+        for group in self.others.groups.values():
+            group.abort()
+        self._release()
+
+    def _release(self) -> None:
+        self.sequence.stop()
+        self.comm.release()
+        for group in [group for group, ours in _beside.items() if ours is self]:
+            del _beside[group]
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Set how long later collectives may wait; local, but call it on all ranks."""
         self.comm.timeout = timeout.total_seconds()
+        for kind, group in self.others.groups.items():
+            _private.set_timeout(group, torch.device(kind), timeout)
 
 
 def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
     """Return a group of the backend paropt for the ranks of `group`, by default all; collective."""
     if not dist.is_initialized():
         raise ConfigError(
-            'there is no process group yet; call torch.distributed.init_process_group("paropt")'
+            'there is no process group yet; call torch.distributed.init_process_group("paropt"), '
+            'or with "gloo" or "nccl"'
         )
     group = dist.group.WORLD if group is None else group
-    if not isinstance(group, ParoptProcessGroup):
-        group = dist.new_group(dist.get_process_group_ranks(group), backend="paropt")
-    return group
+    if isinstance(group, ParoptProcessGroup):
+        return group
+    if group not in _beside:
+        timeout = _private.timeout_of(group)
+        chosen = None if timeout == dist.constants.default_pg_nccl_timeout else timeout
+        _beside[group] = dist.new_group(dist.get_process_group_ranks(group), chosen, "paropt")
+    return _beside[group]
 
 
 def _operation(options: Any) -> str:

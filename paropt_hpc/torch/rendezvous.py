@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import faulthandler
+import contextlib
 import functools
 import os
 import socket
-import threading
+import sys
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any
@@ -15,8 +15,14 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 
 from paropt_hpc import comm
+from paropt_hpc.comm.launcher import launched_rank, launched_size
+from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
+from paropt_hpc.torch import _private, timeouts
+from paropt_hpc.torch.ending import end_all_after_exceptions
 
 __all__ = ["LazyStore", "by_launcher", "job", "wait_for_all_ranks"]
+
+_NO_MPI = (MPINotFoundError, MPIMismatchError)
 
 
 @functools.cache
@@ -31,15 +37,14 @@ def job() -> comm.Communicator:
 def wait_for_all_ranks(timeout: timedelta) -> comm.Communicator:
     """Return `job()`; end this process, and with it the job, if a rank does not start MPI in time.
 
-    No Python code runs while MPI starts. So a C thread of `faulthandler` watches the deadline; it
-    can print only the traceback of this rank.
+    No Python code runs while MPI starts, and no rank knows which others have arrived.
     """
-    seconds = min(timeout.total_seconds(), threading.TIMEOUT_MAX)
-    faulthandler.dump_traceback_later(seconds, exit=True, file=2)  # stderr
-    try:
+    with timeouts.deadline(timeouts.seconds(timeout)), contextlib.ExitStack() as stack:
+        if "mpi4py.MPI" not in sys.modules and launched_size(os.environ)[0] > 1:
+            rank = launched_rank(os.environ)
+            missing = f"rank {rank} is starting MPI; missing: the ranks that do not say so"
+            stack.enter_context(timeouts.reminder(missing))
         return job()
-    finally:
-        faulthandler.cancel_dump_traceback_later()
 
 
 def by_launcher(
@@ -58,14 +63,32 @@ def by_launcher(
         Torch's own handler of ``env://``.
     """
     query = dict(parse_qsl(urlparse(url).query))
-    size = int(query.get("world_size", os.environ.get("WORLD_SIZE", 1)))
-    if size == 1:
-        # One process needs no address. Other backends open the store through torch's own handler.
-        yield LazyStore(lambda: next(by_address(url, timeout=timeout, **options))[0]), 0, 1
+    backend = _private.requested_backend()
+    asked = query.get("world_size", os.environ.get("WORLD_SIZE"))
+    if asked == "1":
+        yield dist.HashStore(), 0, 1
         return
-    ranks = wait_for_all_ranks(timeout)
+    ranks = None
+    with contextlib.suppress(*(() if "paropt" in backend else _NO_MPI)):
+        ranks = wait_for_all_ranks(timeout)
+    if ranks is None or ("paropt" not in backend and asked not in (None, str(ranks.size))):
+        yield from by_address(url, timeout=timeout, **options)  # torch's error names the variable
+        return
     rank = int(query.get("rank", os.environ.get("RANK", ranks.rank)))
-    yield LazyStore(_connector(ranks, rank, timeout)), rank, size
+    size = int(asked or ranks.size)
+    if size == 1 or size != ranks.size:  # the backend refuses the latter, with the remedy
+        yield dist.HashStore(), rank, size
+        return
+    end_all_after_exceptions()  # this rank would wait for the others at the end of MPI
+    ranks.timeout = timeouts.seconds(timeout)
+    connect = _connector(ranks, ranks.rank, timeout)
+    if backend == "paropt":
+        _alive.clear()  # all ranks have destroyed their earlier groups
+        yield LazyStore(connect), rank, size
+        return
+    store = connect()  # threads of NCCL use it, which should not need Python's lock
+    ranks.barrier()  # rank 0 must not end before all are connected
+    yield store, rank, size
 
 
 def _connector(ranks: comm.Communicator, rank: int, timeout: timedelta) -> Callable[[], dist.Store]:

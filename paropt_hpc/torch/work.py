@@ -18,11 +18,11 @@ from typing import Any
 
 import torch
 from torch.distributed import DistBackendError
-from torch.distributed import _Work as Work
 from torch.futures import Future
 
 from paropt_hpc.comm.polling import poll
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.torch._private import MessageMethods, Work
 
 __all__ = ["Done", "Message", "Sequence", "Started", "Threads", "Work", "as_torch"]
 
@@ -33,7 +33,8 @@ _YIELD = 0.1  # seconds that a caller waits for a thread on the same core
 def as_torch(error: Exception) -> Exception:
     """Convert a timeout or the failure of a rank to torch's own type; return others unchanged."""
     if isinstance(error, CollectiveTimeout | RankFailed):
-        missing = DistBackendError(f"paropt: timeout or failure of a rank: {error}")
+        text = str(error).replace("PAROPT_TIMEOUT", "PAROPT_TIMEOUT (or the script's own timeout=)")
+        missing = DistBackendError(f"paropt: timeout or failure of a rank: {text}")
         missing.__cause__ = error
         return missing
     return error
@@ -212,7 +213,7 @@ class Sequence:
             del work  # frees its tensors before the next one arrives
 
 
-class Message(Work):
+class Message(MessageMethods, Work):
     """A message between two ranks.
 
     Parameters
@@ -257,8 +258,6 @@ class Message(Work):
     def source_rank(self) -> int:
         """Return the rank of the sender in the group."""
         return int(self._request.source)
-
-    _source_rank = source_rank
 
     def get_future(self) -> Future:
         """Return a future; a new thread waits for the message and completes it."""

@@ -85,23 +85,44 @@ except RuntimeError as error:
 
 
 @pytest.mark.slow
-def test_gloo_needs_no_address_either(start):
+def test_another_backend_needs_no_address_either_and_one_line_says_so(start):
+    """Also with `device_id`, which the group that paropt adds inherits."""
     done = start("""
-import torch
-torch.distributed.init_process_group("gloo")
-total = torch.ones(1)
-torch.distributed.all_reduce(total)
+from datetime import timedelta
+from unittest import mock
+import torch, torch.distributed as dist
+from paropt_hpc.torch.process_group import paropt_group
+gpu, total = torch.device("cuda", 0), torch.ones(1)
+for backend in ("gloo", "paropt", "cpu:paropt,cuda:gloo"):
+    with mock.patch.multiple(
+        torch.accelerator, current_accelerator=lambda: gpu, device_count=lambda: 1
+    ):
+        dist.init_process_group(backend, device_id=gpu, timeout=timedelta(seconds=77))
+    dist.all_reduce(total)
+    dist.all_reduce(total, group=paropt_group())
+    assert paropt_group().comm.timeout == 77
+    dist.destroy_process_group()
 print(total.item())
-torch.distributed.destroy_process_group()  # without it gloo's thread may crash when Python ends
 """, ranks=2)  # fmt: skip
-    assert done.stdout == "2.0\n" * 2, done.stderr
+    assert done.stdout == "64.0\n" * 2, done.stderr
+    assert done.stderr.count("TORCH_DEVICE_BACKEND_AUTOLOAD=0") == 1
 
 
 @pytest.mark.slow
-def test_gloo_without_a_launcher_fails_as_in_plain_torch(start):
-    done = start('import torch; torch.distributed.init_process_group("gloo")')
-    assert done.returncode == 1
-    assert "environment variable RANK expected" in done.stderr
+def test_a_failed_task_does_not_end_an_independent_one(start):
+    done = start("""
+import atexit, os, pathlib, time
+ended = pathlib.Path(__file__).with_name("ended")
+atexit.register(ended.touch)
+import torch
+if os.environ["RANK"] == "1":
+    raise ValueError("bad input of this task")
+while not ended.exists():
+    time.sleep(0.1)
+print("finished")
+""", ranks=2, environment={"PRTE_MCA_state_base_error_non_zero_exit": "0"})  # fmt: skip
+    assert "finished" in done.stdout, done.stderr
+    assert "all ranks end" not in done.stderr
 
 
 @pytest.mark.slow
@@ -214,25 +235,22 @@ def test_import_torch_loads_little():
     """Slow modules, and MPI, are loaded with the process group."""
     code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == [
-        "paropt_hpc", "paropt_hpc.torch", "paropt_hpc.torch.launcher", "paropt_hpc.torch.ending",
-        "paropt_hpc.torch.autoload",
-    ]  # fmt: skip
+    light = ["_deprecation", "torch"]
+    light += [f"torch.{name}" for name in ("_private", "autoload", "ending", "launcher")]
+    assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}
 
 
 @pytest.mark.slow
 def test_a_rank_that_never_starts_ends_the_others(start):
     done = start("""
-import os
-import time
-from datetime import timedelta
-
-import torch
-
+import os, time, torch
+from paropt_hpc.torch import timeouts
+timeouts.NOTICE_SECONDS = 0.1
 if os.environ["RANK"] == "1":
     time.sleep(300)
-torch.distributed.init_process_group("paropt", timeout=timedelta(seconds=3))
-""", ranks=2, timeout=100)  # fmt: skip
+torch.distributed.init_process_group("paropt")
+""", ranks=2, timeout=100, environment={"PAROPT_TIMEOUT": "3"})  # fmt: skip
     assert done.returncode != 0
+    assert "still waiting after 0.1 s: rank 0 is starting MPI" in done.stderr
     assert "Timeout (0:00:03)!" in done.stderr
     assert "in wait_for_all_ranks" in done.stderr

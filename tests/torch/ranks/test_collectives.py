@@ -112,8 +112,15 @@ def test_empty_tensors(size):
     dist.all_reduce(nothing)
     dist.broadcast(nothing, 0)
     dist.all_gather([torch.empty(0) for _ in range(size)], nothing)
-    dist.all_gather_single(torch.empty(0), nothing)
-    dist.reduce_scatter_single(torch.empty(0), nothing)
+    dist.all_gather_into_tensor(torch.empty(0), nothing)
+    dist.reduce_scatter_tensor(torch.empty(0), nothing)
+
+
+@pytest.mark.skipif(not hasattr(dist, "gather_single"), reason="new in PyTorch 2.14")
+def test_gather_into_one_tensor(rank, size):
+    rows = torch.zeros(2, size, dtype=torch.int64).T if rank == size - 1 else None
+    dist.gather_single(torch.tensor([rank, -rank]), rows, size - 1)
+    assert rows is None or rows.tolist() == [[number, -number] for number in range(size)]
 
 
 def test_lengths_that_differ(rank, size):
@@ -207,10 +214,10 @@ def test_objects(rank, size):
 def test_functional_collectives(rank, size):
     world = dist.group.WORLD
     assert (functional.all_reduce(torch.ones(3), "sum", world) + 0)[0] == size
-    assert functional.all_gather_single(torch.full((2,), rank), 0, world).tolist() == [
+    assert functional.all_gather_tensor(torch.full((2,), rank), 0, world).tolist() == [
         number for number in range(size) for _ in range(2)
     ]
-    parts = functional.reduce_scatter_single(torch.arange(2 * size), "sum", 0, world)
+    parts = functional.reduce_scatter_tensor(torch.arange(2 * size), "sum", 0, world)
     assert (parts + 0).tolist() == [2 * rank * size, (2 * rank + 1) * size]
     swapped = functional.all_to_all_single(torch.full((size,), rank), None, None, world)
     assert (swapped + 0).tolist() == list(range(size))

@@ -1,0 +1,72 @@
+"""Scripts that do not use this package behave as without it."""
+
+import os
+
+import pytest
+import torch.distributed as dist
+
+from paropt_hpc.errors import MPINotFoundError
+from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
+from paropt_hpc.torch import autoload, ending, launcher, rendezvous
+
+LAUNCHED = {"PMI_RANK": "0", "PMI_SIZE": "2", "RANK": "0", "WORLD_SIZE": "2"}
+
+
+@pytest.mark.parametrize(
+    ("variables", "arguments", "missing"),
+    [
+        ({}, {}, "RANK"),
+        ({}, {"rank": 0, "world_size": 1}, "MASTER_ADDR"),
+        ({}, {"rank": 1, "world_size": 2}, "MASTER_ADDR"),
+        ({"RANK": "0", "WORLD_SIZE": "2"}, {}, "MASTER_ADDR"),
+        (LAUNCHED, {"rank": 2, "world_size": 3}, "MASTER_ADDR"),
+        (LAUNCHED, {}, "MASTER_ADDR"),
+    ],
+)
+def test_torch_names_a_missing_variable(monkeypatch, variables, arguments, missing):
+    def without_mpi(timeout):
+        raise MPINotFoundError("no library")
+
+    monkeypatch.setattr(os, "environ", dict(variables))
+    monkeypatch.setattr(rendezvous, "wait_for_all_ranks", without_mpi)
+    with pytest.raises(ValueError, match=f"environment variable {missing} expected"):
+        dist.init_process_group("gloo", **arguments)
+
+
+def test_a_group_of_gloo_keeps_its_default_backend(monkeypatch):
+    for name in set(dist.Backend._plugins) - {"PAROPT", "GLOO"}:
+        monkeypatch.delitem(dist.Backend._plugins, name)
+    dist.init_process_group("cpu:gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        assert dist.group.WORLD.name() == "gloo"
+    finally:
+        dist.destroy_process_group()
+
+
+@pytest.mark.parametrize("url", ["env://", "tcp://first:1?rank=0&world_size=2"])
+@pytest.mark.parametrize("sets_rank", [False, True])
+def test_with_an_address_the_line_appears_only_for_our_rank(monkeypatch, capsys, url, sets_rank):
+    monkeypatch.setattr(os, "environ", LAUNCHED | {"MASTER_ADDR": "first"})
+    assert autoload._rendezvous(lambda url: url, sets_rank, url) == url
+    assert capsys.readouterr().err.count("AUTOLOAD=0\n") == sets_rank
+
+
+@pytest.mark.parametrize(
+    ("source", "named"),
+    [
+        ("def main(): start('paropt')", True),
+        ("def main(backend='cuda:nccl,cpu:paropt'): pass", True),
+        ("run('--backend=paropt')", True),
+        ("open('runs/paropt'); print('paropt, unused'); import paropt_hpc", False),
+    ],
+)
+def test_which_scripts_name_the_backend(source, named):
+    assert ending._names_backend(compile(source, "train.py", "exec")) == named
+
+
+@pytest.mark.parametrize("names", launcher._LAUNCHERS, ids=lambda names: names.rank)
+def test_an_evaluation_is_no_rank(names):
+    own = {"RANKING": "best", "SLURM_JOB_ID": "7"}
+    variables = {names.rank: "1", names.size: "2"}
+    variables |= launcher.ranks(variables) | {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
+    assert without_launcher(variables | own) == own
