@@ -6,7 +6,7 @@ changes in place, and a hook on ``load_state_dict`` show enough, and cost almost
 
 import contextlib
 import weakref
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import torch
@@ -15,14 +15,19 @@ from torch import Tensor, nn
 from paropt_hpc.torch.periodic_sync.tensors import local
 
 _SAMPLE = 64  # entries of a tensor
+_JUMP = 0.25  # of the mean magnitude of a tensor; clipping after a step changes less
 _HABIT_STEPS = 64  # a rank that overwrites a tensor again within these steps trains it that way
 
 _loads: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
 
 
-def _count_load(module: nn.Module, _: object) -> None:
-    # A plain function, since copies and pickles of a model contain its hooks. Keep its name.
-    _loads[module] = _loads.get(module, 0) + 1
+class _CountLoads:
+    def __call__(self, module: nn.Module, _: object) -> None:
+        _loads[module] = _loads.get(module, 0) + 1
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A pickled model contains its hooks, and must load without this package: leave a no-op.
+        return getattr, (contextlib.nullcontext(), "__exit__")
 
 
 class Sample:
@@ -41,16 +46,20 @@ class Sample:
             self._addresses, self._views = addresses, [_spread_over(one) for one in tensors]
         return torch.cat([view.to(tensors[0].device) for view in self._views]).nan_to_num_()
 
-    def changed(self, before: Tensor) -> dict[int, float]:
-        """Return the share of the sample that has changed, for the tensors where any has."""
+    def changed(self, before: Tensor) -> dict[int, bool]:
+        """Return the tensors that have changed, and whether in most entries or by a jump."""
         now = self.take()
         if now.shape != before.shape:
-            return dict.fromkeys(range(len(self._params)), 1.0)
-        differs = now != before.to(now.device)
-        if not differs.any():
+            return dict.fromkeys(range(len(self._params)), True)
+        if torch.equal(now, before.to(now.device)):
             return {}
-        rows = torch.split(differs.cpu(), [len(view) for view in self._views])
-        return {number: row.float().mean().item() for number, row in enumerate(rows) if row.any()}
+        magnitudes = torch.stack([before.cpu(), now.cpu() - before.cpu()]).abs()
+        rows = torch.split(magnitudes, [len(view) for view in self._views], dim=1)
+        return {
+            number: bool(2 * change.count_nonzero() > len(old) or change.max() > _JUMP * old.mean())
+            for number, (old, change) in enumerate(rows)
+            if change.any()
+        }
 
 
 def _spread_over(tensor: Tensor) -> Tensor:
@@ -66,7 +75,7 @@ class Edits:
     Attributes
     ----------
     bounds : dict
-        Least and largest value of the tensors that were edited after the last optimizer step.
+        Least and largest value of the tensors that were edited after their last optimizer step.
     habits : dict
         The tensors that ranks overwrite with different values, and the steps until that expires.
     """
@@ -84,7 +93,7 @@ class Edits:
                 if layer not in _loads:
                     _loads[layer] = 0
                     with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
-                        layer.register_load_state_dict_post_hook(_count_load)
+                        layer.register_load_state_dict_post_hook(_CountLoads())
         self.accept()
 
     def accept(self) -> None:
@@ -97,9 +106,11 @@ class Edits:
         """Note that an optimizer trains: until then, changes by hand are the training."""
         self._optimized = True
 
-    def after_optimizer(self) -> None:
-        """Accept the step of an optimizer."""
-        self.bounds = {}
+    def after_optimizer(self, stepped: Collection[Tensor]) -> None:
+        """Accept the step of an optimizer on some parameters."""
+        self.bounds = {
+            at: one for at, one in self.bounds.items() if self._params[at] not in stepped
+        }
         self.habits = {number: left - 1 for number, left in self.habits.items() if left > 1}
         self.accept()
 
@@ -109,19 +120,19 @@ class Edits:
 
     def replaced(self) -> dict[int, bool]:
         """Return the tensors with new weights since `accept`, and whether they were loaded."""
-        shares = self._sample.changed(self._values)
-        touched = shares.keys() | self._touched()
+        changed = self._sample.changed(self._values)
+        touched = changed.keys() | self._touched()
         # Weights that were swapped out and in again, to evaluate an average, are not new.
         layers = list(self._layers.values())
         loaded = {
-            number for at in self._loaded_layers() for number in layers[at] if shares
+            number for at in self._loaded_layers() for number in layers[at] if changed
         } & touched
         found = dict.fromkeys(sorted(loaded), True)
         self.bounds = {number: one for number, one in self.bounds.items() if number not in touched}
         for number in sorted(touched - loaded) if self._optimized else ():
             if (tensor := local(self._params[number])).numel():
                 self.bounds[number] = [bound.item() for bound in tensor.aminmax()]
-            if shares.get(number, 0) > 0.5:
+            if changed.get(number):
                 if number in self.habits:
                     self.make_habit(number)
                 else:

@@ -19,6 +19,20 @@ _DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
+class Models(nn.ModuleList):
+    """Several models, each in a ``DistributedDataParallel`` over the same ranks."""
+
+
+def _unwrapped(model: nn.Module) -> tuple[dist.ProcessGroup | None, nn.Module]:
+    model = getattr(model, "_orig_mod", model)
+    if isinstance(model, Models):
+        groups, models = zip(*map(_unwrapped, model), strict=True)
+        return groups[0], nn.ModuleList(models)
+    if isinstance(model, DistributedDataParallel):
+        return model.process_group, model.module
+    return None, model
+
+
 class Replica:
     """A model and its optimizers, without the wrappers of DDP and ``torch.compile``.
 
@@ -33,10 +47,7 @@ class Replica:
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
-        self.group: dist.ProcessGroup | None = None
-        model = getattr(model, "_orig_mod", model)
-        if isinstance(model, DistributedDataParallel):
-            self.group, model = model.process_group, model.module
+        self.group, model = _unwrapped(model)
         self.model, self.optimizers = model, optimizers
         self._sharded_layers = [layer for layer in model.modules() if isinstance(layer, FSDPModule)]
         self._reshard()

@@ -23,12 +23,14 @@ from paropt_hpc.train.outer_step import divergence
 
 @dataclass
 class Progress:
-    """Where the peers stand; all but `steps` is equal on all of them."""
+    """Where the peers stand; all but `steps` and `resting` is equal on all of them."""
 
     steps: int = 0  # of this rank, since its last collective
     collectives: int = 0  # that carried changes; the next one sends the next part
     age: int = 0  # the same, since the weights were new
     settled: bool = True  # whether none has been applied since `synchronize`
+    flushed: bool = True  # whether that has sent the residuals
+    resting: bool = True  # whether nothing has trained since the start or `synchronize`
 
 
 class Rounds:
@@ -54,6 +56,7 @@ class Rounds:
         """Apply the part that the last step has sent, and send the next."""
         self.notice_edits()
         self.progress.steps += 1
+        self.progress.resting = False
         if self.averaging is None:
             self._arrive()
             if local_steps != len(self.rule.parts):
@@ -70,13 +73,16 @@ class Rounds:
         last = self._exchange(Flag.DONE | (Flag.EMPTY if self._is_idle() else Flag.NONE))
         while not last.all_have(Flag.DONE):  # others have more batches
             last = self._exchange(Flag.DONE)
+        if flush is None:
+            flush = self._is_short() and not (self.progress.flushed and self.progress.settled)
         if flush or not self.progress.settled:
-            self._finish_round(self._is_short() if flush is None else flush)
+            self._finish_round(flush)
+            self.progress.flushed = flush
         with self.blocking() as comm:
             self._keep_bounds(comm)
             self.rule.settle()
             equalize(comm, self.replica.untrained(), self.replica.caches())
-        self.progress.settled = True
+        self.progress.settled = self.progress.resting = True
         self.edits.accept()
 
     def notice_edits(self) -> None:
@@ -87,6 +93,13 @@ class Rounds:
             self.replica.prepare()
         for tensor, loaded in replaced.items():
             self.restarts.add(tensor, self.arrived(), loaded=loaded)
+
+    def leave_anchors(self) -> None:
+        """Before the first step of an optimizer, restart every entry that was set by hand; local."""
+        if self.progress.resting:
+            self.progress.resting = False
+            self.replica.prepare()
+            self._restart_moved(self.rule.moved() - self.edits.habits.keys())
 
     def arrived(self) -> Flight | None:
         """Wait for the collective that is under way, and return it without applying it; local."""
@@ -173,9 +186,13 @@ class Rounds:
             return False
         if not self.progress.settled:
             return self.averaging is not None and not self.rule.moved()
-        for tensor in self.rule.moved():  # set by hand, since no step was counted
-            self.restarts.add(tensor, None, moved_only=True)
+        self._restart_moved(self.rule.moved())  # set by hand, since no step was counted
         return True
+
+    def _restart_moved(self, tensors: set[int]) -> None:
+        for tensor in tensors:
+            self.restarts.add(tensor, None, moved_only=True)
+            self.edits.bounds.pop(tensor, None)
 
     def _is_short(self) -> bool:
         """Return whether the residuals hold a large share of all that was learnt."""
@@ -199,7 +216,6 @@ class Rounds:
                 common.clamp_(min=lows.pop())
             if len(highs) == 1:
                 common.clamp_(max=highs.pop())
-        self.edits.bounds = {}
 
     def _stamp(self, number: int) -> int:
         return digest((self._identity, number))

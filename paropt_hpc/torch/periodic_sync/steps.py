@@ -54,9 +54,12 @@ class Steps:
         if before:
             edits.before_optimizer()
             self._rounds.notice_edits()
+            self._rounds.leave_anchors()
             edits.accept()  # the step may call that of a base class, which reports again
         else:
-            edits.after_optimizer()
+            edits.after_optimizer(
+                {param for group in optimizer.param_groups for param in group["params"]}
+            )
             self._uncounted[optimizer] = self._uncounted.get(optimizer, 0) + 1
             self.warn_beyond(_MAX_UNCOUNTED)
 

@@ -117,7 +117,43 @@ def test_entries_set_between_two_synchronisations_stay(options):
     with torch.inference_mode():
         run.result(flush=False)
     run.model[2].weight.data[3, 1:9] = 7
-    assert torch.equal(vector(run.model), run.result())
+    assert torch.equal(vector(run.model), run.result(flush=False))
+
+
+@pytest.mark.parametrize(("before", "rows", "atol"), [(0, 1, 0), (6, 20, 0.02)])
+def test_rows_that_are_copied_into_a_tensor_stay(options, before, rows, atol):
+    run, values = Run(**options).train(before), 10 * network(9)[2].weight.data[-rows:]
+    run.model[2].weight.data[-rows:] = values
+    stand_still(run, 6)
+    torch.testing.assert_close(run.model[2].weight[-rows:], values, atol=atol, rtol=0)
+
+
+def test_a_critic_keeps_its_bounds_while_another_optimizer_steps(options):
+    run = Run()
+    other = torch.optim.SGD([nn.Parameter(torch.ones(1))])
+    run.sync = PeriodicSync(run.model, [*run.optimizers, other], **options)
+    for step in range(16):
+        run.optimize(step)
+        run.model[2].weight.data.clamp_(-0.06, 0.06)
+        other.step()
+        run.sync.step()
+    for flush in (False, True):
+        run.result(flush=flush)
+        assert run.model[2].weight.abs().max() == 0.06
+
+
+def test_a_short_run_ends_whole_after_a_cheap_evaluation(options):
+    run = Run(**options).train(9)
+    run.result(flush=False)
+    result = run.result()
+    torch.testing.assert_close(result, Run(**options).train(9).result(), atol=3e-4, rtol=0)
+    assert torch.equal(run.result(), result)
+
+
+def test_a_pickled_model_does_not_need_this_package():
+    stored = pickle.dumps(Run().model)
+    assert b"paropt" not in stored
+    load_whole(pickle.loads(stored), network())
 
 
 def test_a_moving_average_and_a_parameter_of_the_loss_end_equal(options):

@@ -30,7 +30,11 @@ def _from_version_1(state: dict[str, Any]) -> Record:
             "settings": None,
             "vectors": vectors,
             "ahead": [float(old.get("anticipated", 0))],
-            "progress": {"steps": int(state["steps"]), "settled": not state["ahead"]},
+            "progress": {
+                "steps": int(state["steps"]),
+                "settled": not state["ahead"],
+                "resting": False,
+            },
             "flight": None,
             "restarts": {},
             "edits": {},
