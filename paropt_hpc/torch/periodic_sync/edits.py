@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.tensors import local
 
 _SAMPLE = 64  # entries of a tensor
@@ -99,7 +100,7 @@ class Edits:
     def accept(self) -> None:
         """Take the present parameters for unedited."""
         self._values = self._sample.take()
-        self._versions = [param._version for param in self._params]
+        self._versions = [_private.version(param) for param in self._params]
         self._counts = [_loads[layer] for layer in self._layers]
 
     def before_optimizer(self) -> None:
@@ -140,7 +141,11 @@ class Edits:
         return found
 
     def _touched(self) -> list[int]:
-        return [at for at, param in enumerate(self._params) if param._version != self._versions[at]]
+        return [
+            at
+            for at, param in enumerate(self._params)
+            if _private.version(param) != self._versions[at]
+        ]
 
     def _loaded_layers(self) -> list[int]:
         return [at for at, layer in enumerate(self._layers) if _loads[layer] != self._counts[at]]

@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.parts import Extent
 from paropt_hpc.torch.periodic_sync.tensors import checksum, digest, local
 
@@ -24,7 +25,7 @@ class Models(nn.ModuleList):
 
 
 def _unwrapped(model: nn.Module) -> tuple[dist.ProcessGroup | None, nn.Module]:
-    model = getattr(model, "_orig_mod", model)
+    model = _private.uncompiled(model)
     if isinstance(model, Models):
         groups, models = zip(*map(_unwrapped, model), strict=True)
         return groups[0], nn.ModuleList(models)
@@ -108,7 +109,7 @@ class Replica:
         return {
             f"{prefix}.{name}".removeprefix(".")
             for prefix, layer in self.model.named_modules()
-            for name in layer._non_persistent_buffers_set
+            for name in _private.non_persistent_buffers(layer)
         }
 
     def read_buffers(self) -> dict[str, Tensor]:

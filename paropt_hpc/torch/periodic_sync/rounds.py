@@ -95,7 +95,7 @@ class Rounds:
             self.restarts.add(tensor, self.arrived(), loaded=loaded)
 
     def leave_anchors(self) -> None:
-        """Before the first step of an optimizer, restart every entry that was set by hand; local."""
+        """Before an optimizer begins, restart every entry that was set by hand; local."""
         if self.progress.resting:
             self.progress.resting = False
             self.replica.prepare()
@@ -113,8 +113,10 @@ class Rounds:
         """Raise on all peers unless all are about to save; changes nothing."""
         number = self.progress.collectives + (self.flight is not None)
         flight = Flight(number % len(self.rule.parts), set())
-        flight.start(self.link, self.rule, Header(Flag.SAVING, self._stamp(number)), None, 0)
+        header, began = Header(Flag.SAVING, self._stamp(number)), time.perf_counter()
+        self.bytes_sent += flight.start(self.link, self.rule, header, None, 0)
         self.link.wait()
+        self.seconds_waited += time.perf_counter() - began
         _check(flight)
 
     @contextlib.contextmanager
@@ -226,8 +228,8 @@ def _check(flight: Flight) -> None:
     if flight.ranks_with(Flag.SAVING) and not flight.all_have(Flag.SAVING):
         raise on_every_rank(
             ConfigError(
-                "some ranks call save() while others take more steps; all must call it, and after "
-                "uneven numbers of batches synchronize() first"
+                "some ranks save or evaluate while others take more steps; all must do so, and "
+                "after uneven numbers of batches synchronize() first"
             )
         )
     if flight.differ_in("stamp"):

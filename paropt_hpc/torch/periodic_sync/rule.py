@@ -14,6 +14,7 @@ from torch import Tensor
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.block_sync import Arrays, Code, Rates
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync import passes
 from paropt_hpc.torch.periodic_sync.parts import Extent, Segment, cut
 from paropt_hpc.torch.periodic_sync.passes import Bytes
@@ -172,11 +173,13 @@ class Rule:
 
         A state that is written to disk and dropped thus never exists twice.
         """
-        self._lent = {name: vector._version for name, vector in self.vectors.items()}
+        self._lent = {name: _private.version(vector) for name, vector in self.vectors.items()}
 
     def reclaim(self, *, overwritten: bool = False) -> None:
         """Replace lent vectors by copies; with `overwritten` their values do not matter."""
-        self._damaged |= any(self.vectors[name]._version != was for name, was in self._lent.items())
+        self._damaged |= any(
+            _private.version(self.vectors[name]) != was for name, was in self._lent.items()
+        )
         if self._damaged and not overwritten:
             raise DataError(
                 "the result of state_dict() was overwritten but not loaded; load a checkpoint, "

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch.optim import Optimizer
 
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 
 _MAX_UNCOUNTED = 8  # more than the steps that a critic usually takes for one of its generator
@@ -25,7 +26,7 @@ class Steps:
         self._warned = False
         hook = torch.compiler.disable(_report)  # a compiled step would trace it
         for optimizer in map(innermost, optimizers):
-            if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+            if not _private.takes_step_hooks(optimizer):
                 continue  # it only imitates an optimizer of PyTorch
             if optimizer not in _watchers:
                 optimizer.register_step_pre_hook(functools.partial(hook, before=True))

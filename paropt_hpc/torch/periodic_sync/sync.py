@@ -16,6 +16,8 @@ from torch.optim import Optimizer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, DataError, RankFailed, on_every_rank
 from paropt_hpc.exchange import Exchange
+from paropt_hpc.torch.connection import connect
+from paropt_hpc.torch.periodic_sync.hidden_ddp import HiddenDDP
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
 from paropt_hpc.torch.periodic_sync.start import start
@@ -24,7 +26,6 @@ from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.steps import Steps
 from paropt_hpc.torch.periodic_sync.tensors import local
-from paropt_hpc.torch.process_group import paropt_group
 from paropt_hpc.torch.work import as_torch
 from paropt_hpc.train.outer_step import divergence
 
@@ -64,8 +65,8 @@ class PeriodicSync:
         Steps of the whole run. With it rank 0 warns at the start if changes are sent too late for a
         run of this length.
     group : torch.distributed.ProcessGroup, optional
-        The ranks that train together. Default: all ranks. If it has another backend, a group of the
-        backend paropt is created for the same ranks.
+        The ranks that train together. Default: all ranks. Of any backend: messages travel by MPI
+        if it has started the ranks, else by gloo.
     state_device : str or torch.device, optional
         Holds the state, 9 bytes for each trained entry. Default: the device of the parameters if it
         has room, else the host.
@@ -117,7 +118,7 @@ class PeriodicSync:
         arguments.check()
         self.local_steps, self.steps = local_steps, 0
         self.bytes_sent, self.seconds_waited = 0, 0.0
-        self._ranks = paropt_group(group)
+        self._ranks = connect(group)
         optimizers = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
         self._replica = Replica(model, optimizers)
         with self._working():
@@ -127,6 +128,10 @@ class PeriodicSync:
         self._watcher = self._rounds and Steps(optimizers, self._rounds)
         self._records = Records(self._replica, self._team, self._rounds, arguments, save_frozen)
         self._layout = Layout(self._records, self._rounds)
+        self._hidden = None
+        if self._ranks.comm.shape.nodes > 1:
+            ranks = dist.get_process_group_ranks(dist.group.WORLD if group is None else group)
+            self._hidden = HiddenDDP(self._replica.params, ranks)
 
     def step(self) -> None:
         """Call it after each step of the optimizers, also after a skipped one; collective.
@@ -137,6 +142,8 @@ class PeriodicSync:
             On every rank, within a round after a parameter of any has become NaN or infinite.
         """
         with self._working(trains=True), self._as_team():
+            if self._hidden:
+                self._hidden.check()
             self.steps += 1
             if self._rounds and self._watcher:
                 self._watcher.count()
@@ -177,10 +184,8 @@ class PeriodicSync:
         It replaces the one in `folder`, and holds model, optimizers and PyTorch's random state of
         every rank. `others` are further objects with a ``state_dict``, such as ``scheduler=``.
         """
+        self._check_all_pause()
         with self._working():
-            with self._team.comm.raise_on_all_ranks():
-                if self._rounds:
-                    self._rounds.check_all_save()
             resuming.save(self._everybody(), self._records, Path(folder), self.steps, others)
 
     def load(
@@ -255,6 +260,11 @@ class PeriodicSync:
             self.seconds_waited += rounds.seconds_waited
             rounds.bytes_sent, rounds.seconds_waited = 0, 0.0
             rounds.rule.written.clear()
+
+    def _check_all_pause(self) -> None:
+        with self._working(), self._team.comm.raise_on_all_ranks():
+            if self._rounds:
+                self._rounds.check_all_save()
 
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""

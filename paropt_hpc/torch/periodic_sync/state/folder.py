@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch.distributed.checkpoint._nested_dict import unflatten_state_dict
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.checkpoint.state_dict_loader import load
@@ -24,6 +23,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.files import replacing, write_atomically
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Record
 from paropt_hpc.torch.periodic_sync.team import FOLLOWER
@@ -143,7 +143,7 @@ def _of_pytorch(folder: Path) -> Saved:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "torch.distributed is disabled")
             load(flat, checkpoint_id=folder, no_dist=True)
-        return record_of(get(unflatten_state_dict(flat, paths), prefix), rank, folder)
+        return record_of(get(_private.unflatten_state_dict(flat, paths), prefix), rank, folder)
 
     known = set(paths.values())
     size = next(rank for rank in itertools.count() if (*prefix, f"rank{rank}", *mark) not in known)

@@ -10,23 +10,24 @@ from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.tensors import checksum, local
 from paropt_hpc.torch.periodic_sync.trees import converted
 
 _log = logging.getLogger(__name__)
 
-_WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
-
 
 def named_parameters(layer: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     """Return the parameters under all their names in checkpoints, which do not show wrappers."""
     found: dict[str, Tensor] = {
-        prefix + name: param for name, param in layer._parameters.items() if param is not None
+        prefix + name: param
+        for name, param in _private.own_parameters(layer).items()
+        if param is not None
     }
-    for name, child in layer._modules.items():
+    for name, child in _private.children(layer).items():
         if child is not None:
-            hidden = name in _WRAPPED or isinstance(layer, DistributedDataParallel)
+            hidden = name in _private.WRAPPED or isinstance(layer, DistributedDataParallel)
             found |= named_parameters(child, prefix if hidden else f"{prefix}{name}.")
     return found
 

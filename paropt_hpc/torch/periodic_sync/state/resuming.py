@@ -10,16 +10,21 @@ from torch.distributed.checkpoint.stateful import Stateful
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError, on_every_rank
 from paropt_hpc.torch.periodic_sync.state import folder
-from paropt_hpc.torch.periodic_sync.state.record import Records
+from paropt_hpc.torch.periodic_sync.state.record import Record, Records
 
 
 def save(
-    comm: Communicator, records: Records, path: Path, steps: int, others: Mapping[str, Stateful]
+    comm: Communicator,
+    records: Records,
+    path: Path,
+    steps: int,
+    others: Mapping[str, Stateful],
+    replaced: Record | None = None,
 ) -> None:
-    """Write a checkpoint; collective."""
+    """Write a checkpoint, with some entries of the record `replaced`; collective."""
     with comm.raise_on_all_ranks():
         _check_stateful(others)
-        record = records.collect(steps, lasting=False)
+        record = records.collect(steps, lasting=False) | (replaced or {})
         record["others"] = {name: other.state_dict() for name, other in others.items()}
         record["random"] = {"cpu": torch.get_rng_state()}
         if torch.cuda.is_initialized():
