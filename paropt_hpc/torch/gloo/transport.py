@@ -92,7 +92,7 @@ class GlooTransport(Transport):
         self._rounds += 1
         self.waited += time.perf_counter() - began
 
-    def look(self) -> None:
+    def look(self, fault: str = "") -> None:
         """Do nothing: gloo itself notices that a rank has ended."""
 
     def interrupt(self, reason: str) -> None:
