@@ -13,6 +13,7 @@ __all__ = [
     "ParoptError",
     "RankFailed",
     "StoppedError",
+    "UsedFolderError",
     "VersionError",
     "check_format_version",
     "is_on_every_rank",
@@ -30,6 +31,10 @@ class ConfigError(ParoptError, ValueError):
 
 class DataError(ParoptError, ValueError):
     """A data file is missing, truncated, or holds values that cannot be trained on."""
+
+
+class UsedFolderError(DataError, ConfigError):
+    """A run folder holds results that are neither resumed nor to be replaced."""
 
 
 class VersionError(DataError, ConfigError):

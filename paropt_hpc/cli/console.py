@@ -339,7 +339,7 @@ def _kept(kept: int, evaluations: int) -> str:
     """Describe how many evaluations were saved, and how to save all."""
     if kept >= evaluations:
         return "all, in evaluations.csv"
-    which = f"the first {kept:,}" if kept else "none"
+    which = f"{kept:,} of {evaluations:,}" if kept else "none"
     return f"{which}; run.evaluations = true saves all"
 
 

@@ -36,6 +36,7 @@ from paropt_hpc.runs import Checkpoints, stopped
 __all__ = ["Ended", "Observer", "Run"]
 
 _log = logging.getLogger(__name__)
+_SMALL_SPACE = 1_000_000  # points
 _PAUSE = 5.0  # seconds between two writes of the metrics
 
 Observer = Callable[[Moment, float], object]
@@ -80,6 +81,7 @@ class Run:
             settings=config.identity(),
             defaults=config.defaults(),
             problem=self.problem,
+            one_group=self._would_repeat(objective, algorithms),
         )
         checkpoints = None if place is None else Checkpoints(place / "checkpoints", self.comm)
         if checkpoints is not None and config.run.resume:
@@ -97,6 +99,19 @@ class Run:
         found = search.members() if config.objective.noisy else []
         search.free()
         return Ended(self._with_earlier(outcome), found, sum(done.values()), kept)
+
+    def _would_repeat(self, objective: Objective, algorithms: list[Algorithm]) -> bool:
+        """Return whether islands on their own ranks would evaluate the same points needlessly.
+
+        With more ranks than one generation can occupy, repeats cost less than idle ranks.
+        """
+        return (
+            self.problem.distinct
+            and isinstance(objective, Scalar)
+            and not self.config.islands.asynchronous
+            and self.problem.columns.space.count <= _SMALL_SPACE
+            and self.comm.size <= min(one.population_size for one in algorithms)
+        )
 
     def _with_earlier(self, outcome: Outcome) -> Outcome:
         """Take an earlier result that is better; a checkpoint may be older than ``run.earlier``."""

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from paropt_hpc._deprecation import compat, warn
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, UsedFolderError
 from paropt_hpc.runs.checkpoint import check_manifests, flatten
 from paropt_hpc.runs.files import append, replacing, write_atomically
 from paropt_hpc.runs.folder_lock import FolderLock
@@ -66,7 +66,7 @@ class RunFolder:
             self._lock = FolderLock(path, f".lock{suffix}")
             if (used or self._has_results()) and not run.overwrite and not run.resume:
                 self.close()
-                raise ConfigError(
+                raise UsedFolderError(
                     f"{path} already holds the results of a run; name another run.dir, "
                     "resume it with --resume, or replace them with --set run.overwrite=true"
                 )

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import EvaluationError
+from paropt_hpc.errors import ConfigError, DataError, EvaluationError
 from paropt_hpc.experiments import load_tuning, optimise
 from paropt_hpc.metaheuristics import Integer, minimize
 from paropt_hpc.metaheuristics.config import load_search
@@ -182,3 +182,44 @@ def test_reused_points_do_not_change_the_result(comm, here, report_faults, monke
     plain = minimise(config, SerialCommunicator())
     few = summary["evaluations"] - summary["reused"] <= 6 * 7 * 2 * min(comm.size, 2)
     report_faults([] if few and summary["best_row"] == plain["best_row"] else [f"{summary}"])
+
+
+SMALL = """
+objective.command = "sh -c 'echo {n}; test {n} -gt 5'"
+space.n = { kind = "integer", low = 1, high = 30 }
+algorithm = { name = "de", population = 8 }
+budget.generations = 2
+run.dir = "small"
+"""
+
+
+def search_small(comm, *assignments):
+    with comm.raise_on_all_ranks():
+        if comm.rank == 0:
+            Path("small.toml").write_text(SMALL)
+    summary = minimise(load_search(Path("small.toml"), assignments), comm)
+    comm.barrier()
+    return summary
+
+
+def test_islands_on_several_ranks_evaluate_no_point_twice(comm, here):
+    summary = search_small(comm, "islands.count=4")
+    columns, records = read_evaluations(Path("small"))
+    points = {columns.space.decode(record.row)["n"] for record in records}
+    assert len(points) == len(records) == summary["evaluations"] - summary["reused"]
+
+
+def test_folders_have_their_numbers_also_without_a_table(comm, here):
+    search_small(comm, "objective.keep=all", "run.evaluations=false", "run.dir=bare")
+    search_small(comm)
+    columns, records = read_evaluations(Path("small"))
+    for record in records:
+        printed = Path(f"bare/evaluations/evaluation-{record.number}/paropt.stdout").read_text()
+        assert int(printed) == columns.space.decode(record.row)["n"]
+
+
+@pytest.mark.parametrize("error", [ConfigError, DataError])
+def test_a_used_folder_raises_what_either_scheduler_has_raised(comm, here, error):
+    search_small(comm)
+    with pytest.raises(error, match="already holds"):
+        search_small(comm)

@@ -20,6 +20,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     as_objective,
     from_columns,
 )
+from paropt_hpc.metaheuristics.objectives.numbering import numbered_from
 
 __all__ = ["Evaluator", "RowSplit", "Serial"]
 
@@ -71,7 +72,8 @@ class Local:
     def evaluate_here(self, x: Rows, first: int = 0) -> Results:
         """Evaluate rows of a population, which start at index `first` in it; local."""
         if self.table is None:
-            return self.objective(x)
+            with numbered_from(first):
+                return self.objective(x)
         return self.table.evaluate(self.objective, x, first)
 
     def evaluate_all_here(self, x: Rows, stop: bool) -> Results:

@@ -1,5 +1,6 @@
 """An island: an algorithm with its counters, and its report to all ranks."""
 
+import sys
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -18,6 +19,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Tally,
     Vectorised,
 )
+from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.problem import Problem, rows_of
 
 __all__ = ["Budget", "Island", "Report"]
@@ -222,7 +224,10 @@ class Island:
             return Results(np.empty(0), np.empty(0, np.uint8), {}, 0.0, stop)
         table, algorithm = getattr(evaluator, "table", None), self.algorithm
         if table is None:
-            return evaluator.evaluate(x, stop)
+            numbers: Sequence[int] = range(algorithm.evaluations + 1, sys.maxsize)
+            numbers = numbers if places is None else [numbers[place] for place in places]
+            with numbered(numbers, self.number):
+                return evaluator.evaluate(x, stop)
         table.at(self.number, algorithm.generation + 1, algorithm.evaluations, self.tally, places)
         results = evaluator.evaluate(x, stop)
         table.judge(evaluator.total, len(x))

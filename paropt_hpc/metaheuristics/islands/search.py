@@ -89,6 +89,8 @@ class Search:
         The values of `settings` that a checkpoint lacks.
     problem : Problem, optional
         Direction, starting guess and earlier results; default: minimise, and evaluate every row.
+    one_group : bool
+        All ranks evaluate each island in turn, so that each island knows the points of all others.
     """
 
     def __init__(
@@ -103,6 +105,7 @@ class Search:
         settings: Mapping[str, Any] | None = None,
         defaults: Mapping[str, Any] | None = None,
         problem: Problem | None = None,
+        one_group: bool = False,
     ) -> None:
         listed = [algorithms] if isinstance(algorithms, Algorithm) else list(algorithms)
         self.comm = comm
@@ -115,7 +118,7 @@ class Search:
                 self.topology = self.migration.between(len(listed))
         self.settings, self._defaults = dict(settings or {}), dict(defaults or {})
         self.algorithms = listed
-        self.groups = min(comm.size, len(listed))
+        self.groups = 1 if one_group else min(comm.size, len(listed))
         group = comm.rank * self.groups // comm.size
         self.group = comm if self.groups == 1 else comm.split(group)
         homes = [i * self.groups // len(listed) for i in range(len(listed))]

@@ -5,10 +5,10 @@ call, of which each thread has its own.
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 
-__all__ = ["ROWS", "RUNNING", "evaluation_name", "numbered"]
+__all__ = ["ROWS", "RUNNING", "evaluation_name", "numbered", "numbered_from"]
 
 #: the numbers of the rows that an objective is called with, and their island
 ROWS: ContextVar[tuple[Sequence[int], int] | None] = ContextVar("rows", default=None)
@@ -25,6 +25,12 @@ def numbered(numbers: Sequence[int], island: int = 0) -> Iterator[None]:
     finally:
         ROWS.reset(rows)
         RUNNING.reset(running)
+
+
+def numbered_from(first: int) -> AbstractContextManager[None]:
+    """Narrow the numbers, if there are any, to the rows from an index on."""
+    rows = ROWS.get()
+    return nullcontext() if rows is None else numbered(rows[0][first:], rows[1])
 
 
 def evaluation_name() -> str | None:

@@ -227,3 +227,19 @@ def test_bad_tunings(folder):
     path.write_text("[tune]\ntrain = 'digits.toml'\n")
     with pytest.raises(ConfigError, match="there is nothing to tune"):
         load_tuning(path)
+
+
+def test_a_start_that_can_only_be_a_logarithm_is_deprecated(tmp_path):
+    path = tmp_path / "log.toml"
+    path.write_text('space.x = { low = 1e-5, high = 1, log = true }\nalgorithm.name = "cmaes"')
+
+    def start(value):
+        config = load_search(path, [f"algorithm.start=[{value}]"])
+        space = config.columns().space
+        return space.decode(config.first_row(space))["x"]
+
+    assert start(0.001) == pytest.approx(0.001)
+    with pytest.deprecated_call(match="a logarithm"):
+        assert start(-3) == pytest.approx(0.04978707)
+    with pytest.raises(ConfigError, match=r"algorithm\.start"):
+        start(2)
