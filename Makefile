@@ -5,11 +5,12 @@
 # MPI=system   the mpicxx on PATH; mpi4py is then built against it
 #
 # VERSIONS=lowest  the lowest versions that pyproject.toml admits, in a separate environment
+# TORCH=2.8.0      another version of PyTorch, likewise
 
 MPI    ?= mpich
 PYTHON ?= python3
 LOWEST := $(filter lowest,$(VERSIONS))
-VENV   := .venv-$(LOWEST:%=%/)$(MPI)
+VENV   := .venv-$(LOWEST:%=%/)$(TORCH:%=torch-%/)$(MPI)
 BIN    := $(VENV)/bin
 
 ifeq ($(filter $(MPI),mpich openmpi system),)
@@ -57,11 +58,11 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable bench convergence \
-        bench-gpu bench-search clean tools develop test-tools test-finetune
+        bench-gpu bench-search clean tools develop test-tools test-finetune test-torch-versions
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
-	@sed -n 's/^\([a-z-]*\):.*## /  \1 ## /p' Makefile | awk -F ' ## ' '{printf "%-14s %s\n", $$1, $$2}'
+	@sed -n 's/^\([a-z-]*\):.*## /  \1 ## /p' Makefile | awk -F ' ## ' '{printf "%-22s %s\n", $$1, $$2}'
 
 demo: build  ## train over an emulated slow link in three ways, and draw which one learns fastest
 	@$(BIN)/python examples/demo.py --mpiexec $(MPIEXEC)
@@ -114,6 +115,11 @@ test-mpi: build $(VENV)/.test-tools
 
 TORCH_NP := 4
 test-torch: test-torch-scripts test-torch-ranks  ## the tests that need PyTorch, on 4 ranks or on NP="2 3"
+
+test-torch-versions:  ## the same with the oldest and the newest supported PyTorch, on 2 ranks
+	@status=0; for version in 2.8.0 2.14.1; do \
+	  $(MAKE) -k test-torch TORCH=$$version NP=2 || status=1; \
+	done; exit $$status
 
 test-torch-scripts: build $(VENV)/.finetune-tools
 	@NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) --ignore tests/torch/ranks tests/torch \
@@ -210,11 +216,15 @@ $(VENV)/.search-baselines: $(VENV)/.created
 
 $(VENV)/.torch: $(VENV)/.test-tools
 	@echo "installing PyTorch"
-	@$(INSTALL) torch==2.13.0 expecttest
+	@$(INSTALL) torch==$(or $(TORCH),2.13.0) expecttest
 	@touch $@
 
 # After the pinned PyTorch, or peft would bring the newest one.
 $(VENV)/.finetune-tools: $(VENV)/.torch
+	@$(call requirements,extra["finetune"] + extra["accelerate"] + extra["lightning"]) > $@.txt
+	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
+	@$(INSTALL) -r $@.txt
+	@touch $@
 
 $(VENV)/.bench-baselines: $(VENV)/.torch
 	@$(INSTALL) 'matplotlib>=3.8'
