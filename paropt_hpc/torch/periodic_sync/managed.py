@@ -72,7 +72,7 @@ class ManagedSync(PeriodicSync):
         """Make the final model; checkpoints of it extend the run as if it had not ended."""
         self.pause()
         pauses, state = self._pauses, None
-        if self.exchanges and pauses.flushed < self.steps < MAX_WAIT_LOCAL * self._wait:
+        if self.exchanges and pauses.flushed < self.steps < self._wait / MAX_WAIT_LOCAL:
             with self._working():
                 state = self._records.collect(self.steps, lasting=False)
                 del state["optimizer"]

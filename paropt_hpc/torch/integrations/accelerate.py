@@ -1,0 +1,130 @@
+"""`PeriodicSync` in a loop that uses accelerate."""
+
+from pathlib import Path
+from typing import Any
+
+from accelerate import Accelerator, DistributedDataParallelKwargs
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
+from paropt_hpc.torch.periodic_sync import node_group
+
+__all__ = ["use_periodic_sync"]
+
+FOLDER = "periodic-sync"  # inside a checkpoint
+
+
+def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:
+    """Use DDP inside each node, and `PeriodicSync` between the nodes; call it before ``prepare``.
+
+    The ranks become equal when a prepared data loader starts, after each epoch, and in
+    ``save_state``, ``wait_for_everyone`` and ``end_training``. All ranks must get there.
+
+    Parameters
+    ----------
+    accelerator : accelerate.Accelerator
+    **options
+        Of `PeriodicSync`. With ``total_steps`` evaluations and checkpoints send fewer bytes.
+    """
+    if accelerator._models or accelerator._optimizers or accelerator._dataloaders:
+        raise ConfigError(
+            "call use_periodic_sync before accelerator.prepare, whose DDP otherwise sends whole "
+            "gradients between nodes"
+        )
+    keep_ddp_in_nodes(accelerator, "on CPUs pass cpu=True to Accelerator")
+    driver = Driver(accelerator, options, knows_end=False)
+    driver.local_state = lambda: (
+        [accelerator.scaler, *accelerator._schedulers] if accelerator.scaler else []
+    )
+    _follow_training(accelerator, driver)
+    _follow_checkpoints(accelerator, driver)
+
+    @around(accelerator, "log")
+    def _(log: Call, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        log({**values, **driver.metrics()}, *args, **kwargs)
+
+    @around(accelerator, "free_memory")
+    def _(free: Call, *objects: object) -> Any:
+        driver.finish()
+        driver.clear()
+        return free(*objects)
+
+    @around(accelerator, "end_training")
+    def _(end: Call) -> None:
+        driver.finish()
+        driver.clear()
+        end()
+
+    return driver
+
+
+class _InNode(DistributedDataParallelKwargs):
+    def to_kwargs(self) -> dict[str, Any]:
+        return super().to_kwargs() | {"process_group": node_group()}
+
+
+def keep_ddp_in_nodes(accelerator: Accelerator, remedy: str) -> None:
+    """Give the DDP of an accelerator the ranks of one node; its other settings stay."""
+    check_processes(accelerator.num_processes, remedy)
+    kind = accelerator.distributed_type.value
+    if kind != "NO" and not kind.startswith("MULTI_"):
+        raise ConfigError(f"{kind} sends whole gradients between nodes; use DDP, the default")
+    accelerator.ddp_handler = _InNode(**vars(accelerator.ddp_handler or _InNode()))
+
+
+def _follow_training(accelerator: Accelerator, driver: Driver) -> None:
+    @around(accelerator, "prepare_model")
+    def _(prepare: Call, *args: Any, **kwargs: Any) -> Any:
+        model = prepare(*args, **kwargs)
+        driver.add(*(one for one in model.modules() if isinstance(one, DistributedDataParallel)))
+        return model
+
+    @around(accelerator, "prepare_optimizer")
+    def _(prepare: Call, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        driver.add(prepared := prepare(optimizer, *args, **kwargs))
+        if prepared is not optimizer:
+
+            @around(prepared, "step")
+            def _(step: Call, *args: Any, **kwargs: Any) -> None:
+                step(*args, **kwargs)
+                if accelerator.sync_gradients:
+                    counted = driver.step_of(prepared)
+                    if counted and accelerator.gradient_state.end_of_dataloader:
+                        driver.synchronize()
+
+        return prepared
+
+    @around(accelerator, "prepare_data_loader")
+    def _(prepare: Call, *args: Any, **kwargs: Any) -> Any:
+        loader = prepare(*args, **kwargs)
+
+        @around(loader, "begin")
+        def _(begin: Call) -> None:
+            driver.synchronize()
+            begin()
+
+        return loader
+
+
+def _follow_checkpoints(accelerator: Accelerator, driver: Driver) -> None:
+    loaded: list[Path] = []  # only the hook learns a name that accelerate has chosen
+    accelerator.register_load_state_pre_hook(lambda _, path: loaded.append(Path(path, FOLDER)))
+    accelerator.register_save_state_pre_hook(lambda *args: driver.discard(Path(args[-1], FOLDER)))
+
+    @around(accelerator, "wait_for_everyone")
+    def _(wait: Call) -> None:
+        driver.synchronize(export=True)
+        wait()
+
+    @around(accelerator, "save_state")
+    def _(save: Call, *args: Any, **kwargs: Any) -> Any:
+        driver.synchronize(export=True)
+        path = save(*args, **kwargs)
+        driver.save(Path(path, FOLDER))
+        return path
+
+    @around(accelerator, "load_state")
+    def _(load: Call, *args: Any, **kwargs: Any) -> None:
+        load(*args, **kwargs)
+        driver.load(loaded.pop())

@@ -1,0 +1,179 @@
+"""What all integrations do when their framework steps, evaluates, saves or ends."""
+
+import collections
+import inspect
+import logging
+import os
+import shutil
+import types
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.periodic_sync import PeriodicSync
+from paropt_hpc.torch.periodic_sync.managed import ManagedSync
+from paropt_hpc.torch.periodic_sync.replica import Models
+from paropt_hpc.torch.periodic_sync.steps import innermost
+
+_log = logging.getLogger(__name__)
+
+Call = Callable[..., Any]
+
+# Without a known end any pause may be the last. The share of the run that may then lag:
+_AT_EVALUATION, _AT_EXPORT = 0.5, 0.2
+_MAX_REPEATS = 8  # steps of one optimizer after which the others count as unused
+
+
+def around(owner: object, name: str) -> Callable[[Call], None]:
+    """Replace a method of one object by a function that gets the method and its arguments."""
+
+    def replace(function: Call) -> None:
+        method = getattr(owner, name)
+
+        def replacement(_: object, *args: Any, **kwargs: Any) -> Any:
+            return function(method, *args, **kwargs)
+
+        setattr(owner, name, types.MethodType(replacement, owner))  # schedulers need a method
+
+    return replace
+
+
+def check_processes(processes: int, remedy: str) -> None:
+    """Raise ConfigError if a framework trains alone although several ranks were started."""
+    started = dist.get_world_size() if dist.is_initialized() else os.environ.get("WORLD_SIZE") or 1
+    if processes == 1 < int(started):
+        raise ConfigError(f"{started} ranks were started, but each would train alone; {remedy}")
+
+
+class Driver:
+    """The `PeriodicSync` of a framework; on a single process its methods do nothing.
+
+    Users need `synchronize`, `finish` and `metrics` at most. Methods are collective.
+    """
+
+    def __init__(self, framework: Any, options: dict[str, Any], *, knows_end: bool) -> None:
+        known = inspect.signature(PeriodicSync).parameters.keys() - {"model", "optimizer", "group"}
+        if unknown := options.keys() - known:
+            raise ConfigError(f"unknown option {min(unknown)}; use {', '.join(sorted(known))}")
+        if hasattr(framework, "periodic_sync"):
+            raise ConfigError("use_periodic_sync was called twice on this object; call it once")
+        framework.periodic_sync = self
+        self.local_state: Callable[[], list[Any]] = list  # what differs by node, such as a scaler
+        self._options = options
+        self._end = None if knows_end else options.get("total_steps")
+        self._knows_end = knows_end or self._end is not None
+        self._sync: ManagedSync | None = None
+        self._models: list[nn.Module] = []
+        self._optimizers: list[Optimizer] = []
+        self._stepped: collections.Counter[Optimizer] = collections.Counter()
+        self._totals = (0, 0.0)
+
+    def synchronize(self, *, export: bool = False) -> None:
+        """Make the ranks equal, for an evaluation or to `export` the model."""
+        if self._stepped:
+            self.step()
+        if self._sync is None:
+            return
+        if self._sync.steps == self._end:
+            self._sync.finish()
+        else:
+            self._sync.pause(None if self._knows_end else _AT_EXPORT if export else _AT_EVALUATION)
+
+    def finish(self) -> None:
+        """Make the ranks equal after the last step, with all that they have learnt."""
+        if self._stepped:
+            self.step()
+        if self._sync is not None:
+            self._sync.finish()
+
+    def metrics(self) -> dict[str, float]:
+        """Return what this rank has sent to other nodes, and waited for them; local."""
+        if self._sync is not None:
+            self._totals = self._sync.bytes_sent, self._sync.seconds_waited
+        return dict(zip(("sync_bytes_sent", "sync_seconds_waited"), self._totals, strict=True))
+
+    def add(self, *objects: nn.Module | Optimizer) -> None:
+        """Train these models and optimizers too; start as soon as there are both."""
+        models = [one for one in objects if isinstance(one, nn.Module) and _is_trained(one)]
+        optimizers = [innermost(one) for one in objects if not isinstance(one, nn.Module)]
+        if {*models, *optimizers} <= {*self._models, *self._optimizers}:
+            return
+        self.finish()
+        self._sync = None
+        self._models += models
+        self._optimizers += optimizers
+        if self._models and self._optimizers and dist.is_initialized():
+            self._sync = ManagedSync(Models(self._models), self._optimizers, **self._options)
+            self._options.pop("total_steps", None)  # one warning of a short run is enough
+            if not self._sync.exchanges and dist.get_world_size() > 1:
+                _warn("all ranks are on one node and train by DDP; PAROPT_LINK emulates nodes")
+
+    def clear(self) -> None:
+        """Forget models and optimizers, and free the state; local."""
+        self.metrics()
+        self._sync, self._models, self._optimizers = None, [], []
+        self._stepped.clear()
+
+    def step(self) -> None:
+        """Count a step of the framework, also one that a scaler has skipped."""
+        self._stepped.clear()
+        if self._sync is not None:
+            self._sync.step()
+            if self._sync.steps == self._end:
+                self._sync.finish()
+
+    def step_of(self, optimizer: Optimizer) -> bool:
+        """Count a step once all optimizers have taken one, and return whether they have.
+
+        Until then the weights must stay: a backward pass may still need them.
+        """
+        self._stepped[optimizer] += 1
+        if len(self._stepped) >= len(self._optimizers) or self._stepped[optimizer] == _MAX_REPEATS:
+            self.step()
+        return not self._stepped
+
+    def discard(self, folder: Path) -> None:
+        """Remove a state before its checkpoint is overwritten or removed; local."""
+        shutil.rmtree(folder, ignore_errors=True)
+
+    def save(self, folder: Path) -> None:
+        """Save what the checkpoint of the framework lacks: the state of each rank."""
+        if self._sync is not None and self._sync.exchanges:
+            self._sync.write(folder, self)
+
+    def load(self, folder: Path) -> None:
+        """Load the state of each rank, after the framework has loaded that of rank 0."""
+        self._stepped.clear()
+        if self._sync is None:
+            if folder.exists():
+                _warn(f"{folder} is not loaded: that needs several ranks and a prepared optimizer")
+        elif not self._sync.read(folder, self) and self._sync.exchanges:
+            _warn(
+                f"{folder} is missing: all ranks resume with the optimizer of rank 0, no residual"
+            )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the totals and the `local_state`."""
+        self.metrics()
+        return {"totals": self._totals, "local": [one.state_dict() for one in self.local_state()]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the totals, and the `local_state` unless the precision has changed."""
+        if self._sync is not None:
+            self._sync.bytes_sent, self._sync.seconds_waited = state["totals"]
+        for one, saved in zip(self.local_state(), state["local"], strict=False):
+            one.load_state_dict(saved)
+
+
+def _is_trained(model: nn.Module) -> bool:
+    return any(param.requires_grad for param in model.parameters())
+
+
+def _warn(text: str) -> None:
+    if not dist.is_initialized() or dist.get_rank() == 0:
+        _log.warning("PeriodicSync: %s", text)

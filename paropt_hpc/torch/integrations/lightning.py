@@ -1,0 +1,195 @@
+"""`PeriodicSync` in Lightning's ``Trainer`` and ``Fabric``."""
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from lightning import Callback, Fabric, LightningModule, Trainer
+from torch.optim import Optimizer
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
+from paropt_hpc.torch.periodic_sync import node_group
+
+__all__ = ["use_periodic_sync"]
+
+
+def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
+    """Use DDP inside each node, and `PeriodicSync` between the nodes.
+
+    Call it before ``fit`` or ``setup``. In Fabric the ranks become equal when one of its data
+    loaders starts or ends, and in ``save`` and ``barrier``. All ranks must get there.
+
+    Parameters
+    ----------
+    trainer : lightning.Trainer or lightning.Fabric
+    **options
+        Of `PeriodicSync`. With ``total_steps`` Fabric's evaluations and checkpoints send fewer
+        bytes.
+    """
+    _check(trainer)
+    driver = Driver(trainer, options, knows_end=isinstance(trainer, Trainer))
+    if isinstance(trainer, Trainer):
+        precision = trainer.precision_plugin
+        _follow_trainer(trainer, driver)
+    else:
+        precision = trainer.strategy.precision
+        _follow_fabric(trainer, driver)
+        _follow_fabric_checkpoints(trainer.strategy, driver)
+    driver.local_state = lambda: [precision.scaler] if getattr(precision, "scaler", None) else []
+    return driver
+
+
+def _check(trainer: object) -> None:
+    if not isinstance(trainer, Trainer | Fabric):
+        raise ConfigError(f"expected lightning.Trainer or lightning.Fabric, got {type(trainer)}")
+    strategy = trainer.strategy
+    kinds = {kind.__name__ for kind in type(strategy).__mro__}
+    if "SingleDeviceStrategy" in kinds:
+        check_processes(1, 'pass strategy="ddp", devices= and num_nodes=')
+    elif "DDPStrategy" not in kinds or "DeepSpeedStrategy" in kinds:
+        raise ConfigError(
+            f'{type(strategy).__name__} sends whole gradients between nodes; pass strategy="ddp"'
+        )
+    elif strategy._start_method not in ("popen", "fork"):
+        raise ConfigError('ddp_spawn cannot take PeriodicSync along; pass strategy="ddp"')
+    if getattr(trainer, "_models_setup", 0):
+        raise ConfigError(
+            "call use_periodic_sync before fabric.setup, whose DDP otherwise sends whole gradients "
+            "between nodes"
+        )
+
+
+def _keep_ddp_in_nodes(strategy: Any) -> None:
+    if hasattr(strategy, "_ddp_kwargs"):
+        strategy._ddp_kwargs["process_group"] = node_group()
+
+
+def _beside(checkpoint: str | Path) -> Path:
+    """Return the folder for the ranks' states; for a URL it is in the working directory."""
+    return Path(f"{str(checkpoint).removeprefix('file://').replace('://', '/')}.periodic-sync")
+
+
+def _resolved(checkpoint: str | Path) -> str | Path:
+    return os.path.realpath(checkpoint) if Path(checkpoint).is_symlink() else checkpoint
+
+
+def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
+    strategy = trainer.strategy
+    trainer.callbacks.insert(0, _Callback(driver))  # the others see equal ranks
+
+    @around(strategy, "setup")
+    def _(setup: Call, trainer: Trainer) -> None:
+        if fits := trainer.state.fn == "fit":
+            driver.clear()
+            _keep_ddp_in_nodes(strategy)
+        setup(trainer)
+        if fits:
+            driver.add(strategy.model, *trainer.optimizers)
+
+    @around(trainer, "save_checkpoint")
+    def _(
+        save: Call, filepath: str, weights_only: bool | None = None, *args: Any, **kwargs: Any
+    ) -> None:
+        driver.synchronize()
+        driver.discard(_beside(filepath))
+        save(filepath, weights_only, *args, **kwargs)
+        if not weights_only:
+            driver.save(_beside(filepath))
+
+    @around(strategy, "load_optimizer_state_dict")
+    def _(load: Call, checkpoint: dict[str, Any]) -> None:
+        load(checkpoint)
+        driver.load(_beside(_resolved(trainer.ckpt_path)))
+
+    @around(strategy, "remove_checkpoint")
+    def _(remove: Call, filepath: str) -> None:
+        remove(filepath)
+        driver.discard(_beside(filepath))
+
+
+class _Callback(Callback):
+    def __init__(self, driver: Driver) -> None:
+        self._driver, self._before = driver, 0
+
+    def on_train_batch_start(self, trainer: Trainer, *_: Any) -> None:
+        self._before = trainer.global_step
+
+    def on_train_batch_end(
+        self, trainer: Trainer, module: LightningModule, outputs: Any, batch: Any, batch_idx: int
+    ) -> None:
+        if trainer.global_step > self._before:  # not while gradients accumulate
+            self._driver.step()
+        epoch_ends = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
+        last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
+        if (epoch_ends and last_epoch) or 0 < trainer.max_steps <= trainer.global_step:
+            self._driver.finish()
+        if not trainer.barebones:
+            module.log_dict({name: float(one) for name, one in self._driver.metrics().items()})
+
+    def on_validation_start(self, *_: Any) -> None:
+        self._driver.synchronize()
+
+    def on_train_end(self, *_: Any) -> None:
+        self._driver.finish()
+
+
+def _follow_fabric(fabric: Fabric, driver: Driver) -> None:
+    @around(fabric.strategy, "setup_module")
+    def _(setup: Call, module: Any) -> Any:
+        _keep_ddp_in_nodes(fabric.strategy)
+        driver.add(module := setup(module))
+        return module
+
+    @around(fabric.strategy, "setup_optimizer")
+    def _(setup: Call, optimizer: Optimizer) -> Optimizer:
+        driver.add(optimizer := setup(optimizer))
+        return optimizer
+
+    @around(fabric.strategy, "optimizer_step")
+    def _(step: Call, optimizer: Optimizer, **kwargs: Any) -> Any:
+        result = step(optimizer, **kwargs)
+        driver.step_of(optimizer)
+        return result
+
+    @around(fabric, "_setup_dataloader")
+    def _(setup: Call, *args: Any, **kwargs: Any) -> Any:
+        kind = type(loader := setup(*args, **kwargs))
+
+        def batches(loader: Any) -> Iterator[Any]:
+            driver.synchronize()
+            yield from kind.__iter__(loader)
+            driver.synchronize()
+
+        loader.__class__ = type(kind.__name__, (kind,), {"__iter__": batches})
+        return loader
+
+    @around(fabric, "barrier")
+    def _(barrier: Call, name: str | None = None) -> None:
+        driver.synchronize(export=True)
+        barrier(name)
+
+    @around(fabric, "log_dict")
+    def _(log: Call, metrics: dict[str, Any], step: int | None = None) -> None:
+        log({**metrics, **driver.metrics()}, step)
+
+
+def _follow_fabric_checkpoints(strategy: Any, driver: Driver) -> None:
+    def resumes(state: object) -> bool:
+        return isinstance(state, dict) and any(isinstance(one, Optimizer) for one in state.values())
+
+    @around(strategy, "save_checkpoint")
+    def _(save: Call, path: str, state: Any, *args: Any, **kwargs: Any) -> None:
+        driver.synchronize(export=True)
+        driver.discard(_beside(path))
+        save(path, state, *args, **kwargs)
+        if resumes(state):
+            driver.save(_beside(path))
+
+    @around(strategy, "load_checkpoint")
+    def _(load: Call, path: str, state: Any = None, *args: Any, **kwargs: Any) -> Any:
+        remainder = load(path, state, *args, **kwargs)
+        if resumes(state):
+            driver.load(_beside(_resolved(path)))
+        return remainder

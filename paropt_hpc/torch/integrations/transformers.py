@@ -1,0 +1,87 @@
+"""`PeriodicSync` in the ``Trainer`` of transformers."""
+
+from pathlib import Path
+from typing import Any
+
+from transformers import Trainer, TrainerCallback
+
+from paropt_hpc.torch.integrations.accelerate import FOLDER, keep_ddp_in_nodes
+from paropt_hpc.torch.integrations.driver import Call, Driver, around
+
+__all__ = ["use_periodic_sync"]
+
+
+def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
+    """Use DDP inside each node, and `PeriodicSync` between the nodes; call it before ``train``.
+
+    Parameters
+    ----------
+    trainer : transformers.Trainer
+        Or a subclass. Its ``average_tokens_across_devices`` is switched off: it would wait for the
+        other nodes in every step.
+    **options
+        Of `PeriodicSync`.
+    """
+    keep_ddp_in_nodes(trainer.accelerator, "on CPUs pass use_cpu=True to TrainingArguments")
+    trainer.args.average_tokens_across_devices = False
+    driver = Driver(trainer, options, knows_end=True)
+    driver.local_state = lambda: (
+        [trainer.accelerator.scaler, trainer.lr_scheduler] if trainer.accelerator.scaler else []
+    )
+    callback = _Callback(trainer, driver)
+    trainer.callback_handler.callbacks.insert(0, callback)  # the others see the final model
+
+    # Callbacks learn of these too late, or without the folder.
+    for name in ("evaluate", "predict", "_save_checkpoint"):
+
+        @around(trainer, name)
+        def _(call: Call, *args: Any, **kwargs: Any) -> Any:
+            driver.synchronize()
+            return call(*args, **kwargs)
+
+    @around(trainer, "_save_optimizer_and_scheduler")
+    def _(save: Call, output_dir: str) -> None:
+        driver.discard(Path(output_dir, FOLDER))
+        save(output_dir)
+        driver.save(Path(output_dir, FOLDER))
+
+    @around(trainer, "_load_optimizer_and_scheduler")
+    def _(load: Call, checkpoint: str | None) -> None:
+        load(checkpoint)
+        callback.checkpoint = checkpoint
+
+    @around(trainer, "_load_best_model")
+    def _(load: Call) -> None:
+        callback.on_train_end()
+        trainer.accelerator.wait_for_everyone()  # rank 0 may still be writing it
+        load()
+
+    @around(trainer, "log")
+    def _(log: Call, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        if logs.keys() & {"loss", "train_loss"}:
+            logs.update(driver.metrics())
+        log(logs, *args, **kwargs)
+
+    return driver
+
+
+class _Callback(TrainerCallback):
+    def __init__(self, trainer: Trainer, driver: Driver) -> None:
+        self._trainer, self._driver = trainer, driver
+        self.checkpoint: str | None = None
+
+    def on_train_begin(self, *_: Any, **__: Any) -> None:
+        self._driver.clear()
+        self._driver.add(self._trainer.model_wrapped, self._trainer.optimizer)
+        checkpoint, self.checkpoint = self.checkpoint, None
+        if checkpoint is not None:
+            self._driver.load(Path(checkpoint, FOLDER))
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        self._driver.step()
+        if self._trainer.state.global_step >= self._trainer.state.max_steps:
+            self._driver.finish()
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        self._driver.finish()
+        self._driver.clear()

@@ -1,0 +1,32 @@
+"""PeriodicSync in transformers, accelerate and Lightning; their imports allow two launches only."""
+
+import importlib.util
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+RANKS = Path(__file__).with_name("frameworks")
+LIBRARIES = ("transformers", "peft", "accelerate", "lightning")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not all(map(importlib.util.find_spec, LIBRARIES)), reason=f"needs {LIBRARIES}")
+def test_frameworks_send_little_under_mpi_and_resume_to_the_bit_under_torchrun(
+    start, tmp_path, monkeypatch
+):
+    monkeypatch.setenv("PYTHONPATH", str(RANKS), prepend=os.pathsep)
+    monkeypatch.setenv("PAROPT_LINK", "10Gbit,0.01ms")  # makes each rank a node
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    script = (RANKS / "checks.py").read_text()
+    done = start(script, ranks=2, arguments=["train", tmp_path], timeout=280)
+    assert done.returncode == 0, done.stderr
+
+    monkeypatch.setenv("MPI4PY_LIBMPI", str(tmp_path / "missing.so"))
+    options = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2 --no-python"
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *options.split()]
+    done = start(script, launcher=torchrun, arguments=["resume", tmp_path], timeout=280)
+    assert done.returncode == 0, done.stderr
