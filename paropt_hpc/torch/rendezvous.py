@@ -39,6 +39,8 @@ def wait_for_all_ranks(timeout: timedelta) -> comm.Communicator:
 
     No Python code runs while MPI starts, and no rank knows which others have arrived.
     """
+    if job.cache_info().currsize:
+        return job()
     with timeouts.deadline(timeouts.seconds(timeout)), contextlib.ExitStack() as stack:
         if "mpi4py.MPI" not in sys.modules and launched_size(os.environ)[0] > 1:
             rank = launched_rank(os.environ)

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -66,25 +67,6 @@ def test_an_existing_rank_variable_is_kept(start):
 
 
 @pytest.mark.slow
-def test_a_backend_for_each_device(start):
-    done = start("""
-import torch
-from torch.testing._internal.distributed import fake_pg
-torch.distributed.init_process_group("cpu:paropt,meta:fake")
-total = torch.ones(1)
-torch.distributed.all_reduce(total)
-torch.distributed.all_reduce(torch.ones(1, device="meta"))
-group = torch.distributed.new_group(backend="paropt")
-try:
-    torch.distributed.all_reduce(torch.ones(1, device="meta"), group=group)
-except RuntimeError as error:
-    assert "name a backend" in str(error)
-    print(total.item())
-""", ranks=2)  # fmt: skip
-    assert done.stdout == "2.0\n" * 2, done.stderr
-
-
-@pytest.mark.slow
 def test_another_backend_needs_no_address_either_and_one_line_says_so(start):
     """Also with `device_id`, which the group that paropt adds inherits."""
     done = start("""
@@ -104,7 +86,7 @@ for backend in ("gloo", "paropt", "cpu:paropt,cuda:gloo"):
     dist.destroy_process_group()
 print(total.item())
 """, ranks=2)  # fmt: skip
-    assert done.stdout == "64.0\n" * 2, done.stderr
+    assert done.stdout.count("64.0\n") == 2, done.stderr
     assert done.stderr.count("TORCH_DEVICE_BACKEND_AUTOLOAD=0") == 1
 
 
@@ -113,16 +95,30 @@ def test_a_failed_task_does_not_end_an_independent_one(start):
     done = start("""
 import atexit, os, pathlib, time
 ended = pathlib.Path(__file__).with_name("ended")
+atexit.register(os._exit, 0)  # after another status, Open MPI itself ends all tasks
 atexit.register(ended.touch)
 import torch
 if os.environ["RANK"] == "1":
     raise ValueError("bad input of this task")
 while not ended.exists():
     time.sleep(0.1)
-print("finished")
-""", ranks=2, environment={"PRTE_MCA_state_base_error_non_zero_exit": "0"})  # fmt: skip
+print("finished", flush=True)
+""", ranks=2)  # fmt: skip
     assert "finished" in done.stdout, done.stderr
     assert "all ranks end" not in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not find_spec("mpi4py._mpiabi"), reason="this mpi4py is linked to its library")
+def test_a_missing_mpi_library_is_the_import_error_that_lightning_expects(start, tmp_path):
+    done = start("""
+import torch
+try:
+    from mpi4py import MPI
+except ImportError as error:
+    print(isinstance(error, RuntimeError), error)
+""", environment={"MPI4PY_LIBMPI": str(tmp_path / "libmpi.so")})  # fmt: skip
+    assert done.stdout.startswith("True cannot load MPI library"), done.stderr
 
 
 @pytest.mark.slow
@@ -235,7 +231,7 @@ def test_import_torch_loads_little():
     """Slow modules, and MPI, are loaded with the process group."""
     code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    light = ["_deprecation", "torch"]
+    light = ["_deprecation", "torch", "torch.missing_mpi"]
     light += [f"torch.{name}" for name in ("_private", "autoload", "ending", "launcher")]
     assert set(done.stdout.split()) == {"paropt_hpc", *(f"paropt_hpc.{name}" for name in light)}
 

@@ -58,6 +58,11 @@ def test_tensors_of_another_device_reach_its_backend(mixed, rank, size):
     assert mixed.elsewhere(META).backend_options == "options"
 
 
+def test_a_device_without_a_backend_is_refused():
+    with pytest.raises(RuntimeError, match="got meta; name a backend"):
+        dist.all_reduce(torch.ones(1, device=META))
+
+
 @several
 def test_a_batch_of_messages_starts_as_one(mixed, rank, size):
     tensor, peer = torch.ones(1, device=META), (rank + 1) % size
