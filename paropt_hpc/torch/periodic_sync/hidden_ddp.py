@@ -46,7 +46,7 @@ class HiddenDDP:
         self._averaged |= torch.is_grad_enabled() and wrapper.require_backward_grad_sync
 
 
-def _with_subclasses(kind: type) -> Iterator[type]:
+def _with_subclasses(kind: type[object]) -> Iterator[type]:
     yield kind
     for subclass in kind.__subclasses__():
         yield from _with_subclasses(subclass)
