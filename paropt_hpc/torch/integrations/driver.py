@@ -105,8 +105,8 @@ class Driver:
             return
         self.finish()
         self._sync = None
-        self._models += models
-        self._optimizers += optimizers
+        self._models = list(dict.fromkeys(self._models + models))
+        self._optimizers = list(dict.fromkeys(self._optimizers + optimizers))
         if self._models and self._optimizers and dist.is_initialized():
             self._sync = ManagedSync(Models(self._models), self._optimizers, **self._options)
             self._options.pop("total_steps", None)  # one warning of a short run is enough
@@ -138,7 +138,7 @@ class Driver:
         return not self._stepped
 
     def discard(self, folder: Path) -> None:
-        """Remove a state before its checkpoint is overwritten or removed; local."""
+        """Remove a state whose checkpoint is overwritten or removed; local."""
         shutil.rmtree(folder, ignore_errors=True)
 
     def save(self, folder: Path) -> None:

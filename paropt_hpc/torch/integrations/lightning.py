@@ -43,7 +43,10 @@ def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
 
 def _check(trainer: object) -> None:
     if not isinstance(trainer, Trainer | Fabric):
-        raise ConfigError(f"expected lightning.Trainer or lightning.Fabric, got {type(trainer)}")
+        raise ConfigError(
+            f"expected lightning.Trainer or lightning.Fabric, got {type(trainer)}; import "
+            "lightning.pytorch in place of pytorch_lightning"
+        )
     strategy = trainer.strategy
     kinds = {kind.__name__ for kind in type(strategy).__mro__}
     if "SingleDeviceStrategy" in kinds:
@@ -93,8 +96,8 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
         save: Call, filepath: str, weights_only: bool | None = None, *args: Any, **kwargs: Any
     ) -> None:
         driver.synchronize()
-        driver.discard(_beside(filepath))
         save(filepath, weights_only, *args, **kwargs)
+        driver.discard(_beside(filepath))
         if not weights_only:
             driver.save(_beside(filepath))
 
@@ -182,8 +185,9 @@ def _follow_fabric_checkpoints(strategy: Any, driver: Driver) -> None:
     @around(strategy, "save_checkpoint")
     def _(save: Call, path: str, state: Any, *args: Any, **kwargs: Any) -> None:
         driver.synchronize(export=True)
-        driver.discard(_beside(path))
         save(path, state, *args, **kwargs)
+        strategy.barrier()  # if rank 0 fails, the checkpoint before keeps its states
+        driver.discard(_beside(path))
         if resumes(state):
             driver.save(_beside(path))
 
