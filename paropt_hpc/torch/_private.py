@@ -18,6 +18,10 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 BatchNorm = _BatchNorm
 if dist.is_available():
+    # Public in torch.distributed, but not for type checkers.
+    from torch._C._distributed_c10d import GradBucket as GradBucket
+    from torch._C._distributed_c10d import PrefixStore as PrefixStore
+    from torch._C._distributed_c10d import Store as Store
     from torch._C._distributed_c10d import Work as Work
 
 WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
@@ -113,14 +117,22 @@ def rendezvous_handlers() -> dict[str, Any]:
 # ---- what torch does not pass to a backend --------------------------------------------------
 
 
-def _variables_of(function: str) -> Mapping[str, Any]:
+def _variables_of(function: str, module: str = "distributed_c10d") -> Mapping[str, Any]:
     """Return the variables of the running call of a function of torch.distributed, if any."""
-    frame, module = inspect.currentframe(), vars(dist.distributed_c10d)
+    frame, name = inspect.currentframe(), f"torch.distributed.{module}"
     while frame is not None:
-        if frame.f_code.co_name == function and frame.f_globals is module:
+        if frame.f_code.co_name == function and frame.f_globals.get("__name__") == name:
             return frame.f_locals
         frame = frame.f_back
     return {}
+
+
+def keys_being_loaded() -> set[str]:
+    """Return the keys of the checkpoint that ``checkpoint.load`` reads; none outside that call."""
+    if reader := _variables_of("load", "checkpoint.state_dict_loader").get("storage_reader"):
+        with contextlib.suppress(Exception):  # torch reports it next, on all ranks
+            return set(reader.read_metadata().state_dict_metadata)
+    return set()
 
 
 def requested_backend() -> str:

@@ -9,7 +9,9 @@ import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
-from paropt_hpc.torch import _private, launcher, timeouts, work
+from paropt_hpc.torch import _private, timeouts, work
+from paropt_hpc.torch.autoload import _are_launched
+from paropt_hpc.torch.creation import interrupt_at_exit
 from paropt_hpc.torch.gloo import GlooCommunicator
 from paropt_hpc.torch.process_group import ParoptProcessGroup, paropt_group
 from paropt_hpc.torch.rendezvous import wait_for_all_ranks
@@ -29,41 +31,49 @@ class Connection:
         return self.comm.rank
 
 
-_without_mpi: weakref.WeakKeyDictionary[dist.ProcessGroup, Connection] = weakref.WeakKeyDictionary()
+_opened: weakref.WeakKeyDictionary[dist.ProcessGroup, Connection] = weakref.WeakKeyDictionary()
 
 
 def connect(group: dist.ProcessGroup | None = None) -> Connection:
     """Return the connection among the ranks of `group`, by default all; collective."""
     group = dist.group.WORLD if group is None else group
-    if group is None or _has_mpi(group):
+    if group is None or isinstance(group, ParoptProcessGroup) or _is_mpi_job(group):
         ranks = paropt_group(group)
         return Connection(ranks.comm, ranks.sequence)
-    if group not in _without_mpi:
-        seconds = timeouts.seconds(_timeout(group))
-        comm = GlooCommunicator(_private.store_of(group), group.rank(), group.size(), seconds)
-        _without_mpi[group] = Connection(comm, work.Sequence(work.Threads.SPARE_CORE))
-    return _without_mpi[group]
+    if group not in _opened:
+        _opened[group] = _open(group)
+    return _opened[group]
+
+
+def _open(group: dist.ProcessGroup) -> Connection:
+    """Connect the members of a group alone; ``new_group`` would need all other ranks too."""
+    if isinstance(world := dist.group.WORLD, ParoptProcessGroup):
+        world.sequence.run(lambda: None)
+        comm = world.comm.subgroup(dist.get_process_group_ranks(group))
+        interrupt_at_exit(comm)
+        return Connection(comm, world.sequence)
+    seconds = timeouts.seconds(_timeout(group))
+    comm = GlooCommunicator(_private.store_of(group), group.rank(), group.size(), seconds)
+    sequence = work.Sequence(work.Threads.SPARE_CORE)
+    weakref.finalize(group, sequence.stop)
+    return Connection(comm, sequence)
 
 
 def _timeout(group: dist.ProcessGroup) -> timedelta:
     """Return the timeout that the script has chosen, else torch's default for the host."""
     found = _private.timeout_of(group)
-    if found is None or found == dist.constants.default_pg_nccl_timeout:
+    if found == dist.constants.default_pg_nccl_timeout:
         return dist.constants.default_pg_timeout
     return found
 
 
-def _has_mpi(group: dist.ProcessGroup) -> bool:
-    """Return whether MPI joins these ranks; starts it only if its launcher has started them."""
-    if isinstance(group, ParoptProcessGroup) or isinstance(dist.group.WORLD, ParoptProcessGroup):
-        return True
+def _is_mpi_job(group: dist.ProcessGroup) -> bool:
+    """Return whether these are all ranks of MPI; starts it only under a launcher of its own."""
     if "TORCHELASTIC_RUN_ID" in os.environ or not _private.is_registered():
         return False
-    launched = int(launcher.ranks(os.environ).get("WORLD_SIZE", 0))
-    # MPI starts on all ranks at once, and those outside the group may never come here.
-    if not launched == group.size() == dist.get_world_size():
+    if group.size() < dist.get_world_size() or not _are_launched(str(group.size())):
         return False
     try:
-        return wait_for_all_ranks(_timeout(group)).size == launched
+        return wait_for_all_ranks(_timeout(group)).size == group.size()
     except (MPINotFoundError, MPIMismatchError):
         return False

@@ -20,6 +20,7 @@ from paropt_hpc.comm.lanes import LaneOptions
 from paropt_hpc.comm.ring_allreduce import DEFAULT_SEGMENT_BYTES, MAX_COUNT
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.kernels import device
+from paropt_hpc.torch._private import PrefixStore, Store
 from paropt_hpc.torch.gloo.reduction import GlooReducer
 from paropt_hpc.torch.gloo.transport import Bytes, GlooTransport
 
@@ -31,7 +32,7 @@ class GlooCommunicator(Communicator):
 
     _transport: GlooTransport
 
-    def __init__(self, store: dist.Store, rank: int, size: int, timeout: float) -> None:
+    def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
         text = os.environ.get(emulated_link.VARIABLE, "").strip()
         link = _emulated_link(text) if text else None
         options = LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, timeout, None, 1, link)
@@ -79,7 +80,7 @@ class GlooCommunicator(Communicator):
 
     def subgroup(self, ranks: Sequence[int]) -> Communicator:
         """Return a new communicator of some ranks; collective over these ranks only."""
-        store = dist.PrefixStore(str(list(ranks)), self._transport.store)
+        store = PrefixStore(str(list(ranks)), self._transport.store)
         return GlooCommunicator(store, ranks.index(self.rank), len(ranks), self.timeout)
 
     def _raise_agreed(self, error: Exception | None, codes: NDArray[Any]) -> NoReturn:

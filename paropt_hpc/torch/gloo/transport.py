@@ -19,6 +19,7 @@ from paropt_hpc.comm.lanes import LaneOptions
 from paropt_hpc.comm.patience import HOW_TO_WAIT
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.torch._private import PrefixStore, Store
 
 Bytes = NDArray[np.uint8]
 
@@ -36,13 +37,13 @@ class GlooTransport(Transport):
         A part of the given store that no earlier transport has used.
     """
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: LaneOptions) -> None:
+    def __init__(self, store: Store, rank: int, size: int, options: LaneOptions) -> None:
         super().__init__(options)
         self.rank, self.size = rank, size
         # torchrun's store outlives groups and restarts, and keeps their addresses.
-        self.store = dist.PrefixStore(f"paropt/{store.add('paropt/connected', 0)}", store)
+        self.store = PrefixStore(f"paropt/{store.add('paropt/connected', 0)}", store)
         try:
-            self._gloo = dist.ProcessGroupGloo(self.store, rank, size, self._limit())
+            self._gloo: Any = dist.ProcessGroupGloo(self.store, rank, size, self._limit())
         except RuntimeError as error:
             raise RankFailed(
                 f"rank {rank} could not connect to all {size} ranks ({error}); all must make this "
@@ -92,15 +93,21 @@ class GlooTransport(Transport):
         self._rounds += 1
         self.waited += time.perf_counter() - began
 
-    def look(self, fault: str = "") -> None:
+    def _look_for_failures(self) -> None:
         """Do nothing: gloo itself notices that a rank has ended."""
 
     def interrupt(self, reason: str) -> None:
         """Close the connections, which ends all waits on them; local."""
         self.fail()
-        for peer in set(range(self.size)) - {self.rank}:
+        for peer in () if self._freed else set(range(self.size)) - {self.rank}:
             with contextlib.suppress(RuntimeError):  # only a timeout makes gloo close them
                 self._gloo.recv([torch.empty(1)], peer, _UNUSED_TAG).wait(timedelta(milliseconds=1))
+
+    def free(self) -> None:
+        """Close the connections; local."""
+        if not self._freed:
+            del self._gloo
+        super().free()
 
     def barrier(self, operation: str) -> None:
         """Wait for all ranks."""

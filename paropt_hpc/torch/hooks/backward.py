@@ -4,12 +4,12 @@ import functools
 import math
 from collections.abc import Callable
 
-import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import work
+from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.hooks.devices import working_on
 from paropt_hpc.torch.hooks.part import Part
 from paropt_hpc.torch.hooks.plan import Plan
@@ -53,7 +53,7 @@ class Backward:
         self._finite = True
         self._error: Exception | None = None
 
-    def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def reduce(self, bucket: GradBucket) -> Future[Tensor]:
         """Take a bucket, and return the future of its mean; collective."""
         self.index, buffer = bucket.index(), bucket.buffer()
         gradients = self._gradients(bucket)
@@ -70,7 +70,7 @@ class Backward:
         if awaited in self._deferred:
             self._send(awaited.buffer, flush=True).wait()
 
-    def _gradients(self, bucket: dist.GradBucket) -> dict[str, Tensor]:
+    def _gradients(self, bucket: GradBucket) -> dict[str, Tensor]:
         params, buffer, names = bucket.parameters(), bucket.buffer(), self._plan.names
         if not all(param in names for param in params):
             raise ConfigError("the state of this hook belongs to another model; give each its own")

@@ -8,6 +8,7 @@ from torch import nn
 from torch.futures import Future
 
 from paropt_hpc.compress import Quantize, TopK
+from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.hooks.state import CompressionState
 
 
@@ -78,11 +79,11 @@ class QuantizeState(CompressionState):
         return self.values == "qsgd4"
 
 
-def topk_hook(state: TopKState, bucket: dist.GradBucket) -> Future[torch.Tensor]:
+def topk_hook(state: TopKState, bucket: GradBucket) -> Future[torch.Tensor]:
     """Average the gradients of all ranks, each of which sends only its largest entries."""
     return state.reduce(bucket)
 
 
-def quantize_hook(state: QuantizeState, bucket: dist.GradBucket) -> Future[torch.Tensor]:
+def quantize_hook(state: QuantizeState, bucket: GradBucket) -> Future[torch.Tensor]:
     """Average the gradients of all ranks, sent in fewer bits."""
     return state.reduce(bucket)

@@ -11,6 +11,7 @@ from torch.futures import Future
 
 from paropt_hpc.compress import Compressor, why_whole
 from paropt_hpc.exchange import Sparse
+from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.connection import Connection, connect
 from paropt_hpc.torch.hooks import stored
 from paropt_hpc.torch.hooks.backward import Backward
@@ -31,7 +32,7 @@ class CompressionState(ABC):
         The ranks that train together, of any backend. Default: those of `model`, else all ranks.
     model : torch.nn.Module, optional
         The ``DistributedDataParallel``. Default: the one with which this state is registered, found
-        among all objects of the process.
+        among all objects of the process. The module inside it will do if DDP has default settings.
     scaler : torch.amp.GradScaler, optional
         With it the residuals follow the loss scale. Without it, what they hold counts double after
         the scale is halved. A step with an overflow stays out of them in either case.
@@ -55,7 +56,7 @@ class CompressionState(ABC):
     def make_compressor(self, rank: int) -> Compressor:
         """Return a new compressor for a bucket of this rank."""
 
-    def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def reduce(self, bucket: GradBucket) -> Future[Tensor]:
         """Replace the gradients of a bucket by the mean of the compressed ones; collective."""
         if self._backward is None or bucket.index() <= self._backward.index:
             self._update()

@@ -5,17 +5,14 @@ would lock out those that exist. Hence there is no key for the version, and the 
 correction is the imaginary part of the residual: a real one loads into it with velocity 0.
 """
 
-import contextlib
-import inspect
 import logging
-import traceback
 from typing import Any
 
 import torch
-import torch.distributed.checkpoint as dcp
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.formats import Format
+from paropt_hpc.torch._private import keys_being_loaded
 from paropt_hpc.torch.hooks.part import wide
 from paropt_hpc.torch.hooks.plan import Plan
 from paropt_hpc.torch.hooks.residuals import Residuals
@@ -43,18 +40,12 @@ def tensors(residuals: Residuals, plan: Plan, *, momentum: bool) -> dict[str, to
 def has_counters(plan: Plan, rank: int) -> bool | None:
     """Return whether the checkpoint that PyTorch is loading has counters; None if that is unknown.
 
-    One from before the first step may lack them. PyTorch has no optional keys, and does not tell
-    an object what it is loaded from, so this reads the argument of the running call.
+    One from before the first step may lack them, and PyTorch has no optional keys.
     """
-    load, tensor = inspect.unwrap(dcp.load).__code__, f"rank{rank}.{next(iter(plan.trained))}"
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        if frame.f_code is load and (reader := frame.f_locals.get("storage_reader")):
-            with contextlib.suppress(Exception):  # PyTorch reports it next, on all ranks
-                keys = reader.read_metadata().state_dict_metadata
-                hooks = [key.removesuffix(tensor) for key in keys if key.endswith(tensor)]
-                found = {f"{hook}counters.draws" in keys for hook in hooks}
-                return found.pop() if len(found) == 1 else None
-    return None
+    keys, tensor = keys_being_loaded(), f"rank{rank}.{next(iter(plan.trained))}"
+    hooks = [key.removesuffix(tensor) for key in keys if key.endswith(tensor)]
+    found = {f"{hook}counters.draws" in keys for hook in hooks}
+    return found.pop() if len(found) == 1 else None
 
 
 def read(state: dict[str, Any], rank: int, source: str) -> Residuals:

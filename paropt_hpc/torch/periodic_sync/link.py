@@ -68,6 +68,12 @@ class Link:
             request.wait()
         return incoming
 
+    def close(self) -> None:
+        """End the thread; local."""
+        atexit.unregister(self._leave)
+        self._leave()
+        self._sequence.stop()
+
     def _leave(self) -> None:
         """Keep a transfer that other ranks never join from holding up the end of the script."""
         self._awaited.set()

@@ -24,6 +24,17 @@ def mpi():
 
 def test_mpi_is_used_where_it_has_started_the_ranks():
     assert not isinstance(connect(dist.new_group(backend="gloo")).comm, GlooCommunicator)
+    first = dist.new_group([0], backend="gloo")
+    if dist.get_rank() == 0:
+        assert not isinstance(connect(first).comm, GlooCommunicator)
+    dist.barrier(dist.new_group(backend="gloo"))  # torch's count of groups is still in step
+
+
+def test_an_emulated_link_makes_each_rank_a_node(monkeypatch, request, size):
+    monkeypatch.setenv("PAROPT_LINK", "100Mbit,5ms")
+    gloo = request.getfixturevalue("gloo")
+    gloo.allreduce(ones := np.ones(1))
+    assert ones[0] == gloo.shape.nodes == size
 
 
 def test_reductions_have_the_same_bits(gloo, mpi, rank):
