@@ -199,7 +199,7 @@ def arguments() -> argparse.Namespace:
 if __name__ == "__main__":
     given = arguments()
     transformers.logging.disable_progress_bar()
-    dist.init_process_group("paropt")
+    dist.init_process_group("gloo" if dist.is_torchelastic_launched() else "paropt")
     try:
         main(given)
     except (ParoptError, OSError) as error:
