@@ -128,9 +128,9 @@ test-torch-scripts: build $(VENV)/.finetune-tools
 test-torch-ranks: build $(VENV)/.finetune-tools
 	@$(call on_ranks,$(or $(NP),$(TORCH_NP)),tests/torch/ranks)
 
-# The tests with models of transformers and peft, on one rank.
+# Of the PyTorch tests, those that depend on the versions of transformers and peft.
 test-finetune: build $(VENV)/.finetune-tools
-	@$(BIN)/python $(PYTEST) --with-mpi $$(grep -rlE --include='test_*.py' 'transformers|peft' tests/torch)
+	@$(BIN)/python $(PYTEST) tests/torch/test_finetune.py
 
 test-tools: build $(VENV)/.finetune-tools $(OTHER_MPI)
 
@@ -269,7 +269,7 @@ lint: $(VENV)/.lint-tools $(VENV)/.finetune-tools build  ## check with ruff, myp
 	cd $(VENV) && export PYTHONPATH=$(CURDIR) && check lint-imports --config $(CURDIR)/pyproject.toml; \
 	exit $$status
 
-docs: $(VENV)/.docs-tools build  ## write the guide and the reference as HTML to docs/_build/html
+docs: $(VENV)/.docs-tools $(VENV)/.torch build  ## write the guide and the reference as HTML to docs/_build/html
 	@$(BIN)/python -m sphinx -W --keep-going -q -b html docs docs/_build/html
 	@echo "docs/_build/html/index.html"
 

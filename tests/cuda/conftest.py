@@ -12,6 +12,11 @@ from paropt_hpc.kernels import backend, device
 EMULATED = [pytest.param(sizes, marks=pytest.mark.slow) for sizes in [(256, 1), (64, 3)]]
 
 
+def pytest_itemcollected(item):
+    """Allow for the build of the emulation, which any test may be the first to need."""
+    item.add_marker(pytest.mark.timeout(900))
+
+
 @pytest.fixture(scope="session", params=["gpu", *EMULATED], ids=str)
 def module(request):
     """Return the module of CUDA kernels: the real one with a GPU, or an emulated one."""
