@@ -31,7 +31,7 @@ os.environ |= {"BACKEND": "gloo", "TEMP_DIR": str(folder)}
 
 import torch.distributed as dist  # noqa: E402
 from torch.testing._internal import common_distributed  # noqa: E402
-from torch.testing._internal.common_utils import TestCase, set_rng_seed  # noqa: E402
+from torch.testing._internal.common_utils import SEED, TestCase, set_rng_seed  # noqa: E402
 from torch.testing._internal.distributed import distributed_test  # noqa: E402
 
 if WORLD.Get_size() > 2:
@@ -60,7 +60,7 @@ class Suite(TestCase, distributed_test.DistributedTest._DistTestBase):
 def outcome(name):
     """Run a test in this rank; return its outcome and the reason."""
     test = Suite(name)
-    set_rng_seed()
+    set_rng_seed(SEED)
     try:
         test.setUp()
         getattr(test, name)()
