@@ -8,6 +8,7 @@ import re
 import signal
 import sys
 import traceback
+from collections.abc import Iterator
 from types import CodeType, TracebackType
 
 __all__ = ["end_all_after_exceptions"]
@@ -43,12 +44,21 @@ def end_all_after_failed_start() -> None:
         _end_all()
 
 
-def _names_backend(constant: object) -> bool:
-    if isinstance(constant, CodeType):
-        return _names_backend(constant.co_consts)
-    if isinstance(constant, tuple):
-        return any(map(_names_backend, constant))
-    return isinstance(constant, str) and bool(re.search(r"(^|=|cpu:)paropt($|,\w+:)", constant))
+def _names_backend(program: object) -> bool:
+    """Return whether code or arguments have "paropt" as a backend; it is also a command."""
+    words = "\n".join(_words(program))
+    patterns = r"(^|=|cpu:)paropt($|,\w+:)", r"(init_process_group|backend)($|=)"
+    return all(re.search(pattern, words, re.MULTILINE) for pattern in patterns)
+
+
+def _words(part: object) -> Iterator[str]:
+    if isinstance(part, CodeType):
+        part = part.co_consts + part.co_names + part.co_varnames
+    if isinstance(part, tuple):
+        for one in part:
+            yield from _words(one)
+    elif isinstance(part, str):
+        yield part
 
 
 def _failure() -> str:

@@ -54,10 +54,11 @@ def test_with_an_address_the_line_appears_only_for_our_rank(monkeypatch, capsys,
 @pytest.mark.parametrize(
     ("source", "named"),
     [
-        ("def main(): start('paropt')", True),
+        ("def main(): dist.init_process_group('paropt')", True),
+        ("subprocess.run(['paropt', 'train', file])", False),
         ("def main(backend='cuda:nccl,cpu:paropt'): pass", True),
         ("run('--backend=paropt')", True),
-        ("open('runs/paropt'); print('paropt, unused'); import paropt_hpc", False),
+        ("start('runs/paropt', 'paropt, unused', backend='gloo'); import paropt_hpc", False),
     ],
 )
 def test_which_scripts_name_the_backend(source, named):
