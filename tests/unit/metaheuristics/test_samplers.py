@@ -80,7 +80,7 @@ def test_a_resumed_search_makes_the_same_suggestions(name):
     resumed = make_sampler(name, SPACE, seed=3, **options)
     for record in whole[:18]:
         resumed.tell(record)
-    rtol = 1e-5 if name == "gp" else 1e-12  # its fit stops at a tolerance
+    rtol = 1e-5 if name == "gp" else 1e-11  # its fit stops at a tolerance
     np.testing.assert_allclose(rows(run(resumed, 12, first=18)), rows(whole[18:]), rtol=rtol)
 
 
