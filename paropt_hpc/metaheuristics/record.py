@@ -2,7 +2,7 @@
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -10,13 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
-from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
-from paropt_hpc.metaheuristics.cells import Choices
-from collections.abc import Iterable
 from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.cells import Choices
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.space import Binary, Categorical, Space
+from paropt_hpc.metaheuristics.space import Categorical, Space
+from paropt_hpc.metaheuristics.spreadsheet import Dialect, Row, Sheet, as_text
+from paropt_hpc.metaheuristics.table_format import Header, Reader, read_bytes
 
 __all__ = ["Columns", "Key", "Record", "best_of", "latest", "lines_of", "table_files"]
 
@@ -88,7 +87,16 @@ class Columns(Header):
         Their columns in a line; the last three columns are status, cause and seconds.
     """
 
-    def __init__(self, space: Space, outputs: int = 1, constrained: bool = False, reports: bool = False, *, maximize: bool | Sequence[bool] = False, noisy: bool = False) -> None:
+    def __init__(
+        self,
+        space: Space,
+        outputs: int = 1,
+        constrained: bool = False,
+        reports: bool = False,
+        *,
+        maximize: bool | Sequence[bool] = False,
+        noisy: bool = False,
+    ) -> None:
         super().__init__(space, outputs, constrained, ["reports"] * reports + ["stage"] * noisy)
         self.signs = np.where(np.broadcast_to(maximize, outputs), -1.0, 1.0)
         self._reports, self._noisy = reports, noisy

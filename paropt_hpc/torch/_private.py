@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import sys
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
@@ -110,7 +111,7 @@ def register(create: Callable[..., dist.ProcessGroup]) -> None:
 
 def rendezvous_handlers() -> dict[str, Any]:
     """Return torch's handlers by scheme; it has no public way to replace one."""
-    handlers: dict[str, Any] = dist.rendezvous.__globals__["_rendezvous_handlers"]
+    handlers: dict[str, Any] = sys.modules["torch.distributed.rendezvous"]._rendezvous_handlers
     return handlers
 
 
@@ -195,7 +196,7 @@ def backend_of(group: dist.ProcessGroup, device: torch.device) -> Any:
     return group._get_backend(device)
 
 
-def store_of(group: dist.ProcessGroup) -> dist.Store:
+def store_of(group: dist.ProcessGroup) -> Store:
     """Return the store of a group."""
     return dist.distributed_c10d._get_process_group_store(group)
 

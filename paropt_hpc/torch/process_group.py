@@ -446,6 +446,7 @@ def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
     group = dist.group.WORLD if group is None else group
     if isinstance(group, ParoptProcessGroup):
         return group
+    assert group is not None
     if group not in _beside:
         timeout = _private.timeout_of(group)
         chosen = None if timeout == dist.constants.default_pg_nccl_timeout else timeout

@@ -17,13 +17,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paropt_hpc.runs.formats import Format
-from paropt_hpc.errors import VersionError
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.comm.topology import Topology
-from paropt_hpc.errors import DataError
+from paropt_hpc.errors import DataError, VersionError
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.algorithm import Rows
 from paropt_hpc.metaheuristics.budget import Budget
@@ -38,6 +36,7 @@ from paropt_hpc.metaheuristics.islands.migration import (
     unpacked_emigrants,
 )
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.formats import Format
 
 __all__ = ["Arrival", "MigrationLog"]
 
@@ -69,7 +68,9 @@ class MigrationLog(NamedTuple):
 
     def save(self, path: Path) -> None:
         """Write the log as JSON lines: rounds and generations, then the arrivals."""
-        lines = [json.dumps(_FORMAT.stamped({"rounds": self.rounds, "generations": self.generations}))]
+        lines = [
+            json.dumps(_FORMAT.stamped({"rounds": self.rounds, "generations": self.generations}))
+        ]
         lines += [json.dumps(arrival) for arrival in self.arrivals]
         write_atomically(path, "\n".join(lines) + "\n")
 

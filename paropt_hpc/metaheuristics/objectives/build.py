@@ -19,7 +19,9 @@ __all__ = ["build_objective"]
 def build_objective(about: ObjectiveConfig, space: Space, folder: Path | None) -> Objective:
     """Return the objective of a function or a command; `folder` is the run folder."""
     shape: dict[str, Any] = {"outputs": about.outputs, "constrained": about.constrained}
-    scalar = partial(Scalar, **shape, retries=about.retries)
+    scalar = partial(
+        Scalar, outputs=about.outputs, constrained=about.constrained, retries=about.retries
+    )
     if about.command is not None:
         folders = None if folder is None else folder / "evaluations"
         program, threads = about.build_program(space, about.outputs + about.constrained, folders)

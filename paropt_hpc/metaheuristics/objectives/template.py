@@ -92,7 +92,7 @@ def placeholder_values(variables: Mapping[str, Any]) -> dict[str, Any]:
     elements = {
         f"{name}[{i}]": element
         for name, value in variables.items()
-        if isinstance(value, list | tuple | np.ndarray) and getattr(value, "ndim", 1)
+        if isinstance(value, list | tuple | np.ndarray) and getattr(value, "ndim", 1) > 0
         for i, element in enumerate(value)
     }
     return elements | dict(variables)

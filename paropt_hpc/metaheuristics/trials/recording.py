@@ -4,16 +4,11 @@ Several searches may share a table, such as the tasks of a job array. Each appen
 file, such as ``evaluations-3.csv``, and reads the files of the others.
 """
 
-import csv
-import io
-import os
-from collections.abc import Sequence
 from pathlib import Path
 
-from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.record import Columns, Record, table_files
+from paropt_hpc.metaheuristics.record import Columns, Record
+from paropt_hpc.metaheuristics.table import Table
 
 __all__ = ["TrialTable"]
 
@@ -43,7 +38,14 @@ class TrialTable:
         If a file cannot be written or read, or if there are records without `resume`.
     """
 
-    def __init__(self, columns: Columns, path: Path | None = None, *, resume: bool = False, by_number: bool = False) -> None:
+    def __init__(
+        self,
+        columns: Columns,
+        path: Path | None = None,
+        *,
+        resume: bool = False,
+        by_number: bool = False,
+    ) -> None:
         self.columns, self.path = columns, path
         self._table = None if path is None else Table(columns, path)
         found = [] if self._table is None else self._table.open()

@@ -10,7 +10,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.objectives.evaluation import (
@@ -19,6 +18,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     checked_value,
     error_text,
 )
+from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.runs import stopped
 
