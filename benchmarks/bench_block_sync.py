@@ -12,7 +12,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from statistics import mean, median
+from statistics import median
 
 import torch
 import torch.distributed as dist
@@ -100,31 +100,35 @@ def cost(millions: int, repeats: int) -> dict[str, dict[str, float]]:
     }
 
 
-def steps(millions: int, products: int | None) -> dict[str, float]:
-    """Time steps that also compute so many matrix products; by default for OTHER_SECONDS."""
-    model, matrix = Model(millions), torch.randn(512, 512)
+def steps(millions: int) -> dict[str, float]:
+    """Time steps that also compute for OTHER_SECONDS.
+
+    That is wall time, since the emulation of the link takes its share of the same cores. So the
+    processor time of our own threads in the background is returned as well.
+    """
+    model, matrix = Model(millions), torch.randn(128, 128)
     sync = PeriodicSync(model.layers, model.optimizer)
-    if products is None:
-        change = median(seconds_of(model.change) for _ in range(5))
-        product = median(seconds_of(lambda: matrix @ matrix) for _ in range(99))
-        count = torch.tensor(round((OTHER_SECONDS - change) / product))
-        dist.broadcast(count, 0)
-        products = int(count)
 
     def step() -> None:
+        end = time.perf_counter() + OTHER_SECONDS
         model.change()
-        for _ in range(products):
+        while time.perf_counter() < end:
             matrix @ matrix
         sync.step()
 
-    for _ in range(8):  # TCP opens its window
-        step()
-    waited, times = sync.seconds_waited, [seconds_of(step) for _ in range(24)]
-    return {
-        "products": products,
-        "step_s": mean(times),
-        "waited_s": (sync.seconds_waited - waited) / len(times),
-    }
+    def clocks() -> dict[str, float]:
+        background = time.process_time() - time.thread_time()
+        return {
+            "step_s": time.perf_counter(),
+            "waited_s": sync.seconds_waited,
+            "background_s": background,
+        }
+
+    for count in (8, 24):  # during the first TCP opens its window
+        before = clocks()
+        for _ in range(count):
+            step()
+    return {name: (seconds - before[name]) / count for name, seconds in clocks().items()}
 
 
 def main() -> None:
@@ -138,10 +142,8 @@ def main() -> None:
     size = {"millions": options.millions}
     result = {"subject": "block_sync", **size, "without_link": [], "with_link": []}
     result |= launch(cost, 2, repeats=options.repeats, **size)
-    products = None
     for name, link in options.turns * [("without_link", None), ("with_link", LINK)]:
-        result[name].append(launch(steps, 2, link, products=products, **size))
-        products = result[name][-1]["products"]
+        result[name].append(launch(steps, 2, link, **size))
     write(options.json, result)
 
 

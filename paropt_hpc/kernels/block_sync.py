@@ -25,7 +25,18 @@ from paropt_hpc.kernels.memory import check_array, check_separate
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.kernels.reference_block_sync import BLOCK, record_of
 
-__all__ = ["BLOCK", "Arrays", "Code", "Rates", "apply", "pack", "reselect", "select", "unpack"]
+__all__ = [
+    "BLOCK",
+    "Arrays",
+    "CheckedArrays",
+    "Code",
+    "Rates",
+    "apply",
+    "pack",
+    "reselect",
+    "select",
+    "unpack",
+]
 
 _Bytes = NDArray[np.uint8]
 _FLOAT32, _UINT8 = (np.dtype(np.float32),), (np.dtype(np.uint8),)
@@ -60,6 +71,13 @@ class Arrays(NamedTuple):
     residual: Any
     #: None without outer momentum
     momentum: Any = None
+
+
+class CheckedArrays(Arrays):
+    """`Arrays` that are checked once, when they are made, for a loop that passes them often."""
+
+    def __init__(self, *_: Any, **__: Any) -> None:
+        _check(Arrays(*self))
 
 
 class Rates(NamedTuple):
@@ -167,6 +185,8 @@ def _kernels() -> ModuleType:
 
 
 def _check(arrays: Arrays) -> None:
+    if isinstance(arrays, CheckedArrays):
+        return
     check_array("params", arrays.params, _PARAMS, writable=True)
     named = list(zip(arrays._fields, arrays[: 4 if arrays.momentum is None else 5], strict=False))
     for name, array in named[1:]:

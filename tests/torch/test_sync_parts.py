@@ -67,5 +67,15 @@ def test_parameters_on_another_device_than_the_state_are_written_back(monkeypatc
 
     expected, to = exchanged(), torch.Tensor.to
     monkeypatch.setattr(torch.Tensor, "to", lambda tensor, place: to(tensor, place, copy=True))
+    monkeypatch.setattr(torch.Tensor, "is_contiguous", lambda _: False)  # no views are kept
     assert torch.equal(exchanged(), expected)
     assert not torch.equal(expected, torch.linspace(-1, 2, 20_000))
+
+
+def test_only_the_vectors_that_a_caller_keeps_are_copied():
+    rule = rule_of([torch.ones(5000)], 2)
+    residual, kept = rule.vectors["residual"], rule.lend()["common"][:9].detach()
+    rule.reclaim()
+    rule.vectors["common"].zero_()
+    assert kept.all()
+    assert rule.vectors["residual"] is residual

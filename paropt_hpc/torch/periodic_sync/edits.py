@@ -121,6 +121,8 @@ class Edits:
 
     def replaced(self) -> dict[int, bool]:
         """Return the tensors with new weights since `accept`, and whether they were loaded."""
+        if not (self._optimized or self._loaded_layers()):
+            return {}
         changed = self._sample.changed(self._values)
         touched = changed.keys() | self._touched()
         # Weights that were swapped out and in again, to evaluate an average, are not new.

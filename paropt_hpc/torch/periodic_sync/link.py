@@ -14,7 +14,8 @@ from paropt_hpc.torch.periodic_sync.passes import Bytes
 
 _log = logging.getLogger(__name__)
 
-_POLL_SECONDS = 0.002  # MPI moves bytes only while it is called
+# MPI moves bytes only while it is called, over TCP some kilobytes each time.
+_POLLS, _POLL_SECONDS = 16, 0.005
 _PATIENCE_SECONDS = 60.0
 _EXIT_SECONDS = 10.0  # for the last transfer, whose result this rank does not need
 
@@ -63,8 +64,9 @@ class Link:
         requests = [comm.irecv(incoming[rank], rank) for rank in others]
         for request in [*requests, *(comm.isend(outgoing[rank], rank) for rank in others)]:
             # The core belongs to the training, and no timeout runs, until the result is needed.
-            while self._threaded and not request.done() and not self._awaited.wait(_POLL_SECONDS):
-                pass
+            while self._threaded and not any(request.done() for _ in range(_POLLS)):
+                if self._awaited.wait(_POLL_SECONDS):
+                    break
             request.wait()
         return incoming
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from paropt_hpc.kernels import block_sync
-from paropt_hpc.kernels.block_sync import BLOCK, Arrays, Code, Rates
+from paropt_hpc.kernels.block_sync import BLOCK, Arrays, CheckedArrays, Code, Rates
 from paropt_hpc.torch.arrays import as_array
 
 Bytes = NDArray[np.uint8]
@@ -23,10 +23,17 @@ def is_fused(state: Tensor) -> bool:
     return state.is_cpu and state.dtype is torch.float32
 
 
+def prepared(arrays: Arrays) -> Arrays:
+    """Return tensors as `select` and `apply` take them: for the fused kernel, NumPy's views."""
+    if not is_fused(arrays.residual):
+        return arrays
+    return CheckedArrays(*(None if tensor is None else as_array(tensor) for tensor in arrays))
+
+
 def select(arrays: Arrays, ahead: float, code: Code, out: Bytes, seed: int) -> bool:
     """See `paropt_hpc.kernels.block_sync.select`."""
-    if is_fused(arrays.residual):
-        return block_sync.select(_on_host(arrays), ahead, code, out, seed)
+    if isinstance(arrays, CheckedArrays):
+        return block_sync.select(arrays, ahead, code, out, seed)
     arrays.residual.add_(anchor(arrays, ahead) - arrays.params)
     arrays.snapshot.copy_(arrays.params)
     return _send_largest(arrays.residual, code, out, seed)
@@ -34,8 +41,8 @@ def select(arrays: Arrays, ahead: float, code: Code, out: Bytes, seed: int) -> b
 
 def apply(arrays: Arrays, messages: Sequence[Bytes], code: Code, rates: Rates) -> None:
     """See `paropt_hpc.kernels.block_sync.apply`."""
-    if is_fused(arrays.residual):
-        block_sync.apply(_on_host(arrays), messages, code, rates)
+    if isinstance(arrays, CheckedArrays):
+        block_sync.apply(arrays, messages, code, rates)
     else:
         outer_step(arrays, _sum(messages, code, arrays.common).mul_(rates.share), rates)
 
@@ -70,10 +77,6 @@ def outer_step(arrays: Arrays, mean: Tensor, rates: Rates) -> None:
     if arrays.snapshot is not None:
         params += arrays.params.to(params.dtype) - arrays.snapshot
     arrays.params.copy_(params)
-
-
-def _on_host(arrays: Arrays) -> Arrays:
-    return Arrays._make(None if tensor is None else as_array(tensor) for tensor in arrays)
 
 
 def _send_largest(residual: Tensor, code: Code, out: Bytes, seed: int) -> bool:

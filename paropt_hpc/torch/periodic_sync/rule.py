@@ -14,14 +14,12 @@ from torch import Tensor
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels.block_sync import Arrays, Code, Rates
-from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync import passes
 from paropt_hpc.torch.periodic_sync.parts import Extent, Segment, cut
 from paropt_hpc.torch.periodic_sync.passes import Bytes
 from paropt_hpc.torch.periodic_sync.settings import Settings
 from paropt_hpc.torch.periodic_sync.tensors import local
-
-_ALIGNMENT = 64  # of the snapshot of each segment, in bytes
+from paropt_hpc.torch.periodic_sync.vectors import ALIGNMENT, Loan, empty
 
 
 class Rule:
@@ -49,19 +47,17 @@ class Rule:
         self._extents = extents
         self.written: set[int] = set()
         self._offsets = [0, *itertools.accumulate(extent.size for extent in extents)]
-        self._lent: dict[str, int] = {}
+        self._lent: dict[str, Loan] = {}
         self._damaged = False
         wide = any(param.dtype is torch.float64 for param in params)
-        common = torch.empty(
-            self._offsets[-1], dtype=torch.float64 if wide else torch.float32, device=device
-        )
+        common = empty(self._offsets[-1], torch.float64 if wide else torch.float32, device)
         self.vectors = {"common": common}
         for number, param in enumerate(params):
             self.of("common", number).copy_(local(param))
         if settings.outer_momentum:
-            self.vectors["momentum"] = torch.zeros_like(common)
+            self.vectors["momentum"] = empty(len(common), common.dtype, device).zero_()
         if settings.streams:
-            self.vectors["residual"] = torch.zeros_like(common)
+            self.vectors["residual"] = empty(len(common), common.dtype, device).zero_()
         self.cut_into(settings.parts)
 
     def cut_into(self, parts: int) -> None:
@@ -69,10 +65,13 @@ class Rule:
         self.settings = self.settings._replace(parts=parts)
         self.parts = cut(self._extents, parts, self.settings.owners)
         self.ahead = [0.0] * parts
+        self._views: dict[Segment, tuple[int, Arrays]] = {}
         self._snapshots = dict(pair for part in self.parts for pair in self._place_snapshots(part))
         if self.settings.streams:
             nbytes = max((place.stop for place in self._snapshots.values()), default=0)
-            self.vectors["snapshot"] = self.vectors["common"].new_zeros(nbytes, dtype=torch.uint8)
+            self.vectors["snapshot"] = empty(
+                nbytes, torch.uint8, self.vectors["common"].device
+            ).zero_()
 
     def recut(self, parts: int) -> None:
         """Change the number of parts while none is under way; no progress is lost."""
@@ -97,7 +96,7 @@ class Rule:
         """Return the message with the largest changes of a part, and whether all are finite."""
         places, finite = _places(self.parts[part], code), True
         out = np.zeros(sum(self.range_bytes(part, code)), np.uint8)
-        for segment, arrays in self._visit(places, writes=False):
+        for segment, arrays in self._prepared(places, writes=False):
             own = out[places[segment]]
             finite &= passes.select(arrays, self.ahead[part], code, own, seed + segment.offset)
         return out, finite
@@ -118,7 +117,7 @@ class Rule:
     def apply(self, part: int, messages: Sequence[Bytes], code: Code, tensors: set[int]) -> None:
         """Apply the messages of a part to some tensors."""
         places, rates = _places(self.parts[part], code), self._rates()
-        for segment, arrays in self._visit(one for one in places if one.tensor in tensors):
+        for segment, arrays in self._prepared(one for one in places if one.tensor in tensors):
             passes.apply(arrays, [message[places[segment]] for message in messages], code, rates)
         self.ahead[part] = rates.ahead
 
@@ -168,26 +167,22 @@ class Rule:
                     self.vectors[name][segment.in_state][where] = 0
         return unsent
 
-    def lend(self) -> None:
-        """Let the caller keep the vectors: `reclaim` copies them before they change again.
-
-        A state that is written to disk and dropped thus never exists twice.
-        """
-        self._lent = {name: _private.version(vector) for name, vector in self.vectors.items()}
+    def lend(self) -> dict[str, Tensor]:
+        """Return the vectors for the caller to keep; call `reclaim` before they change again."""
+        self._lent = {name: Loan(vector) for name, vector in self.vectors.items()}
+        return {name: loan.tensor for name, loan in self._lent.items()}
 
     def reclaim(self, *, overwritten: bool = False) -> None:
-        """Replace lent vectors by copies; with `overwritten` their values do not matter."""
-        self._damaged |= any(
-            _private.version(self.vectors[name]) != was for name, was in self._lent.items()
-        )
+        """End all loans; with `overwritten` the values of the vectors do not matter."""
+        self._damaged |= any(loan.was_overwritten() for loan in self._lent.values())
         if self._damaged and not overwritten:
             raise DataError(
                 "the result of state_dict() was overwritten but not loaded; load a checkpoint, "
                 "or create a new PeriodicSync"
             )
-        for name in self._lent:
-            self.vectors[name] = self.vectors[name].clone()
-        self._lent = {}
+        for name in list(self._lent):
+            self._views.clear()
+            self.vectors[name] = self._lent.pop(name).end()
 
     def load(self, vectors: dict[str, Any], ahead: Sequence[float]) -> None:
         """Copy saved vectors; those that are missing become zero."""
@@ -205,7 +200,29 @@ class Rule:
         for segment in part:
             nbytes = segment.size * self.params[segment.tensor].element_size()
             yield segment, slice(at, at + nbytes)
-            at += -(-nbytes // _ALIGNMENT) * _ALIGNMENT
+            at += -(-nbytes // ALIGNMENT) * ALIGNMENT
+
+    def _prepared(
+        self, segments: Iterable[Segment], *, writes: bool = True
+    ) -> Iterator[tuple[Segment, Arrays]]:
+        """As `_visit`, for the two passes.
+
+        Views are kept: between kernels, with cold caches, making them takes a tenth of the time.
+        """
+        device, ready, staged = self.vectors["common"].device, [], []
+        for segment in segments:
+            param = local(self.params[segment.tensor])
+            if param.device != device or not param.is_contiguous():
+                staged.append(segment)
+                continue
+            if segment not in self._views or self._views[segment][0] != param.data_ptr():
+                ((_, arrays),) = self._visit([segment], writes=False)
+                self._views[segment] = param.data_ptr(), passes.prepared(arrays)
+            ready.append((segment, self._views[segment][1]))
+        self.written.update(segment.tensor for segment, _ in ready if writes)
+        yield from ready
+        for segment, arrays in self._visit(staged, writes=writes):
+            yield segment, passes.prepared(arrays)
 
     def _visit(
         self, segments: Iterable[Segment], *, writes: bool = True

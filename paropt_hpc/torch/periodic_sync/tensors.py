@@ -92,9 +92,12 @@ def broadcast(
     is_root: bool,
 ) -> None:
     """Overwrite tensors with those of the root, packed into few calls of `send` on `device`."""
+    space = torch.empty(_PACKET_BYTES, dtype=torch.uint8, device=device)  # many would fragment
     for batch in _batches(tensors):
         pieces = [_bytes_of(local(tensor)).to(device) for tensor in batch]
-        packet = pieces[0] if len(pieces) == 1 else torch.cat(pieces)
+        packet = (
+            pieces[0] if len(pieces) == 1 else torch.cat(pieces, out=space[: sum(map(len, pieces))])
+        )
         send(packet)
         if not is_root:
             received = torch.split(packet, [len(piece) for piece in pieces])

@@ -18,14 +18,12 @@ from paropt_hpc.torch.periodic_sync.trees import converted
 def collect(rounds: Rounds, *, lasting: bool) -> dict[str, Any]:
     """Return the state; if `lasting`, one that further steps do not change."""
     flight, rule = rounds.arrived(), rounds.rule
-    rule.reclaim(
-        overwritten=lasting
-    )  # a loader asks for a state to overwrite, also after a failure
+    # A loader asks for a state to overwrite, also after a failure.
+    rule.reclaim(overwritten=lasting)
+    vectors = rule.lend() if lasting and rounds.averaging is None else rule.vectors
     outer = {
         "settings": tuple(rule.settings),
-        "vectors": {
-            name: one for name, one in rule.vectors.items() if flight or name != "snapshot"
-        },
+        "vectors": {name: one for name, one in vectors.items() if flight or name != "snapshot"},
         "ahead": list(rule.ahead),
         "progress": dataclasses.asdict(rounds.progress),
         "flight": flight and flight.state_dict(),
@@ -35,8 +33,6 @@ def collect(rounds: Rounds, *, lasting: bool) -> dict[str, Any]:
     }
     if lasting and rounds.averaging is not None:
         return copy.deepcopy(outer)
-    if lasting:
-        rule.lend()
     return outer
 
 
