@@ -1,6 +1,7 @@
 """Strategies in a training loop of your own: parameters and gradients as lists of arrays."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -166,6 +167,8 @@ def _view(name: str, given: Any) -> NDArray[Any]:
     """Return an array on the same memory."""
     if hasattr(given, "detach"):  # a PyTorch tensor, which may have an autograd history
         given = given.detach()
+        with suppress(AttributeError, RuntimeError, TypeError):  # DLPack names the fault below
+            given = given.numpy()  # writable with any version of NumPy
     if isinstance(given, np.ndarray):
         array = given
     else:
@@ -178,7 +181,10 @@ def _view(name: str, given: Any) -> NDArray[Any]:
             ) from None
     if array.dtype not in _FLOATS or not array.flags.writeable:
         kind = str(array.dtype) if array.flags.writeable else f"read-only {array.dtype}"
-        raise ConfigError(f"{name} must be writable float32 or float64, got {kind}; pass a copy")
+        remedy = "pass a copy"
+        if array is not given and not np.from_dlpack(np.zeros(1)).flags.writeable:
+            remedy = f"NumPy {np.__version__} cannot write through DLPack, so upgrade it"
+        raise ConfigError(f"{name} must be writable float32 or float64, got {kind}; {remedy}")
     return array
 
 

@@ -115,7 +115,9 @@ def test_new_arrays_belong_to_the_library_of_the_given_one(gpu, monkeypatch):
     }
     for name, module in fakes.items():
         monkeypatch.setitem(sys.modules, name, module)
-        like = type("ndarray", (Array,), {"__module__": f"{name}.core", "device": "cuda:1"})()
+        module.Tensor = type("ndarray", (), {"__module__": f"{name}.core", "device": "cuda:1"})
+        like, memory = module.Tensor(), DeviceArray(4, np.float32)
+        like.__cuda_array_interface__ = memory.__cuda_array_interface__
         device.empty(3, np.float32, like)
     assert made == [("cupy", 3, np.dtype(np.float32)), ("torch", 3, "torch.float32", "cuda:1")]
 

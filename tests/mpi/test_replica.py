@@ -40,6 +40,10 @@ class Exported:
 @pytest.mark.parametrize("wrap", [lambda array: array, Exported])
 def test_gradients_become_their_mean_in_place(comm, wrap):
     params = arrays(comm.rank)
+    if wrap is Exported and not np.from_dlpack(np.zeros(1)).flags.writeable:
+        with pytest.raises(ConfigError, match="cannot write through DLPack"):
+            Replica(AllReduce(comm), map(wrap, params))
+        return
     replica = Replica(AllReduce(comm), map(wrap, params))
     assert all(np.array_equal(p, q) for p, q in zip(params, arrays(0), strict=True))
     for step in range(3):

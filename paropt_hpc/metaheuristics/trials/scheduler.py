@@ -388,7 +388,7 @@ class Manager:
             cause = failed[-self._tally.limit].cause
             if self._best is not None:
                 cause += f"; the best value was {self._best.values[0]}"
-            elif len(failed) == len(self.table.records):
+            elif not any(record.status == Status.OK for record in self.table.records):
                 cause += "; none has succeeded"
             raise self._tally.error([cause])
 

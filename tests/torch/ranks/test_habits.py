@@ -9,10 +9,16 @@ from regression import Run, equal_on_all_ranks, error, network, of_all_ranks, ve
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError, DivergenceError
-from paropt_hpc.exchange import Dense
-from paropt_hpc.torch import PeriodicSync, largest_changes
+from paropt_hpc.exchange import Dense, Sparse
+from paropt_hpc.torch import PeriodicSync
 from paropt_hpc.torch.periodic_sync import settings
+
+
+def largest_changes(comm):
+    """In shared memory the scheme "auto" may send whole vectors, and some tests count bytes."""
+    return Sparse(comm, TopK(1 / 16, values="two_bit"), "allgather")
 
 
 @pytest.fixture(params=["streaming", "through owners", "exchange"])

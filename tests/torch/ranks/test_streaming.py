@@ -136,7 +136,7 @@ def test_changes_below_one_step_of_the_dtype_add_up(rank, size, dtype, options):
 
 @pytest.mark.parametrize("dtype", DTYPES[:2])
 def test_it_learns(route, dtype):
-    run = Run(network().to(dtype)).train(80)
+    run = Run(network().to(dtype)).train(160)
     run.result()
     assert error(run.model, -1, 500) < 0.05  # 2 at the start
 

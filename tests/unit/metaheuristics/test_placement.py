@@ -30,7 +30,7 @@ begun = time.time()
 time.sleep(0.2 + 0.2 * x)
 with (log / "runs").open("a") as file:
     file.write(f"{begun} {time.time()} {ranks} {','.join(map(str, cores))}\\n")
-print(x)
+print(str(x) + os.linesep, end='')  # one write, or the lines of two ranks may mix
 """
 
 
