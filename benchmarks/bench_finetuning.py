@@ -7,7 +7,7 @@ distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the 
 standard library; a rank reads one window in a step. The learning rate of each method is halved or
 doubled until both neighbours are worse, on another part of the text than the reported one.
 PeriodicSync trains between two hosts. DDP would take hours there, so it trains without a link, and
-a step is timed over it. The default takes about two hours on two cores.
+a step is timed over it. The default is sized for two hours on two cores.
 """
 
 import argparse

@@ -6,8 +6,10 @@ docs/performance.md gets a chart and a line for each subject. Other pages get th
 that follows a marker, such as ``<!-- slow_links -->``. The raw figures stay in the JSON files.
 """
 
+import itertools
 import json
 import math
+import operator
 import re
 import statistics
 import textwrap
@@ -17,7 +19,7 @@ from typing import Any
 
 import plots
 from bench_few_evaluations import PROBLEMS, mean_ranks
-from bench_slow_links import HEADS, MEMORY, SLOW, cells
+from bench_slow_links import HEADS, MEMORY, RANKS, SLOW, cells
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
@@ -147,7 +149,7 @@ def slow_links(result: dict[str, Any], larger: dict[str, Any]) -> dict[str, str]
         f"Four emulated hosts with links of {SLOW} train a GPT of 0.8 million parameters. Time to "
         f"the final loss of DDP with AdamW + 1 %: `PeriodicSync` with Muon {seconds[0]}, "
         f"DDP with Muon {seconds[1]}, DDP with AdamW {seconds[2]} ({len(ours['losses'])} seeds; "
-        "steps times the measured time of a step). On a fast network they take "
+        "steps times the measured time of a step, without streaming). On a fast network they take "
         f"{', '.join(quick[:2])} and {quick[2]}; the loss of DDP with Muon after as many steps is "
         f"{100 * lower:.0f} % lower than that of `PeriodicSync`."
     )
@@ -174,15 +176,88 @@ def slow_links(result: dict[str, Any], larger: dict[str, Any]) -> dict[str, str]
     }
 
 
-def finetuning(dense: dict[str, Any], ours: dict[str, Any]) -> str:
-    """Return a paragraph on a pretrained model that was fine-tuned with DDP and PeriodicSync."""
-    (steps, end), fewer = dense["curve"][-1], dense["step_bytes"] / ours["step_bytes"]
-    return wrapped(
-        "`benchmarks/bench_finetuning.py` trains distilgpt2 from Hugging Face, with 82 million "
-        f"parameters, on Python code for {steps} steps. DDP lowers the loss from "
-        f"{dense['curve'][0][1]:.2f} to {end:.2f}, `PeriodicSync` to {ours['curve'][-1][1]:.2f} "
-        f"with {fewer:.0f} times fewer bytes. Both use AdamW with the same learning rate, which is "
-        "not tuned (one seed)."
+def finetuning(result: dict[str, Any]) -> dict[str, str]:
+    """Return a paragraph and a table on the fine-tuning of a pretrained model, by marker."""
+    steps, rows = result["steps"], []
+    for method, (best, *others) in result["runs"].items():
+        seconds = f"{best['seconds']:.0f} s"
+        if method == "DDP":
+            seconds = (
+                f"{steps * result['ddp_step_s']:,.0f} s, from one step; {seconds} without a link"
+            )
+        rows.append(
+            (method, f"{best['lr']:g}, best of {len(others) + 1}", f"{best['loss']:.3f}", seconds)
+        )
+    text = (
+        f"`benchmarks/bench_finetuning.py --steps {steps}` trains distilgpt2 (82 million "
+        f"parameters, float32, AdamW) on Python code from a loss of {result['first_loss']:.2f}. "
+        f"Two hosts with {SLOW} share {hardware(result)}; one seed."
+    )
+    return {
+        "finetuning": wrapped(text),
+        "finetuning table": table_of(("", "learning rate", "loss", "time"), rows),
+    }
+
+
+def block_sync(result: dict[str, Any]) -> dict[str, str]:
+    """Return a paragraph and a table on time and memory of a large model, by marker."""
+    times, extra = result["median_s"], result["extra_bytes"]
+    slow, quick = (
+        statistics.median(run["step_s"] for run in result[key])
+        for key in ("with_link", "without_link")
+    )
+    rows = [
+        (
+            "work of a round",
+            f"{times['round']:.2f} s, as {times['round'] / times['copy']:.1f} copies of the model",
+        ),
+        (
+            "the same in plain PyTorch, without encoding",
+            f"{times['plain PyTorch'] / times['round']:.1f} times as long",
+        ),
+        (
+            "extra bytes per parameter: training, `save`, `state_dict` (SGD)",
+            ", ".join(f"{one:.1f}" for one in extra.values()),
+        ),
+        (
+            f"a step with 0.3 s of other computing, at {SLOW} and 50 ms each way",
+            f"{slow / quick:.2f} times that without a link",
+        ),
+    ]
+    text = (
+        f"`benchmarks/bench_block_sync.py` times {result['millions']} million float32 parameters "
+        f"on two ranks, on {hardware(result)}:"
+    )
+    return {"block_sync": wrapped(text), "block_sync table": table_of(("", "median"), rows)}
+
+
+def streaming(result: dict[str, Any], whole: dict[str, Any]) -> str:
+    """Return a table of the losses of streaming, beside those of Top-k over the whole model."""
+
+    def spread(losses: list[float]) -> str:
+        seeds = f"{min(losses):.3f} to {max(losses):.3f}" if losses[1:] else "one seed"
+        return f"{statistics.mean(losses):.3f} ({seeds})"
+
+    others, rows = {row["method"]: row["losses"] for row in reversed(whole["rows"])}, []
+    case = operator.itemgetter("ranks", "optimizer", "settings")
+    for (ranks, optimizer, settings), group in itertools.groupby(result["runs"], case):
+        runs = list(group)
+        named = ", ".join([optimizer, *(f"`{key}={value!r}`" for key, value in settings.items())])
+        other = spread(others[f"PeriodicSync, {optimizer}"]) if ranks == RANKS else ""
+        losses = spread([run["before_synchronize"] for run in runs])
+        rows.append((ranks, named, f"{runs[0]['step_bytes'] / 1e3:.0f}", losses, other))
+    return table_of(("ranks", "", "kB per step", "streaming", "whole model"), sorted(rows))
+
+
+def hardware(result: dict[str, Any]) -> str:
+    """Return cores and processor of a result."""
+    return "{cores} cores ({processor})".format(**result["machine"])
+
+
+def table_of(heads: tuple[str, ...], rows: list[tuple[object, ...]]) -> str:
+    """Return a table in Markdown."""
+    return "\n".join(
+        f"| {' | '.join(map(str, line))} |" for line in (heads, ["---"] * len(heads), *rows)
     )
 
 
@@ -211,7 +286,10 @@ def main() -> None:
     result = read("slow_links")
     plots.slow_links(result, DOCS / "_static" / "slow-links.svg")
     texts = slow_links(result, read("slow_links_10m"))
-    texts["finetuning"] = finetuning(*read("finetuning")["runs"])
+    texts |= block_sync(read("block_sync"))
+    if (RESULTS / "finetuning.json").exists():
+        texts |= finetuning(read("finetuning"))
+    texts["streaming"] = streaming(read("streaming"), result)
     for page in (ROOT / "README.md", DOCS / "slow-network.md"):
         fill(page, texts)
 
