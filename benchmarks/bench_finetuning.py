@@ -41,7 +41,8 @@ METHODS = {
 def read() -> tuple[Tensor, Tensor, Tensor]:
     """Return the tokens for training, for the choice of a rate, and for reported losses."""
     text = library().decode(errors="replace")
-    tokens = torch.tensor(AutoTokenizer.from_pretrained(NAME)(text, verbose=False)["input_ids"])
+    tokenizer = AutoTokenizer.from_pretrained(NAME, local_files_only=True)
+    tokens = torch.tensor(tokenizer(text, verbose=False)["input_ids"])
     return tokens.tensor_split([len(tokens) * percent // 100 for percent in (90, 95)])
 
 
@@ -70,7 +71,9 @@ def schedule(step: int, steps: int) -> float:
 def train(method: str, lr: float, steps: int) -> dict[str, Any]:
     """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
     text, choose, report = read()
-    forward = model = AutoModelForCausalLM.from_pretrained(NAME, dtype=torch.float32)
+    forward = model = AutoModelForCausalLM.from_pretrained(
+        NAME, dtype=torch.float32, local_files_only=True
+    )
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: schedule(step, steps))
     sync = PeriodicSync(model, optimizer) if method == "PeriodicSync" else None
@@ -113,6 +116,8 @@ def main() -> None:
     parser.add_argument("--json", type=Path)
     parser.add_argument("--steps", type=int, default=480)
     options = parser.parse_args()
+    for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach only each other
+        kind.from_pretrained(NAME)
     still = launch(train, 2, LINK, method="DDP", lr=0, steps=1)
     result = {"subject": "finetuning", "steps": options.steps, "first_loss": still["loss"]}
     result |= {"ddp_step_s": still["seconds"], "runs": {}}
