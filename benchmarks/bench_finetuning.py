@@ -12,6 +12,7 @@ a step is timed over it. The default is sized for two hours on two cores.
 
 import argparse
 import math
+import os
 import time
 from pathlib import Path
 from typing import Any
@@ -41,7 +42,7 @@ METHODS = {
 def read() -> tuple[Tensor, Tensor, Tensor]:
     """Return the tokens for training, for the choice of a rate, and for reported losses."""
     text = library().decode(errors="replace")
-    tokenizer = AutoTokenizer.from_pretrained(NAME, local_files_only=True)
+    tokenizer = AutoTokenizer.from_pretrained(NAME)
     tokens = torch.tensor(tokenizer(text, verbose=False)["input_ids"])
     return tokens.tensor_split([len(tokens) * percent // 100 for percent in (90, 95)])
 
@@ -71,9 +72,7 @@ def schedule(step: int, steps: int) -> float:
 def train(method: str, lr: float, steps: int) -> dict[str, Any]:
     """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
     text, choose, report = read()
-    forward = model = AutoModelForCausalLM.from_pretrained(
-        NAME, dtype=torch.float32, local_files_only=True
-    )
+    forward = model = AutoModelForCausalLM.from_pretrained(NAME, dtype=torch.float32)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: schedule(step, steps))
     sync = PeriodicSync(model, optimizer) if method == "PeriodicSync" else None
@@ -118,6 +117,7 @@ def main() -> None:
     options = parser.parse_args()
     for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach only each other
         kind.from_pretrained(NAME)
+    os.environ["HF_HUB_OFFLINE"] = "1"
     still = launch(train, 2, LINK, method="DDP", lr=0, steps=1)
     result = {"subject": "finetuning", "steps": options.steps, "first_loss": still["loss"]}
     result |= {"ddp_step_s": still["seconds"], "runs": {}}

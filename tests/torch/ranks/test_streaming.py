@@ -112,6 +112,19 @@ def test_plain_operations_give_the_bits_of_the_kernel(route, options, monkeypatc
     assert torch.equal(*results)
 
 
+@pytest.mark.parametrize("dtype", DTYPES[:2])
+def test_weights_may_begin_at_any_byte_of_a_file(rank, dtype):
+    results = []
+    for offset in (0, 1):
+        weights = torch.frombuffer(bytearray(40_000), dtype=dtype, count=9000, offset=offset)
+        run = by_hand(weights.copy_(torch.full_like(weights, rank)))
+        for step in range(6):
+            nudge(run, step)
+            run.sync.step()
+        results.append(run.result())
+    assert torch.equal(*results)
+
+
 def test_the_memory_format_does_not_matter():
     results = []
     for layout in (torch.contiguous_format, torch.channels_last):
