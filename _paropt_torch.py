@@ -20,9 +20,10 @@ def load() -> None:
 
 def _register_fault(error: Exception) -> None:
     def create(*_: Any) -> NoReturn:
+        # Not errors.install_hint: the package that holds it is what failed to load.
         raise RuntimeError(
             f"the backend paropt cannot be loaded ({type(error).__name__}: {error}); "
-            "reinstall it: pip install --force-reinstall 'paropt-hpc[torch]'"
+            "reinstall it from your clone, as docs/install.md describes"
         ) from error
 
     try:

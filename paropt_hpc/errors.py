@@ -1,5 +1,7 @@
 """The package's exceptions, each a subclass of the builtin a caller would expect."""
 
+import shlex
+
 __all__ = [
     "CollectiveMismatch",
     "CollectiveTimeout",
@@ -16,6 +18,7 @@ __all__ = [
     "UsedFolderError",
     "VersionError",
     "check_format_version",
+    "install_hint",
     "is_on_every_rank",
     "on_every_rank",
 ]
@@ -89,6 +92,17 @@ def check_format_version(source: object, name: str, version: object, newest: int
             f"{source} has version {version} of the {name} format, and this paropt-hpc reads up "
             f"to version {newest}; it is unchanged: upgrade paropt-hpc to use it"
         )
+
+
+def install_hint(*packages: str) -> str:
+    """Return the command that installs other packages or, without any, rebuilds this one.
+
+    paropt-hpc is on no package index, so pip would fetch whatever takes that name there. A hint
+    therefore names the missing packages, never an extra, and rebuilds from the user's clone.
+    """
+    if packages:
+        return shlex.join(["pip", "install", *packages])
+    return "pip install --force-reinstall --no-deps --no-cache-dir . (in your clone)"
 
 
 def on_every_rank(error: Exception) -> Exception:
