@@ -23,6 +23,7 @@ from paropt_hpc.train.ragged import Ragged, bucket_edges
 from paropt_hpc.train.readers import (
     Rows,
     SparseMatrix,
+    SparseRows,
     open_hdf5,
     open_npy,
     read_libsvm,
@@ -48,12 +49,33 @@ class Dataset(NamedTuple):
 
     train: Source
     test: Source
-    #: 0 if unknown
+    #: 0 if unknown; 1 for regression
     classes: int
     #: as in the files; a `Batch` holds indices into this array
     labels: NDArray[Any] | None = None
     #: (shift, factor): each feature x has become ``(x - shift) * factor``
     scale: tuple[Any, Any] | None = None
+    #: (mean, deviation) for regression: each target y has become ``(y - mean) / deviation``
+    target: tuple[float, float] | None = None
+
+    @property
+    def regression(self) -> bool:
+        """Whether the labels are quantities rather than classes."""
+        return self.target is not None
+
+    @property
+    def sparse(self) -> bool:
+        """Whether a model gains by `with_sparse_batches`."""
+        x = getattr(self.train, "x", None)
+        return isinstance(x, Rows) and x.sparse
+
+    def with_sparse_batches(self) -> "Dataset":
+        """Return the same data; if it is `sparse`, batches hold a ``scipy.sparse.csr_array``."""
+        if not self.sparse:
+            return self
+        parts: Any = self.train, self.test
+        train, test = (Batch(SparseRows(part.x), part.y) for part in parts)
+        return self._replace(train=train, test=test)
 
     @property
     def features(self) -> int:
@@ -72,13 +94,14 @@ class Dataset(NamedTuple):
         The scale has three digits, because rounding differs between processors.
         """
         facts: dict[str, Any] = {"classes": self.classes}
-        for name, part in (("training", self.train), ("test", self.test)):
+        for name, part in zip(("training", "test"), self.with_sparse_batches()[:2], strict=True):
             some = part.take(np.arange(min(64, part.shape[0])))
+            values = some.x.data if hasattr(some.x, "nnz") else some.x
             labels = np.ascontiguousarray(getattr(part, "y", some.y))
-            squares = np.square(some.x, dtype=np.float64)
+            square = np.square(values, dtype=np.float64).sum() / max(1, math.prod(some.shape))
             facts[f"{name} samples"] = [int(length) for length in part.shape]
             facts[f"{name} labels (checksum)"] = zlib.crc32(labels.data)
-            facts[f"{name} features (mean square)"] = f"{squares.mean():.3g}"
+            facts[f"{name} features (mean square)"] = f"{square:.3g}"
         return facts
 
 

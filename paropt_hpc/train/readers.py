@@ -60,15 +60,20 @@ class SparseMatrix:
 
     def __getitem__(self, rows: Any) -> NDArray[np.float32]:
         """Return dense rows, shape (rows, features), float32; new."""
-        rows = np.arange(len(self))[rows]
-        ends = self.ends[rows]
-        begins = np.where(rows > 0, self.ends[rows - 1], 0)
-        counts = ends - begins
-        # Entry j of the selection is entry j - (entries selected before its row) of its row.
-        places = np.arange(counts.sum()) + np.repeat(ends - np.cumsum(counts), counts)
-        dense = np.zeros((len(rows), self.shape[1]), np.float32)
-        dense[np.repeat(np.arange(len(rows)), counts), self.columns[places]] = self.values[places]
+        counts, places = self.entries(rows)
+        dense = np.zeros((len(counts), self.shape[1]), np.float32)
+        dense[np.repeat(np.arange(len(counts)), counts), self.columns[places]] = self.values[places]
         return dense
+
+    def entries(self, rows: Any) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """Return how many entries each of some rows has, and their places in `values`."""
+        rows = np.arange(*rows.indices(len(self))) if isinstance(rows, slice) else np.asarray(rows)
+        rows = np.flatnonzero(rows) if rows.dtype == bool else rows.astype(np.int64, copy=False)
+        ends = self.ends[rows]
+        rows = np.where(rows < 0, rows + len(self), rows)
+        counts = ends - np.where(rows > 0, self.ends[rows - 1], 0)
+        # Entry j of the selection is entry j - (entries selected before its row) of its row.
+        return counts, np.arange(counts.sum()) + np.repeat(ends - np.cumsum(counts), counts)
 
 
 class Rows:
@@ -111,10 +116,39 @@ class Rows:
         out *= np.asarray(self.factor, self.dtype)
         return out
 
+    @property
+    def sparse(self) -> bool:
+        """Whether the scaled rows are wide and mostly zero, so that sparse products are faster."""
+        source = self.source
+        if not isinstance(source, SparseMatrix) or np.any(self.shift):
+            return False
+        return source.shape[1] > 1000 and source.values.size < 0.05 * len(source) * source.shape[1]
+
     def blocks(self, rows: int = 4096) -> Iterator[NDArray[Any]]:
         """Yield all rows, in blocks of at most `rows`."""
         for first in range(0, len(self), rows):
             yield self[first : first + rows]
+
+
+class SparseRows:
+    """`Rows` that are `Rows.sparse`; indexing returns a ``scipy.sparse.csr_array``."""
+
+    def __init__(self, dense: Rows) -> None:
+        self._dense = dense
+        self.shape, self.dtype = dense.shape, dense.dtype
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, index: Any) -> Any:
+        from scipy.sparse import csr_array
+
+        source, factor = self._dense.source, np.asarray(self._dense.factor, self.dtype)
+        counts, places = source.entries(self._dense.rows[index])
+        columns = source.columns[places]
+        values = source.values[places] * np.broadcast_to(factor, self.shape[1])[columns]
+        offsets = np.concatenate([[0], np.cumsum(counts)])
+        return csr_array((values, columns, offsets), shape=(len(counts), self.shape[1]))
 
 
 def read_libsvm(
