@@ -5,14 +5,12 @@ is printed by that rank, and ends the others through ``MPI_Abort``, because they
 it.
 """
 
-import json
 import os
 import sys
 import time
 import traceback
 import warnings
 from collections.abc import Callable
-from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, TextIO
 
@@ -25,10 +23,12 @@ from paropt_hpc.cli import console
 from paropt_hpc.cli.advise import advise_command
 from paropt_hpc.cli.check import check_search
 from paropt_hpc.cli.experiment import experiment_command
+from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
 from paropt_hpc.cli.search_results import show_results
 from paropt_hpc.cli.submit import SubmitCommand, submit_command
+from paropt_hpc.cli.train import train_command
 from paropt_hpc.cluster import describe, in_job, inspect, preflight, run_selftest
-from paropt_hpc.comm import Communicator, world
+from paropt_hpc.comm import world
 from paropt_hpc.comm.cost_model import Table, table_path
 from paropt_hpc.comm.ending import abort, finish
 from paropt_hpc.comm.launcher import launched_rank, launched_size
@@ -38,6 +38,7 @@ from paropt_hpc.errors import (
     EvaluationError,
     ParoptError,
     StoppedError,
+    install_hint,
     is_on_every_rank,
     on_every_rank,
 )
@@ -45,12 +46,11 @@ from paropt_hpc.experiments import (
     load_tuning,
     optimise,
     plot_losses,
-    plot_training,
     show_dashboard,
 )
 from paropt_hpc.metaheuristics.config import SearchConfig, load_search
 from paropt_hpc.runs import read_metrics, write_atomically
-from paropt_hpc.train import Config, Summary, load_config, read_summary, train
+from paropt_hpc.train import read_summary
 
 __all__ = ["main"]
 
@@ -162,13 +162,6 @@ def _fail(text: str, status: int, *, everywhere: bool) -> int:
     return status
 
 
-ConfigFile = Annotated[
-    Path, typer.Argument(metavar="CONFIG", help="TOML file with the settings of the run.")
-]
-Assignments = Annotated[
-    list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Change one setting, such as `run.seed=1`."),
-]
 RunFolders = Annotated[
     list[Path], typer.Argument(metavar="RUN...", help="Folders of finished runs.")
 ]
@@ -183,51 +176,9 @@ def _version(
         raise typer.Exit
 
 
-Resume = Annotated[
-    bool, typer.Option("--resume", help="Resume from the newest checkpoint, if there is one.")
-]
-
-
-Trace = Annotated[
-    Path | None,
-    typer.Option(
-        "--trace", metavar="FILE", help="Write a timeline of all ranks for chrome://tracing."
-    ),
-]
-
-
-@app.command("train", epilog="mpiexec -n 4 paropt train digits.toml --set compress.method=topk")
-def train_command(
-    config_file: ConfigFile,
-    assignments: Assignments = None,
-    resume: Resume = False,
-    trace: Trace = None,
-) -> None:
-    """Train the model of a configuration on all ranks that were started.
-
-    Results go to the run folder, `runs/NAME` by default: the model, the complete configuration,
-    the metrics of every epoch, and a summary.
-    """
-    with world() as comm:
-        assignments = [*(assignments or []), *(["run.resume=true"] if resume else [])]
-        if trace is not None:
-            assignments.append(f"run.trace={json.dumps(str(trace))}")
-        config = _shared_config(comm, config_file, assignments)
-        if in_job():
-            preflight(comm, Path(config.run.dir or "."))
-        with console.progress(comm.rank) as observer:
-            summary = train(config, comm, observer)
-        if comm.rank == 0:
-            console.summary(asdict(summary))
-            if plot_training(Path(str(config.run.dir))) is None:
-                console.line("no loss curve without matplotlib: pip install 'paropt-hpc[plots]'")
-            console.line(f"model and results in {config.run.dir}")
-            if trace is not None:
-                console.line(f"timeline in {trace}; open it in chrome://tracing or ui.perfetto.dev")
-            # In a run of a few seconds a slow rank is only noise.
-            slow = summary.straggler >= 0 and summary.wall_s > 10
-            if slow and not config.strategy.balances:
-                console.warning(_about_straggler(summary))
+app.command("train", epilog="mpiexec -n 4 paropt train digits.toml --set compress.method=topk")(
+    train_command
+)
 
 
 @app.command(epilog="mpiexec -n 4 paropt optimize search.toml --set islands.count=4")
@@ -326,7 +277,7 @@ def compare(
     runs = dict(zip(names, map(read_metrics, folders), strict=True))
     console.losses(runs)
     if plot is not None and plot_losses(runs, plot) is None:
-        raise ConfigError("--plot needs matplotlib: pip install 'paropt-hpc[plots]'")
+        raise ConfigError(f"--plot needs matplotlib: {install_hint('matplotlib')}")
 
 
 @app.command(epilog="mpiexec -n 4 paropt info")
@@ -405,15 +356,6 @@ def _write_table(path: Path, table: Table) -> None:
     write_atomically(path, table.to_json())
 
 
-def _about_straggler(summary: Summary) -> str:
-    return (
-        f"rank {summary.straggler} takes {summary.straggler_factor:.1f} times as long as the "
-        "others to compute a step, so they wait for it at every synchronisation; check its node "
-        "(clock, other jobs, pinning), or set strategy.name = 'parameter-server', which gives it "
-        "less work"
-    )
-
-
 app.command("advise", epilog="paropt advise digits.toml --network 25Gbit --nodes 8 --memory 80GB")(
     advise_command
 )
@@ -423,13 +365,3 @@ app.command(
     cls=SubmitCommand,
     epilog="paropt submit digits.toml --nodes 4 --ntasks-per-node 8 --time 2h --follow",
 )(submit_command)
-
-
-def _shared_config(comm: Communicator, path: Path, assignments: list[str]) -> Config:
-    """Read the configuration on every rank; name the run folder after the file."""
-    with comm.raise_on_all_ranks():
-        config = load_config(path, assignments)
-        if config.run.dir is None:
-            run = config.run.model_copy(update={"dir": str(Path("runs") / path.stem)})
-            config = config.model_copy(update={"run": run})
-    return config

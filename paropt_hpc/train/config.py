@@ -102,7 +102,8 @@ class CheckpointConfig(Section):
 class EarlyStoppingConfig(Section):
     """When to end a run before its last epoch."""
 
-    metric: Literal["loss", "test_accuracy"] | None = None  # figure to watch; by default none
+    # figure to watch; by default none
+    metric: Literal["loss", "test_accuracy", "test_rmse", "test_r2"] | None = None
     patience: Positive = 5  # epochs without improvement
     min_delta: NotNegative = 0.0  # a smaller change is no improvement
     mode: Literal["min", "max"] | None = None  # which is better; by default as for `metric`

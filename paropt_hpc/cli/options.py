@@ -1,0 +1,19 @@
+"""Arguments and options that several commands take."""
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+__all__ = ["Assignments", "ConfigFile", "Resume"]
+
+ConfigFile = Annotated[
+    Path, typer.Argument(metavar="CONFIG", help="TOML file with the settings of the run.")
+]
+Assignments = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="KEY=VALUE", help="Change one setting, such as `run.seed=1`."),
+]
+Resume = Annotated[
+    bool, typer.Option("--resume", help="Resume from the newest checkpoint, if there is one.")
+]

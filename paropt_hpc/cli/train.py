@@ -1,0 +1,81 @@
+"""``paropt train``: train a model on a table, or as a file of settings says."""
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from paropt_hpc.cli import console
+from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
+from paropt_hpc.cluster import in_job, preflight
+from paropt_hpc.comm import Communicator, world
+from paropt_hpc.errors import (
+    install_hint,
+)
+from paropt_hpc.experiments import (
+    plot_training,
+)
+from paropt_hpc.train import Config, Summary, load_config, train
+
+__all__ = ["train_command"]
+
+Trace = Annotated[
+    Path | None,
+    typer.Option(
+        "--trace", metavar="FILE", help="Write a timeline of all ranks for chrome://tracing."
+    ),
+]
+
+
+def train_command(
+    config_file: ConfigFile,
+    assignments: Assignments = None,
+    resume: Resume = False,
+    trace: Trace = None,
+) -> None:
+    """Train the model of a configuration on all ranks that were started.
+
+    Results go to the run folder, `runs/NAME` by default: the model, the complete configuration,
+    the metrics of every epoch, and a summary.
+    """
+    with world() as comm:
+        assignments = [*(assignments or []), *(["run.resume=true"] if resume else [])]
+        if trace is not None:
+            assignments.append(f"run.trace={json.dumps(str(trace))}")
+        config = _shared_config(comm, config_file, assignments)
+        if in_job():
+            preflight(comm, Path(config.run.dir or "."))
+        with console.progress(comm.rank) as observer:
+            summary = train(config, comm, observer)
+        if comm.rank == 0:
+            console.summary(asdict(summary))
+            if plot_training(Path(str(config.run.dir))) is None:
+                console.line(f"no loss curve without matplotlib: {install_hint('matplotlib')}")
+            console.line(f"model and results in {config.run.dir}")
+            if trace is not None:
+                console.line(f"timeline in {trace}; open it in chrome://tracing or ui.perfetto.dev")
+            # In a run of a few seconds a slow rank is only noise.
+            slow = summary.straggler >= 0 and summary.wall_s > 10
+            if slow and not config.strategy.balances:
+                console.warning(_about_straggler(summary))
+
+
+def _about_straggler(summary: Summary) -> str:
+    return (
+        f"rank {summary.straggler} takes {summary.straggler_factor:.1f} times as long as the "
+        "others to compute a step, so they wait for it at every synchronisation; check its node "
+        "(clock, other jobs, pinning), or set strategy.name = 'parameter-server', which gives it "
+        "less work"
+    )
+
+
+def _shared_config(comm: Communicator, path: Path, assignments: list[str]) -> Config:
+    """Read the configuration on every rank; name the run folder after the file."""
+    with comm.raise_on_all_ranks():
+        config = load_config(path, assignments)
+        if config.run.dir is None:
+            run = config.run.model_copy(update={"dir": str(Path("runs") / path.stem)})
+            config = config.model_copy(update={"run": run})
+    return config

@@ -1,0 +1,48 @@
+"""Refuses data and models that cannot fit into memory, before they are allocated."""
+
+import math
+import os
+import resource
+from contextlib import suppress
+from pathlib import Path
+
+from paropt_hpc.errors import ConfigError
+
+__all__ = ["check_memory"]
+
+
+def check_memory(nbytes: float, what: str, remedy: str, ranks: int = 1) -> None:
+    """Check that each of `ranks` processes of this node can have `nbytes` for `what`; local.
+
+    Raises
+    ------
+    ConfigError
+        If that exceeds the memory of the node, of the job or container, or ``ulimit -v``.
+    """
+    node = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    limit = min(min(node, _cgroup_limit()) / ranks, _address_space())
+    if nbytes > limit:
+        each = f" on each of {ranks} ranks" if ranks > 1 else ""
+        raise ConfigError(
+            f"{what} needs about {nbytes / 1e9:,.1f} GB of memory{each}, but the limit here is "
+            f"{limit / 1e9:,.1f} GB; {remedy}"
+        )
+
+
+def _address_space() -> float:
+    allowed, _ = resource.getrlimit(resource.RLIMIT_AS)
+    return math.inf if allowed == resource.RLIM_INFINITY else allowed
+
+
+def _cgroup_limit() -> float:
+    """Return the lowest limit of the control groups of this process, as Slurm and Docker set it."""
+    files = {"": "/sys/fs/cgroup{}/memory.max"}
+    files["memory"] = "/sys/fs/cgroup/memory{}/memory.limit_in_bytes"  # version 1
+    limit = math.inf
+    with suppress(OSError):
+        for line in Path("/proc/self/cgroup").read_text().splitlines():
+            _, controller, group = line.split(":", 2)
+            for folder in (group, *Path(group).parents):
+                with suppress(KeyError, OSError, ValueError):  # "max" is no limit
+                    limit = min(limit, int(Path(files[controller].format(folder)).read_text()))
+    return limit
