@@ -1,4 +1,4 @@
-"""A small GPT on 4 ranks, on one of three device meshes.
+"""A small GPT learns the letters of English on 4 ranks, on one of three device meshes.
 
     mpiexec -n 4 python examples/layouts.py data-tensor [FOLDER]
 
@@ -7,6 +7,7 @@ With a folder it resumes the checkpoint in there, of whatever mesh, and saves an
 
 import sys
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import NamedTuple
 
 import torch
@@ -20,8 +21,10 @@ from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn.functional import cross_entropy, gelu, scaled_dot_product_attention
 
-WORDS, LENGTH, WIDTH, HEADS, BLOCKS = 17, 12, 32, 4, 4
+WORDS, LENGTH, WIDTH, HEADS, BLOCKS = 128, 12, 32, 4, 4  # a word is an ASCII character
 BATCH, MICROBATCHES = 16, 4
+# Python's language reference, as help() shows it.
+TEXT = torch.tensor(list(" ".join(" ".join(topics.values()).split()).encode("ascii", "ignore")))
 
 
 class Layout(NamedTuple):
@@ -90,10 +93,10 @@ def loss_of(output, target):
 
 
 def batch(step):
-    """Sentences in which every word follows from the one before."""
-    words = torch.randint(WORDS, (BATCH, 1), generator=torch.Generator().manual_seed(step))
-    for _ in range(LENGTH):
-        words = torch.cat([words, (3 * words[:, -1:] + 1) % WORDS], dim=1)
+    """Return pieces of the text, and the character that follows each place in them."""
+    generator = torch.Generator().manual_seed(step)
+    starts = torch.randint(len(TEXT) - LENGTH, (BATCH, 1), generator=generator)
+    words = TEXT[starts + torch.arange(LENGTH + 1)]
     return words[:, :-1], words[:, 1:]
 
 
@@ -170,7 +173,7 @@ def main(name, folder=None):
     if folder:
         dcp.save(trainer.state(), checkpoint_id=folder)
     if dist.get_rank() == 0:
-        print(f"{name}: loss {loss:.3f}")
+        print(f"{name}: loss {loss:.2f}")
     dist.destroy_process_group()
 
 

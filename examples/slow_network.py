@@ -1,25 +1,28 @@
 import torch
 import torch.distributed as dist
+from sklearn.datasets import load_digits
+from sklearn.model_selection import train_test_split
+from torch import nn
 
 from paropt_hpc.torch import PeriodicSync
 
 dist.init_process_group("paropt")
-torch.set_num_threads(1)
-torch.manual_seed(dist.get_rank())  # this rank's samples
-layers = [torch.nn.Linear(20, 256), torch.nn.ReLU(), torch.nn.Linear(256, 1)]
-model = torch.nn.Sequential(*layers)
-optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+torch.manual_seed(dist.get_rank())  # each rank draws other batches
+pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+x, x_test, y, y_test = train_test_split(pixels.float() / 16, labels, random_state=0)
+
+model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
 steps = 1000
-# In the place of DistributedDataParallel.
-sync = PeriodicSync(model, optimizer, total_steps=steps)
-for _ in range(steps):
-    x = torch.randn(64, 20)
+sync = PeriodicSync(model, optimizer, total_steps=steps)  # in place of DistributedDataParallel
+for batch in torch.randint(len(y), (steps, 32)):
     optimizer.zero_grad()
-    loss = torch.nn.functional.mse_loss(model(x), x[:, :3].sum(dim=1, keepdim=True))
-    loss.backward()
+    nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
     optimizer.step()
-    sync.step()  # sends a quarter of the model's changes, in the background
+    sync.step()  # changes travel while the next step computes
 sync.synchronize()  # before the model is evaluated or saved
+
 if dist.get_rank() == 0:
-    print(f"{dist.get_world_size()} ranks, loss {loss.item():.2f}")
+    accuracy = (model(x_test).argmax(1) == y_test).float().mean()
+    print(f"{dist.get_world_size()} ranks, {accuracy:.0%} of unseen digits read correctly")
 dist.destroy_process_group()

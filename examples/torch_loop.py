@@ -1,22 +1,26 @@
 import torch
+from sklearn.datasets import load_digits
+from sklearn.model_selection import train_test_split
+from torch import nn
 
 from paropt_hpc.comm import world
 from paropt_hpc.compress import TopK
 from paropt_hpc.train import AllReduce, Replica
 
 torch.set_num_threads(1)
+pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+x, x_test, y, y_test = train_test_split(pixels.float() / 16, labels, random_state=0)
+
 with world() as comm:
-    torch.manual_seed(comm.rank)  # this rank's samples
-    layers = [torch.nn.Linear(20, 256), torch.nn.ReLU(), torch.nn.Linear(256, 1)]
-    model = torch.nn.Sequential(*layers)
-    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+    torch.manual_seed(comm.rank)  # each rank draws other batches
+    model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
     replica = Replica(AllReduce(comm, exchange=TopK(0.1)), model.parameters())
-    for _ in range(300):
-        x = torch.randn(64, 20)
+    for batch in torch.randint(len(y), (600, 32)):
         optimizer.zero_grad()
-        loss = torch.nn.functional.mse_loss(model(x), x[:, :3].sum(dim=1, keepdim=True))
-        loss.backward()
+        nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
         if replica.step(p.grad for p in model.parameters()):  # a tenth is sent, the rest later
             optimizer.step()
     if comm.rank == 0:
-        print(f"{comm.size} ranks, loss {loss.item():.2f}")
+        accuracy = (model(x_test).argmax(1) == y_test).float().mean()
+        print(f"{comm.size} ranks, {accuracy:.0%} of unseen digits read correctly")

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from paropt_hpc.cli import console
+from paropt_hpc.errors import install_hint
 from paropt_hpc.experiments import plot_convergence, plot_evaluations
 from paropt_hpc.metaheuristics import Columns, Record, Status, importance
 from paropt_hpc.metaheuristics.config import SearchConfig
@@ -39,7 +40,7 @@ def show_results(summary: Mapping[str, Any], config: SearchConfig, folder: Path)
         if not config.algorithm.is_sampler:
             plot_convergence(folder)
     elif config.run.plots:
-        console.line("no plot without matplotlib: pip install 'paropt-hpc[plots]'")
+        console.line(f"no plot without matplotlib: {install_hint('matplotlib')}")
 
 
 def _all_equal(columns: Columns, records: list[Record]) -> bool:

@@ -36,7 +36,7 @@ def test_a_gpt_learns_to_write(start):
 def test_custom_training_loops_converge(start, name):
     done = start((EXAMPLES / name).read_text(), ranks=2)
     assert done.returncode == 0, done.stderr
-    assert float(re.fullmatch(r"2 ranks, loss (\d\.\d+)\n", done.stdout)[1]) < 0.1
+    assert int(re.match(r"2 ranks, (\d+)% of unseen digits", done.stdout)[1]) >= 95
 
 
 def test_a_model_in_the_training_engine(tmp_path, monkeypatch):
@@ -72,4 +72,4 @@ def test_layouts(start, tmp_path):
         done = start((EXAMPLES / "layouts.py").read_text(), ranks=4, arguments=arguments)
         assert done.returncode == 0, done.stderr
         losses.append(float(re.fullmatch(rf"{name}: loss (\d\.\d+)\n", done.stdout)[1]))
-    assert losses[1] < losses[0] < 2.8  # the logarithm of 17 words
+    assert losses[1] < losses[0] < 3.5  # that of random characters is 4.9
