@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
-import scale
+from scale import bench_scale as scale
 
 from paropt_hpc.comm.cost_model import CostModel, Shape
 from paropt_hpc.exchange import sparse_ranges

@@ -1,7 +1,6 @@
 """Arrays on a GPU: their `__cuda_array_interface__`, and their memory."""
 
 import gc
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -142,9 +141,8 @@ def test_missing_cuda_kernels_are_reported(monkeypatch):
 def test_the_benchmark_reports_a_missing_gpu():
     benchmarks = Path(__file__).parents[2] / "benchmarks"
     done = subprocess.run(
-        [sys.executable, "bench_cuda.py"],
+        [sys.executable, "kernels/bench_cuda.py"],
         cwd=benchmarks,
-        env={**os.environ, "PYTHONPATH": str(benchmarks)},
         capture_output=True,
         text=True,
         check=False,

@@ -9,7 +9,7 @@ from paropt_hpc.comm import Communicator
 
 pytestmark = pytest.mark.mpi
 
-FILE = Path(__file__).parents[2] / "benchmarks" / "step_memory.py"
+FILE = Path(__file__).parents[2] / "benchmarks" / "training" / "step_memory.py"
 spec = importlib.util.spec_from_file_location("step_memory", FILE)
 step_memory = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(step_memory)

@@ -1,6 +1,5 @@
 """The verdicts of the convergence benchmark follow from its measurements."""
 
-import sys
 from pathlib import Path
 
 import pytest
@@ -10,11 +9,9 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
 @pytest.fixture(scope="module")
 def bench():
-    sys.path.insert(0, str(BENCHMARKS))
-    try:
-        import bench_convergence
-    finally:
-        sys.path.remove(str(BENCHMARKS))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(BENCHMARKS)
+        from training import bench_convergence
     return bench_convergence
 
 

@@ -13,7 +13,7 @@ BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 MAKE = """
 import os, signal, subprocess, sys, time
 sys.path.insert(0, {folder!r})
-from network_namespaces import SlowNetwork
+from harness.network_namespaces import SlowNetwork
 
 def names():
     return subprocess.run(["ip", "netns", "list"], capture_output=True, text=True).stdout

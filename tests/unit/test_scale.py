@@ -1,7 +1,6 @@
 """Recorded times of a thousand simulated ranks, against the model that chooses an algorithm."""
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
@@ -12,12 +11,9 @@ RECORDED = BENCHMARKS / "results" / "scale.json"
 
 @pytest.fixture(scope="module")
 def agreement():
-    folder = str(BENCHMARKS / "scale")
-    sys.path.insert(0, folder)
-    try:
-        import agreement
-    finally:
-        sys.path.remove(folder)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.syspath_prepend(BENCHMARKS)
+        from scale import agreement
     return agreement
 
 

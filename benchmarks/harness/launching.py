@@ -1,0 +1,93 @@
+"""Start ranks for a benchmark: on this host, or on hosts with slow links."""
+
+import importlib
+import inspect
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from harness.network_namespaces import SlowNetwork, check_rights
+
+__all__ = ["bytes_sent", "launch", "mpiexec", "run_ranks"]
+
+Link = tuple[float, float]  # bits per second, and seconds of delay
+
+
+def mpiexec() -> Path:
+    """Return the launcher beside this Python, which must be MPICH's."""
+    beside = Path(sys.executable).parent / "mpiexec"
+    if not beside.exists() or not (beside.parent / "mpichversion").exists():
+        sys.exit(f"{beside} is missing or not MPICH's; use the Python of .venv-mpich")
+    return beside
+
+
+def run_ranks(
+    command: list[str],
+    ranks: int,
+    link: Link | None = None,
+    *,
+    per_host: int = 1,
+    emulated: bool = False,
+) -> None:
+    """Run a command as ranks of one thread; an `emulated` link is that of PAROPT_LINK."""
+    folders = [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]
+    variables = {"PYTHONPATH": os.pathsep.join(filter(None, folders)), "PYTHONSAFEPATH": "1"}
+    variables |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
+    if link and not emulated:
+        check_rights()
+        with SlowNetwork(ranks // per_host, *link) as network:
+            gloo = {"MASTER_ADDR": network.addresses[0], "MASTER_PORT": "29500"}
+            gloo["GLOO_SOCKET_IFNAME"] = "eth0"
+            network.mpiexec(mpiexec(), per_host, command, variables | gloo)
+        return
+    if link:
+        variables["PAROPT_LINK"] = f"{link[0] / 1e6:g}Mbit,{1e3 * link[1]:g}ms"
+    if ranks > len(os.sched_getaffinity(0)):  # a rank that waits must not keep a core busy
+        variables |= {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}
+    subprocess.run([mpiexec(), "-n", str(ranks), *command], env=os.environ | variables, check=True)
+
+
+def launch(
+    function: Callable[..., Any],
+    ranks: int,
+    link: Link | None = None,
+    *,
+    emulated: bool = False,
+    **arguments: Any,
+) -> Any:
+    """Call a function on the ranks of a PyTorch group, and return its result on rank 0."""
+    source = Path(inspect.getfile(function))
+    with tempfile.TemporaryDirectory() as folder:
+        call = Path(folder, "call.json")
+        module = f"{source.parent.name}.{source.stem}"
+        call.write_text(json.dumps([module, function.__name__, arguments]))
+        run_ranks([sys.executable, __file__, str(call)], ranks, link, emulated=emulated)
+        return json.loads(call.with_name("result.json").read_text())
+
+
+def bytes_sent() -> int:
+    """Return the bytes that this rank's host has sent over its link, with all headers."""
+    return int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
+
+
+def _serve(call: Path) -> None:
+    import torch
+    import torch.distributed as dist
+
+    module, name, arguments = json.loads(call.read_text())
+    dist.init_process_group("paropt")
+    torch.set_num_threads(1)
+    result = getattr(importlib.import_module(module), name)(**arguments)
+    if dist.get_rank() == 0:
+        call.with_name("result.json").write_text(json.dumps(result))
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    _serve(Path(sys.argv[1]))

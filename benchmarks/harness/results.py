@@ -1,0 +1,124 @@
+"""The files of results. Each names the commit, processor, cores, ranks and command behind it."""
+
+import argparse
+import functools
+import json
+import os
+import shlex
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from paropt_hpc.comm.launcher import launched_size
+from paropt_hpc.experiments.bench.machine import machine
+from paropt_hpc.runs import write_atomically
+
+__all__ = ["ROOT", "Result", "Runs", "options_parser", "provenance", "read", "write"]
+
+ROOT = Path(__file__).resolve().parents[2]
+Result = dict[str, Any]
+
+
+def options_parser(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with ``--json FILE``."""
+    _commit()  # as it is when the measurement begins
+    parser = argparse.ArgumentParser(
+        description=description, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--json", type=Path, help="write the result to this file")
+    return parser
+
+
+def read(name: str) -> Result:
+    """Return the stored result of a benchmark."""
+    return json.loads((ROOT / "benchmarks" / "results" / f"{name}.json").read_text("utf-8"))
+
+
+def write(
+    path: Path | None, result: Result, ranks: int | list[int] | None = None, *, adds: bool = False
+) -> None:
+    """Write a result with its provenance, if there is a path.
+
+    Parameters
+    ----------
+    ranks : int or list of int, optional
+        Ranks of the measured jobs; by default those of this process's job.
+    adds : bool
+        The result keeps figures of the file, whose provenance then stays under "earlier".
+    """
+    if path is None:
+        return
+    about: Result = {"provenance": provenance(ranks)}
+    if adds and path.exists():
+        old = json.loads(path.read_text("utf-8"))
+        about["earlier"] = [
+            one
+            for one in (*old.get("earlier", []), old["provenance"])
+            if one | {"load": 0} != about["provenance"] | {"load": 0}
+        ]
+    _store(path, result | about)
+
+
+def provenance(ranks: int | list[int] | None = None) -> Result:
+    """Return commit, machine, ranks and command of this process."""
+    return {
+        "commit": _commit(),
+        **machine(),
+        "ranks": ranks or launched_size(os.environ)[0],
+        "command": shlex.join(map(_portable, sys.argv)),
+    }
+
+
+class Runs:
+    """The runs of a long benchmark, each stored at once with its own provenance.
+
+    A case holds all settings of a run, so that changed settings are measured again. After a change
+    of the code, `again` replaces the runs of other commits.
+    """
+
+    def __init__(self, path: Path | None, *, again: bool = False) -> None:
+        self._path, self._again = path, again
+        self.runs: list[Result] = []
+        if path is not None and path.exists():
+            self.runs = json.loads(path.read_text("utf-8"))["runs"]
+
+    def get(self, case: Result, ranks: int, measure: Callable[[], Result]) -> Result:
+        """Return the run of a case; measure it unless it is stored."""
+        run = next((run for run in self.runs if case.items() <= run.items()), None)
+        if run and not (self._again and run["provenance"]["commit"] != _commit()):
+            return run
+        new = case | measure() | {"provenance": provenance(ranks)}
+        self.runs = [*(other for other in self.runs if other is not run), new]
+        if self._path is not None:
+            _store(self._path, {"runs": self.runs})
+        return new
+
+
+def _store(path: Path, result: Result) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    write_atomically(path, json.dumps(result, indent=1) + "\n")
+
+
+@functools.cache
+def _commit() -> str | None:
+    """Return the commit of the clone, marked if its code is edited; None outside a clone."""
+    git = ["git", "-C", str(ROOT)]
+    code = ["csrc", "paropt_hpc", "benchmarks", ":!benchmarks/results"]
+    try:
+        head, edited = (
+            subprocess.check_output([*git, *words], text=True, stderr=subprocess.DEVNULL).strip()
+            for words in (["rev-parse", "--short", "HEAD"], ["diff", "--stat", "HEAD", "--", *code])
+        )
+    except (OSError, subprocess.CalledProcessError):
+        return None
+    return f"{head}-dirty" if edited else head
+
+
+def _portable(word: str) -> str:
+    """Return a word of a command without the folders of this machine."""
+    path = Path(word)
+    if not path.is_absolute():
+        return word
+    return str(path.relative_to(ROOT)) if path.is_relative_to(ROOT) else f".../{path.name}"

@@ -1,0 +1,135 @@
+"""Time and loss of fine-tuning over a slow link: PeriodicSync, DDP, and one rank alone.
+
+    pip install transformers
+    sudo python benchmarks/slow_links/bench_finetuning.py --json FILE
+
+distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the sources of Python's
+standard library; a rank reads one window in a step. The learning rate of each method is halved or
+doubled until both neighbours are worse, on another part of the text than the reported one.
+PeriodicSync trains between two hosts. DDP would take hours there, so it trains without a link, and
+a step is timed over it. The default is sized for two hours on two cores.
+"""
+
+import argparse
+import math
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+
+import torch
+import torch.distributed as dist
+from harness.launching import launch
+from harness.results import write
+from slow_links.language_model import LENGTH, batch, library
+from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
+from torch.nn.parallel import DistributedDataParallel
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from paropt_hpc.torch import PeriodicSync
+
+NAME = "distilbert/distilgpt2"
+LINK = 1e8, 0.0
+WINDOWS = 16  # of each of the two parts of the text that measure the loss
+#: Ranks, link and first learning rate.
+METHODS = {
+    "PeriodicSync": (2, LINK, 4e-4),
+    "DDP": (2, None, 4e-4),
+    "one rank alone": (1, None, 2e-4),
+}
+
+
+def read() -> tuple[Tensor, Tensor, Tensor]:
+    """Return the tokens for training, for the choice of a rate, and for reported losses."""
+    text = library().decode(errors="replace")
+    tokenizer = AutoTokenizer.from_pretrained(NAME)
+    tokens = torch.tensor(tokenizer(text, verbose=False)["input_ids"])
+    return tokens.tensor_split([len(tokens) * percent // 100 for percent in (90, 95)])
+
+
+def loss_of(model: nn.Module, windows: tuple[Tensor, Tensor]) -> Tensor:
+    """Return the mean cross-entropy per token, in nats."""
+    scores = model(input_ids=windows[0], use_cache=False).logits
+    return cross_entropy(scores.flatten(0, 1), windows[1].flatten())
+
+
+@torch.no_grad()
+def measured(model: nn.Module, text: Tensor) -> float:
+    """Return the loss on windows from all over a text; each rank reads some of them."""
+    starts = (torch.arange(WINDOWS) * (len(text) // WINDOWS))[
+        dist.get_rank() :: dist.get_world_size()
+    ]
+    total = sum(loss_of(model, batch(text, start)) for start in starts.split(1))
+    dist.all_reduce(total)
+    return total.item() / WINDOWS
+
+
+def schedule(step: int, steps: int) -> float:
+    """Return the factor of the learning rate: a linear warm-up, then a cosine down to a tenth."""
+    return min(1, 8 * (step + 1) / steps) * (0.55 + 0.45 * math.cos(math.pi * step / steps))
+
+
+def train(method: str, lr: float, steps: int) -> dict[str, Any]:
+    """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
+    text, choose, report = read()
+    forward = model = AutoModelForCausalLM.from_pretrained(NAME, dtype=torch.float32)
+    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
+    rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: schedule(step, steps))
+    sync = PeriodicSync(model, optimizer) if method == "PeriodicSync" else None
+    if method == "DDP":
+        forward = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
+    torch.manual_seed(dist.get_rank())
+    dist.barrier()
+    began = time.perf_counter()
+    for start in torch.randint(len(text) - LENGTH, (steps, 1)):
+        loss_of(forward, batch(text, start)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        rates.step()
+        if sync:
+            sync.step()
+    if sync:
+        sync.synchronize()
+    seconds = time.perf_counter() - began
+    return {
+        "lr": lr,
+        "seconds": seconds,
+        "choose": measured(model, choose),
+        "loss": measured(model, report),
+    }
+
+
+def tuned(method: str, steps: int) -> list[dict[str, Any]]:
+    """Return the runs of a method, the best first."""
+    ranks, link, best = METHODS[method]
+    runs: dict[float, dict[str, Any]] = {}
+    while untried := [lr for lr in (best, best / 2, best * 2) if lr not in runs]:
+        runs[untried[0]] = launch(train, ranks, link, method=method, lr=untried[0], steps=steps)
+        best = min(runs, key=lambda lr: runs[lr]["choose"])
+    return sorted(runs.values(), key=lambda run: run["choose"])
+
+
+def main() -> None:
+    """Train with each method, and write the results."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--json", type=Path)
+    parser.add_argument("--steps", type=int, default=480)
+    options = parser.parse_args()
+    for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach only each other
+        kind.from_pretrained(NAME)
+    os.environ["HF_HUB_OFFLINE"] = "1"
+    still = launch(train, 2, LINK, method="DDP", lr=0, steps=1)
+    result = {"subject": "finetuning", "steps": options.steps, "first_loss": still["loss"]}
+    result |= {"ddp_step_s": still["seconds"], "runs": {}}
+    for method in METHODS:
+        result["runs"][method] = tuned(method, options.steps)
+        write(options.json, result)
+
+
+if __name__ == "__main__":
+    main()

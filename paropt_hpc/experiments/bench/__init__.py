@@ -1,0 +1,1 @@
+"""``paropt bench``, and the timing code that it shares with the scripts in ``benchmarks/``."""

@@ -1,0 +1,169 @@
+"""Time our code and its baselines in one run.
+
+The candidates of a case take turns: each is timed once, then each again, so that other load on
+the machine slows all of them alike. Inputs are rewritten before every timed call. Results are
+medians and minima; a ratio compares medians of the same run. If the machine's limit for the same
+bytes is known, every result is also given as a share of it.
+"""
+
+import statistics
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+
+__all__ = ["Call", "Row", "Seconds", "Timer", "hot", "time_text"]
+
+Call = Callable[[], object]
+
+
+class Seconds(float):
+    """The result of a candidate that has timed itself."""
+
+
+def hot(call: Call, times: int = 7) -> Callable[[], Seconds]:
+    """Return a call that times itself with data in the cache: the median of several in a row."""
+
+    def run() -> Seconds:
+        taken = []
+        for _ in range(times):
+            started = time.perf_counter()
+            call()
+            taken.append(time.perf_counter() - started)
+        return Seconds(statistics.median(taken))
+
+    return run
+
+
+@dataclass
+class Row:
+    """One candidate in one case."""
+
+    subject: str
+    case: str
+    candidate: str
+    baseline: bool  # not our code
+    median_s: float
+    min_s: float
+    bytes: int  # moved by the task at least, or the size of its input
+    share_of_bandwidth: float | None = None  # time of the limit / median_s; None without a limit
+    bits_per_index: float | None = None
+
+
+@dataclass
+class Timer:
+    """Time the cases of one subject, and collect their rows and ratios.
+
+    Parameters
+    ----------
+    subject : str
+        Name of the kernel, collective or program.
+    repeats : int
+        Timed calls of every candidate of a case.
+    synchronise : callable, optional
+        Called before every timed call: a barrier.
+    slowest : callable, optional
+        Takes this rank's seconds and returns those of the slowest rank; collective.
+    """
+
+    subject: str
+    repeats: int = 21
+    synchronise: Call = lambda: None
+    slowest: Callable[[float], float] = lambda seconds: seconds
+    rows: list[Row] = field(default_factory=list)
+    ratios: list[dict[str, object]] = field(default_factory=list)
+
+    def case(
+        self,
+        name: str,
+        ours: Mapping[str, Call],
+        baselines: Mapping[str, Call],
+        *,
+        moved: int,
+        limit_s: float | None = None,
+        limit: Call | None = None,
+        before: Call = lambda: None,
+        bits: Mapping[str, float] | None = None,
+    ) -> dict[str, Row]:
+        """Time all candidates of a case in turns.
+
+        Parameters
+        ----------
+        ours, baselines : mapping of str to callable
+            The candidates. The ratio compares the best of each side, by median. A candidate that
+            returns `Seconds` has timed itself, perhaps in another process.
+        moved : int
+            Bytes that the task must move.
+        limit_s : float, optional
+            Seconds that the machine needs at least for the same bytes.
+        limit : callable, optional
+            A call that takes as long, timed in turns with the candidates; replaces `limit_s`.
+        before : callable
+            Rewrites the inputs before every timed call; not timed.
+        bits : mapping of str to float, optional
+            Bits per index of candidates that encode.
+        """
+        floor = {"limit": limit} if limit is not None else {}
+        seconds = self._measure({**ours, **baselines, **floor}, before)
+        if floor:
+            limit_s = statistics.median(seconds.pop("limit"))
+        rows = {}
+        for candidate, times in seconds.items():
+            median = statistics.median(times)
+            rows[candidate] = Row(
+                subject=self.subject,
+                case=name,
+                candidate=candidate,
+                baseline=candidate in baselines,
+                median_s=median,
+                min_s=min(times),
+                bytes=moved,
+                share_of_bandwidth=limit_s / median if limit_s else None,
+                bits_per_index=(bits or {}).get(candidate),
+            )
+        self.rows += rows.values()
+        if ours and baselines:
+            self._compare(name, rows, ours, baselines)
+        return rows
+
+    def _measure(self, calls: Mapping[str, Call], before: Call) -> dict[str, list[float]]:
+        seconds: dict[str, list[float]] = {name: [] for name in calls}
+        for turn in range(self.repeats + 1):
+            for name, call in calls.items():
+                before()
+                self.synchronise()
+                started = time.perf_counter()
+                returned = call()
+                taken = time.perf_counter() - started
+                taken = self.slowest(returned if isinstance(returned, Seconds) else taken)
+                if turn:  # the first turn warms up
+                    seconds[name].append(taken)
+        return seconds
+
+    def _compare(
+        self,
+        name: str,
+        rows: Mapping[str, Row],
+        ours: Mapping[str, Call],
+        baselines: Mapping[str, Call],
+    ) -> None:
+        own = min((rows[c] for c in ours), key=lambda row: row.median_s)
+        self.add_ratio(name, own, min((rows[c] for c in baselines), key=lambda row: row.median_s))
+
+    def add_ratio(self, name: str, own: Row, baseline: Row) -> None:
+        """Add the ratio to a baseline, which need not be the best one of the case."""
+        self.ratios.append(
+            {
+                "case": name,
+                "ours": own.candidate,
+                "best_baseline": baseline.candidate,
+                "ratio": baseline.median_s / own.median_s,
+            }
+        )
+
+
+def time_text(seconds: float) -> str:
+    """Return a time with three digits and its unit."""
+    for unit, factor in (("s", 1), ("ms", 1e3)):
+        if seconds * factor >= 1:
+            return f"{seconds * factor:.3g} {unit}"
+    return f"{seconds * 1e6:.3g} us"
