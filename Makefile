@@ -57,12 +57,12 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
-        test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable bench convergence \
-        bench-gpu bench-search clean tools develop test-tools test-finetune test-torch-versions
+        test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
+        clean tools develop test-tools test-finetune test-torch-versions
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
-	@sed -n 's/^\([a-z-]*\):.*## /  \1 ## /p' Makefile | awk -F ' ## ' '{printf "%-22s %s\n", $$1, $$2}'
+	@sed -n 's/^\([a-z-]*\):.*## /  \1 ## /p' $(MAKEFILE_LIST) | awk -F ' ## ' '{printf "%-22s %s\n", $$1, $$2}'
 
 demo: build  ## train over an emulated slow link in three ways, and draw which one learns fastest
 	@$(BIN)/python examples/demo.py --mpiexec $(MPIEXEC)
@@ -139,7 +139,7 @@ KERNELS := $(wildcard csrc/base/*.cpp csrc/kernels/*.cpp)
 FUZZ_SECONDS ?= 60
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1
 
-test-slurm: build $(VENV)/.test-tools  ## start a Slurm cluster of two nodes on this machine, and submit jobs to it
+test-slurm: build $(VENV)/.test-tools  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
 	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python -m pytest -q -rs tests/slurm
 
 CHAOS_SECONDS ?= 3600
@@ -158,61 +158,7 @@ $(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(KERNELS) $(wildcard c
 	clang++ -std=c++17 -O1 -g1 -ffp-contract=off -Icsrc -fno-sanitize-recover=undefined \
 	  -fsanitize=fuzzer,address,undefined $< $(KERNELS) -o $@
 
-# The codecs need another version of NumPy, hence a separate environment.
-CODEC_BASELINES := pyfastpfor pcodec pyroaring blosc2 zstandard numpy
-bench: export PYTHONPATH = $(CURDIR)/benchmarks
-bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and collectives against baselines, write docs/performance.md
-	@for subject in topk quantize index_codec; do \
-	  $(BIN)/python benchmarks/bench_$$subject.py --json benchmarks/results/$$subject.json \
-	    $$([ $$subject = index_codec ] && echo --baselines $(VENV)/codecs/bin/python) || exit 1; \
-	done
-	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/bench_sparse_allreduce.py \
-	  --json benchmarks/results/sparse_allreduce.json
-	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/bench_evaluators.py --repeats 7 \
-	  --json benchmarks/results/evaluators.json
-	@$(BIN)/python benchmarks/bench_allreduce.py --rounds 3 --repeats 15 --gloo $(VENV) \
-	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
-	  --json benchmarks/results/allreduce.json
-	@for n in 4 8; do \
-	  $(BIN)/python benchmarks/bench_allreduce.py --ranks $$n --rounds 1 --repeats 5 \
-	    $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
-	    --json benchmarks/results/allreduce_$$n.json || exit 1; \
-	done
-	@$(BIN)/python benchmarks/bench_step.py --rounds 3 --steps 300 --mpiexec $(MPIEXEC) \
-	  --torch $(VENV) --json benchmarks/results/step.json
-	@$(BIN)/python benchmarks/report.py
-
-convergence: export PYTHONPATH = $(CURDIR)/benchmarks
-convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, write docs/convergence.md
-	@$(BIN)/python benchmarks/bench_convergence.py $(if $(DATA),--data $(DATA))
-
-# One target for everything, since a GPU may be available for an hour only; it prints a table last.
-bench-gpu: export PYTHONPATH = $(CURDIR)/benchmarks
-bench-gpu: export PAROPT_BUILD_CUDA = 1
-bench-gpu: build $(VENV)/.test-tools  ## build, test and measure the CUDA kernels on this machine's GPU
-	@$(BIN)/python -c 'import sys; from paropt_hpc.kernels import device; sys.exit(device.why_none() or 0)'
-	@$(INSTALL) 'cupy-cuda13x>=13' cuda-cccl torch nvidia-nvcomp-cu13 || echo "not all baselines can be installed"
-	@$(shell command -v compute-sanitizer >/dev/null && echo compute-sanitizer --error-exitcode 9) \
-	  $(BIN)/python -m pytest -q -k gpu tests/cuda tests/unit/train/test_gpu.py
-	@$(BIN)/python benchmarks/bench_cuda.py --json benchmarks/results/cuda.json
-
-# Optimisers of other packages, in a separate environment.
-SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo cma coco-experiment
-SEARCH       := $(VENV)/search/bin/python
-bench-search: export PYTHONPATH = $(CURDIR)/benchmarks
-bench-search: build $(VENV)/.torch $(VENV)/.search-baselines  ## compare metaheuristics with baselines: speed, quality, BBOB
-	@$(BIN)/python benchmarks/bench_metaheuristics.py --baselines $(SEARCH) --repeats 3 \
-	  --json benchmarks/results/metaheuristics.json
-	@$(BIN)/python benchmarks/bench_metaheuristics.py --baselines $(SEARCH) --quality 15 \
-	  --json benchmarks/results/metaheuristics_quality.json
-	@$(BIN)/python benchmarks/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
-	@$(BIN)/python benchmarks/bench_search_memory.py --json benchmarks/results/search_memory.json
-	@$(BIN)/python benchmarks/report.py
-
-$(VENV)/.search-baselines: $(VENV)/.created
-	@$(PYTHON) -m venv $(VENV)/search
-	@$(SEARCH) -m pip --quiet install $(SEARCH_BASELINES)
-	@touch $@
+include benchmarks/Makefile.inc
 
 $(VENV)/.torch: $(VENV)/.test-tools
 	@echo "installing PyTorch"
@@ -224,12 +170,6 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 	@$(call requirements,extra["finetune"] + extra["accelerate"] + extra["lightning"]) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
 	@$(INSTALL) -r $@.txt
-	@touch $@
-
-$(VENV)/.bench-baselines: $(VENV)/.torch
-	@$(INSTALL) 'matplotlib>=3.8'
-	@$(PYTHON) -m venv $(VENV)/codecs
-	@$(VENV)/codecs/bin/python -m pip --quiet install $(CODEC_BASELINES)
 	@touch $@
 
 sanitize: $(VENV)/.test-tools  ## run the kernel tests under AddressSanitizer and UBSan
