@@ -9,19 +9,18 @@ from typing import NamedTuple
 
 from paropt_hpc import CORES, __version__
 from paropt_hpc.comm import Communicator, gpu_mpi, native
-from paropt_hpc.errors import ConfigError, ParoptError
+from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.backend import import_extension
 
 __all__ = ["Fact", "describe"]
 
-# Rebuilds the extension modules; in a clone a dot stands for the package.
-REINSTALL = "pip install --force-reinstall --no-deps --no-cache-dir paropt-hpc (in a clone: .)"
+REINSTALL = install_hint()  # rebuilds the extension modules
 
-# Optional packages: the extra that installs each, and its purpose.
+# Optional packages: the name under which pip finds each, and its purpose.
 OPTIONAL = {
-    "scikit-learn": ("data", "the digits data set"),
-    "cupy": ("cuda", "training on the GPU"),
+    "scikit-learn": ("scikit-learn", "the digits data set"),
+    "cupy": ("cupy-cuda13x", "training on the GPU"),
 }
 # Other names under which a package is installed.
 _WHEELS = {"cupy": ("cupy-cuda13x", "cupy-cuda12x", "cupy-cuda11x")}
@@ -100,8 +99,8 @@ def _mpi_library() -> Fact:
             "MPI library",
             f"none can be loaded ({reason})",
             False,
-            "pip install mpich, or load your cluster's MPI module and: "
-            "pip install --no-binary=mpi4py --force-reinstall mpi4py",
+            f"{install_hint('mpich')}, or load your cluster's MPI module and: "
+            + install_hint("--no-binary=mpi4py", "--force-reinstall", "mpi4py"),
         )
     return Fact("MPI library", f"{native.library()}, mpi4py {version('mpi4py')}")
 
@@ -171,8 +170,8 @@ def _optional(name: str) -> Fact:
     for wheel in (name, *_WHEELS.get(name, ())):
         with suppress(PackageNotFoundError):
             return Fact(name, version(wheel))
-    extra, purpose = OPTIONAL[name]
-    remedy = f"for {purpose}: pip install 'paropt-hpc[{extra}]'"
+    package, purpose = OPTIONAL[name]
+    remedy = f"for {purpose}: {install_hint(package)}"
     return Fact(name, "not installed", False, remedy)
 
 

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from paropt_hpc.errors import ConfigError, ParoptError
+from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.metaheuristics import Record
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import add_records, study_of
@@ -27,7 +27,7 @@ def show_dashboard(folder: Path, host: str = "127.0.0.1", port: int = 8080) -> N
         import optuna
         import optuna_dashboard
     except ImportError:
-        raise ConfigError("there is no dashboard: pip install 'paropt-hpc[search]'") from None
+        raise ConfigError(f"there is no dashboard: {install_hint('optuna-dashboard')}") from None
     columns, records = read_evaluations(folder)
     storage = optuna.storages.InMemoryStorage()
     study = study_of(records, columns, storage=storage, study_name=folder.resolve().name)

@@ -51,7 +51,7 @@ def default_algorithm(
                 return {"name": "catcma"}, f"{few}, and categories"
             explore = max(10, round(_EXPLORE * budget))
             return {"name": "tpe-cmaes", "explore": explore}, few
-        missing = f" ({few}: better algorithms for that need pip install optuna cmaes)"
+        missing = f" ({few}: better algorithms for that need {install_hint('optuna', 'cmaes')})"
     if not real:
         return {"name": "ga", **size}, f"there are categories{missing}"
     if dimension > _MANY:

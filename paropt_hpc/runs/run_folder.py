@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from paropt_hpc._deprecation import compat, warn
-from paropt_hpc.errors import ConfigError, UsedFolderError
+from paropt_hpc.errors import ConfigError, UsedFolderError, install_hint
 from paropt_hpc.runs.checkpoint import check_manifests, flatten
 from paropt_hpc.runs.files import append, replacing, write_atomically
 from paropt_hpc.runs.folder_lock import FolderLock
@@ -150,7 +150,7 @@ def _event_writer(path: Path) -> Any:
         from tensorboardX import SummaryWriter
     except ImportError:
         raise ConfigError(
-            "run.tensorboard = true needs tensorboardX; pip install 'paropt-hpc[tensorboard]', "
+            f"run.tensorboard = true needs tensorboardX; {install_hint('tensorboardX')}, "
             "or set it to false: metrics.jsonl holds the same"
         ) from None
     return SummaryWriter(str(path))

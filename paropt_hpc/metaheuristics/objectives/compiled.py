@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import old_arguments, old_members
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.backend import implementation
 
 __all__ = ["Compiled"]
@@ -101,9 +101,7 @@ def _compiled(function: Callable[[Rows], float]) -> tuple[Callable[[Rows], Any],
     try:
         numba: Any = importlib.import_module("numba")
     except ImportError:
-        raise ConfigError(
-            "a compiled objective needs numba: pip install 'paropt-hpc[numba]'"
-        ) from None
+        raise ConfigError(f"a compiled objective needs numba: {install_hint('numba')}") from None
     jitted = function if hasattr(function, "py_func") else numba.njit(function)
 
     @numba.cfunc(numba.float64(numba.types.CPointer(numba.float64), numba.int64))

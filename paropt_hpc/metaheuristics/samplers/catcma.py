@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.record import Record, best_of
@@ -64,7 +64,7 @@ class CatCMA(Sampler):
         try:
             from cmaes import CatCMAwM
         except ImportError:
-            raise ConfigError("'catcma' needs cmaes: pip install 'paropt-hpc[search]'") from None
+            raise ConfigError(f"'catcma' needs cmaes: {install_hint('cmaes')}") from None
         unit = [[0.0, 1.0]] * len(self._real)
         values = [np.linspace(0, 1, self._count(i)).tolist() for i in self._whole]
         choices = [self._count(i) for i in self._discrete]

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
@@ -41,7 +41,7 @@ def _optuna() -> ModuleType:
     try:
         import optuna
     except ImportError:
-        raise ConfigError("this search needs Optuna: pip install 'paropt-hpc[search]'") from None
+        raise ConfigError(f"this search needs Optuna: {install_hint('optuna')}") from None
     optuna.logging.set_verbosity(optuna.logging.WARNING)
     return optuna
 
@@ -245,7 +245,7 @@ class GaussianProcess(OptunaSampler):
 
     def _new_sampler(self, **options: Any) -> Any:
         if importlib.util.find_spec("torch") is None:
-            raise ConfigError("'gp' needs torch: pip install torch; or use 'tpe'")
+            raise ConfigError(f"'gp' needs torch: {install_hint('torch')}; or use 'tpe'")
         return self._optuna.samplers.GPSampler(**options)
 
     def tell(self, record: Record) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.catcma import comparable
@@ -83,7 +83,7 @@ class Refining(Parzen):
         try:
             from cmaes import CMA
         except ImportError:
-            raise ConfigError("'tpe-cmaes' needs cmaes: pip install 'paropt-hpc[search]'") from None
+            raise ConfigError(f"'tpe-cmaes' needs cmaes: {install_hint('cmaes')}") from None
         bounds = np.array([[0.0, 1.0]] * len(start))
         return CMA(start, self.sigma, bounds=bounds, population_size=self.population)
 

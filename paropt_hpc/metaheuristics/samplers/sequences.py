@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
@@ -56,7 +56,9 @@ class Sobol(_Sequence):
         try:
             from scipy.stats import qmc
         except ImportError:
-            raise ConfigError("'sobol' needs SciPy: pip install scipy; or use 'random'") from None
+            raise ConfigError(
+                f"'sobol' needs SciPy: {install_hint('scipy')}; or use 'random'"
+            ) from None
         return qmc.Sobol(self.space.dimension, rng=self.seed)
 
     def suggest(self, number: int) -> Rows:
