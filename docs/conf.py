@@ -23,11 +23,11 @@ extensions = [
     "sphinx.ext.mathjax",
     "numpydoc",
     "myst_parser",
-    "sphinx_design",
 ]
 myst_enable_extensions = ["colon_fence"]
 myst_heading_anchors = 3
 autodoc_typehints = "none"  # numpydoc's sections give types with shapes
+autodoc_default_options = {"members": True}  # of a module: its __all__, which is what is public
 autodoc_member_order = "bysource"
 numpydoc_show_class_members = False
 html_theme = "furo"

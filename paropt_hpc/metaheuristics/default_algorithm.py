@@ -7,6 +7,8 @@ from collections.abc import Set
 from importlib.util import find_spec
 from typing import Any
 
+from paropt_hpc.errors import install_hint
+
 __all__ = ["default_algorithm"]
 
 _FEW = 500  # evaluations, for which a model of the objective pays

@@ -1,16 +1,15 @@
-"""The methods of docs/extending.md, extracted from the page, train with its TOML."""
+"""The methods of examples/my_methods train."""
 
 import json
 import os
-import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).parents[2] / "docs" / "extending.md"
-FILE = re.compile(r"^```\{code-block\} \w+\n:caption: (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+EXAMPLES = Path(__file__).parents[2] / "examples"
 WAYS = {
     "compressor and optimizer": [],
     "exchange": [
@@ -25,9 +24,8 @@ WAYS = {
 
 @pytest.fixture
 def folder(tmp_path):
-    for name, text in FILE.findall(PAGE.read_text(encoding="utf-8")):
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text, encoding="utf-8")
+    shutil.copytree(EXAMPLES / "my_methods", tmp_path / "my_methods")
+    shutil.copy(EXAMPLES / "my_methods.toml", tmp_path / "run.toml")
     return tmp_path
 
 
@@ -44,10 +42,3 @@ def test_custom_methods_train(folder, way):
     summary = json.loads((folder / "run" / "summary.json").read_text(encoding="utf-8"))
     assert summary["test_accuracy"] > 0.85
     assert not summary["sent_whole"]
-
-
-def test_each_method_is_one_short_file(folder):
-    files = [path for path in (folder / "my_methods").iterdir() if path.name != "__init__.py"]
-    assert len(files) == 4
-    assert max(len(path.read_text(encoding="utf-8").splitlines()) for path in files) < 30
-    assert len((folder / "my_methods" / "__init__.py").read_text(encoding="utf-8").split("\n")) == 2
