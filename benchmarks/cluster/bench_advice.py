@@ -5,8 +5,6 @@
 Creates hosts from network namespaces, with links of a given rate, measures model and network there
 as ``paropt advise`` does, and trains with the settings of every way that the advisor lists. Marks
 predictions that are more than 25 % off, and prints whether the advised way is the fastest one.
-With ``--json`` the rows replace those of the same hosts and rate in the file, and docs/advice.md is
-written from it.
 """
 
 import argparse
@@ -19,43 +17,25 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
+from harness.launching import mpiexec
 from harness.network_namespaces import SlowNetwork, check_rights
+from harness.results import write
+from harness.trainings import read_epochs, training_command, training_config
 from rich.console import Console
 from rich.table import Table
-from slow_network import mpiexec, read_epochs, training_command, training_config
 
 LIMIT = 0.25  # of the measured time
 # Mbit/s to hidden units: gradients must be so long that the link limits the speed, not the cores,
 # which all ranks share.
 WIDTHS = {100: 128, 1000: 512}
 BATCH = 12  # divisible by 2 and 4 ranks, and by the 1 and 3 workers of a parameter server
-PAGE = Path(__file__).parents[1] / "docs" / "advice.md"
-PAGE_TEXT = """# How well the advice predicts
-
-```console
-$ paropt advise examples/digits_dense.toml --network 100Mbit --nodes 4
-...
-Top-k 1%: ... times as fast as the dense all-reduce
-  --set compress.method="topk"
-  --set compress.density=0.01
-```
-
-Trainings on emulated hosts have tested such predictions. Of {count} predicted times of a batch,
-{near} are within {limit:.0%} of the measured one. The advised strategy was the fastest that
-converges like a serial run on {right} of {networks} networks. Predicted time, divided by the
-measured one:
-
-{table}
-
-There is one rank on each host. `benchmarks/cluster/bench_advice.py` measures this again.
-"""
 Row = dict[str, object]
 
 
 def main() -> None:
     """Predict, train, compare."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--hosts", type=int, nargs="+", default=[2, 4], help="one rank on each")
+    parser.add_argument("--hosts", type=int, nargs="+", default=[2], help="one rank on each")
     parser.add_argument(
         "--rate", type=int, nargs="+", choices=WIDTHS, default=list(WIDTHS), help="Mbit/s"
     )
@@ -67,12 +47,13 @@ def main() -> None:
         predict(*map(Path, options.predict))
         return
     check_rights()
+    found: list[Row] = []
     for hosts in options.hosts:
         for rate in options.rate:
             rows = compare(options, hosts, rate)
             print_table(rows, f"{hosts} hosts, {rate:g} Mbit/s")
-            if options.json is not None:
-                keep(options.json, rows)
+            found += rows
+    write(options.json, {"subject": "advice", "rows": found}, options.hosts)
 
 
 def compare(options: argparse.Namespace, hosts: int, rate: float) -> list[Row]:
@@ -156,40 +137,6 @@ def verdicts(rows: list[Row]) -> list[str]:
         f"Advised: {chosen['way']}, {slower}the fastest way that converges like a serial run.",
         f"Predicted in the wrong order, by more than {LIMIT:.0%}: {', '.join(turned) or 'none'}.",
     ]
-
-
-def keep(path: Path, rows: list[Row]) -> None:
-    """Write the rows to the file, replacing those of the same hosts and rate, and the page."""
-    known = json.loads(path.read_text())["rows"] if path.exists() else []
-    same = (rows[0]["hosts"], rows[0]["rate_mbit"])
-    others = [row for row in known if (row["hosts"], row["rate_mbit"]) != same]
-    merged = sorted([*others, *rows], key=lambda row: (row["hosts"], row["rate_mbit"]))
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(json.dumps({"subject": "advice", "rows": merged}, indent=1) + "\n")
-    PAGE.write_text(page(merged))
-
-
-def page(rows: list[Row]) -> str:
-    """Return how near the predictions are, as Markdown."""
-    networks: dict[str, list[Row]] = {}
-    for row in rows:
-        networks.setdefault(f"{row['hosts']} hosts, {row['rate_mbit']:g} Mbit/s", []).append(row)
-    ratios = {
-        (row["way"], name): row["predicted"] / row["measured"]
-        for name, part in networks.items()
-        for row in part
-    }
-    lines = [f"| | {' | '.join(networks)} |", f"|---|{'---:|' * len(networks)}"]
-    for way in dict.fromkeys(way for way, _ in ratios):
-        lines.append(f"| {way} | {' | '.join(f'{ratios[way, name]:.2f}' for name in networks)} |")
-    return PAGE_TEXT.format(
-        count=len(ratios),
-        near=sum(abs(ratio - 1) <= LIMIT for ratio in ratios.values()),
-        limit=LIMIT,
-        right=sum("slower than" not in verdicts(part)[0] for part in networks.values()),
-        networks=len(networks),
-        table="\n".join(lines),
-    )
 
 
 if __name__ == "__main__":

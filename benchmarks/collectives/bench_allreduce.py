@@ -1,6 +1,6 @@
 """All-reduce inside a node against MPI libraries and gloo, at their default and tuned settings.
 
-    python benchmarks/collectives/bench_allreduce.py --mpi .venv-mpich --mpi .venv-openmpi --json FILE
+    python benchmarks/collectives/bench_allreduce.py --mpi .venv-mpich --mpi .venv-openmpi
     python benchmarks/collectives/bench_allreduce.py --mpi .venv-mpich --gloo VENV_WITH_TORCH
     python benchmarks/collectives/bench_allreduce.py --mpi .venv-mpich --ranks 4 --rounds 1
 

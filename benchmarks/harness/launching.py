@@ -13,7 +13,7 @@ from typing import Any
 
 from harness.network_namespaces import SlowNetwork, check_rights
 
-__all__ = ["bytes_sent", "launch", "mpiexec", "run_ranks"]
+__all__ = ["bytes_sent", "launch", "mpiexec", "run_ranks", "slowest"]
 
 Link = tuple[float, float]  # bits per second, and seconds of delay
 
@@ -45,6 +45,7 @@ def run_ranks(
             gloo["GLOO_SOCKET_IFNAME"] = "eth0"
             network.mpiexec(mpiexec(), per_host, command, variables | gloo)
         return
+    variables["GLOO_SOCKET_IFNAME"] = "lo"
     if link:
         variables["PAROPT_LINK"] = f"{link[0] / 1e6:g}Mbit,{1e3 * link[1]:g}ms"
     if ranks > len(os.sched_getaffinity(0)):  # a rank that waits must not keep a core busy
@@ -73,6 +74,13 @@ def launch(
 def bytes_sent() -> int:
     """Return the bytes that this rank's host has sent over its link, with all headers."""
     return int(Path("/sys/class/net/eth0/statistics/tx_bytes").read_text())
+
+
+def slowest(seconds: float) -> float:
+    """Return the largest seconds of any rank; collective."""
+    from mpi4py import MPI
+
+    return MPI.COMM_WORLD.allreduce(seconds, MPI.MAX)
 
 
 def _serve(call: Path) -> None:

@@ -15,7 +15,7 @@ from paropt_hpc.comm.launcher import launched_size
 from paropt_hpc.experiments.bench.machine import machine
 from paropt_hpc.runs import write_atomically
 
-__all__ = ["ROOT", "Result", "Runs", "options_parser", "provenance", "read", "write"]
+__all__ = ["ROOT", "Result", "Runs", "options_parser", "provenance", "read", "runs_parser", "write"]
 
 ROOT = Path(__file__).resolve().parents[2]
 Result = dict[str, Any]
@@ -28,6 +28,13 @@ def options_parser(description: str | None) -> argparse.ArgumentParser:
         description=description, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--json", type=Path, help="write the result to this file")
+    return parser
+
+
+def runs_parser(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with ``--json FILE`` and ``--again``, for `Runs`."""
+    parser = options_parser(description)
+    parser.add_argument("--again", action="store_true", help="replace runs of other commits")
     return parser
 
 
@@ -74,8 +81,8 @@ def provenance(ranks: int | list[int] | None = None) -> Result:
 class Runs:
     """The runs of a long benchmark, each stored at once with its own provenance.
 
-    A case holds all settings of a run, so that changed settings are measured again. After a change
-    of the code, `again` replaces the runs of other commits.
+    A stored case is not repeated. After a change of code or method, `again` replaces the runs of
+    other commits.
     """
 
     def __init__(self, path: Path | None, *, again: bool = False) -> None:
@@ -89,7 +96,9 @@ class Runs:
         run = next((run for run in self.runs if case.items() <= run.items()), None)
         if run and not (self._again and run["provenance"]["commit"] != _commit()):
             return run
-        new = case | measure() | {"provenance": provenance(ranks)}
+        new = case | measure()
+        print(new, flush=True)
+        new["provenance"] = provenance(ranks)
         self.runs = [*(other for other in self.runs if other is not run), new]
         if self._path is not None:
             _store(self._path, {"runs": self.runs})

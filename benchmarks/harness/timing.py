@@ -60,7 +60,7 @@ class Bench(Timer):
         return {"subject": self.subject, "rows": rows, "ratios": self.ratios, **self.extra}
 
     def finish(self, options: argparse.Namespace, ranks: int | None = None) -> None:
-        """Write the file that ``--json`` names; `ranks` are those of jobs that the script starts."""
+        """Write the file that ``--json`` names; `ranks` are those of the script's jobs."""
         if not self.quiet:
             write(options.json, self.result(), ranks)
 

@@ -23,6 +23,7 @@ from paropt_hpc.kernels.index_codec import Codec
 Call = Callable[[], object]
 _native = backend.native_module()
 N = 10_000_000
+REFERENCE = "simdbinarypacking"  # the fastest baseline in most cases
 CLUSTERED = {"layers": [0.2, 0.0005, 0.02, 0.002], "ends": [0.08, 0, 0, 0.08]}
 
 
@@ -73,11 +74,29 @@ def uniform(bench: Bench, python: str | None, density: float) -> None:
                 calls[name] = worker.call(f"{name} {verb}")
         bits |= theirs | {"numpy packbits": N / x.size}
         for verb, ours in (("encode", encoders), ("decode", decoders)):
-            bench.case(f"{verb}, {density:.1%}", ours, baselines[verb], moved=4 * x.size, bits=bits)
+            case = f"{verb}, {density:.1%}"
+            rows = bench.case(case, ours, baselines[verb], moved=4 * x.size, bits=bits)
+            if REFERENCE in rows:
+                bench.ratios.pop()  # that of our fastest codec, whatever its size
+                compare(bench, case, rows)
         if worker:
             worker.close()
     entropy = -(density * np.log2(density) + (1 - density) * np.log2(1 - density)) / density
     print(f"  entropy: {entropy:.2f} bits per index\n")
+
+
+def compare(bench: Bench, case: str, rows: dict[str, Row]) -> None:
+    """Compare the best baseline with Rice, and with our fastest codec as small as REFERENCE."""
+    ordered = sorted(rows.values(), key=lambda row: row.median_s)
+    baseline = next(row for row in ordered if row.baseline)
+    most = rows[REFERENCE].bits_per_index
+    small = next(row for row in ordered if not row.baseline and row.bits_per_index <= most)
+    for name, own in ((case, small), (f"{case}, Rice", rows["rice"])):
+        bench.add_ratio(name, own, baseline)
+        bench.note(
+            f"{name}: {own.candidate} in {own.bits_per_index:.2f} bits ({REFERENCE}: {most:.2f}), "
+            f"{baseline.median_s / own.median_s:.2f} x {baseline.candidate}"
+        )
 
 
 def scatter(bench: Bench) -> None:

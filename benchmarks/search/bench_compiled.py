@@ -21,7 +21,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
 import numpy as np
-from harness.timing import Bench, arguments
+from harness.timing import Bench, arguments, time_text
 
 from paropt_hpc.metaheuristics import Compiled, Real, Space, make
 
@@ -103,7 +103,7 @@ def main() -> None:
                 bench.note(
                     f"{family}, {on}: best values after {OUR_GENERATIONS.get(name, GENERATIONS)} "
                     f"generations of ours and {GENERATIONS} of pagmo: {said}; the evaluations of "
-                    f"{GENERATIONS} alone take {harness.time_text(alone)}; the goal is {goal} "
+                    f"{GENERATIONS} alone take {time_text(alone)}; the goal is {goal} "
                     "times as fast."
                 )
     bench.finish(options)

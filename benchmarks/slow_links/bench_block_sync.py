@@ -6,7 +6,6 @@ Two ranks of one thread. A round, a copy of the parameters and the baseline take
 need root, and Debian's vde-switch and vde-wirefilter for their delay.
 """
 
-import argparse
 import re
 import sys
 import tempfile
@@ -21,7 +20,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from harness.launching import launch
-from harness.results import write
+from harness.results import options_parser, write
 from torch import Tensor, nn
 
 from paropt_hpc.kernels.block_sync import BLOCK
@@ -138,8 +137,7 @@ def steps(millions: int) -> dict[str, float]:
 
 def main() -> None:
     """Measure, print and write."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path)
+    parser = options_parser(__doc__)
     parser.add_argument("--millions", type=int, default=124, help="of parameters")
     parser.add_argument("--repeats", type=int, default=7, help="of a round")
     parser.add_argument("--turns", type=int, default=3, help="of steps without and with the link")
@@ -149,7 +147,8 @@ def main() -> None:
     result |= launch(cost, 2, repeats=options.repeats, **size)
     for name, link in options.turns * [("without_link", None), ("with_link", LINK)]:
         result[name].append(launch(steps, 2, link, **size))
-    write(options.json, result)
+    print(result)
+    write(options.json, result, ranks=2)
 
 
 if __name__ == "__main__":

@@ -7,14 +7,16 @@ distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the 
 standard library; a rank reads one window in a step. The learning rate of each method is halved or
 doubled until both neighbours are worse, on another part of the text than the reported one.
 PeriodicSync trains between two hosts. DDP would take hours there, so it trains without a link, and
-a step is timed over it. The default is sized for two hours on two cores.
+a step is timed over it. The default is sized for two hours on two cores. The runs of each method
+are saved at once, and the next call skips them.
 """
 
-import argparse
+import gc
 import math
 import os
 import sys
 import time
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +26,8 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from harness.launching import launch
-from harness.results import write
+from harness.results import Runs, runs_parser
+from slow_links.curves import search_rate
 from slow_links.language_model import LENGTH, batch, library
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -44,10 +47,11 @@ METHODS = {
 }
 
 
-def read() -> tuple[Tensor, Tensor, Tensor]:
+@cache
+def read(name: str) -> tuple[Tensor, Tensor, Tensor]:
     """Return the tokens for training, for the choice of a rate, and for reported losses."""
     text = library().decode(errors="replace")
-    tokenizer = AutoTokenizer.from_pretrained(NAME)
+    tokenizer = AutoTokenizer.from_pretrained(name)
     tokens = torch.tensor(tokenizer(text, verbose=False)["input_ids"])
     return tokens.tensor_split([len(tokens) * percent // 100 for percent in (90, 95)])
 
@@ -74,10 +78,11 @@ def schedule(step: int, steps: int) -> float:
     return min(1, 8 * (step + 1) / steps) * (0.55 + 0.45 * math.cos(math.pi * step / steps))
 
 
-def train(method: str, lr: float, steps: int) -> dict[str, Any]:
+def train(lr: float, method: str, name: str, steps: int) -> dict[str, Any]:
     """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
-    text, choose, report = read()
-    forward = model = AutoModelForCausalLM.from_pretrained(NAME, dtype=torch.float32)
+    gc.collect()  # the model of the last rate
+    text, choose, report = read(name)
+    forward = model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
     rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: schedule(step, steps))
     sync = PeriodicSync(model, optimizer) if method == "PeriodicSync" else None
@@ -104,31 +109,27 @@ def train(method: str, lr: float, steps: int) -> dict[str, Any]:
     }
 
 
-def tuned(method: str, steps: int) -> list[dict[str, Any]]:
-    """Return the runs of a method, the best first."""
-    ranks, link, best = METHODS[method]
-    runs: dict[float, dict[str, Any]] = {}
-    while untried := [lr for lr in (best, best / 2, best * 2) if lr not in runs]:
-        runs[untried[0]] = launch(train, ranks, link, method=method, lr=untried[0], steps=steps)
-        best = min(runs, key=lambda lr: runs[lr]["choose"])
-    return sorted(runs.values(), key=lambda run: run["choose"])
+def tuned(method: str, name: str, steps: int) -> dict[str, Any]:
+    """Return the runs of a method, the best first; all ranks see the same losses."""
+    run = partial(train, method=method, name=name, steps=steps)
+    return {"tried": search_rate(run, METHODS[method][2])}
 
 
 def main() -> None:
     """Train with each method, and write the results."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path)
+    parser = runs_parser(__doc__)
     parser.add_argument("--steps", type=int, default=480)
+    parser.add_argument("--model", default=NAME, help="name at Hugging Face, or a folder")
     options = parser.parse_args()
     for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach only each other
-        kind.from_pretrained(NAME)
+        kind.from_pretrained(options.model)
     os.environ["HF_HUB_OFFLINE"] = "1"
-    still = launch(train, 2, LINK, method="DDP", lr=0, steps=1)
-    result = {"subject": "finetuning", "steps": options.steps, "first_loss": still["loss"]}
-    result |= {"ddp_step_s": still["seconds"], "runs": {}}
-    for method in METHODS:
-        result["runs"][method] = tuned(method, options.steps)
-        write(options.json, result)
+    runs = Runs(options.json, again=options.again)
+    still = {"method": "DDP", "name": options.model, "steps": 1, "lr": 0}
+    runs.get(still, 2, partial(launch, train, 2, LINK, **still))
+    for method, (ranks, link, _) in METHODS.items():
+        case = {"method": method, "name": options.model, "steps": options.steps}
+        runs.get(case, ranks, partial(launch, tuned, ranks, link, **case))
 
 
 if __name__ == "__main__":

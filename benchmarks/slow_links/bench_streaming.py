@@ -7,9 +7,8 @@ results have the losses of DDP and of Top-k over the whole model. On 4 ranks the
 many bytes as the latter sends. Each run is saved at once, and the next call does not repeat it.
 """
 
-import argparse
-import json
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from harness.launching import launch
-from harness.results import write
+from harness.results import Runs, runs_parser
 from slow_links.language_model import Text
 from slow_links.methods import METHODS, Training, learn, rarely
 
@@ -38,7 +37,7 @@ def train(optimizer: str, settings: dict[str, Any], seed: int) -> dict[str, floa
     """Return the final losses, and the bytes in a step of the rank that sends most."""
     method = METHODS[f"PeriodicSync, {optimizer}"]._replace(join=rarely(**settings))
     training = Training(method, RATES[optimizer], seed, STEPS, Text.read(None))
-    sync = training.after_step.__self__
+    sync = training.sync
     before = learn(training, STEPS, STEPS)["curve"][-1][1]
     sent = torch.tensor(sync.bytes_sent)
     dist.all_reduce(sent, dist.ReduceOp.MAX)
@@ -52,16 +51,12 @@ def train(optimizer: str, settings: dict[str, Any], seed: int) -> dict[str, floa
 
 def main() -> None:
     """Train what the file does not have yet."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path, default=Path("streaming.json"))
-    path = parser.parse_args().json
-    runs = json.loads(path.read_text("utf-8"))["runs"] if path.exists() else []
+    options = runs_parser(__doc__).parse_args()
+    runs = Runs(options.json, again=options.again)
     for ranks, optimizer, settings, seeds in CASES:
         for seed in range(seeds):
             case = {"ranks": ranks, "optimizer": optimizer, "settings": settings, "seed": seed}
-            if not any(case.items() <= run.items() for run in runs):
-                runs.append(case | launch(train, **case))
-                write(path, {"subject": "streaming", "runs": runs})
+            runs.get(case, ranks, partial(launch, train, **case))
 
 
 if __name__ == "__main__":

@@ -1,11 +1,7 @@
-"""One rank of a training of benchmarks/slow_links/bench_slow_links.py, and the methods that are compared."""
+"""The ways to train the small GPT that are compared, and one rank's part of a training."""
 
-import argparse
-import json
 import math
-import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -26,9 +22,9 @@ from paropt_hpc.torch.periodic_sync import PeriodicSync
 
 WINDOWS, WARMUP = 16, 60  # windows of all ranks together in a step; steps of warm-up
 BEFORE = 24  # untimed steps at the start: DDP builds its buckets, PowerSGD starts
-SENT = Path("/sys/class/net/eth0/statistics/tx_bytes")  # by the host of this rank
 
-Joined = tuple[nn.Module, Callable[[], None]]  # the forward pass, and a call after each step
+
+Joined = tuple[nn.Module, PeriodicSync | None]  # the forward pass, and what follows each step
 Join = Callable[[nn.Module, list[Optimizer]], Joined]
 
 
@@ -57,7 +53,7 @@ def every_step(backend: str, hook: Callable[[dist.ProcessGroup], Any] | None = N
         wrapped = DistributedDataParallel(model, process_group=group, bucket_cap_mb=1000)
         if hook is not None:
             wrapped.register_comm_hook(*hook(group))
-        return wrapped, lambda: None
+        return wrapped, None
 
     return join
 
@@ -66,7 +62,7 @@ def rarely(**settings: Any) -> Join:
     """Synchronise parameters every few steps."""
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
-        return model, PeriodicSync(model, optimizers, **settings).step
+        return model, PeriodicSync(model, optimizers, **settings)
 
     return join
 
@@ -125,7 +121,7 @@ class Training:
         torch.manual_seed(seed)
         self.model = GPT(text.symbols, **model)
         self.optimizers = method.optimizers(self.model, lr)
-        self.forward, self.after_step = method.join(self.model, self.optimizers)
+        self.forward, self.sync = method.join(self.model, self.optimizers)
         self.schedules = [
             LambdaLR(optimizer, lambda step: schedule(step, steps)) for optimizer in self.optimizers
         ]
@@ -140,7 +136,13 @@ class Training:
             optimizer.step()
             optimizer.zero_grad()
             lr.step()
-        self.after_step()
+        if self.sync is not None:
+            self.sync.step()
+
+    def run(self, steps: int) -> None:
+        """Train for some steps."""
+        for _ in range(steps):
+            self.step()
 
     @torch.no_grad()
     def loss(self, text: Tensor) -> float:
@@ -160,57 +162,10 @@ def schedule(step: int, steps: int) -> float:
 
 
 def learn(training: Training, steps: int, every: int) -> dict[str, Any]:
-    """Train; return the final loss for choices, the reported losses by step, and the seconds."""
-    curve, seconds = [], 0.0
+    """Train; return the final loss for choices, and the reported losses by step."""
+    curve = []
     for step in range(1, steps + 1):
-        started = time.perf_counter()
         training.step()
-        seconds += time.perf_counter() - started
         if step % every == 0 or step == steps:
             curve.append((step, training.loss(training.text.report)))
-    return {"choose": training.loss(training.text.choose), "curve": curve, "seconds": seconds}
-
-
-def sent() -> int:
-    """Return the bytes that this host has sent; 0 where all ranks are on one."""
-    return int(SENT.read_text()) if SENT.exists() else 0
-
-
-def measure(training: Training, steps: int) -> dict[str, Any]:
-    """Return seconds and bytes of a step."""
-    for _ in range(BEFORE):
-        training.step()
-    dist.barrier()
-    before, started = sent(), time.perf_counter()
-    for _ in range(steps):
-        training.step()
-    dist.barrier()
-    seconds = (time.perf_counter() - started) / steps
-    return {"step_s": seconds, "step_bytes": (sent() - before) / steps}
-
-
-def main() -> None:
-    """Train as one of the ranks; the first one writes the result."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("method", choices=METHODS)
-    parser.add_argument("out", type=Path)
-    numbers = {name: int for name in ("seed", "steps", "every", "width", "blocks")}
-    for name, kind in {"lr": float, "data": Path, **numbers}.items():
-        parser.add_argument(f"--{name}", type=kind)
-    options = parser.parse_args()
-    torch.set_num_threads(1)
-    dist.init_process_group("paropt")
-    method, text = METHODS[options.method], Text.read(options.data)
-    settings = options.lr, options.seed, options.steps, text
-    training = Training(method, *settings, width=options.width, blocks=options.blocks)
-    if options.every:
-        result = learn(training, options.steps, options.every)
-    else:
-        result = measure(training, options.steps)
-    if dist.get_rank() == 0:
-        options.out.write_text(json.dumps(result), encoding="utf-8")
-    dist.destroy_process_group()
-
-
-if __name__ == "__main__":
-    main()
+    return {"choose": training.loss(training.text.choose), "curve": curve}

@@ -40,10 +40,12 @@ BARE = "bare model"
 Model = tuple[Callable[[], nn.Module], torch.Tensor]
 
 
-def transformer() -> nn.Module:
-    """Return a transformer with 10 million parameters."""
+def transformer(layers: int = 8) -> nn.Module:
+    """Return a transformer with 1.2 million parameters in each layer."""
     layer = nn.TransformerEncoderLayer(320, 4, 1280, dropout=0, batch_first=True)
-    return nn.Sequential(nn.TransformerEncoder(layer, 8), nn.Flatten(), nn.Linear(320 * 16, 10))
+    return nn.Sequential(
+        nn.TransformerEncoder(layer, layers), nn.Flatten(), nn.Linear(320 * 16, 10)
+    )
 
 
 def models() -> dict[str, Model]:

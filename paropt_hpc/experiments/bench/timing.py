@@ -103,7 +103,7 @@ class Timer:
             Bits per index of candidates that encode.
         """
         floor = {"limit": limit} if limit is not None else {}
-        seconds = self._measure({**ours, **baselines, **floor}, before)
+        seconds = self.measure({**ours, **baselines, **floor}, before)
         if floor:
             limit_s = statistics.median(seconds.pop("limit"))
         rows = {}
@@ -125,7 +125,10 @@ class Timer:
             self._compare(name, rows, ours, baselines)
         return rows
 
-    def _measure(self, calls: Mapping[str, Call], before: Call) -> dict[str, list[float]]:
+    def measure(
+        self, calls: Mapping[str, Call], before: Call = lambda: None
+    ) -> dict[str, list[float]]:
+        """Return the seconds of each call in every turn."""
         seconds: dict[str, list[float]] = {name: [] for name in calls}
         for turn in range(self.repeats + 1):
             for name, call in calls.items():
