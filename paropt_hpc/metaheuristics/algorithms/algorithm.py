@@ -370,6 +370,20 @@ class Algorithm(ABC):
 
         Of the settings it contains only the seed: load it into an algorithm that has the same ones.
 
+        Every state has ``algorithm``, ``seed``, ``constraints`` and the counters and ``best_``
+        attributes; that of a population also ``population``, ``values`` and ``violations``. Others:
+
+        - de: ``control`` (F and CR of each member), ``adapts``.
+        - lshade: ``archive`` of replaced members; ``weights`` and ``rates``, the memory of F and
+          CR; ``next``, the place in it to overwrite.
+        - pso: ``positions``, ``velocities``; ``population`` has each particle's best position.
+        - sa and tempering: ``step_sizes``, ``temperatures``, ``first_temperature``.
+        - CMA-ES: ``mean``, ``sigma``, ``covariance``, ``path``, ``path_sigma``, ``samples`` per
+          generation, ``recent`` values, ``immigrants``. For restarts ``run``, ``age`` in
+          generations, ``first_sigma``, ``stopped``, ``relative_tolerance``; for BIPOP
+          ``large_samples``, ``spent``, ``small_run``, ``run_budget``.
+        - mmas: ``pheromones``.
+
         Parameters
         ----------
         copy : bool
