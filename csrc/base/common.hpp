@@ -157,7 +157,7 @@ constexpr ByteLanes kByteLanes = make_byte_lanes();
 
 // The positions of the ones in each byte.
 struct ByteOnes {
-  std::uint16_t at[256][8];
+  alignas(16) std::uint16_t at[256][8];
 };
 
 constexpr ByteOnes make_byte_ones() {

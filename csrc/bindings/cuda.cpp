@@ -191,7 +191,8 @@ void scatter_sum(char type, bool wide, Address dense, std::size_t n,
 }
 
 paropt::Codec codec_of(int id) {
-  if (id < 1 || id > paropt::kCodecs) throw py::value_error("codec must be from 1 to 5");
+  constexpr int kLast = static_cast<int>(paropt::Codec::full);  // packed has no GPU kernel
+  if (id < 1 || id > kLast) throw py::value_error("codec must be from 1 to 5");
   return static_cast<paropt::Codec>(id);
 }
 

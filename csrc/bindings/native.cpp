@@ -63,7 +63,7 @@ void require_index_type(std::uint64_t n) {
 }
 
 paropt::Codec codec_of(int id) {
-  require(id >= 1 && id <= paropt::kCodecs, "codec must be from 1 to 5");
+  require(id >= 1 && id <= paropt::kCodecs, "codec must be from 1 to 6");
   return static_cast<paropt::Codec>(id);
 }
 
@@ -239,8 +239,11 @@ std::size_t encode_indices(const Array<I>& indices, std::uint64_t n, int codec, 
   require_counts(n, k);
   const paropt::Codec c = codec_of(codec);
   const std::size_t room = length(out);
-  std::uint8_t* o = output(out, unlocked([=] { return paropt::needed_bytes(i, k, n, c, room); }));
-  return unlocked([=] { return paropt::encode_indices(i, k, n, c, o); });
+  std::uint8_t* o = output(out, 0);
+  return unlocked([=] {
+    require(room >= paropt::needed_bytes(i, k, n, c, room), "output array is too short");
+    return paropt::encode_indices(i, k, n, c, o);
+  });
 }
 
 template <class I>

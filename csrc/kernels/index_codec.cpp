@@ -5,6 +5,8 @@
 
 #include "base/common.hpp"
 #include "base/workspace.hpp"
+#include "bit_packing.hpp"
+#include "packed_codec.hpp"
 #include "quantize.hpp"
 
 namespace paropt {
@@ -18,6 +20,9 @@ constexpr std::size_t kSlack = 64;  // what the loops may access past a stream
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/scatter_loops.hpp"
+#include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
+#define PAROPT_LOOPS "kernels/bit_packing_loops.hpp"
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/index_codec_loops.hpp"
@@ -167,10 +172,10 @@ bool in_order(const I* decoded, const std::uint8_t* lows, const Block& block, st
   return PAROPT_DISPATCH(ascending(whole, block.count));
 }
 
-// Decode block by block and call sink(indices, first, count), after `first` earlier indices.
-template <bool kGaps, class I, class Sink>
+// Decode block by block. All walks only validate if `out` is null.
+template <bool kGaps, class I>
 void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-                Sink sink) {
+                I* out) {
   const std::size_t blocks = ceil_div(k, kBlock);
   if (size / kEntry < blocks) {
     throw FormatError("index stream is truncated: the directory takes " +
@@ -193,7 +198,9 @@ void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std
       std::memset(padded + bytes, 0, kSlack);
       lows = padded;
     }
-    I indices[kBlock + kSlack];
+    I spare[kBlock + kSlack];
+    const bool direct = out != nullptr && k - b * kBlock >= kBlock + kSlack;
+    I* indices = direct ? out + b * kBlock : spare;
     const std::uint64_t end =
         PAROPT_DISPATCH(decode_block<kGaps>(lows, lows + block.low_bytes, block.unary_bytes,
                                             block.count, start, block.low_bits, indices));
@@ -203,7 +210,7 @@ void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std
       throw FormatError("indices must be below n = " + std::to_string(n) + ", got " +
                         std::to_string(start - 1));
     }
-    sink(indices, b * kBlock, block.count);
+    if (out != nullptr && !direct) std::copy_n(spare, block.count, out + b * kBlock);
     at += bytes;
   }
   if (at != size) {
@@ -226,9 +233,9 @@ void check_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, s
   }
 }
 
-template <class I, class Sink>
+template <class I>
 void walk_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-                 Sink sink) {
+                 I* out) {
   check_bitmap(data, size, n, k);
   std::size_t found = 0;
   for (std::size_t at = 0; at < size; at += kBitmapPiece) {
@@ -242,14 +249,13 @@ void walk_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, st
     }
     const std::size_t count =
         PAROPT_DISPATCH(list_ones(piece, bytes, std::uint64_t{at} * 8, indices));
-    sink(indices, found, count);
+    if (out != nullptr) std::copy_n(indices, count, out + found);
     found += count;
   }
 }
 
-template <class U, class I, class Sink>
-void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-              Sink sink) {
+template <class U, class I>
+void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k, I* out) {
   if (size != k * sizeof(U)) {
     throw FormatError("raw indices must take " + std::to_string(k * sizeof(U)) + " bytes, got " +
                       std::to_string(size));
@@ -258,7 +264,6 @@ void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::
   for (std::size_t first = 0; first < k; first += kBlock) {
     const std::size_t count = std::min(kBlock, k - first);
     U words[kBlock];
-    I indices[kBlock];
     std::memcpy(words, data + first * sizeof(U), count * sizeof(U));
     if (words[0] < start || !PAROPT_DISPATCH(ascending(words, count))) {
       fail_to_ascend(first / kBlock);
@@ -268,8 +273,7 @@ void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::
       throw FormatError("indices must be below n = " + std::to_string(n) + ", got " +
                         std::to_string(start - 1));
     }
-    for (std::size_t i = 0; i < count; ++i) indices[i] = static_cast<I>(words[i]);
-    sink(indices, first, count);
+    if (out != nullptr) std::copy_n(words, count, out + first);
   }
 }
 
@@ -280,32 +284,29 @@ void check_full(std::size_t size, std::uint64_t n, std::size_t k) {
   }
 }
 
-template <class I, class Sink>
-void walk_full(std::size_t size, std::uint64_t n, std::size_t k, Sink sink) {
+template <class I>
+void walk_full(std::size_t size, std::uint64_t n, std::size_t k, I* out) {
   check_full(size, n, k);
-  for (std::size_t first = 0; first < k; first += kBlock) {
-    I indices[kBlock];
-    const std::size_t count = std::min(kBlock, k - first);
-    for (std::size_t i = 0; i < count; ++i) indices[i] = static_cast<I>(first + i);
-    sink(indices, first, count);
-  }
+  for (std::size_t i = 0; out != nullptr && i < k; ++i) out[i] = static_cast<I>(i);
 }
 
-template <class I, class Sink>
+template <class I>
 void walk(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k, Codec codec,
-          Sink sink) {
+          I* out) {
   switch (codec) {
     case Codec::rice:
-      return walk_split<true, I>(data, size, n, k, sink);
+      return walk_split<true, I>(data, size, n, k, out);
     case Codec::elias_fano:
-      return walk_split<false, I>(data, size, n, k, sink);
+      return walk_split<false, I>(data, size, n, k, out);
+    case Codec::packed:
+      return decode_packed(data, size, n, k, out);
     case Codec::bitmap:
-      return walk_bitmap<I>(data, size, n, k, sink);
+      return walk_bitmap<I>(data, size, n, k, out);
     case Codec::raw:
-      if (n <= std::uint64_t{1} << 32) return walk_raw<std::uint32_t, I>(data, size, n, k, sink);
-      return walk_raw<std::uint64_t, I>(data, size, n, k, sink);
+      if (n <= std::uint64_t{1} << 32) return walk_raw<std::uint32_t, I>(data, size, n, k, out);
+      return walk_raw<std::uint64_t, I>(data, size, n, k, out);
     case Codec::full:
-      return walk_full<I>(size, n, k, sink);
+      return walk_full<I>(size, n, k, out);
   }
 }
 
@@ -327,6 +328,7 @@ Codec choose_codec(const I* indices, std::size_t k, std::uint64_t n) {
 std::uint64_t max_encoded_bytes(std::uint64_t n, std::uint64_t k, Codec codec) {
   if (codec == Codec::bitmap) return (n + 7) / 8;
   if (codec == Codec::raw) return raw_bytes(n, k);
+  if (codec == Codec::packed) return max_packed_bytes(n, k);
   if (k == 0 || codec == Codec::full) return 0;
   // A block of c indices that span s positions takes at most c * (log2(s/c) + 3) bits and 7 spare
   // bits in each stream. The logarithm is concave, so an even spread is the worst case.
@@ -358,6 +360,7 @@ std::size_t encode_indices(const I* indices, std::size_t k, std::uint64_t n, Cod
   if (codec == Codec::full) return 0;
   if (codec == Codec::rice) return encode_split<true>(indices, k, out);
   if (codec == Codec::elias_fano) return encode_split<false>(indices, k, out);
+  if (codec == Codec::packed) return encode_packed(indices, k, out);
   if (codec == Codec::raw) {
     const bool narrow = n <= std::uint64_t{1} << 32;
     for (std::size_t i = 0; i < k; ++i) {
@@ -378,18 +381,15 @@ std::size_t encode_indices(const I* indices, std::size_t k, std::uint64_t n, Cod
 template <class I>
 void decode_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                     Codec codec, I* out) {
-  walk<I>(data, size, n, k, codec, [out](const I* indices, std::size_t first, std::size_t count) {
-    std::copy_n(indices, count, out + first);
-  });
+  walk(data, size, n, k, codec, out);
 }
 
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                       Codec codec) {
   if (codec == Codec::bitmap) return check_bitmap(data, size, n, k);
   if (codec == Codec::full) return check_full(size, n, k);
-  const auto nowhere = [](const auto*, std::size_t, std::size_t) {};
-  if (n <= std::uint64_t{1} << 32) return walk<std::uint32_t>(data, size, n, k, codec, nowhere);
-  walk<std::uint64_t>(data, size, n, k, codec, nowhere);
+  if (n <= std::uint64_t{1} << 32) return walk<std::uint32_t>(data, size, n, k, codec, nullptr);
+  walk<std::uint64_t>(data, size, n, k, codec, nullptr);
 }
 
 namespace {

@@ -6,6 +6,7 @@
 //             quotients, so that a decoder only sums the low bits.
 // elias_fano  The same, but the distance from the start of the block is split: about half a bit
 //             more per position, and a decoder sums nothing.
+// packed      The gaps of 128 positions with as many bits as the largest needs; the fastest.
 // bitmap      One bit per entry of the vector.
 // raw         The positions as integers.
 // full        Nothing: all n entries of the vector are present.
@@ -21,8 +22,8 @@
 
 namespace paropt {
 
-// The codec that takes the fewest bytes for these positions, `full` if k = n. Never elias_fano,
-// which is faster but longer than rice. May throw as encode_indices does.
+// The codec that takes the fewest bytes for these positions, `full` if k = n. Never elias_fano
+// or packed, which are for speed. May throw as encode_indices does.
 template <class I>
 Codec choose_codec(const I* indices, std::size_t k, std::uint64_t n);
 

@@ -23,27 +23,6 @@ PAROPT_TARGET void quotient_sums(const I* indices, std::size_t count, std::uint6
   sums[1] = next;
 }
 
-// Appends bits, lowest first; writes whole words, so that up to 7 bytes past the last bit change.
-struct BitWriter {
-  std::uint8_t* to;
-  std::uint64_t pending = 0;  // bits of the byte at `to`
-  unsigned filled = 0;        // their number, below 8
-
-  PAROPT_TARGET PAROPT_ALWAYS_INLINE void append(std::uint64_t bits, unsigned count) {  // <= 56
-    const std::uint64_t word = pending | bits << filled;
-    store(to, word);
-    filled += count;
-    to += filled >> 3;
-    pending = word >> (filled & ~7u);
-    filled &= 7;
-  }
-
-  PAROPT_TARGET PAROPT_ALWAYS_INLINE void append_unary(std::uint64_t quotient) {
-    for (; quotient > 48; quotient -= 48) append(0, 48);
-    append(std::uint64_t{1} << quotient, static_cast<unsigned>(quotient) + 1);
-  }
-};
-
 // Encode the indices of a block from the i-th on, one after the other. With kGaps the low bits and
 // the quotient are those of a gap. Otherwise the low bits are those of the distance from `start`,
 // and the quotient is the increase of its high bits.
@@ -141,6 +120,71 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t
     _mm512_store_si512(quotients, quotient);
     for (const std::uint32_t q : quotients) unary.append_unary(q);
   }
+  return i;
+}
+
+#elif PAROPT_LEVEL == 1
+
+// The unary code of four quotients; the bits are valid if the last one is below bit 32.
+struct UnaryFour {
+  std::uint32_t bits;
+  std::uint16_t third_one, last_one;
+};
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void join_unary(__m256i quotients, UnaryFour* fours) {
+  __m256i ones = _mm256_add_epi16(quotients, _mm256_slli_epi64(quotients, 16));
+  ones = _mm256_add_epi16(ones, _mm256_slli_epi64(ones, 32));
+  ones = _mm256_add_epi16(ones, _mm256_set1_epi64x(0x0003000200010000));
+  const __m256i one = _mm256_set1_epi32(1);
+  const __m256i pairs = _mm256_sllv_epi32(one, ones & _mm256_set1_epi32(0xffff)) |
+                        _mm256_sllv_epi32(one, _mm256_srli_epi32(ones, 16));
+  const __m256i bits = pairs | _mm256_srli_epi64(pairs, 32);
+  _mm256_storeu_si256(reinterpret_cast<__m256i*>(fours), _mm256_blend_epi32(bits, ones, 0xaa));
+}
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void append_fours(const UnaryFour* fours,
+                                                     const std::uint16_t* quotients,
+                                                     std::size_t count, BitWriter& unary) {
+  for (std::size_t i = 0; i < count; i += 8, fours += 2) {
+    const unsigned first = fours[0].last_one + 1u, second = fours[1].last_one + 1u;
+    if (__builtin_expect(first <= 28 && second <= 28, 1)) {
+      unary.append(fours[0].bits | std::uint64_t{fours[1].bits} << first, first + second);
+    } else {
+      for (std::size_t j = i; j < i + 8; ++j) unary.append_unary(quotients[j]);
+    }
+  }
+}
+
+// As for AVX-512, but in words of 16 bits, which hold the sum of all quotients of a block.
+template <bool kGaps>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t* indices,
+                                                             std::size_t count, std::uint32_t start,
+                                                             unsigned l, BitWriter& lows,
+                                                             BitWriter& unary) {
+  if (l > kMaxVectorPack) return 0;
+  const __m256i by = _mm256_set1_epi32(static_cast<int>(l)), mask = _mm256_set1_epi32((1 << l) - 1);
+  const __m256i first = _mm256_set1_epi32(static_cast<int>(start));
+  alignas(32) std::uint16_t quotients[kBlock];
+  alignas(32) UnaryFour fours[kBlock / 4];
+  std::size_t i = 0;
+  for (; i + 16 <= count; i += 16, lows.to += 2 * l) {
+    __m256i low[2], high[2];
+    for (std::size_t j = 0; j < 2; ++j) {
+      const std::uint32_t* at = indices + i + 8 * j;
+      const __m256i before = i + j == 0 ? first_predecessors(at, start - kGaps) : load256(at - 1);
+      const __m256i distance =
+          kGaps ? gaps_of(load256(at), before) : _mm256_sub_epi32(load256(at), first);
+      low[j] = distance & mask;
+      high[j] = _mm256_srlv_epi32(distance, by);
+      if (kGaps) continue;
+      high[j] = _mm256_sub_epi32(high[j], _mm256_srlv_epi32(_mm256_sub_epi32(before, first), by));
+    }
+    pack16(words_of(low[0], low[1]), l, lows.to);
+    const __m256i words = words_of(high[0], high[1]);
+    _mm256_store_si256(reinterpret_cast<__m256i*>(quotients + i), words);
+    join_unary(words, fours + i / 4);
+  }
+  append_fours(fours, quotients, i, unary);
   return i;
 }
 
@@ -278,50 +322,24 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
 
 #elif PAROPT_LEVEL == 1
 
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i prefix_sums(__m256i x) {
-  x = _mm256_add_epi32(x, _mm256_slli_si256(x, 4));  // slli works on halves
-  x = _mm256_add_epi32(x, _mm256_slli_si256(x, 8));
-  const __m256i low_half_above_zeros = _mm256_permute2x128_si256(x, x, 0x08);
-  return _mm256_add_epi32(x, _mm256_shuffle_epi32(low_half_above_zeros, 0xff));
-}
-
-// As for AVX-512, but 8 numbers at once. Bytes are shuffled within the halves of a register, so
-// each half is loaded with the bytes of its four numbers.
+// As for AVX-512, but 8 numbers at once.
 template <bool kGaps>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
                                                       const std::uint16_t* ones, std::size_t count,
                                                       std::uint32_t start, unsigned l,
                                                       std::uint32_t* out) {
-  const __m256i lanes = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);
-  const __m256i each = _mm256_set1_epi32(static_cast<int>(l));
-  const __m256i number = _mm256_and_si256(lanes, _mm256_set1_epi32(3));
-  const int odd = 4 * (l % 2);  // four numbers take l / 2 bytes and so many bits
-  const __m256i bit = _mm256_add_epi32(_mm256_mullo_epi32(number, each),
-                                       _mm256_setr_epi32(0, 0, 0, 0, odd, odd, odd, odd));
-  const __m256i byte = _mm256_mullo_epi32(_mm256_srli_epi32(bit, 3), _mm256_set1_epi32(0x01010101));
-  const __m256i bytes = _mm256_add_epi8(byte, _mm256_set1_epi32(0x03020100));
-  const __m256i shifts = _mm256_and_si256(bit, _mm256_set1_epi32(7));
-  const __m256i mask = _mm256_set1_epi32((1 << l) - 1);
-  __m256i before = lanes;  // ones before that of each number
-  __m256i base = _mm256_set1_epi32(static_cast<int>(start));
-  for (std::size_t i = 0; i < count; i += 8) {
-    const __m128i first = _mm_loadu_si128(reinterpret_cast<const __m128i*>(lows));
-    const __m128i second = _mm_loadu_si128(reinterpret_cast<const __m128i*>(lows + l / 2));
-    __m256i low = _mm256_inserti128_si256(_mm256_castsi128_si256(first), second, 1);
-    low = _mm256_srlv_epi32(_mm256_shuffle_epi8(low, bytes), shifts);
-    low = _mm256_and_si256(low, mask);
+  const __m256i by = _mm256_set1_epi32(static_cast<int>(l));
+  const __m256i first = _mm256_set1_epi32(static_cast<int>(start));
+  __m256i before = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);  // ones before that of each number
+  GapSums sums(start);
+  for (std::size_t i = 0; i < count; i += 8, lows += l) {
+    const __m256i low = unpack8(lows, l);
     const __m256i one =
         _mm256_cvtepu16_epi32(_mm_loadu_si128(reinterpret_cast<const __m128i*>(ones + i)));
-    const __m256i high = _mm256_sllv_epi32(_mm256_sub_epi32(one, before), each);
-    __m256i index = _mm256_add_epi32(_mm256_or_si256(high, low), base);
-    if (kGaps) {
-      const __m256i sums = prefix_sums(low);
-      index = _mm256_add_epi32(_mm256_add_epi32(high, before), _mm256_add_epi32(base, sums));
-      base = _mm256_add_epi32(base, _mm256_permutevar8x32_epi32(sums, _mm256_set1_epi32(7)));
-    }
-    _mm256_storeu_si256(reinterpret_cast<__m256i*>(out + i), index);
+    const __m256i high = _mm256_sllv_epi32(_mm256_sub_epi32(one, before), by);
+    const __m256i rest = kGaps ? sums.next(low) : _mm256_add_epi32(low, first);
+    _mm256_storeu_si256(reinterpret_cast<__m256i*>(out + i), _mm256_add_epi32(high, rest));
     before = _mm256_add_epi32(before, _mm256_set1_epi32(8));
-    lows += l;
   }
 }
 
@@ -338,7 +356,7 @@ PAROPT_TARGET std::uint64_t decode_block(const std::uint8_t* lows, const std::ui
   if constexpr (sizeof(I) == 4) {
     // 32-bit sums would wrap around and hide an index beyond 2^32.
     const std::uint64_t most = (std::uint64_t{unary_bytes} * 8 + count) << l;
-    if (l <= 25 && start + most < std::uint64_t{1} << 32) {
+    if (l <= kMaxVectorUnpack && start + most < std::uint64_t{1} << 32) {
       std::uint16_t ones[kBlock + kSlack];
       list_ones16(unary, unary_bytes, ones);
       decode_groups<kGaps>(lows, ones, count, static_cast<std::uint32_t>(start), l, out);

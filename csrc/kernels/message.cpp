@@ -119,7 +119,7 @@ void check_kind(const std::uint8_t* data, std::size_t size) {
                       std::to_string(data[4]));
   }
   if (data[5] < 1 || data[5] > kCodecs) {
-    throw FormatError("index codec must be from 1 to 5, got " + std::to_string(data[5]));
+    throw FormatError("index codec must be from 1 to 6, got " + std::to_string(data[5]));
   }
   if (data[6] < 1 || data[6] > kValueTypes) {
     throw FormatError("value type must be from 1 to 8, got " + std::to_string(data[6]));

@@ -12,8 +12,15 @@ namespace paropt {
 constexpr std::size_t kHeaderBytes = 40;
 constexpr std::uint8_t kMessageVersion = 1;
 
-enum class Codec : std::uint8_t { rice = 1, bitmap = 2, elias_fano = 3, raw = 4, full = 5 };
-constexpr int kCodecs = 5;
+enum class Codec : std::uint8_t {
+  rice = 1,
+  bitmap = 2,
+  elias_fano = 3,
+  raw = 4,
+  full = 5,
+  packed = 6
+};
+constexpr int kCodecs = 6;
 
 enum class ValueType : std::uint8_t {
   float32 = 1,
@@ -34,6 +41,9 @@ constexpr unsigned kIndexBlock = 1024;  // indices that share a parameter
 constexpr unsigned kEntry = 2;          // bytes per block in the directory
 constexpr unsigned kMaxLowBits = 40;    // a gap is below kMaxEntries
 constexpr unsigned kMaxUnaryBytes = 1023;
+
+// Indices: packed.
+constexpr unsigned kPackedBlock = 128;  // gaps that share a width
 
 // Values.
 constexpr unsigned kValueGroup = 256;  // values that share a scale

@@ -44,11 +44,15 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t* append_ones(std::uint64_t word
     list[1] = static_cast<std::uint16_t>(place + __builtin_ctzll((word & (word - 1)) | kLast));
     return list + ones;
   }
-  for (int bit = 0; bit < 64; bit += 8) {
+  // With an array in place of this type, compilers broadcast the base anew for each byte.
+  using Eight = std::uint16_t __attribute__((vector_size(16)));
+  Eight base = Eight{} + static_cast<std::uint16_t>(place);
+  for (int bit = 0; bit < 64; bit += 8, base += 8) {
     const std::uint64_t byte = word >> bit & 255;
-    for (int j = 0; j < 8; ++j) {
-      list[j] = static_cast<std::uint16_t>(place + bit + kByteOnes.at[byte][j]);
-    }
+    Eight places;
+    std::memcpy(&places, kByteOnes.at[byte], sizeof places);
+    places += base;
+    std::memcpy(list, &places, sizeof places);
     list += __builtin_popcountll(byte);
   }
   return list;

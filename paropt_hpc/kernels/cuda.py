@@ -35,7 +35,7 @@ __all__ = [
     "value_bytes",
 ]
 
-_RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL = 1, 2, 3, 4, 5
+_RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL, _PACKED = 1, 2, 3, 4, 5, 6
 _HEADER_BYTES, _CHECKSUM_AT = 40, 32
 
 # These compute with numbers only, no arrays.
@@ -163,6 +163,10 @@ def validate_indices(data: Any, n: int, k: int, codec: int) -> None:
 
 
 def _codec_workspace(n: int, k: int, codec: int, near: View, stream: int) -> int:
+    if codec == _PACKED:
+        raise MessageError(
+            "codec packed has no GPU kernel; use rice or elias_fano, or arrays on the host"
+        )
     return device.workspace(device.required().codec_workspace(n, k, codec), near, stream)
 
 

@@ -1,9 +1,10 @@
-"""Encode ascending positions: Rice near the entropy, Elias-Fano for speed, bitmap, raw, full.
+"""Encode ascending positions: Rice near the entropy, packed for speed, and four more.
 
 ``docs/message-format.md`` describes the bytes.
 """
 
 import enum
+import functools
 from typing import Any
 
 import numpy as np
@@ -39,6 +40,8 @@ class Codec(enum.IntEnum):
     RAW = 4
     #: no bytes: the message contains all n entries
     FULL = 5
+    #: the fastest, for about 1.5 bits more per index than RICE; not for arrays on a GPU
+    PACKED = 6
 
 
 _BY_NAME = {codec.name.lower(): codec for codec in Codec}
@@ -47,7 +50,7 @@ _BY_NAME = {codec.name.lower(): codec for codec in Codec}
 def choose(indices: NDArray[Any], n: int) -> Codec:
     """Return the codec that encodes these positions in the fewest bytes.
 
-    Elias-Fano is never chosen: it is for speed.
+    Elias-Fano and packed are never chosen: they are for speed.
     """
     n, _ = check_counts(n)
     memory = memory_of(indices)
@@ -74,6 +77,10 @@ def max_encoded_bytes(n: int, k: int, codec: Codec | str = Codec.RICE) -> int:
     if found is None:
         return int(implementation().max_chosen_bytes(n, k))
     return int(implementation().max_encoded_bytes(n, k, int(found)))
+
+
+# A training encodes the same sizes in every step; the bound costs as much as 5,000 indices.
+_cached_max_bytes = functools.lru_cache(maxsize=256)(max_encoded_bytes)
 
 
 def encode(
@@ -116,16 +123,17 @@ def encode(
     """
     n, _ = check_counts(n)
     memory = memory_of(indices)
-    _, k = check_counts(n, memory.check_array("indices", indices, (index_dtype(n),)).size)
-    size = max_encoded_bytes(n, k, codec)
-    codec = resolve(codec) or choose(indices, n)
+    k = memory.check_array("indices", indices, (index_dtype(n),)).size
+    found = resolve(codec)
+    size = _cached_max_bytes(n, k, found or "auto")
+    codec = found or choose(indices, n)
     if out is None:
         out = memory.empty(size, np.uint8)
     capacity = memory.check_array("out", out, (_UINT8,), writable=True).size
     if capacity < size:
         raise ValueError(f"out must have at least {size} bytes, got {capacity}")
     memory.check_separate("out", out, "indices", indices)
-    return out[: memory.kernels().encode_indices(indices, n, int(codec), out)]
+    return out[: memory.kernels().encode_indices(indices, n, codec, out)]
 
 
 def decode(
@@ -168,7 +176,7 @@ def decode(
         out = memory.empty(k, index_dtype(n))
     memory.check_array("out", out, (index_dtype(n),), writable=True, length=k)
     memory.check_separate("out", out, "data", data)
-    memory.kernels().decode_indices(data, n, int(codec), out)
+    memory.kernels().decode_indices(data, n, codec, out)
     return out
 
 

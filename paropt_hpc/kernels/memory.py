@@ -34,6 +34,7 @@ __all__ = [
 FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 ALL_FLOATS = (*FLOATS, np.dtype(np.float16), np.dtype(ml_dtypes.bfloat16))
 MAX_ENTRIES = 2**40
+_BYTES = (np.dtype(np.uint8),)
 _UINT32, _UINT64 = np.dtype(np.uint32), np.dtype(np.uint64)
 
 
@@ -118,7 +119,7 @@ def to_bytes(name: str, data: Any) -> NDArray[np.uint8]:
             raise TypeError(
                 f"{name} must be bytes or a uint8 array, got {type(data).__name__}"
             ) from None
-    check_array(name, data, (np.dtype(np.uint8),))
+    check_array(name, data, _BYTES)
     return data
 
 

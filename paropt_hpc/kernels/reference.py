@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels import reference_packed_codec
 from paropt_hpc.kernels.reference_population import (
     de_control,
     de_run,
@@ -73,7 +74,7 @@ __all__ = [
 _Array = NDArray[Any]
 _Bytes = NDArray[np.uint8]
 
-_RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL = 1, 2, 3, 4, 5
+_RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL, _PACKED = 1, 2, 3, 4, 5, 6
 _BLOCK = 1024  # indices that share one Rice or Elias-Fano parameter
 _MOST_LOW_BITS = 40
 _HEADER = struct.Struct("<4sBBBBQQQII")
@@ -208,6 +209,8 @@ def max_encoded_bytes(n: int, k: int, codec: int) -> int:
         return _ceil_div(n, 8)
     if codec == _RAW:
         return k * _raw_dtype(n).itemsize
+    if codec == _PACKED:
+        return reference_packed_codec.max_bytes(n, k)
     if k == 0 or codec == _FULL:
         return 0
     return _ceil_div(k * ((n // k).bit_length() + 3), 8) + _ceil_div(k, _BLOCK) * 4
@@ -222,6 +225,8 @@ def encode_indices(indices: _Array, n: int, codec: int, out: _Bytes) -> int:
         return 0
     if codec == _BITMAP:
         encoded = _encode_bitmap(positions, n)
+    elif codec == _PACKED:
+        encoded = reference_packed_codec.encode(positions)
     elif codec == _RAW:
         encoded = positions.astype(_raw_dtype(n)).tobytes()
     else:
@@ -258,6 +263,8 @@ def _decode(data: _Bytes, n: int, k: int, codec: int) -> _Array:
         return _decode_full(data, n, k)
     if codec == _RAW:
         return _decode_raw(data, n, k)
+    if codec == _PACKED:
+        return reference_packed_codec.decode(data, n, k)
     return _decode_split(data, n, k, codec == _RICE)
 
 
@@ -716,8 +723,8 @@ def _check_kind(data: _Bytes) -> None:
         raise MessageError(f"not a message: expected magic {wanted:08x}, got {got:08x}")
     if version != _VERSION:
         raise MessageError(f"message version must be {_VERSION}, got {version}")
-    if not _RICE <= codec <= _FULL:
-        raise MessageError(f"index codec must be from 1 to 5, got {codec}")
+    if not _RICE <= codec <= _PACKED:
+        raise MessageError(f"index codec must be from 1 to 6, got {codec}")
     if not _FLOAT32 <= value_type <= _TWO_BIT:
         raise MessageError(f"value type must be from 1 to 8, got {value_type}")
     if flags or reserved:

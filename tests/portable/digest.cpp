@@ -56,7 +56,8 @@ std::vector<std::uint32_t> check_topk() {
 
 void check_codecs(const std::vector<std::uint32_t>& indices, const std::vector<float>& values) {
   using paropt::Codec;
-  for (const Codec codec : {Codec::rice, Codec::bitmap, Codec::elias_fano, Codec::raw}) {
+  for (const Codec codec :
+       {Codec::rice, Codec::bitmap, Codec::elias_fano, Codec::raw, Codec::packed}) {
     const auto type = paropt::ValueType::float32;
     std::vector<std::uint8_t> bytes(paropt::max_message_bytes(kEntries, kMax, codec, type));
     const std::size_t size = paropt::encode_message(indices.data(), values.data(), kMax, kEntries,

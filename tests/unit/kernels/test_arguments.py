@@ -172,7 +172,7 @@ def test_counts_out_of_range(path, n, k, text):
         ([2**32 - 1], f"below n = {N}, got {2**32 - 1}"),
     ],
 )
-@pytest.mark.parametrize("codec", ["auto", "rice", "bitmap", "elias_fano", "raw"])
+@pytest.mark.parametrize("codec", ["auto", "rice", "bitmap", "elias_fano", "raw", "packed"])
 def test_bad_indices(path, codec, indices, text):
     indices, out = np.array(indices, np.uint32), buffer(np.uint8, 1000)
     values = np.ones(indices.size, np.float32)

@@ -12,8 +12,8 @@ from paropt_hpc.kernels.memory import index_dtype
 
 native = backend.native_module()
 BLOCK = 1024
-CODECS = ["rice", "bitmap", "elias_fano", "raw"]
-WIDE_CODECS = ["rice", "elias_fano", "raw"]  # a bitmap of 2**40 bits would not fit
+CODECS = ["rice", "bitmap", "elias_fano", "raw", "packed"]
+WIDE_CODECS = ["rice", "elias_fano", "raw", "packed"]  # a bitmap of 2**40 bits would not fit
 
 
 def check_round_trip(indices, n, codec):
@@ -88,6 +88,37 @@ def test_blocks(path, k, density):
         check_round_trip(indices, n, codec)
 
 
+@pytest.mark.parametrize("codec", ["rice", "elias_fano", "packed"])
+def test_gaps_of_every_width(path, codec):
+    rng = np.random.default_rng(4)
+    for width in range(32):
+        gaps = rng.integers(2 ** min(width, 23), size=300)
+        gaps[rng.integers(256)] = 2**width - 1
+        check_round_trip(from_gaps(gaps).astype(np.uint32), 2**32, codec)
+
+
+def test_packed_has_the_documented_bytes(path):
+    data = index_codec.encode(u32(5, 6, 9), 10, "packed")
+    assert data.tolist() == [3, 0b10_000_101, 0]
+
+
+@pytest.mark.parametrize("k", [1, 128, 129, 256, 1000])
+@pytest.mark.parametrize("gap", [0, 2**13])
+def test_packed_writes_only_its_bytes_also_in_its_worst_case(path, k, gap):
+    indices = from_gaps((np.arange(k) % 128 == 0) * gap).astype(np.uint32)
+    n, out = int(indices[-1]) + 1, np.full(4000, 0xAA, np.uint8)
+    check_round_trip(indices, n, "packed")
+    assert (out[index_codec.encode(indices, n, "packed", out).size :] == 0xAA).all()
+
+
+@pytest.mark.parametrize("width", [24, 25, 26, 40])
+def test_packed_gaps_that_sum_beyond_32_bits_are_refused(path, width):
+    data = np.frombuffer(bytes([width] * 3) + b"\xff" * (3 * 16 * width), np.uint8)
+    check_hostile(data, 2**32, 384, "packed")
+    with pytest.raises(MessageError, match="below n"):
+        index_codec.decode(data, 2**32, 384, "packed")
+
+
 @pytest.mark.parametrize("sigma", [1, 3, 6])
 def test_clustered(path, sigma):
     gaps = np.exp(np.random.default_rng(sigma).normal(0, sigma, 3000)).astype(np.int64)
@@ -155,7 +186,7 @@ UNEVEN = uneven(np.random.default_rng(3))
 @pytest.mark.parametrize("kind", UNEVEN)
 def test_choice_is_never_much_larger_than_the_best(path, kind):
     indices, n = np.flatnonzero(UNEVEN[kind]).astype(np.uint32), UNEVEN[kind].size
-    sizes = {codec: index_codec.encode(indices, n, codec).size for codec in CODECS}
+    sizes = {codec: index_codec.encode(indices, n, codec).size for codec in CODECS[:-1]}
     chosen = index_codec.encode(indices, n, "auto")
     assert chosen.size == sizes[index_codec.choose(indices, n).name.lower()]
     assert chosen.size <= 1.03 * min(sizes.values())
@@ -267,7 +298,7 @@ def u32(*values):
         (
             lambda: index_codec.encode(u32(1), 9, "zip"),
             ValueError,
-            "must be auto, rice, bitmap, elias_fano, raw, full, got 'zip'",
+            "must be auto, rice, bitmap, elias_fano, raw, full, packed, got 'zip'",
         ),
         (lambda: index_codec.encode(u32(1), 9, out=np.empty(1, np.uint8)), ValueError, "at least"),
         (lambda: index_codec.encode(u32(1, 2, 3)[::2], 9), ValueError, "contiguous"),

@@ -13,7 +13,7 @@ from paropt_hpc.kernels.memory import index_dtype
 
 FIXTURES = Path(__file__).parents[2] / "fixture"
 DTYPES = [np.float32, np.float64]
-CODECS = ["rice", "bitmap", "elias_fano", "raw"]
+CODECS = ["rice", "bitmap", "elias_fano", "raw", "packed"]
 
 
 def bits(array):
@@ -162,7 +162,7 @@ HEAD = 40
     [
         (0, 0, "not a message: expected magic 54505250, got 54505200"),
         (4, 2, "message version must be 1, got 2"),
-        (5, 6, "index codec must be from 1 to 5, got 6"),
+        (5, 7, "index codec must be from 1 to 6, got 7"),
         (6, 9, "value type must be from 1 to 8, got 9"),
         (7, 1, "reserved bytes of the header must be zero"),
         (36, 1, "reserved bytes of the header must be zero"),
