@@ -119,15 +119,30 @@ PAROPT_TARGET void tamed_halves_of(const float* x, std::uint8_t* out, QuantizeCo
 
 #if PAROPT_LEVEL == 1
 
+// Round 16 values. A lane of `most` passes kLastSafe if one of them may be beyond the range.
 template <class Half>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m128i halves_of(__m256 x) {
-  if constexpr (std::is_same_v<Half, Float16>) return _mm256_cvtps_ph(x, _MM_FROUND_TO_NEAREST_INT);
-  const __m256i bits = _mm256_castps_si256(x);
-  const __m256i odd = _mm256_and_si256(_mm256_srli_epi32(bits, 16), _mm256_set1_epi32(1));
-  const __m256i sum = _mm256_add_epi32(_mm256_add_epi32(bits, _mm256_set1_epi32(0x7fff)), odd);
-  const __m256i high = _mm256_srli_epi32(sum, 16);
-  return _mm_packus_epi32(_mm256_castsi256_si128(high), _mm256_extracti128_si256(high, 1));
+PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i halves_of(__m256 first, __m256 second, __m256i& most) {
+  const __m256i magnitude = _mm256_set1_epi16(0x7fff);
+  if constexpr (std::is_same_v<Half, Float16>) {
+    const __m256i halves = _mm256_set_m128i(_mm256_cvtps_ph(second, _MM_FROUND_TO_NEAREST_INT),
+                                            _mm256_cvtps_ph(first, _MM_FROUND_TO_NEAREST_INT));
+    most = _mm256_max_epi16(most, halves & magnitude);
+    return halves;
+  }
+  const __m256i split = _mm256_broadcastsi128_si256(
+      _mm_setr_epi8(0, 1, 4, 5, 8, 9, 12, 13, 2, 3, 6, 7, 10, 11, 14, 15));
+  const __m256i a = _mm256_shuffle_epi8(_mm256_castps_si256(first), split);
+  const __m256i b = _mm256_shuffle_epi8(_mm256_castps_si256(second), split);
+  const __m256i low = _mm256_unpacklo_epi64(a, b), high = _mm256_unpackhi_epi64(a, b);
+  const __m256i key = high & magnitude;
+  most = _mm256_max_epi16(most, key);
+  // To nearest even: the top bit of this mean is the carry of low + 0x7fff + (high & 1).
+  const __m256i mean = _mm256_avg_epu16(low, key | _mm256_set1_epi16(0x7ffe));
+  return _mm256_permute4x64_epi64(_mm256_add_epi16(high, _mm256_srli_epi16(mean, 15)), 0xd8);
 }
+
+template <class Half>
+constexpr short kLastSafe = FloatBits<Half>::kInfinity - 2;
 
 template <class Half>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256 floats_of(__m128i halves) {
@@ -135,23 +150,23 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256 floats_of(__m128i halves) {
   return _mm256_castsi256_ps(_mm256_slli_epi32(_mm256_cvtepu16_epi32(halves), 16));
 }
 
-// Encode a group in one pass. Return false, with a wrong result, if a value is beyond the range.
+// Encode a group in one pass. Return false, with a wrong result, if a value may be out of range.
 template <class Half>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_in_range(const float* acc, float* residual,
                                                         std::uint8_t* out) {
   __m256i most = {};
-  for (std::size_t i = 0; i < kGroup; i += 8) {
-    const __m256 x = _mm256_loadu_ps(acc + i);
-    const __m256i key = _mm256_and_si256(_mm256_castps_si256(x), _mm256_set1_epi32(0x7fffffff));
-    most = _mm256_max_epu32(most, key);
-    const __m128i halves = halves_of<Half>(x);
-    _mm_storeu_si128(reinterpret_cast<__m128i*>(out + 2 * i), halves);
-    if (residual != nullptr) {
-      _mm256_storeu_ps(residual + i, _mm256_sub_ps(x, floats_of<Half>(halves)));
-    }
+#pragma GCC unroll 2
+  for (std::size_t i = 0; i < kGroup; i += 16) {
+    if (residual == nullptr) fetch_ahead(acc + i);
+    const __m256 first = _mm256_loadu_ps(acc + i), second = _mm256_loadu_ps(acc + i + 8);
+    const __m256i halves = halves_of<Half>(first, second, most);
+    _mm256_storeu_si256(reinterpret_cast<__m256i*>(out + 2 * i), halves);
+    if (residual == nullptr) continue;
+    _mm256_storeu_ps(residual + i, first - floats_of<Half>(_mm256_castsi256_si128(halves)));
+    _mm256_storeu_ps(residual + i + 8,
+                     second - floats_of<Half>(_mm256_extracti128_si256(halves, 1)));
   }
-  const __m256i last = _mm256_set1_epi32(HalfRange<Half>::kBeyond - 1);
-  return _mm256_movemask_epi8(_mm256_cmpgt_epi32(most, last)) == 0;
+  return _mm256_movemask_epi8(_mm256_cmpgt_epi16(most, _mm256_set1_epi16(kLastSafe<Half>))) == 0;
 }
 
 #endif
@@ -164,7 +179,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_half(const float* x, float* resid
   alignas(64) float room[kGroup], sent[kGroup];
   alignas(64) std::uint8_t buffer[2 * kGroup];
   std::uint8_t* halves = stream ? buffer : out;
-  const float* acc = accumulate(x, residual, kGroup, room);
+  const bool plain = PAROPT_LEVEL == 1 && residual == nullptr;  // prefetched while it is encoded
+  const float* acc = plain ? x : accumulate(x, residual, kGroup, room);
 #if PAROPT_LEVEL == 1
   if (__builtin_expect(encode_in_range<Half>(acc, residual, halves), 1)) {
     if (stream) stream_bytes(out, buffer, sizeof buffer);

@@ -199,12 +199,14 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_sign(const float* x,
     store(codes + i / 8, static_cast<std::uint16_t>(minus));
   }
 #elif PAROPT_LEVEL == 1
+  // Saturating packs keep the signs; they work on the halves of a register.
+  const __m256i in_order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
   for (std::size_t i = 0; i < kGroup; i += 32) {
-    unsigned word = 0;
-    for (std::size_t j = 0; j < 32; j += 8) {
-      word |= static_cast<unsigned>(_mm256_movemask_ps(_mm256_loadu_ps(x + i + j))) << j;
-    }
-    store(codes + i / 8, word);
+    const auto* at = reinterpret_cast<const __m256i*>(x + i);
+    const __m256i low = _mm256_packs_epi32(_mm256_loadu_si256(at), _mm256_loadu_si256(at + 1));
+    const __m256i high = _mm256_packs_epi32(_mm256_loadu_si256(at + 2), _mm256_loadu_si256(at + 3));
+    const __m256i bytes = _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), in_order);
+    store(codes + i / 8, _mm256_movemask_epi8(bytes));
   }
 #else
   for (std::size_t i = 0; i < kGroup; i += 8) {

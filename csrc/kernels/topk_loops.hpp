@@ -220,6 +220,51 @@ PAROPT_TARGET std::size_t keep(const std::uint32_t* positions, const float* valu
                           to_positions + kept, to_values + kept);
 }
 
+#elif PAROPT_LEVEL == 1
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned lanes_of(__m256i flags) {
+  return static_cast<unsigned>(_mm256_movemask_ps(_mm256_castsi256_ps(flags)));
+}
+
+// Store the given lanes next to each other; writes 8 entries.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void compress(__m256i x, unsigned lanes, void* to) {
+  const __m128i order = _mm_load_si128(reinterpret_cast<const __m128i*>(kByteOnes.at[lanes]));
+  _mm256_storeu_si256(static_cast<__m256i*>(to),
+                      _mm256_permutevar8x32_epi32(x, _mm256_cvtepu16_epi32(order)));
+}
+
+// As for AVX-512, but keep_some() also takes the vectors with a tie that may win.
+PAROPT_TARGET std::size_t keep(const std::uint32_t* positions, const float* values,
+                               std::size_t count, Cut<float>& cut, float* residual,
+                               std::uint32_t guess, std::uint32_t* to_positions, float* to_values,
+                               std::size_t room) {
+  const __m256i least = _mm256_set1_epi32(static_cast<int>(cut.key));
+  const __m256i below_guess = _mm256_set1_epi32(static_cast<int>(guess - 1));
+  std::size_t i = 0, kept = 0;
+  for (; i + 8 <= count && kept + 8 <= room; i += 8) {
+    const __m256i position = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(positions + i));
+    const __m256i value = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(values + i));
+    const __m256i key = value & _mm256_set1_epi32(0x7fffffff);
+    if (__builtin_expect(lanes_of(_mm256_cmpeq_epi32(key, least)) != 0 && cut.ties > 0, 0)) {
+      kept += keep_some(positions + i, values + i, 8, cut, residual, guess, to_positions + kept,
+                        to_values + kept);
+      continue;
+    }
+    const unsigned wins = lanes_of(_mm256_cmpgt_epi32(key, least));
+    unsigned wrong =
+        residual == nullptr ? 0 : wins ^ lanes_of(_mm256_cmpgt_epi32(key, below_guess));
+    for (; wrong != 0; wrong &= wrong - 1) {
+      const auto j = static_cast<unsigned>(__builtin_ctz(wrong));
+      residual[positions[i + j]] = (wins >> j & 1) != 0 ? 0 : values[i + j];
+    }
+    compress(position, wins, to_positions + kept);
+    compress(value, wins, to_values + kept);
+    kept += static_cast<std::size_t>(__builtin_popcount(wins));
+  }
+  return kept + keep_some(positions + i, values + i, count - i, cut, residual, guess,
+                          to_positions + kept, to_values + kept);
+}
+
 #endif
 
 // ---- keys --------------------------------------------------------------------------------------
@@ -283,6 +328,24 @@ PAROPT_TARGET std::size_t narrow(const T* values, std::size_t m, KeyOf<T> least,
       found += static_cast<std::size_t>(__builtin_popcount(inside));
       above += static_cast<std::size_t>(__builtin_popcount(beyond));
     }
+  }
+#elif PAROPT_LEVEL == 1
+  if constexpr (sizeof(T) == 4) {
+    // The comparisons are signed, and `most` may lie above all keys.
+    const __m256i below = _mm256_set1_epi32(static_cast<int>(least - 1));
+    const __m256i high =
+        _mm256_set1_epi32(static_cast<int>(std::min(most, FloatBits<T>::kMagnitude)));
+    std::size_t higher = 0;
+    for (; i + 8 <= m; i += 8) {
+      const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(values + i));
+      const __m256i key = bits & _mm256_set1_epi32(0x7fffffff);
+      const unsigned beyond = lanes_of(_mm256_cmpgt_epi32(key, high));
+      const unsigned inside = lanes_of(_mm256_cmpgt_epi32(key, below)) & ~beyond;
+      compress(key, inside, list + std::min(found, capacity));
+      found += static_cast<std::size_t>(__builtin_popcount(inside));
+      higher += static_cast<std::size_t>(__builtin_popcount(beyond));
+    }
+    above += higher;
   }
 #endif
   const std::size_t used = found < capacity ? found : capacity;
