@@ -240,6 +240,11 @@ def test_codecs(n, k, codec):
     check_codec(sparse(n, k)[0], n, codec)
 
 
+def test_packed_is_refused_with_a_remedy():
+    with pytest.raises(MessageError, match="no GPU kernel; use rice"):
+        check_codec(sparse(5000, 9)[0], 5000, "packed")
+
+
 @pytest.mark.parametrize("codec", ["rice", "elias_fano", "raw"])
 @pytest.mark.parametrize("n", [2**32, 2**40])
 def test_codecs_of_long_vectors(n, codec):
