@@ -1,6 +1,6 @@
 """The default algorithm of a search, which follows from its variables and its budget.
 
-``benchmarks/search/bench_few_evaluations.py`` and ``benchmarks/search/bench_bbob.py`` compare the candidates.
+``bench_few_evaluations.py`` and ``bench_bbob.py`` in ``benchmarks/search`` compare the candidates.
 """
 
 from collections.abc import Set

@@ -91,7 +91,7 @@ class RunFolder:
             self.path / "summary.json",
         )
         written = any(file.exists() and file.stat().st_size > 0 for file in files)
-        return written or any((self.path / "checkpoints").glob("step-*"))
+        return written or any((self.path / "checkpoints").glob("**/step-*"))
 
     def _keep_foreign_settings(self) -> None:
         """Copy a ``config.toml`` that no run has written: the folder may be the user's own."""
