@@ -6,6 +6,7 @@ medians and minima; a ratio compares medians of the same run. If the machine's l
 bytes is known, every result is also given as a share of it.
 """
 
+import math
 import statistics
 import time
 from collections.abc import Callable, Mapping
@@ -63,12 +64,15 @@ class Timer:
         Called before every timed call: a barrier.
     slowest : callable, optional
         Takes this rank's seconds and returns those of the slowest rank; collective.
+    budget_s : float
+        A case ends after so many seconds, but not before it has three timed turns.
     """
 
     subject: str
     repeats: int = 21
     synchronise: Call = lambda: None
     slowest: Callable[[float], float] = lambda seconds: seconds
+    budget_s: float = math.inf
     rows: list[Row] = field(default_factory=list)
     ratios: list[dict[str, object]] = field(default_factory=list)
 
@@ -130,7 +134,10 @@ class Timer:
     ) -> dict[str, list[float]]:
         """Return the seconds of each call in every turn."""
         seconds: dict[str, list[float]] = {name: [] for name in calls}
+        began, limited = time.perf_counter(), self.budget_s < math.inf
         for turn in range(self.repeats + 1):
+            if limited and turn > 3 and self.slowest(time.perf_counter() - began) > self.budget_s:
+                break
             for name, call in calls.items():
                 before()
                 self.synchronise()

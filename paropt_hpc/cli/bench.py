@@ -1,0 +1,45 @@
+"""``paropt bench``: what our kernels and collectives gain on this machine."""
+
+import math
+import time
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from paropt_hpc.cli import console
+from paropt_hpc.comm import world
+from paropt_hpc.errors import ConfigError, install_hint
+from paropt_hpc.experiments.bench import output
+from paropt_hpc.experiments.bench.run import run_bench
+
+__all__ = ["bench_command"]
+
+
+def bench_command(
+    folder: Annotated[
+        Path | None,
+        typer.Option("--dir", help="Folder of the results; by default runs/bench-DATE-TIME."),
+    ] = None,
+    seconds: Annotated[float, typer.Option(help="About how long it may take.")] = 60,
+) -> None:
+    """Time all-reduce, Top-k and index coding beside this machine's MPI and NumPy.
+
+    GPUs are timed too, if every rank has one. Writes a table, a chart and JSON.
+    """
+    folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
+    with world() as comm:
+        with comm.raise_on_all_ranks():
+            if not 0 < seconds < math.inf:
+                raise ConfigError(f"--seconds must be positive and finite, got {seconds:g}")
+            if comm.network:
+                raise ConfigError("PAROPT_LINK slows our collectives but not MPI's; unset it")
+            if comm.rank == 0:
+                output.prepare(folder)
+                console.note(f"measuring for up to about {seconds:g} s")
+        measured = run_bench(comm, seconds)
+    if comm.rank == 0:
+        console.line(output.text_of(measured))
+        if not output.save(measured, folder):
+            console.line(f"no chart without matplotlib: {install_hint('matplotlib')}")
+        console.line(f"results in {folder}")

@@ -1,0 +1,118 @@
+"""The cases of ``paropt bench``. All ranks run each of them at once, as in a training."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.experiments.bench.timing import Call, Timer, hot
+from paropt_hpc.kernels import backend, device, index_codec, topk
+from paropt_hpc.kernels.index_codec import Codec
+
+__all__ = ["Cases", "one_thread"]
+
+_DENSITY = 0.01
+_GPU_CODECS = (Codec.RICE, Codec.ELIAS_FANO)
+_CODECS = tuple(codec for codec in Codec if codec not in (Codec.RAW, Codec.FULL))
+
+
+@contextmanager
+def one_thread() -> Iterator[None]:
+    """Run our kernels with one thread, as NumPy runs its own."""
+    native = backend.native_module()
+    if native is None:
+        yield
+        return
+    threads = native.openmp_threads()
+    native.set_openmp_threads(1)
+    try:
+        yield
+    finally:
+        native.set_openmp_threads(threads)
+
+
+class Cases:
+    """Times our code on the host or on the GPU; the baselines always work on the host."""
+
+    def __init__(self, comm: Communicator, timer: Timer, *, gpu: bool) -> None:
+        self._comm, self._timer, self._gpu = comm, timer, gpu
+        self._rng = np.random.default_rng(comm.rank)
+
+    def subjects(self) -> list[Callable[[int], None]]:
+        """Return the measurements, each a collective function of the length of the vector."""
+        kernels: list[Callable[[int], None]] = [self._topk, self._indices]
+        return [self._allreduce, *kernels] if self._comm.size > 1 else kernels
+
+    def _allreduce(self, n: int) -> None:
+        from mpi4py import MPI
+
+        fresh = self._rng.standard_normal(n, dtype=np.float32)
+        theirs, own = fresh.copy(), self._placed(fresh)
+
+        def rewrite() -> None:
+            theirs[:] = fresh
+            if self._gpu:
+                device.put(fresh, own)
+            else:
+                own[:] = fresh
+
+        ours = {
+            name: self._call(self._comm.allreduce, own, "sum", name) for name in ("ring", "auto")
+        }
+        library = {"MPI": lambda: MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, theirs)}
+        self._timer.case(self._name("all-reduce", n), ours, library, moved=4 * n, before=rewrite)
+
+    def _topk(self, n: int) -> None:
+        x, k = self._rng.standard_normal(n, dtype=np.float32), int(n * _DENSITY)
+        out = self._placed(np.zeros(k, np.uint32)), self._placed(np.zeros(k, np.float32))
+
+        def partition() -> object:
+            magnitudes = np.abs(x)
+            return np.flatnonzero(magnitudes >= np.partition(magnitudes, -k)[-k])
+
+        baselines: dict[str, Call] = {
+            "NumPy argpartition": lambda: np.argpartition(np.abs(x), -k)[-k:],
+            "NumPy partition": partition,
+        }
+        ours = {"select": self._call(topk.select, self._placed(x), k, out=out)}
+        self._timer.case(self._name("Top-k", n), ours, baselines, moved=4 * n)
+
+    def _indices(self, n: int) -> None:
+        k = int(n * _DENSITY)
+        x = np.sort(self._rng.choice(n, k, replace=False)).astype(np.uint32)
+        own, decoded = self._placed(x), self._placed(x)
+        encoders, decoders, bits = {}, {}, {"NumPy gaps": 16.0}
+        for codec in _GPU_CODECS if self._gpu else _CODECS:
+            out = self._placed(np.zeros(index_codec.max_encoded_bytes(n, k, codec), np.uint8))
+            data, name = index_codec.encode(own, n, codec, out), codec.name.lower()
+            if data.size < 2 * k:  # a bitmap is for higher densities
+                encoders[name] = hot(self._call(index_codec.encode, own, n, codec, out))
+                decoders[name] = hot(self._call(index_codec.decode, data, n, k, codec, decoded))
+                bits[name] = 8 * data.size / k
+
+        def gaps() -> NDArray[np.uint16]:
+            return np.diff(x, prepend=np.uint32(0)).astype(np.uint16)
+
+        case = partial(self._timer.case, moved=4 * k, bits=bits)
+        sums = partial(gaps().cumsum, dtype=np.uint32)
+        case(self._name("encode indices", n), encoders, {"NumPy gaps": hot(gaps)})
+        case(self._name("decode indices", n), decoders, {"NumPy gaps": hot(sums)})
+
+    def _name(self, work: str, n: int) -> str:
+        return f"{'GPU ' if self._gpu else ''}{work}, {n:,}"
+
+    def _placed(self, array: NDArray[Any]) -> Any:
+        """Return a copy in the memory where our code runs."""
+        return device.as_device(array) if self._gpu else array.copy()
+
+    def _call(self, function: Callable[..., object], *arguments: object, **named: object) -> Call:
+        """Return a call that lasts until its work is done."""
+        call = partial(function, *arguments, **named)
+        if not self._gpu:
+            return call
+        cuda = device.required()
+        return lambda: (call(), cuda.synchronize(0))
