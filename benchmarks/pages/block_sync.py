@@ -1,0 +1,35 @@
+"""Time and memory of PeriodicSync for a large model."""
+
+from statistics import median
+
+from harness.layout import hardware, table, wrapped
+from harness.results import read
+
+
+def texts() -> dict[str, str]:
+    """Return a paragraph and a table on time and memory of a large model, by marker."""
+    result = read("block_sync")
+    times, extra = result["median_s"], result["extra_bytes"]
+    slow, quick = (
+        median(run["step_s"] for run in result[key]) for key in ("with_link", "without_link")
+    )
+    rows = [
+        (
+            "work of a round",
+            f"{times['round']:.2f} s, as {times['round'] / times['copy']:.1f} copies of the model",
+        ),
+        (
+            "the same in plain PyTorch, without encoding",
+            f"{times['plain PyTorch'] / times['round']:.1f} times as long",
+        ),
+        (
+            "extra bytes per parameter: training, `save`, `state_dict` (SGD)",
+            ", ".join(f"{one:.1f}" for one in extra.values()),
+        ),
+        (
+            "a step with 0.3 s of other computing, at 100 Mbit/s and 50 ms each way",
+            f"{slow / quick:.2f} times that without a link",
+        ),
+    ]
+    text = f"{result['millions']} million float32 parameters on two ranks, on {hardware(result)}:"
+    return {"block_sync": wrapped(text), "block_sync table": table(("", "median"), rows)}

@@ -1,0 +1,105 @@
+"""Speed: each row is one kind of work against one outside baseline."""
+
+import re
+from contextlib import suppress
+from typing import NamedTuple
+
+from harness.layout import hardware, save, span, table
+from harness.results import Result, read
+from matplotlib.figure import Figure
+
+
+class Work(NamedTuple):
+    """A row of the table; the last three fields are patterns for the start of names in a result."""
+
+    name: str
+    baseline: str
+    result: str
+    cases: str = ""
+    theirs: str = ""
+    ours: str = ""  # {} is the name of the baseline, where each has a job of its own
+
+
+WORKS = [
+    Work("Top-k of 1e7, 0.1\N{EN DASH}10%", "NumPy", "topk", "n=1e7", "numpy"),
+    Work("Top-k, short vectors", "NumPy", "topk", ".*100 calls"),
+    Work("index encoding", "FastPFor", "index_codec", "encode,", "simd"),
+    Work("index decoding", "FastPFor", "index_codec", "decode,", "simd"),
+    Work("Rice encoding", "FastPFor", "index_codec", "encode,", "simd", "rice$"),
+    Work("Rice decoding", "FastPFor", "index_codec", "decode,", "simd", "rice$"),
+    Work("to float16, bfloat16", "PyTorch", "quantize", "b?float16", "torch", "encode$"),
+    Work("to int8", "NumPy", "quantize", "int8", "numpy", "encode$"),
+    Work("to signs", "NumPy", "quantize", "sign", "numpy", "encode$"),
+    Work("all-reduce", "MPI", "allreduce", ours="paropt, {}$"),
+    Work("all-reduce, 8 ranks sharing cores", "MPI", "allreduce_8", ours="paropt, {}$"),
+    Work("all-gather", "MPI", "collectives", "allgather", ours="paropt"),
+    Work("reduce-scatter", "MPI", "collectives", "reduce_scatter", ours="paropt"),
+    Work("sparse all-reduce, 1%", "dense MPI", "sparse_allreduce", theirs="mpi", ours="auto"),
+    Work("PyTorch all-reduce", "gloo", "torch", "all_reduce"),
+    Work("DDP or FSDP2 step", "gloo", "torch", "DDP|FSDP2", "gloo"),
+    Work("DDP step between hosts", "gloo", "ddp_hosts"),
+    Work("Top-k 1% step between hosts", "PowerSGD", "hooks", ours="paropt, Top-k 1"),
+    Work("parallel evaluations", "mpi4py.futures", "evaluators", "100 eval", "mpi4py", "rows"),
+    Work("particle swarm", "pygmo", "metaheuristics", "pso,", "pygmo"),
+    Work("differential evolution", "pygmo", "metaheuristics", "de,", "pygmo"),
+    Work("genetic algorithm", "pygmo", "metaheuristics", "ga,", "pygmo"),
+    Work("CMA-ES", "pygmo", "metaheuristics", "cma-es,", "pygmo"),
+]
+
+
+def ratios(work: Work, rows: list[Result]) -> list[float]:
+    """Return how many times as fast we are in each case, with both sides at their best."""
+    cases: dict[str, list[Result]] = {}
+    for row in sorted(rows, key=lambda row: row["median_s"]):
+        if re.match(work.cases, row["case"]):
+            cases.setdefault(row["case"], []).append(row)
+    found = []
+    for case in cases.values():
+        theirs = [r for r in case if r["baseline"] and re.match(work.theirs, r["candidate"])]
+        if not theirs:
+            continue
+        name = work.ours.format(theirs[0]["candidate"])
+        ours = [r for r in case if not r["baseline"] and re.match(name, r["candidate"])]
+        for limit in (r["bits_per_index"] for r in theirs if r["candidate"] == "simdbinarypacking"):
+            ours = [r for r in ours if r["bits_per_index"] <= limit]
+        found.append(theirs[0]["median_s"] / ours[0]["median_s"])
+    return found
+
+
+def measured() -> dict[Work, list[float]]:
+    """Return the ratios of every kind of work that has a result."""
+    found = {}
+    for work in WORKS:
+        with suppress(FileNotFoundError):
+            found[work] = ratios(work, read(work.result)["rows"])
+    return {work: factors for work, factors in found.items() if factors}
+
+
+def texts() -> dict[str, str]:
+    """Return the table and its hardware."""
+    works = measured()
+    machines = " or ".join(sorted({hardware(read(work.result)) for work in works}))
+    rows = [(work.name, work.baseline, span(factors, ".2f")) for work, factors in works.items()]
+    return {
+        "performance": f"Measured on {machines}, kernels with one thread, collectives on 2 ranks:",
+        "performance table": table(("work", "baseline", "times as fast"), rows),
+    }
+
+
+def draw() -> None:
+    """Draw a point for each case."""
+    works = measured()
+    figure = Figure(figsize=(8, 0.25 * len(works) + 0.8), layout="constrained")
+    axis = figure.add_subplot(
+        xscale="log", xlabel="times as fast as the baseline; a point is a case"
+    )
+    for line, factors in enumerate(works.values()):
+        colors = ["tab:red" if factor < 1 else "tab:blue" for factor in factors]
+        axis.scatter(factors, [line] * len(factors), c=colors, s=24, alpha=0.7, linewidths=0)
+    axis.axvline(1, color="tab:gray")
+    axis.set_xticks(ticks := [0.5, 1, 2, 5, 10, 20, 50], [f"{tick:g}" for tick in ticks])
+    axis.minorticks_off()
+    axis.set_yticks(range(len(works)), [f"{work.name} / {work.baseline}" for work in works])
+    axis.invert_yaxis()
+    axis.grid(alpha=0.3)
+    save(figure, "performance")

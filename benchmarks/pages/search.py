@@ -1,0 +1,31 @@
+"""What searches find, and the memory they need."""
+
+from statistics import mean
+
+from harness.layout import table
+from harness.results import read
+from search.bench_few_evaluations import PROBLEMS, mean_ranks
+
+
+def texts() -> dict[str, str]:
+    """Return a table of ours and the best baseline."""
+    bbob, rows = read("bbob"), []
+    for dimension in ("5", "20"):
+        shares = [part[dimension] for part in bbob["shares"].values()]
+        means = {name: mean(share[name] for share in shares) for name in shares[0]}
+        sides = [name for name in means if name not in bbob["baselines"]], bbob["baselines"]
+        best = (max(side, key=means.__getitem__) for side in sides)
+        cells = (f"{means[name]:.1%}, {name.removeprefix('paropt ')}" for name in best)
+        rows.append((f"BBOB targets reached, {dimension} variables", *cells))
+    few = read("few_evaluations")
+    ranks = {name: mean(row.values()) for name, row in mean_ranks(few["best"]).items()}
+    title = (
+        f"mean rank of {len(ranks)} after {few['budget']} evaluations, "
+        f"on the {len(PROBLEMS)} problems that chose our default"
+    )
+    ours, other = ranks.pop("paropt"), min(ranks, key=ranks.__getitem__)
+    rows.append((title, f"{ours:.1f}", f"{ranks[other]:.1f}, {other}"))
+    memory = read("search_memory")
+    copies = f"{max(memory['copies'].values()):.1f} copies"
+    rows.append((f"peak memory, {memory['members']:,} members", copies, ""))
+    return {"search quality": table(("search", "ours", "best baseline"), rows)}
