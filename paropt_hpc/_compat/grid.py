@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from types import TracebackType
 from typing import NamedTuple, Self
 
 from paropt_hpc.comm.communicator import Communicator
@@ -101,14 +100,8 @@ class ProcessGrid:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        # Freeing is collective. After an exception the others may never come to it.
-        if error is None:
+    def __exit__(self, kind: object, *_: object) -> None:
+        if kind is None:  # after an exception the others may never come to this collective
             self.free()
 
     def __repr__(self) -> str:

@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.gpu_mpi import through_mpi
 from paropt_hpc.comm.ring_allreduce import ring_sum, segment_length
-from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
 from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
@@ -220,7 +220,9 @@ def _join(transport: Transport, nccl: Any, number: int) -> Any:
     gathered = transport.mpi.allgather(own)
     if not all(text.endswith("1") for text in gathered):
         raise on_every_rank(
-            ConfigError("algorithm 'nccl' needs NCCL; pip install nvidia-nccl-cu13, or use 'auto'")
+            ConfigError(
+                f"algorithm 'nccl' needs NCCL; {install_hint('nvidia-nccl-cu13')}, or use 'auto'"
+            )
         )
     shared = next((text for text in gathered if gathered.count(text) > 1), None)
     if shared is not None:

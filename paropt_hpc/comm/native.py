@@ -13,7 +13,7 @@ from types import ModuleType
 import ml_dtypes
 import numpy as np
 
-from paropt_hpc.errors import ConfigError, MPIMismatchError
+from paropt_hpc.errors import ConfigError, MPIMismatchError, install_hint
 from paropt_hpc.kernels.backend import import_extension
 
 __all__ = ["library", "load", "select"]
@@ -100,8 +100,8 @@ def library() -> str:
 def _mismatch(built: str) -> MPIMismatchError:
     return MPIMismatchError(
         f"{_MODULE} was built with {built}, but mpi4py has loaded {library()}; rebuild with "
-        "MPICXX=<mpicxx of that library> pip install --force-reinstall --no-deps --no-cache-dir "
-        "paropt-hpc (in a clone: .), or set PAROPT_BACKEND=reference to use the Python collectives"
+        f"MPICXX=<mpicxx of that library> {install_hint()}, "
+        "or set PAROPT_BACKEND=reference to use the Python collectives"
     )
 
 

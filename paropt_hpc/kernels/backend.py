@@ -19,7 +19,7 @@ import importlib
 import os
 from types import ModuleType
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels import reference
 
 __all__ = ["BACKENDS", "ISAS", "implementation", "import_extension", "name", "native_module"]
@@ -54,7 +54,7 @@ def implementation(*, for_arrays: bool = False) -> ModuleType:
     if native is None and forced == "native":
         raise ConfigError(
             "PAROPT_BACKEND is native, but the native kernels were not built; "
-            "unset it, or install a C++17 compiler and reinstall paropt-hpc"
+            f"unset it, or install a C++17 compiler and run {install_hint()}"
         )
     return native or reference
 

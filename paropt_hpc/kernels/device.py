@@ -17,7 +17,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 
 __all__ = [
     "Device",
@@ -95,7 +95,7 @@ def why_none() -> str:
     if module is None:
         return (
             "the CUDA kernels were not built; put nvcc on PATH or set CUDA_HOME, "
-            "and reinstall paropt-hpc with PAROPT_BUILD_CUDA=1"
+            f"and run PAROPT_BUILD_CUDA=1 {install_hint()}"
         )
     if module.device_count() > 0:
         return ""
@@ -125,7 +125,8 @@ def cupy() -> Any:
     except ImportError as error:
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(
-            f"CuPy cannot be imported ({reason}); pip install 'paropt-hpc[cuda]'"
+            f"CuPy cannot be imported ({reason}); {install_hint('cupy-cuda13x')}, "
+            "or cupy-cuda12x for CUDA 12"
         ) from None
 
 

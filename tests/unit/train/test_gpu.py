@@ -137,7 +137,7 @@ def test_a_missing_gpu_is_a_one_line_error(monkeypatch):
 def test_a_missing_cupy_is_named(monkeypatch):
     fake_gpu.install(monkeypatch)
     monkeypatch.setitem(__import__("sys").modules, "cupy", None)
-    with pytest.raises(ConfigError, match=r"CuPy cannot be imported .*paropt-hpc\[cuda\]"):
+    with pytest.raises(ConfigError, match=r"CuPy cannot be imported .*pip install cupy"):
         device.cupy()
 
 
