@@ -17,6 +17,7 @@ from paropt_hpc.experiments.sweep import RANKS, Sweep, Target, config_of
 from paropt_hpc.experiments.sweep import Run as SweepRun
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.train import read_summary
+from paropt_hpc.train.defaults import as_started
 
 __all__ = ["Analysis", "Point", "Result", "Spread", "analyse"]
 
@@ -79,7 +80,8 @@ class Point:
 
     def spread(self, name: str) -> Spread:
         """Return the spread of a figure of the summaries."""
-        return Spread.of(float(run.summary[name]) for run in self.runs)
+        values = (run.summary.get(name) for run in self.runs)
+        return Spread.of(float(value) for value in values if value is not None)
 
     @property
     def seconds_to_target(self) -> Spread:
@@ -117,6 +119,11 @@ class Analysis:
     failures: list[tuple[SweepRun, str]]
     missing: int  # runs that have not been made
 
+    @property
+    def regression(self) -> bool:
+        """Whether the runs have a test RMSE in place of an accuracy."""
+        return any(math.isfinite(point.spread("test_rmse").median) for point in self.points)
+
     def baseline(self, point: Point) -> Point:
         """Return the same combination on the fewest ranks, the baseline of its speed-up."""
         same = [other for other in self.points if other.others == point.others]
@@ -152,7 +159,7 @@ def analyse(sweep: Sweep, path: Path, folder: Path) -> Analysis:
 
 
 def _point(sweep: Sweep, path: Path, folder: Path, runs: list[SweepRun]) -> Point:
-    config = config_of(sweep, path, runs[0], folder)
+    config = as_started(config_of(sweep, path, runs[0], folder))
     results = [_read(sweep.target, folder, run) for run in runs if outcome(folder, run) == "done"]
     batch = config.train.batch * config.train.accumulate
     return Point(runs[0].point, runs[0].ranks, batch, len(runs), results)

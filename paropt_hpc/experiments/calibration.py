@@ -64,6 +64,7 @@ def _alone(config: Config) -> Trainer:
     # With this rate nothing diverges, although all steps use the same batch.
     given["train"] |= {"lr": 1e-30, "accumulate": 1}
     given |= {"strategy": {}, "compress": {}, "run": {"seed": config.run.seed}}
+    given |= {"data": config.data, "model": config.model}  # they know which keys are set
     trainer = Trainer(Config(**given), SerialCommunicator())
     trainer.step.gradient = np.empty(trainer.model.size, trainer.params.dtype)
     trainer.strategy.start(trainer.params)

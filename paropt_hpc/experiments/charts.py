@@ -67,7 +67,7 @@ def _losses(axes: "Axes", points: list[Point], key: str, label: str) -> None:
             y = [record["loss"] for record in run.records]
             axes.plot(x, y, color=color, linewidth=1, alpha=0.8)
         lines[axes.lines[-1]] = point.name
-    axes.set(xlabel=label, ylabel="training loss (nats)", yscale="log")
+    axes.set(xlabel=label, ylabel="training loss", yscale="log")
     legend(axes, lines, frameon=False, fontsize=7)
 
 

@@ -100,9 +100,9 @@ def optimise(
 ) -> dict[str, Any]:
     """Run a search, whose evaluations may be trainings; collective.
 
-    All trainings have the same seed. The value of one is its test error, the share of wrong labels,
-    or its final loss. A training whose loss is no longer finite has failed. See
-    `paropt_hpc.metaheuristics.minimise` for the results and the errors.
+    All trainings have the same seed. The value of one is its test error (the share of wrong labels;
+    for regression the RMSE) or its final loss. A training whose loss is no longer finite has
+    failed. See `paropt_hpc.metaheuristics.minimise` for the results and the errors.
     """
     if config.objective.train is None:
         return minimise(config, comm, observer)
@@ -169,12 +169,17 @@ def _value(config: Config, trial: Trial, figure: str) -> float:
     """Train, with a report after each epoch, and return the value."""
 
     def report(trainer: Trainer, record: dict[str, Any]) -> None:
-        if record["epoch"] == config.train.epochs:
+        if record["epoch"] == trainer.config.train.epochs:
             return
-        value = 1 - record["test_accuracy"]
+        value = _test_error(record)
         if figure == "final_loss":
             value, _ = trainer.evaluate(trainer.data.train)
         trial.report(record["epoch"], value)
 
     summary = Trainer(config, trial.comm, on_epoch=report, signal=trial.show_life).run()
-    return summary.final_loss if figure == "final_loss" else 1 - summary.test_accuracy
+    return summary.final_loss if figure == "final_loss" else _test_error(vars(summary))
+
+
+def _test_error(figures: dict[str, Any]) -> float:
+    rmse = figures.get("test_rmse")
+    return float(1 - figures["test_accuracy"] if rmse is None else rmse)

@@ -12,6 +12,7 @@ from paropt_hpc.experiments.charts import draw
 from paropt_hpc.experiments.report import data_size
 from paropt_hpc.experiments.verdicts import verdicts
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.train.evaluation import MINIMIZED, quantity
 
 __all__ = ["HEADER", "markdown", "overview", "table", "write_report"]
 
@@ -47,7 +48,12 @@ def overview(analysis: Analysis) -> tuple[list[str], list[list[str]]]:
     """Return header and rows of the most important figures, medians alone."""
     columns = [HEADER.index(name) for name in _BRIEF]
     rows = [[row[i].split(" (")[0] if i else row[i] for i in columns] for row in table(analysis)]
-    return ["run", "reached", "time", "speed-up", "epochs", "accuracy"], rows
+    figure = _header(analysis)[columns[-1]].removeprefix("test ")
+    return ["run", "reached", "time", "speed-up", "epochs", figure], rows
+
+
+def _header(analysis: Analysis) -> list[str]:
+    return [name.replace("accuracy", "RMSE") if analysis.regression else name for name in HEADER]
 
 
 def table(analysis: Analysis) -> list[list[str]]:
@@ -62,7 +68,9 @@ def _row(analysis: Analysis, point: Point) -> list[str]:
         _formatted(point.seconds_to_target, lambda value: f"{value:.3g} s"),
         _formatted(analysis.speedup(point), lambda value: f"{value:.2f}"),
         _formatted(point.epochs_to_target, lambda value: f"{value:g}"),
-        _formatted(point.spread("test_accuracy"), lambda value: f"{value:.4f}"),
+        _formatted(point.spread("test_rmse"), quantity)
+        if analysis.regression
+        else _formatted(point.spread("test_accuracy"), lambda value: f"{value:.4f}"),
         _formatted(point.spread("samples_per_s"), lambda value: f"{value:,.0f}"),
         _formatted(point.epoch_seconds, lambda value: f"{value:.3g} s"),
         _formatted(point.spread("comm_share"), lambda value: f"{value:.0%}"),
@@ -82,7 +90,7 @@ def _formatted(spread: Spread, form: Callable[[float], str]) -> str:
 def markdown(analysis: Analysis) -> str:
     """Return the report as Markdown: the table and the verdicts."""
     lines = [f"# {_escaped(analysis.title)}", "", _preamble(analysis), ""]
-    lines += [f"| {' | '.join(HEADER)} |", f"|{'---|' * len(HEADER)}"]
+    lines += [f"| {' | '.join(_header(analysis))} |", f"|{'---|' * len(HEADER)}"]
     lines += [f"| {' | '.join(map(_escaped, row))} |" for row in table(analysis)]
     lines += ["", "## What it means", "", *(f"- {_escaped(text)}" for text in verdicts(analysis))]
     return "\n".join(lines) + "\n"
@@ -105,7 +113,7 @@ def write_report(analysis: Analysis, folder: Path) -> list[Path]:
     page = environment.get_template("report.html.j2").render(
         title=analysis.title,
         preamble=_preamble(analysis),
-        header=HEADER,
+        header=_header(analysis),
         rows=table(analysis),
         verdicts=verdicts(analysis),
         plots=draw(analysis),
@@ -119,8 +127,8 @@ def write_report(analysis: Analysis, folder: Path) -> list[Path]:
 
 def _preamble(analysis: Analysis) -> str:
     target = analysis.target
-    relation = "at most" if target.metric == "loss" else "at least"
-    metric = target.metric.replace("_", " ")
+    relation = "at most" if target.metric in MINIMIZED else "at least"
+    metric = target.words
     return (
         f"The target is a {metric} of {relation} {target.value:g}. Figures are medians, with the "
         "extremes of the repeats in brackets. Speed-up is the ratio of the times to the target, "

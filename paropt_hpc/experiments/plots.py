@@ -20,7 +20,7 @@ _LINES = 1000  # maximum in a plot: nobody could distinguish more
 
 
 def plot_training(folder: Path) -> Path | None:
-    """Draw loss and test accuracy of a training by epoch.
+    """Draw loss and test accuracy, or test RMSE, of a training by epoch.
 
     Parameters
     ----------
@@ -40,8 +40,11 @@ def plot_training(folder: Path) -> Path | None:
     losses = np.array([record["loss"] for record in records], np.float64)  # NaN for None
     above.plot(epochs, losses, ".-")
     above.set_ylabel("training loss, mean of the epoch")
-    below.plot(epochs, [100 * record["test_accuracy"] for record in records], ".-", color="C2")
-    below.set(xlabel="epoch", ylabel="test accuracy, %")
+    key, factor, label = "test_accuracy", 100, "test accuracy, %"
+    if any("test_rmse" in record for record in records):
+        key, factor, label = "test_rmse", 1, "test RMSE, in the units of the label"
+    below.plot(epochs, [factor * record[key] for record in records], ".-", color="C2")
+    below.set(xlabel="epoch", ylabel=label)
     below.xaxis.get_major_locator().set_params(integer=True)
     return _saved(figure, folder / "loss.png")
 

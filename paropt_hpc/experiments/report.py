@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.train.evaluation import quantity
 
 __all__ = ["comparison", "data_size", "figures"]
 
@@ -21,7 +22,7 @@ def figures(summary: Mapping[str, Any]) -> dict[str, str]:
         "parameters": f"{summary['parameters']:,}",
         "steps": f"{summary['steps']:,}",
         "final loss": f"{summary['final_loss']:.4f}",
-        "test accuracy": f"{summary['test_accuracy']:.4f}",
+        **_quality(summary),
         "time": f"{summary['wall_s']:.2f} s",
         "samples/s": f"{summary['samples_per_s']:,.0f}",
         **_split(summary),
@@ -42,7 +43,13 @@ def comparison(summaries: Mapping[str, Mapping[str, Any]]) -> list[list[str]]:
         A summary is not that of a training.
     """
     columns = {name: _figures_of(name, summary) for name, summary in summaries.items()}
-    labels = list(dict.fromkeys(label for column in columns.values() for label in column))
+    labels: list[str] = []
+    for column in columns.values():
+        place = 0  # a figure that only some runs have follows the one before it
+        for label in column:
+            if label not in labels:
+                labels.insert(place, label)
+            place = labels.index(label) + 1
     return [
         ["", *columns],
         *([label, *(column.get(label, "-") for column in columns.values())] for label in labels),
@@ -56,6 +63,14 @@ def _figures_of(name: str, summary: Mapping[str, Any]) -> dict[str, str]:
         raise ConfigError(
             f"{name} holds no finished training; its summary is of another kind of run"
         ) from None
+
+
+def _quality(summary: Mapping[str, Any]) -> dict[str, str]:
+    """Return the test figures of the task, and whether the loss has exploded."""
+    texts = {"loss exploded": f"in epoch {epoch}"} if (epoch := summary.get("exploded")) else {}
+    if (error := summary.get("test_rmse")) is None:
+        return texts | {"test accuracy": f"{summary['test_accuracy']:.4f}"}
+    return texts | {"test RMSE": quantity(error), "test R2": f"{summary['test_r2']:.4f}"}
 
 
 def _split(summary: Mapping[str, Any]) -> dict[str, str]:

@@ -9,7 +9,10 @@ from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError, StoppedError
 from paropt_hpc.experiments.sweep import Run, Sweep, config_of
+from paropt_hpc.runs import read_summary
 from paropt_hpc.train.config import changed_setting, identity, stored_config, with_defaults_of_then
+from paropt_hpc.train.defaults import as_started
+from paropt_hpc.train.evaluation import check_metric
 
 __all__ = [
     "FAILURE",
@@ -50,7 +53,7 @@ def check_settings(sweep: Sweep, path: Path, folder: Path) -> None:
         kept = folder / run.name / "config.toml"
         if not kept.exists():
             continue
-        before, now = stored_config(kept.parent), config_of(sweep, path, run, folder)
+        before, now = stored_config(kept.parent), as_started(config_of(sweep, path, run, folder))
         found = changed_setting(identity(before), with_defaults_of_then(now) if all_begun else now)
         if found is None and before.train.epochs != now.train.epochs:
             found = "train.epochs", before.train.epochs, now.train.epochs
@@ -107,6 +110,9 @@ def run_cells(
         if state == "missing" or (state == "failed" and retry):
             _run(run, path.parent / sweep.base, folder)
         show(run, outcome(folder, run))
+        if outcome(folder, run) == "done":  # the task is known now, not after all runs
+            regression = read_summary(folder / run.name).get("test_rmse") is not None
+            check_metric("target.metric", sweep.target.metric, regression)
 
 
 def _run(run: Run, base: Path, folder: Path) -> None:

@@ -13,6 +13,7 @@ from pydantic import Field, field_validator, model_validator
 
 from paropt_hpc.settings import Section, load, toml_value
 from paropt_hpc.train.config import Config, load_config
+from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 
 __all__ = ["RANKS", "Run", "Sweep", "Target", "config_of", "load_sweep"]
 
@@ -38,13 +39,19 @@ _OWN = {
 class Target(Section):
     """The target of a run, reached in the first epoch whose metric is good enough."""
 
-    metric: Literal["test_accuracy", "loss"] = "test_accuracy"
+    metric: Literal["test_accuracy", "test_rmse", "test_r2", "loss"] = "test_accuracy"
     value: Annotated[float, Field(allow_inf_nan=False)]
+
+    @property
+    def words(self) -> str:
+        """The metric, as a text names it."""
+        return self.metric.replace("_", " ").replace("rmse", "RMSE").replace("r2", "R2")
 
     def reached(self, record: Mapping[str, Any]) -> bool:
         """Return whether the metrics of an epoch reach the target."""
+        check_metric("target.metric", self.metric, "test_rmse" in record)
         got = record[self.metric]
-        return bool(got <= self.value if self.metric == "loss" else got >= self.value)
+        return bool(got <= self.value if self.metric in MINIMIZED else got >= self.value)
 
 
 class Sweep(Section):

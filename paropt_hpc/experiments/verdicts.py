@@ -47,7 +47,7 @@ def _convergence(analysis: Analysis, point: Point) -> list[str]:
     if point.arrived < len(point.runs):
         return [
             f"{len(point.runs) - point.arrived} of {len(point.runs)} runs did not reach "
-            f"the {analysis.target.metric.replace('_', ' ')} of {analysis.target.value:g}"
+            f"the {analysis.target.words} of {analysis.target.value:g}"
         ]
     reference = analysis.reference(point)
     if point is reference or math.isnan(reference.epochs_to_target.median):

@@ -21,6 +21,7 @@ from paropt_hpc.torch.arrays import as_array, as_bytes, in_place
 from paropt_hpc.torch.draws import drawing
 from paropt_hpc.torch.normalisation import SyncBatchNorm
 from paropt_hpc.train import Batch, Config, Model
+from paropt_hpc.train.losses import one_output
 
 __all__ = ["Loss", "TorchModel", "adapt"]
 
@@ -57,7 +58,8 @@ class TorchModel(Model):
     module : torch.nn.Module
         On the CPU.
     loss : callable
-        Takes the output and the labels, and returns the mean loss over the samples.
+        Takes the output and the labels, and returns the mean loss over the samples. For regression
+        both have the same shape, and the default becomes the mean squared error.
     seed : int
         Seed of the module's random numbers, such as those of dropout.
     autocast : bool
@@ -127,10 +129,11 @@ class TorchModel(Model):
         return float(loss) * n, _correct(output, torch.as_tensor(batch.y))
 
     def predict(self, params: _Vector, x: _Vector) -> _Vector:
-        """Return the most likely class of each sample; local."""
+        """Return the most likely class, or the value, of each sample; local."""
         self._view(params)
         with torch.no_grad():
-            return as_array(self.module(self._tensor(x)).argmax(dim=1))
+            output = self.module(self._tensor(x))
+        return as_array(one_output(output) if self.regression else output.argmax(dim=1))
 
     def named(self, params: _Vector) -> dict[str, _Vector]:
         """Return views of all parameters by name, including frozen ones; local."""
@@ -217,7 +220,11 @@ class TorchModel(Model):
         """Return the output and the mean loss."""
         with torch.autocast("cpu", torch.bfloat16, enabled=self._autocast):
             output = self.module(self._tensor(batch.x))
-            return output, self._loss(output, self._tensor(batch.y))
+            loss, labels = self._loss, self._tensor(batch.y)
+            if self.regression:  # shapes (n, 1) and (n,) would be broadcast to (n, n)
+                labels = labels.reshape_as(one_output(output)).reshape_as(output)
+                loss = nn.functional.mse_loss if loss is nn.functional.cross_entropy else loss
+            return output, loss(output, labels)
 
     def _backward(self, loss: Tensor, ready: Callable[[int], None] | None) -> None:
         """Add to the gradient; call ``ready(start)`` as soon as ``gradient[start:]`` is final."""

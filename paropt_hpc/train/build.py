@@ -12,15 +12,21 @@ from paropt_hpc.runs.user_code import import_callable
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.early_stopping import EarlyStopping
+from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 from paropt_hpc.train.frameworks import adapter, make
+from paropt_hpc.train.memory import check_memory
 from paropt_hpc.train.models import MLP, EmbeddingBag, Model, Softmax
+from paropt_hpc.train.ragged import BucketSampler
+from paropt_hpc.train.samplers import ShardedSampler
 from paropt_hpc.train.strategies import Parts, Strategy
 
 __all__ = [
     "build_early_stopping",
     "build_model",
+    "build_sampler",
     "build_strategy",
     "check_samples",
+    "check_size",
     "worker_count",
 ]
 
@@ -30,7 +36,7 @@ def build_early_stopping(config: Config) -> EarlyStopping | None:
     settings = config.early_stopping
     if settings.metric is None:
         return None
-    mode = settings.mode or ("min" if settings.metric == "loss" else "max")
+    mode = settings.mode or ("min" if settings.metric in MINIMIZED else "max")
     return EarlyStopping(settings.patience, settings.min_delta, mode)
 
 
@@ -40,8 +46,23 @@ def worker_count(config: Config, size: int) -> int:
 
 
 @old_arguments("data", when=lambda *args: len(args) == 2 and isinstance(args[1], Dataset))
-def build_model(config: Config, features: int, classes: int) -> Model:
-    """Return the model that a configuration names, for samples of this shape."""
+def build_model(config: Config, features: int, classes: int, *, regression: bool = False) -> Model:
+    """Return the model that a configuration names, for samples of this shape.
+
+    For `regression`, `classes` is 1, the number of outputs.
+    """
+    model = _named_model(config, features, classes)
+    if regression:
+        if type(model).predict is Model.predict:
+            raise ConfigError(
+                f"regression needs the values of the model; give {type(model).__name__} a method "
+                "predict(params, x)"
+            )
+        model.regression = True
+    return model
+
+
+def _named_model(config: Config, features: int, classes: int) -> Model:
     settings = config.model
     if settings.factory is not None:
         return _user_model(config, settings.factory, features, classes)
@@ -55,11 +76,41 @@ def build_model(config: Config, features: int, classes: int) -> Model:
 
 
 def check_samples(config: Config, data: Dataset) -> None:
-    """Raise ConfigError unless the configured model fits the lengths of the samples."""
+    """Raise ConfigError unless the configured model and metric fit the samples."""
+    check_metric("early_stopping.metric", config.early_stopping.metric, data.regression)
     name, ragged = config.model.name, data.ragged is not None
     if config.model.factory is None and ":" not in name and ragged != (name == "embedding-bag"):
         has, fits = ("varying length", "'embedding-bag'") if ragged else ("one length", "'mlp'")
         raise ConfigError(f"model.name {name!r} does not fit samples of {has}; use {fits}")
+
+
+def build_sampler(config: Config, comm: Communicator, data: Dataset) -> ShardedSampler:
+    """Return the sampler of this rank."""
+    batch, workers = config.train.batch, worker_count(config, comm.size)
+    # A resumed run cannot change its batch; ranks without a sample take part in the steps.
+    if batch < workers and not (config.run.resume and config.strategy.in_step):
+        raise ConfigError(
+            f"train.batch = {batch} leaves some of {workers} ranks without a sample; "
+            f"set it to at least {workers}, or start fewer ranks"
+        )
+    shards = batch, comm.rank, workers, config.run.seed
+    if data.ragged is not None:
+        return BucketSampler(data.ragged, *shards, uneven=True)
+    return ShardedSampler(data.train.shape[0], *shards, uneven=True)
+
+
+def check_size(config: Config, model: Model, features: int, ranks: int) -> None:
+    """Raise ConfigError if `ranks` of a node cannot hold parameters, gradient and optimizer."""
+    vectors = 2 + config.train.states + (config.compress.method != "none")
+    smaller = "a smaller model" if config.model.factory else "fewer features, a lower model.hidden"
+    check_memory(
+        (vectors if config.train.device == "cpu" else 1)
+        * model.size
+        * np.dtype(config.model.dtype).itemsize,
+        f"a model of {model.size:,} parameters for {features:,} features",
+        f"use {smaller} or fewer ranks on a node",
+        ranks,
+    )
 
 
 def _user_model(config: Config, name: str, features: int, classes: int) -> Model:

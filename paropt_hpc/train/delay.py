@@ -1,4 +1,4 @@
-"""Log, before a run starts, that compression is not used, or delays gradients too much.
+"""Which settings bear the delay of compression, and warnings of the others before a run starts.
 
 Error feedback sends an entry of a gradient once in 1 / density updates on average. That does not
 matter in a long run; at the end of a short one, much of the gradients has not been sent. With local
@@ -11,7 +11,14 @@ import math
 from paropt_hpc.compress import why_whole
 from paropt_hpc.train.config import Config
 
-__all__ = ["describe_compression", "describe_waiting", "least_density"]
+__all__ = [
+    "ample_density",
+    "describe_compression",
+    "describe_waiting",
+    "least_density",
+    "stable_gamma",
+    "stable_rate",
+]
 
 _log = logging.getLogger(__name__)
 
@@ -26,6 +33,8 @@ MAX_WAIT_LOCAL = 0.1
 # With Muon, compared with dense gradients; local steps alone cause a part of it.
 _COST = "for a small GPT 5% raised the loss by 4%, and 24% by 10%"
 
+_DENSITIES = (0.01, 0.02, 0.05, 0.1, 0.25, 0.5)
+
 
 def least_density(config: Config, steps: int) -> float:
     """Return the lowest density whose delay is acceptable in a run of so many steps; local.
@@ -37,13 +46,59 @@ def least_density(config: Config, steps: int) -> float:
     updates = math.ceil(steps / config.train.accumulate)
     if config.train.adaptive:
         return min(1.0, 1 / (MAX_WAIT_ADAPTIVE * updates))
+    if config.compress.method == "randomk" and config.strategy.name != "choco":
+        return min(1.0, 25 / updates)  # large entries wait as long as small ones
     # Overshoot sends a part of the next gradients in advance.
     overshoot: float = config.compress.get("overshoot", 1.0)
     return min(1.0, (2 - overshoot) / (MAX_WAIT * updates))
 
 
+def ample_density(config: Config, steps: int) -> float:
+    """Return a round density with which SGD reaches the accuracy of dense gradients; local."""
+    turns = 50 if config.compress.method == "randomk" else 20  # of each entry during the run
+    turns = max(turns * config.train.accumulate, config.strategy.get("period", 0) / MAX_WAIT_LOCAL)
+    return next((density for density in _DENSITIES if density * steps >= turns), 1.0)
+
+
+def stable_rate(config: Config) -> float:
+    """Return the rate of SGD for a compressor that bears no momentum, else infinity; local.
+
+    Top-k sends an entry as soon as it is large. Random positions and signs let it grow, and then
+    it overshoots. The rates are measured with the default perceptron on a9a and the digits.
+    """
+    compress = config.compress
+    if config.strategy.name == "choco":  # each rank applies its own gradient at once
+        return math.inf
+    enough = 0.1 if config.strategy.name == "localsgd" else 0.5  # ranks anticipate their residual
+    if compress.method == "randomk" and compress.get("density") < enough:
+        return float(min(0.5, 10 * compress.get("density")))
+    return 0.5 if compress.method == "quantize" and compress.get("values") == "sign" else math.inf
+
+
+def stable_gamma(config: Config) -> float:
+    """Return how far CHOCO may move towards copies that are about 1 / density steps old; local."""
+    compress = config.compress
+    gamma: float = compress.get("density", 1.0) * (0.5 if compress.method == "randomk" else 2)
+    return min(gamma, 0.2 if compress.get("values") == "sign" else 1.0)
+
+
+def _warn_if_unstable(config: Config) -> None:
+    train, rate, gamma = config.train, stable_rate(config), stable_gamma(config)
+    if config.strategy.get("gamma", 0) > 3 * gamma:
+        _log.warning(
+            "strategy.gamma = %g may diverge with this compression; set strategy.gamma = %g",
+            *(config.strategy.get("gamma"), gamma),
+        )
+    if train.optimizer == "sgd" and train.lr / (1 - train.get("momentum")) > 1.5 * rate:
+        _log.warning(
+            "train.lr = %g with train.momentum = %g may diverge with this compression; set "
+            "train.momentum = 0 and train.lr = %g, or leave both out",
+            *(train.lr, train.get("momentum"), rate),
+        )
+
+
 def describe_compression(config: Config, parameters: int, ranks: int, steps: int) -> None:
-    """Log that a compressor is not used, or that entries wait too long for the run; local.
+    """Log that a compressor is not used, is unstable, or lets entries wait too long; local.
 
     Parameters
     ----------
@@ -58,6 +113,8 @@ def describe_compression(config: Config, parameters: int, ranks: int, steps: int
     least = least_density(config, steps)
     if reason and method != "none":
         _log.info("compress.method = %r is not used: %s", method, reason)
+    if not reason:
+        _warn_if_unstable(config)
     if period := config.strategy.get("period"):
         if ranks > 1:
             describe_waiting(period, density, steps)

@@ -358,7 +358,8 @@ class ChocoConfig(MixingConfig):
     """Gossip with compressed messages; needs a `compress.method`."""
 
     name: Literal["choco"] = "choco"
-    gamma: Annotated[float, Field(gt=0, le=1)] = 0.4  # share of the way to the neighbours
+    # share of the way to the neighbours; by default lower for a low density
+    gamma: Annotated[float, Field(gt=0, le=1)] = 0.4
 
     compresses = True
 

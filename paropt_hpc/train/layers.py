@@ -131,8 +131,10 @@ class Linear(Layer):
         wanted: bool,
     ) -> Array:
         """Write the gradients of weights and bias, and return that of the input."""
-        xp = namespace(delta)
-        xp.matmul(saved.T, delta, out=gradient[0])
+        if hasattr(saved, "nnz"):
+            _sparse_gradient(saved, delta, gradient[0])
+        else:
+            namespace(delta).matmul(saved.T, delta, out=gradient[0])
         if len(gradient) > 1:
             gradient[1][...] = sum_rows(delta)
         return delta @ params[0].T if wanted else delta
@@ -220,6 +222,13 @@ def sum_rows(rows: Array, dtype: Any = None) -> Array:
     if whole < n:
         total += rows[whole:].sum(axis=0, dtype=dtype)
     return total
+
+
+def _sparse_gradient(x: Any, delta: Array, out: Array) -> None:
+    """Write ``x.T @ delta`` for compressed rows, without a second array as large as `out`."""
+    used, columns = np.unique(x.indices, return_inverse=True)
+    out[...] = 0
+    out[used] = type(x)((x.data, columns, x.indptr), shape=(x.shape[0], used.size)).T @ delta
 
 
 def _draw(generator: np.random.Generator, out: Array, scale: float) -> None:

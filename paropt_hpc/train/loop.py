@@ -32,18 +32,27 @@ from paropt_hpc.train.asynchronous import Asynchronous
 from paropt_hpc.train.build import (
     build_early_stopping,
     build_model,
+    build_sampler,
     build_strategy,
     check_samples,
-    worker_count,
+    check_size,
 )
 from paropt_hpc.train.config import Config, check_identity, identity, with_defaults_of_then
 from paropt_hpc.train.data import Dataset, load_dataset, load_together
+from paropt_hpc.train.defaults import Defaults
 from paropt_hpc.train.delay import describe_compression
+from paropt_hpc.train.evaluation import (
+    LossWatch,
+    batches,
+    describe_figures,
+    regression_figures,
+    spread_rows,
+)
 from paropt_hpc.train.meter import Meter, Observer
 from paropt_hpc.train.models import Batch, Source
 from paropt_hpc.train.prefetch import Prefetch
 from paropt_hpc.train.ragged import BucketSampler
-from paropt_hpc.train.samplers import Shard, ShardedSampler
+from paropt_hpc.train.samplers import Shard
 from paropt_hpc.train.step import TrainingStep, check_finite
 from paropt_hpc.train.trace import Trace
 from paropt_hpc.train.trained import MODEL_FILE, save_model
@@ -51,7 +60,6 @@ from paropt_hpc.train.trained import MODEL_FILE, save_model
 __all__ = ["Summary", "Trainer", "train"]
 
 _progress = logging.getLogger("paropt_hpc.progress")
-ROWS = 256  # samples that are evaluated at once
 SAVE = 1
 """The request for a checkpoint. Higher numbers are signals, which also end the run."""
 
@@ -73,8 +81,8 @@ class Summary:
     parameters: int
     steps: int
     epochs: int
-    final_loss: float  # mean over the training part at the final parameters, nats
-    test_accuracy: float  # share of the test part that is labelled correctly
+    final_loss: float  # mean over the training part at the final parameters
+    test_accuracy: float | None  # correctly labelled share of the test part; None for regression
     wall_s: float  # of the training steps, without reading data and evaluating
     samples_per_s: float  # over all ranks
     comm_share: float  # share of wall_s that rank 0 spent in communication, waiting included
@@ -86,6 +94,9 @@ class Summary:
     straggler_factor: float  # by how much; 1 without a straggler
     sent_whole: str = ""  # why compress.method is set but not used, else empty
     network: str = ""  # the emulated link, if there is one; else empty
+    test_rmse: float | None = None  # regression: root mean squared error, in the label's units
+    test_r2: float | None = None  # regression: share of the variance that the model explains
+    exploded: int = 0  # first epoch with a loss far above the initial one, else 0
 
 
 def train(config: Config, comm: Communicator, observer: Observer | None = None) -> Summary:
@@ -110,13 +121,16 @@ def train(config: Config, comm: Communicator, observer: Observer | None = None) 
         On every rank, after SIGTERM, SIGUSR1 or Ctrl-C to any of them and a checkpoint.
     """
     check_agreement(comm, config.model_dump())
+    with comm.raise_on_all_ranks():
+        config = with_defaults_of_then(config) if config.run.resume else config
     data = load_together(comm, config.data, config.run.seed, config.model.dtype)
     check_agreement(comm, {"data": data.facts()})  # before the run folder is touched
     with comm.raise_on_all_ranks():
         trainer = Trainer(config, comm, data)
     if comm.rank == 0:
-        steps = config.train.epochs * trainer.sampler.steps_per_epoch
-        describe_compression(config, trainer.model.size, comm.size, steps)
+        trainer.defaults.announce()
+        steps = trainer.config.train.epochs * trainer.sampler.steps_per_epoch
+        describe_compression(trainer.config, trainer.model.size, comm.size, steps)
     return trainer.run(observer)
 
 
@@ -139,6 +153,11 @@ class Trainer:
     signal : callable, optional
         Called on every rank in each step; returns the number of a signal that should end the run,
         or 0.
+
+    Attributes
+    ----------
+    config : Config
+        With the defaults that depend on data and ranks; see `paropt_hpc.train.defaults`.
     """
 
     def __init__(
@@ -150,22 +169,23 @@ class Trainer:
         on_epoch: Callable[["Trainer", dict[str, Any]], object] = lambda trainer, record: None,
         signal: Callable[[], int] = lambda: 0,
     ) -> None:
-        self.config = config = with_defaults_of_then(config) if config.run.resume else config
+        config = with_defaults_of_then(config) if config.run.resume else config
         self.comm = comm
         self._on_epoch = on_epoch
         self._signal = signal
         self._stop = StopRequest()
-        settings = config.train
-        self.data = data or load_dataset(config.data, config.run.seed, config.model.dtype)
-        ragged, ranks = self.data.ragged, (comm.rank, worker_count(config, comm.size))
-        self.sampler = (
-            BucketSampler(ragged, settings.batch, *ranks, config.run.seed)
-            if ragged is not None
-            else ShardedSampler(self.data.train.shape[0], settings.batch, *ranks, config.run.seed)
-        )
-        check_samples(config, self.data)
-        self.model = build_model(config, self.data.features, self.data.classes)
+        data = data or load_dataset(config.data, config.run.seed, config.model.dtype)
+        check_samples(config, data)
+        self.defaults = Defaults(config)
+        config = self.defaults.fit_data(data, comm.size)
+        self.sampler = build_sampler(config, comm, data)
+        self.model = build_model(config, data.features, data.classes, regression=data.regression)
+        check_size(config, self.model, data.features, comm.node_size)
+        steps = config.train.epochs * self.sampler.steps_per_epoch
+        self.config = config = self.defaults.fit_exchange(self.model.size, comm.size, steps)
         self._xp = _array_module(config, comm)
+        sparse = self.model.takes_sparse and self._xp is np
+        self.data = data.with_sparse_batches() if sparse else data
         self.params = self._xp.asarray(self.model.init(config.run.seed, config.model.dtype))
         debug = config.debug
         if debug.slow_rank is not None and debug.slow_rank >= comm.size:
@@ -194,6 +214,7 @@ class Trainer:
             self.folder = RunFolder(
                 Path(config.run.dir), config, config.run, tensorboard=config.run.tensorboard
             )
+            self.defaults.save(self.folder.path)
 
     def run(self, observer: Observer | None = None) -> Summary:
         """Train for all epochs and return the figures; collective.
@@ -224,6 +245,7 @@ class Trainer:
             compat("training:connect_by_reduce")(self.model, self.comm, self.step.spans.span)
         total = self.sampler.steps_per_epoch * self.config.train.epochs
         self.meter = Meter(self.comm, self.step.spans, total, observer)
+        self._watch = self._loss_watch()
         position = self._resume() if self.config.run.resume else Position(0, 0)
         # The loss shows that a run diverges; NumPy would also warn of it on every rank.
         try:
@@ -237,6 +259,17 @@ class Trainer:
         summary = self._summarise(epochs)
         self._write_trace()
         return summary
+
+    def _loss_watch(self) -> LossWatch:
+        """Measure the loss of the initial parameters, against which later ones are judged."""
+        rows = spread_rows(self.data.train, 64)
+        with self.comm.raise_on_all_ranks(), np.errstate(over="ignore", invalid="ignore"):
+            some = map(self.step.placed, batches(self.data.train, rows))
+            loss = sum(self.model.evaluate(self.params, batch)[0] for batch in some) / rows.size
+        remedy = f"try train.lr = {self.config.train.lr / 10:g}"
+        if gamma := self.config.strategy.get("gamma"):
+            remedy += f", or strategy.gamma = {gamma / 10:g}"
+        return LossWatch(loss, self.data.classes, remedy if self.comm.rank == 0 else "")
 
     def _write_trace(self) -> None:
         if self._trace is not None:
@@ -336,15 +369,24 @@ class Trainer:
     def evaluate(self, data: Source) -> tuple[float, float]:
         """Return mean loss and accuracy over `data`, each rank taking a part; collective."""
         params = self.strategy.consensus(self.params)
-        part = np.array_split(np.arange(data.shape[0]), self.comm.size)[self.comm.rank]
         total = np.zeros(2)
-        for first in range(0, part.size, ROWS):  # bounded memory for any size
-            batch = self.step.placed(data.take(part[first : first + ROWS]))
+        for batch in self._own_batches(data):
             total += self.model.evaluate(params, batch)
         losses, correct = self.comm.gather_vectors(total.tolist()).T
         check_finite(losses, "in the evaluation after an epoch")
         count = max(1, data.shape[0])
         return float(losses.sum() / count), float(correct.sum() / count)
+
+    def _own_batches(self, data: Source) -> Iterator[Batch]:
+        part = np.array_split(np.arange(data.shape[0]), self.comm.size)[self.comm.rank]
+        return map(self.step.placed, batches(data, part))
+
+    def _test_figures(self) -> dict[str, float]:
+        """Return the figures of the task on the test part; collective."""
+        if self.data.target is None:
+            return {"test_accuracy": self.evaluate(self.data.test)[1]}
+        params, part = self.strategy.consensus(self.params), self._own_batches(self.data.test)
+        return regression_figures(self.comm, self.model, params, part, float(self.data.target[1]))
 
     def _save(self, position: Position, request: int, *, over: bool) -> None:
         """Write a checkpoint, then raise StoppedError if the request is a signal."""
@@ -427,12 +469,11 @@ class Trainer:
     def _record(self, epoch: int) -> None:
         """Evaluate the model and record the figures of an epoch; collective."""
         meter = self.meter
-        _, accuracy = self.evaluate(self.data.test)
         record = {
             "epoch": epoch + 1,
             "step": meter.steps,
             "loss": _mean_of_finite(meter.losses),
-            "test_accuracy": accuracy,
+            **self._test_figures(),
             "lr": self.strategy.optimizer.lr,
             "wall_s": meter.wall_s,
             "comm_s": meter.comm_s,
@@ -450,11 +491,12 @@ class Trainer:
             self.folder.add_metrics(record)
         if self.comm.rank == 0:
             _progress.info(
-                "epoch %d of %d: loss %.4g, test accuracy %.2f %%, %.1f s%s",
+                "epoch %d of %d: loss %.4g, %s, %.1f s%s",
                 *(epoch + 1, self.config.train.epochs),
-                *(record["loss"] or math.nan, 100 * accuracy, meter.wall_s),
+                *(record["loss"] or math.nan, describe_figures(record), meter.wall_s),
                 f" ({self.comm.network})" if self.comm.network else "",
             )
+        self._watch.update(record["loss"], epoch + 1)
         if self.early is not None:
             # Equal on all ranks but for rounding; rank 0 decides.
             watched = np.array([record[self.config.early_stopping.metric or "loss"]], np.float64)
@@ -465,7 +507,8 @@ class Trainer:
 
     def _summarise(self, epochs: int) -> Summary:
         final_loss, _ = self.evaluate(self.data.train)
-        _, test_accuracy = self.evaluate(self.data.test)
+        self._watch.update(final_loss, epochs)
+        figures = self._test_figures()
         meter, size, n = self.meter, self.comm.size, self.params.nbytes
         seconds = meter.gather()
         summary = Summary(
@@ -474,7 +517,10 @@ class Trainer:
             steps=meter.steps,
             epochs=epochs,
             final_loss=final_loss,
-            test_accuracy=test_accuracy,
+            test_accuracy=figures.get("test_accuracy"),
+            test_rmse=figures.get("test_rmse"),
+            test_r2=figures.get("test_r2"),
+            exploded=self._watch.epoch,
             wall_s=meter.wall_s,
             samples_per_s=epochs * self.sampler.n / meter.wall_s,
             comm_share=meter.comm_s / meter.wall_s,

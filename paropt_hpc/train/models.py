@@ -23,6 +23,7 @@ from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train.layers import Embedding, Layer, Linear, Reduce, ReLU
+from paropt_hpc.train.losses import cross_entropy, one_output, squared_error
 
 __all__ = ["MLP", "Batch", "EmbeddingBag", "Model", "Network", "Softmax", "Source"]
 
@@ -31,7 +32,7 @@ class Batch(NamedTuple):
     """Samples and their labels."""
 
     x: Array  # shape (batch, features), the dtype of the parameters
-    y: Array  # shape (batch,), integers in [0, classes)
+    y: Array  # shape (batch,), integers in [0, classes); for regression standardised targets
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -76,6 +77,10 @@ class Model(ABC):
     shared: Sequence[str] = ()
     #: whether `loss_and_grad` communicates: then ranks must take every step together
     collective = False
+    #: whether `Batch.x` may be a ``scipy.sparse.csr_array``
+    takes_sparse = False
+    #: whether labels are quantities, for which there is one output; set by the training engine
+    regression = False
 
     @abstractmethod
     def init(self, seed: int, dtype: np.dtype[Any] | str) -> NDArray[Any]:
@@ -107,7 +112,7 @@ class Model(ABC):
         Returns
         -------
         loss : float
-            Mean over the samples, in nats.
+            Mean over the samples; a cross-entropy is in nats.
         gradient : ndarray, shape (size,)
             `out`, or the new array.
         """
@@ -117,7 +122,7 @@ class Model(ABC):
         """Return the summed loss and the number of correctly labelled samples; local."""
 
     def predict(self, params: Array, x: Array) -> Array:
-        """Return the most likely class of each sample, shape (batch,), if the model can; local."""
+        """Return the most likely class, or the value, of each sample, shape (batch,); local."""
         raise ConfigError(f"{type(self).__name__} has no method predict(params, x)")
 
     def named(self, params: Array) -> dict[str, Array]:
@@ -153,7 +158,7 @@ class Model(ABC):
 
 
 class Network(Model):
-    """Layers one after the other, softmax cross-entropy at the end.
+    """Layers one after the other, then softmax cross-entropy; for regression the squared error.
 
     Parameters
     ----------
@@ -187,6 +192,8 @@ class Network(Model):
         self.size = end
         self.collective |= any(layer.collective for layer in self.stack)
         self._first = next(i for i, places in enumerate(self._places) if places)
+        # The methods of a user's subclass may expect arrays.
+        self.takes_sparse |= type(self.stack[0]) is Linear and type(self).__module__ == __name__
 
     def init(self, seed: int, dtype: np.dtype[Any] | str = "float32") -> NDArray[Any]:
         """Draw initial parameters, shape (size,), as each layer defines them."""
@@ -194,6 +201,12 @@ class Network(Model):
         generator = rng.philox(seed, "init")
         for layer, views in zip(self.stack, self._views(params), strict=True):
             layer.init(views, generator)
+        if self.regression:
+            # Start at the mean of the targets, and with small features: random ones of full size
+            # limit the rate, and what they add between the samples is never unlearnt.
+            for end, factor in ((0, 0.3), (-1, 0.0)):
+                if isinstance(self.stack[end], Linear):
+                    params[self._places[end][0][0]] *= factor
         return params
 
     def loss_and_grad(
@@ -212,26 +225,26 @@ class Network(Model):
             return 0.0, gradient
         views = list(self._views(params))
         logits, saved = self._forward(views, batch.x, training=True)
-        losses, delta = _cross_entropy(xp, logits, batch.y)
-        delta[xp.arange(n), batch.y] -= 1
+        losses, delta = (squared_error if self.regression else cross_entropy)(logits, batch.y)
         delta /= max(1, n)
         self._backward(views, saved, delta, gradient, ready)
         return float(losses.mean()) if n else 0.0, gradient
 
     def evaluate(self, params: Array, batch: Batch) -> tuple[float, int]:
         """Return the summed loss and the number of correctly labelled samples; local."""
-        xp = namespace(params)
         if batch.x.shape[0] == 0:
             return 0.0, 0
         logits, _ = self._forward(list(self._views(params)), batch.x, training=False)
+        if self.regression:
+            return float(squared_error(logits, batch.y)[0].sum(dtype="float64")), 0
         correct = int((logits.argmax(axis=1) == batch.y).sum())
-        losses, _ = _cross_entropy(xp, logits, batch.y)
+        losses, _ = cross_entropy(logits, batch.y)
         return float(losses.sum(dtype="float64")), correct
 
     def predict(self, params: Array, x: Array) -> Array:
-        """Return the most likely class of each sample, shape (batch,); local."""
+        """Return the most likely class, or the value, of each sample, shape (batch,); local."""
         logits, _ = self._forward(list(self._views(params)), x, training=False)
-        return logits.argmax(axis=1)
+        return one_output(logits) if self.regression else logits.argmax(axis=1)
 
     def named(self, params: Array) -> dict[str, Array]:
         """Return views of the parameters in their shapes, such as ``linear1.weight``."""
@@ -273,7 +286,7 @@ class Network(Model):
         self, views: list[list[Array]], x: Array, training: bool
     ) -> tuple[Array, list[Any]]:
         """Return the logits and, for training, what each layer saves for `backward`."""
-        if self.stack[0].flat_input:
+        if self.stack[0].flat_input and x.ndim != 2:
             x = x.reshape(x.shape[0], math.prod(x.shape[1:]))
         saved = []
         for layer, params in zip(self.stack, views, strict=True):
@@ -365,13 +378,3 @@ def _dense_layers(widths: Sequence[int]) -> list[Layer]:
     for pair in pairwise(widths[:-1]):
         stack += [Linear(*pair), ReLU()]
     return [*stack, Linear(widths[-2], widths[-1])]
-
-
-def _cross_entropy(xp: Any, logits: Array, y: Array) -> tuple[Array, Array]:
-    """Return the loss of each sample, shape (batch,); `logits` become the probabilities."""
-    logits -= logits.max(axis=1, keepdims=True)  # exp cannot overflow
-    picked = logits[xp.arange(y.shape[0]), y]
-    probabilities = xp.exp(logits, out=logits)
-    total = probabilities.sum(axis=1)
-    probabilities /= total[:, None]
-    return xp.log(total) - picked, probabilities

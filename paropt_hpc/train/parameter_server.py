@@ -539,7 +539,7 @@ class ParameterServerConfig(StrategyConfig):
     # largest staleness of a gradient, in updates; by default 5 % of those of an epoch
     staleness_bound: Annotated[int, Field(ge=0, le=1_000_000)] | None = None
     staleness_policy: Literal["drop", "wait", "sync"] = "drop"  # what happens at the bound
-    group: Positive = 1  # gradients whose mean is one update
+    group: Positive = 1  # gradients whose mean is one update; without `train.lr` one per worker
     look_ahead: bool = True  # pull the parameters that momentum predicts
 
     in_step, balances, compresses, template = False, True, True, "parameter-server"

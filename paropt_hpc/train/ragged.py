@@ -107,12 +107,14 @@ class BucketSampler(ShardedSampler):
     ----------
     x : Ragged
         The samples; its edges are the buckets.
-    batch, rank, size, seed : int
+    batch, rank, size, seed, uneven
         As for `ShardedSampler`.
     """
 
-    def __init__(self, x: Ragged, batch: int, rank: int, size: int, seed: int) -> None:
-        super().__init__(len(x), batch, rank, size, seed)
+    def __init__(
+        self, x: Ragged, batch: int, rank: int, size: int, seed: int, *, uneven: bool = False
+    ) -> None:
+        super().__init__(len(x), batch, rank, size, seed, uneven=uneven)
         self._lengths, self._edges = x.lengths, x.edges
         self._buckets = np.searchsorted(x.edges, x.lengths)
 

@@ -32,19 +32,24 @@ class ShardedSampler:
     n : int
         Samples in the data set; at least `size`.
     batch : int
-        Samples in a global batch; a multiple of `size`.
+        Samples in a global batch; a multiple of `size`, unless `uneven`.
     rank, size : int
         As in MPI.
     seed : int
         Of the permutations.
+    uneven : bool
+        Let the shards of every batch differ by one sample. The caller must then weight their
+        gradients, as `Strategy.step` does with `samples`.
     """
 
-    def __init__(self, n: int, batch: int, rank: int, size: int, seed: int) -> None:
+    def __init__(
+        self, n: int, batch: int, rank: int, size: int, seed: int, *, uneven: bool = False
+    ) -> None:
         if n < size:
             raise ConfigError(
                 f"{n} samples are fewer than {size} ranks; start at most {n} ranks or add data"
             )
-        if batch < 1 or batch % size:
+        if batch < 1 or (batch % size and not uneven):
             lower = batch // size * size
             values = f"{lower} or {lower + size}" if lower > 0 else f"{size}"
             raise ConfigError(
@@ -67,12 +72,11 @@ class ShardedSampler:
         """
         order, size = self._permutation(number), self.batch
         whole = order[: self.n // size * size].reshape(-1, size)
-        local = size // self._size
-        for own in whole[first:, self._rank * local : (self._rank + 1) * local]:
+        for own in whole[first:, _place(size, self._rank, self._size)]:
             yield Shard(own, size)
         tail = order[whole.size :]
         if tail.size and first <= len(whole):
-            yield Shard(_share(tail, self._rank, self._size), tail.size)
+            yield Shard(tail[_place(tail.size, self._rank, self._size)], tail.size)
 
     def tasks(self, first: int, last: int) -> range:
         """Return the tasks of batches `first` to `last - 1`: one for each shard with samples."""
@@ -86,14 +90,14 @@ class ShardedSampler:
         if epoch != self._drawn:
             self._drawn, self._order = epoch, self._permutation(epoch)
         samples = self._order[batch * self.batch : (batch + 1) * self.batch]
-        return Shard(_share(samples, rank, self._size), samples.size)
+        return Shard(samples[_place(samples.size, rank, self._size)], samples.size)
 
     def _permutation(self, epoch: int) -> NDArray[np.int64]:
         return rng.philox(self._seed, "sampler", epoch).permutation(self.n)
 
 
-def _share(samples: NDArray[np.int64], rank: int, size: int) -> NDArray[np.int64]:
+def _place(count: int, rank: int, size: int) -> slice:
     """Return one of `size` parts that differ by one sample at most, the longer ones first."""
-    least, longer = divmod(samples.size, size)
+    least, longer = divmod(count, size)
     begin = rank * least + min(rank, longer)
-    return samples[begin : begin + least + (rank < longer)]
+    return slice(begin, begin + least + (rank < longer))

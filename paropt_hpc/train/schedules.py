@@ -28,7 +28,7 @@ class ScheduleConfig(Choice):
 
     discriminator = "schedule"
     schedule: str = "constant"  # how the learning rate falls
-    lr: PositiveFloat = 0.1  # learning rate at the start
+    lr: PositiveFloat = 0.1  # learning rate at the start; the default follows data and compressor
 
     def make_schedule(self, epochs: int, updates_per_epoch: int) -> float | Callable[[int], float]:
         """Return the rate, or the schedule for a run of so many epochs."""

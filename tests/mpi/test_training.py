@@ -564,8 +564,8 @@ def test_losses_exchanged_late_belong_to_their_steps(comm, monkeypatch):
 
 @pytest.mark.mpi(min_size=2)
 def test_errors_before_the_first_step_reach_every_rank(comm):
-    with pytest.raises(ConfigError, match=f"not a multiple of {comm.size} ranks"):
-        train(config_of(train={"batch": 4 * comm.size + 1}), comm)
+    with pytest.raises(ConfigError, match=f"some of {comm.size} ranks without"):
+        train(config_of(train={"batch": comm.size - 1}), comm)
 
 
 @pytest.mark.mpi(min_size=2)

@@ -1,0 +1,181 @@
+"""Defaults that depend on the data, the ranks and the compressor.
+
+The fixed defaults suit dense gradients, on some thousand samples of classes. The rules here replace
+them elsewhere. They never change a key that the user has set, nor a run that has begun.
+"""
+
+import json
+import logging
+import math
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.compress import why_whole
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs import write_atomically
+from paropt_hpc.settings import toml_value
+from paropt_hpc.train.config import Config
+from paropt_hpc.train.data import Dataset
+from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
+from paropt_hpc.train.evaluation import batches, spread_rows
+
+__all__ = ["Defaults", "as_started"]
+
+_log = logging.getLogger(__name__)
+
+_FILE = "defaults.json"  # in the run folder: the values that the rules have chosen
+_MIN_STEPS, _MAX_EPOCHS = 200, 100  # for small tables
+_MAX_WEIGHTS, _MIN_WIDTH = 2**23, 8  # of the first layer, for wide ones
+_PROBED = 2048  # samples whose norms are measured
+
+
+class Defaults:
+    """Completes the settings of a run; local, with the same result on all ranks.
+
+    Attributes
+    ----------
+    config : Config
+    chosen : dict
+        The values that differ from the fixed defaults, by ``section.key``.
+    """
+
+    def __init__(self, config: Config) -> None:
+        folder = config.run.dir if config.run.resume else None
+        self._begun = folder is not None and any(Path(folder).glob("checkpoints/step-*"))
+        self._given = config
+        self.config = as_started(config) if self._begun else config
+        self.chosen: dict[str, Any] = {}
+        self._regression = False
+
+    def fit_data(self, data: Dataset, ranks: int) -> Config:
+        """Choose batch, epochs, width and learning rate."""
+        train, rows = self.config.train, max(1, data.train.shape[0])
+        workers, built_in = self.config.strategy.workers(ranks), self.config.model.factory is None
+        self._regression = data.regression
+        if built_in and not data.sparse:
+            usual = math.ceil(rows / type(train).model_fields["batch"].default)
+            enough = min(_MAX_EPOCHS, math.ceil(_MIN_STEPS / usual))
+            self._choose("train.epochs", max(train.epochs, enough))
+        self._choose("train.batch", max(train.batch, workers))
+        if built_in and self.config.model.name == "mlp":
+            width = max(_MIN_WIDTH, _MAX_WEIGHTS // max(1, data.features))
+            self._choose("model.hidden", [min(width, own) for own in self.config.model.hidden])
+        if _is_set(self._given, "train.lr") or self._begun:
+            return self.config
+        # The rate is meant for a whole batch, not for the piece of one worker.
+        self._choose("strategy.group", workers)
+        if (built_in or data.regression) and not train.layerwise:
+            self._choose("train.lr", min(train.lr, _rate(self.config, data, workers)))
+        return self.config
+
+    def fit_exchange(self, parameters: int, ranks: int, steps: int) -> Config:
+        """Choose density, momentum and the like, for a run of so many steps."""
+        train, compress = self.config.train, self.config.compress
+        if compress.method == "none" or why_whole(parameters, ranks):
+            return self.config
+        own = ("train.lr", "train.momentum", "train.nesterov", "compress.momentum_correction")
+        if train.optimizer == "sgd" and not any(_is_set(self._given, key) for key in own):
+            if compress.method in ("topk", "randomk"):
+                self._choose("compress.density", ample_density(self.config, steps))
+            self._fit_momentum()
+        if gamma := self.config.strategy.get("gamma"):
+            self._choose("strategy.gamma", min(gamma, stable_gamma(self.config)))
+        return self.config
+
+    def _fit_momentum(self) -> None:
+        """Momentum delays gradients as error feedback does; together they oscillate."""
+        config = self.config
+        if (most := stable_rate(config)) < math.inf:
+            self._choose("train.momentum", 0.0)
+            # The limit is for data that take the fixed default. The squared error has no bounded
+            # derivative, so it does not recover from a step that was too long.
+            factor = most / type(config.train).model_fields["lr"].default
+            factor = min(factor, 2) if self._regression else factor
+            self._choose("train.lr", _rounded(factor * config.train.lr))
+        elif config.compress.method in ("topk", "threshold") and config.strategy.name in (
+            "allreduce",
+            "parameter-server",
+        ):
+            self._choose("train.nesterov", True)
+
+    def _choose(self, name: str, value: Any) -> None:
+        section, key = name.split(".")
+        # A table without the key, such as that of another strategy, stays as it is.
+        differs = getattr(getattr(self.config, section), key, value) != value
+        if differs and not self._begun and not _is_set(self._given, name):
+            self.chosen[name] = value
+            self.config = _with(self.config, name, value)
+
+    def announce(self) -> None:
+        """Log the chosen values."""
+        if pairs := [f"{name} = {toml_value(value)}" for name, value in self.chosen.items()]:
+            _log.info("defaults for this run: %s", ", ".join(pairs))
+
+    def save(self, folder: Path) -> None:
+        """Record the chosen values of a new run in its folder."""
+        if self.chosen or (not self._begun and (folder / _FILE).exists()):
+            write_atomically(folder / _FILE, json.dumps(self.chosen, indent=2) + "\n")
+
+
+def as_started(config: Config) -> Config:
+    """Return the settings with the defaults that were chosen for the run in their folder; local."""
+    if config.run.dir is None or not (path := Path(config.run.dir, _FILE)).exists():
+        return config
+    try:
+        for name, value in json.loads(path.read_bytes()).items():
+            if not _is_set(config, name):
+                config = _with(config, name, value)
+    except (OSError, ValueError, AttributeError) as error:
+        raise ConfigError(
+            f"{path} is damaged: {error}; remove it, and resume with the settings in "
+            f"{path.with_name('config.toml')}"
+        ) from None
+    return config
+
+
+def _is_set(config: Config, name: str) -> bool:
+    section, key = name.split(".")
+    return key in getattr(config, section).model_fields_set
+
+
+def _with(config: Config, name: str, value: Any) -> Config:
+    section, key = name.split(".")
+    table = getattr(config, section).model_copy(update={key: value})
+    return config.model_copy(update={section: table})
+
+
+def _rate(config: Config, data: Dataset, workers: int) -> float:
+    """Return a rate at which SGD with momentum is stable.
+
+    The mean squared norm of the samples of a batch bounds the curvature of a linear model.
+    """
+    mean, largest = (1.0, 1.0) if data.ragged is not None else _squared_norms(data)
+    if not data.regression:
+        return _rounded(20 / max(1.0, mean))
+    train = config.train
+    together = train.batch if config.strategy.name == "allreduce" else train.batch / workers
+    curvature = max(1.0, mean + 4 * largest / together)
+    # Many steps allow shorter ones, which leave less noise in the result.
+    steps = math.ceil(data.train.shape[0] / train.batch)
+    return _rounded(min(0.02 * min(1, together / 32), 1.5 / curvature, 0.1 / math.sqrt(steps)))
+
+
+def _squared_norms(data: Dataset) -> tuple[float, float]:
+    """Return the mean and the largest squared norm of the training samples.
+
+    One outlier can make a regression diverge, so there all samples count.
+    """
+    samples = data.with_sparse_batches().train
+    rows = spread_rows(samples, samples.shape[0] if data.regression else _PROBED)
+    total = largest = 0.0
+    for x, y in batches(samples, rows):
+        norms = (x.astype(np.float64) ** 2).reshape(len(y), -1).sum(axis=1)
+        total, largest = total + norms.sum(), max(largest, norms.max())
+    return total / max(1, rows.size), largest
+
+
+def _rounded(value: float) -> float:
+    """Keep one digit, on which processors that round differently agree."""
+    return float(f"{value:.1g}")

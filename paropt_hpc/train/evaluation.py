@@ -1,0 +1,132 @@
+"""How well a model has learnt: the figures of the test part, and a loss that explodes."""
+
+import logging
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.train.losses import one_output
+from paropt_hpc.train.models import Batch, Model, Source
+from paropt_hpc.train.step import check_finite
+
+__all__ = [
+    "MINIMIZED",
+    "LossWatch",
+    "batches",
+    "check_metric",
+    "describe_figures",
+    "quantity",
+    "regression_figures",
+    "spread_rows",
+]
+
+_log = logging.getLogger(__name__)
+
+MINIMIZED = ("loss", "test_rmse")
+"""The metrics for which lower is better."""
+ROWS = 256  # samples that are evaluated at once
+_MAX_ENTRIES = 2**24  # of a dense batch of them
+_EXPLOSION = 3  # times the loss of an untrained model
+
+
+def batches(data: Source, rows: NDArray[np.int64]) -> Iterator[Batch]:
+    """Yield the samples of these rows, in batches of bounded memory."""
+    count = int(np.clip(_MAX_ENTRIES // max(1, math.prod(data.shape[1:])), 1, ROWS))
+    if count < ROWS and hasattr(data.take(rows[:1]).x, "nnz"):
+        count = ROWS
+    for first in range(0, rows.size, count):
+        yield data.take(rows[first : first + count])
+
+
+def spread_rows(data: Source, most: int) -> NDArray[np.int64]:
+    """Return evenly spaced rows: the first ones of a sorted file are not typical."""
+    n = data.shape[0]
+    return np.linspace(0, n - 1, min(n, most), dtype=np.int64)
+
+
+def regression_figures(
+    comm: Communicator, model: Model, params: Array, part: Iterable[Batch], deviation: float
+) -> dict[str, float]:
+    """Return ``test_rmse``, in the units of the file, and ``test_r2``; collective.
+
+    Parameters
+    ----------
+    part : iterable of Batch
+        This rank's share of the test samples.
+    deviation : float
+        By which the targets have been divided.
+    """
+    sums = np.zeros(4)
+    for batch in part:
+        y = to_host(batch.y).astype(np.float64)
+        errors = to_host(one_output(model.predict(params, batch.x))) - y
+        sums += errors @ errors, y.sum(), y @ y, y.size
+    rows = comm.gather_vectors(sums.tolist())
+    check_finite(rows[:, 0], "in the evaluation after an epoch")
+    error, mean, square, _ = (rows.sum(axis=0) / max(1, rows[:, -1].sum())).tolist()
+    variance = square - mean * mean
+    # R2 is not defined for equal targets; scikit-learn reports 0, too.
+    explained = 1 - error / variance if variance > 1e-12 * square else 0.0
+    return {"test_rmse": deviation * math.sqrt(error), "test_r2": explained}
+
+
+def describe_figures(record: Mapping[str, Any]) -> str:
+    """Return the test figures of an epoch as text."""
+    if "test_rmse" in record:
+        return f"test RMSE {quantity(record['test_rmse'])}, R2 {record['test_r2']:.4f}"
+    return f"test accuracy {100 * record['test_accuracy']:.2f} %"
+
+
+def quantity(value: float) -> str:
+    """Write a number of any magnitude with at least four digits; a price has no exponent."""
+    return f"{value:,.0f}" if 1e3 <= value < 1e9 else f"{value:.4g}"
+
+
+def check_metric(key: str, metric: str | None, regression: bool) -> None:
+    """Raise ConfigError if the setting `key` names a metric that the task does not have."""
+    known = ("test_rmse", "test_r2", "loss") if regression else ("test_accuracy", "loss")
+    if metric is not None and metric not in known:
+        raise ConfigError(
+            f"{key} is {metric!r}, which a {'regression' if regression else 'classification'} "
+            f"does not have; set it to {' or '.join(map(repr, known))}"
+        )
+
+
+class LossWatch:
+    """Warns once of a loss that is finite, but far above that of the untrained model.
+
+    Parameters
+    ----------
+    initial : float
+        Mean loss at the initial parameters.
+    classes : int
+        Guessing has the loss log(classes); that is no explosion, also for a pretrained model.
+    remedy : str
+        For the warning; empty on ranks that stay silent.
+
+    Attributes
+    ----------
+    epoch : int
+        In which the loss has exploded, from 1; else 0.
+    """
+
+    def __init__(self, initial: float, classes: int, remedy: str) -> None:
+        self.epoch = 0
+        self._initial, self._remedy = initial, remedy
+        self._limit = _EXPLOSION * max(initial, math.log(classes) if classes > 1 else 1.0)
+
+    def update(self, loss: float | None, epoch: int) -> None:
+        """Check the mean loss of an epoch."""
+        if not self.epoch and loss is not None and loss > self._limit:
+            self.epoch = epoch
+            if self._remedy:
+                _log.warning(
+                    "the loss has exploded, from %.4g at the start to %.4g in epoch %d; %s",
+                    *(self._initial, loss, epoch, self._remedy),
+                )
