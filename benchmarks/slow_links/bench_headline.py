@@ -25,7 +25,6 @@ from slow_links.language_model import Text
 from slow_links.methods import (
     BEFORE,
     POWER,
-    WINDOWS,
     Method,
     Training,
     adamw,
@@ -41,18 +40,18 @@ TIMED = 20  # steps in a turn: whole rounds of PeriodicSync
 POINTS = 10  # of a curve
 ALONE, HALF = "one rank alone", "DDP, float16"
 METHODS = {
-    "PeriodicSync": Method(adamw, rarely(), (8e-3,)),
-    "DDP": Method(clipped_adamw, every_step("gloo"), (8e-3,)),
+    "PeriodicSync": Method(adamw, rarely(), (6e-3,)),
+    "DDP": Method(clipped_adamw, every_step("gloo"), (6e-3,)),
     HALF: Method(clipped_adamw, every_step("gloo", lambda group: (group, fp16_compress_hook)), ()),
-    "DDP, PowerSGD rank 4": Method(clipped_adamw, POWER, (8e-3,)),
+    "DDP, PowerSGD rank 4": Method(clipped_adamw, POWER, (6e-3,)),
     ALONE: Method(clipped_adamw, lambda model, _: (model, None), ()),
 }
 TOGETHER = [method for method in METHODS if method != ALONE]
 
 
-def train(method: str, lr: float, seed: int, steps: int, **model: int) -> Result:
+def train(method: str, lr: float, seed: int, steps: int, **sizes: int) -> Result:
     """Return the losses of a training; the last ones are those of the synchronised model."""
-    training = Training(METHODS[method], lr, seed, steps, Text.read(None), **model)
+    training = Training(METHODS[method], lr, seed, steps, Text.read(None), **sizes)
     result = learn(training, steps, max(1, steps // POINTS))
     if training.sync is not None:
         training.sync.synchronize()
@@ -61,10 +60,10 @@ def train(method: str, lr: float, seed: int, steps: int, **model: int) -> Result
     return result
 
 
-def time_steps(methods: list[str], repeats: int, steps: int, **model: int) -> Result:
+def time_steps(methods: list[str], repeats: int, steps: int, **sizes: int) -> Result:
     """Return the seconds of a step in every turn, and its bytes, by method."""
     text, sent = Text.read(None), dict.fromkeys(methods, 0.0)
-    trainings = {name: Training(METHODS[name], 4e-3, 0, steps, text, **model) for name in methods}
+    trainings = {name: Training(METHODS[name], 4e-3, 0, steps, text, **sizes) for name in methods}
     for name, training in trainings.items():
         training.run(BEFORE)
         if name != ALONE:
@@ -77,14 +76,13 @@ def time_steps(methods: list[str], repeats: int, steps: int, **model: int) -> Re
         "step_s": {name: [seconds / TIMED for seconds in turns[name]] for name in methods},
         "step_bytes": sent,
         "parameters": sum(param.numel() for param in training.model.parameters()),
-        "windows": WINDOWS,
     }
 
 
 def main() -> None:
     """Time the steps, choose the rates, and train the other seeds."""
     parser = runs_parser(__doc__)
-    sizes = {"steps": 720, "width": 96, "blocks": 2}
+    sizes = {"steps": 800, "windows": 8, "width": 96, "blocks": 2}
     for name, default in (sizes | {"seeds": 3, "repeats": 7}).items():
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()

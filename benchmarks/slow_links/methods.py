@@ -116,7 +116,14 @@ class Training:
     """One rank's part of a training."""
 
     def __init__(
-        self, method: Method, lr: float, seed: int, steps: int, text: Text, **model: int
+        self,
+        method: Method,
+        lr: float,
+        seed: int,
+        steps: int,
+        text: Text,
+        windows: int = WINDOWS,
+        **model: int,
     ) -> None:
         torch.manual_seed(seed)
         self.model = GPT(text.symbols, **model)
@@ -125,11 +132,12 @@ class Training:
         self.schedules = [
             LambdaLR(optimizer, lambda step: schedule(step, steps)) for optimizer in self.optimizers
         ]
+        self.windows = windows
         self.text, self.draws = text, torch.Generator().manual_seed(seed)
 
     def step(self) -> None:
         """Train on this rank's part of the windows; all ranks draw the same ones."""
-        starts = torch.randint(len(self.text.train) - LENGTH, (WINDOWS,), generator=self.draws)
+        starts = torch.randint(len(self.text.train) - LENGTH, (self.windows,), generator=self.draws)
         own = starts[dist.get_rank() :: dist.get_world_size()]
         loss_of(self.forward, batch(self.text.train, own)).backward()
         for optimizer, lr in zip(self.optimizers, self.schedules, strict=True):

@@ -1,0 +1,66 @@
+"""How benchmarks store results, choose rates, and compare with baselines."""
+
+import importlib
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+
+
+@pytest.fixture
+def load(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    return importlib.import_module
+
+
+def test_each_run_keeps_the_commit_that_measured_it(load, monkeypatch, tmp_path):
+    results, path = load("harness.results"), tmp_path / "runs.json"
+
+    def measure(commit, seeds, **options):
+        monkeypatch.setattr(results, "_commit", lambda: commit)
+        for seed in seeds:
+            results.Runs(path, **options).get({"seed": seed}, 2, dict)
+        return [run["provenance"]["commit"] for run in json.loads(path.read_text())["runs"]]
+
+    assert measure("a", [0]) == ["a"]
+    assert measure("b", [0, 1]) == ["a", "b"]
+    assert measure("c", [1], again=True) == ["a", "c"]
+
+
+def test_added_figures_keep_earlier_provenance(load, monkeypatch, tmp_path):
+    path = tmp_path / "result.json"
+    monkeypatch.setattr("sys.argv", [str(BENCHMARKS.resolve() / "b.py"), "--rates", "1 Gbit/s"])
+    for ranks in (2, 4, 4):
+        load("harness.results").write(path, {}, ranks, adds=True)
+    stored = json.loads(path.read_text())
+    assert [one["ranks"] for one in (*stored["earlier"], stored["provenance"])] == [2, 4]
+    assert stored["provenance"]["command"] == "benchmarks/b.py --rates '1 Gbit/s'"
+
+
+def test_the_search_leaves_a_rate_that_diverges(load):
+    curves = load("slow_links.curves")
+    runs = curves.search_rate(
+        lambda lr: {"lr": lr, "choose": abs(lr - 2) if lr < 8 else math.nan}, 8
+    )
+    assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
+
+
+def test_steps_to_a_loss(load):
+    curve, steps_to = [(10, 3), (20, 4), (30, 2)], load("slow_links.curves").steps_to
+    assert [steps_to(curve, goal) for goal in (5, 2.5, 1)] == [10, 27.5, None]
+
+
+def test_a_larger_codec_does_not_count(load):
+    page = load("pages.performance")
+    keys = ("candidate", "baseline", "median_s", "bits_per_index")
+    timed = [("simdbinarypacking", True, 2, 9), ("bitmap", False, 1, 10), ("rice", False, 4, 8)]
+    rows = [dict(zip(keys, row, strict=True), case="encode") for row in timed]
+    assert page.ratios(page.Work("", "", ""), rows) == [0.5]
+
+
+def test_only_the_block_after_a_marker_is_replaced(load):
+    page = "<!-- a -->\n{}\n\ntext\n\n<!-- b -->\nkept\n"
+    assert load("report").filled(page.format("old\nlines"), {"a": r"\1"}) == page.format(r"\1")
