@@ -27,6 +27,7 @@ from pydantic import (
 from pydantic_core import InitErrorDetails
 
 from paropt_hpc.errors import ConfigError, check_format_version
+from paropt_hpc.toml_text import line_of, parse_toml
 
 __all__ = [
     "Choice",
@@ -34,6 +35,7 @@ __all__ = [
     "Positive",
     "PositiveFloat",
     "Section",
+    "assigned",
     "idle_keys",
     "load",
     "read_toml",
@@ -58,6 +60,25 @@ class Section(BaseModel):
     """A table of the file: unknown keys and values of another type are errors; immutable."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
+    #: Releases wrote all of these, whether they had an effect or not.
+    written_keys: ClassVar[frozenset[str]] = frozenset()
+
+    @classmethod
+    def without_effect(cls, values: dict[str, Any]) -> dict[str, str]:
+        """Return the keys, given or not, that do nothing beside these unchecked values, and why."""
+        return {}
+
+    @property
+    def is_written(self) -> bool:
+        """Whether the table is complete, as a release or `model_dump` has written it."""
+        return self.written_keys <= self.model_fields_set
+
+    def check_effect(self, section: str) -> None:
+        """Raise ValueError if the user has given a key that is `without_effect`."""
+        given = {k: v for k, v in self if k in self.model_fields_set and v is not None}
+        for key, why in self.without_effect(given).items():
+            if key in given and not self.is_written:
+                raise ValueError(_does_nothing(f"{section}.{key}", why))
 
     @classmethod
     def prepare(cls, values: dict[str, Any]) -> None:
@@ -84,6 +105,10 @@ class Section(BaseModel):
         whole = (k for k, v in values.items() if isinstance(v, float) and v.is_integer())
         fields = {key: cls.model_fields[key] for key in whole if key in cls.model_fields}
         return values | {k: int(values[k]) for k, f in fields.items() if _is_count(f.annotation)}
+
+
+def _does_nothing(key: str, why: str) -> str:
+    return f"{key} does nothing {why}; remove {'one of them' if why.startswith('with ') else 'it'}"
 
 
 def _is_count(annotation: Any) -> bool:
@@ -186,37 +211,60 @@ def load(kind: type[_S], path: Path, assignments: Iterable[str] = ()) -> _S:
     ConfigError
         The text names the key, the value expected and the value found.
     """
-    values = read_toml(path)
+    return validate(kind, assigned(kind, read_toml(path), assignments, str(path)), str(path))
+
+
+def assigned(
+    kind: type[Section], values: dict[str, Any], assignments: Iterable[str], source: str
+) -> dict[str, Any]:
+    """Apply assignments to unchecked values, in place and as `load` does; return the values."""
     kind.prepare(values)
-    assigned = []
+    names = []
     for assignment in assignments:
+        before = _without_effect(kind, values)
         _assign(values, assignment)
-        assigned.append(assignment.partition("=")[0].strip())
-        _drop_idle(kind, values, assigned[-1])
+        names.append(assignment.partition("=")[0].strip())
+        _drop_idle(kind, values, names[-1])
+        _drop_displaced(kind, values, before.keys() | {names[-1]})
+    if "run.resume" in names:
+        return values  # a requeued job repeats a command that an earlier release has accepted
     for key in idle_keys(kind, values):
-        # A requeued job repeats a command that an earlier release has accepted.
-        if key in assigned and "run.resume" not in assigned:
-            completed = kind.completed(values)  # may choose a name that has the key
-            if key in idle_keys(kind, completed):
-                raise ConfigError(f"{path}: {_unknown(kind, completed, key)}")
-    return validate(kind, values, str(path))
+        completed = kind.completed(values)  # may choose a name that has the key
+        if key in names and key in idle_keys(kind, completed):
+            raise ConfigError(f"{source}: {_unknown(kind, completed, key)}")
+    for key, why in _without_effect(kind, values).items():
+        if key in names:
+            raise ConfigError(f"{source}: {_does_nothing(key, why)}")
+    return values
+
+
+def _without_effect(kind: type[Section], values: dict[str, Any]) -> dict[str, str]:
+    """Return each ``section.key`` in unchecked values that is `Section.without_effect`, and why."""
+    found: dict[str, str] = {}
+    for section, field in kind.model_fields.items():
+        table: Any = field.annotation
+        if isinstance(given := values.get(section), dict) and hasattr(table, "without_effect"):
+            idle = table.without_effect(given)
+            found |= {f"{section}.{key}": idle[key] for key in given if key in idle}
+    return found
+
+
+def _drop_displaced(kind: type[Section], values: dict[str, Any], kept: set[str]) -> None:
+    """Remove the keys whose effect an assignment has just ended; written tables stay whole."""
+    for name in _without_effect(kind, values).keys() - kept:
+        section, key = name.split(".")
+        table: Any = kind.model_fields[section].annotation
+        if not table.written_keys <= values[section].keys():
+            del values[section][key]
 
 
 def read_toml(path: Path) -> dict[str, Any]:
     """Return the unchecked values of a file of settings; raise ConfigError if it is not TOML."""
     try:
-        content = path.read_bytes()
-        stored_version(content, path)
-        wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        return tomllib.loads(
-            re.sub("\r\n?", "\n", content.decode("utf-16" if wide else "utf-8-sig"))
-        )
+        stored_version(content := path.read_bytes(), path)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except UnicodeDecodeError as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}; save it as UTF-8") from None
-    except tomllib.TOMLDecodeError as error:
-        raise ConfigError(f"{path} is not valid TOML: {error}") from None
+    return parse_toml(content, path)
 
 
 def stored_version(content: bytes, source: Path) -> int | None:
@@ -233,13 +281,21 @@ def to_toml(config: Section) -> str:
     lines = [f"{_HEADER}{VERSION}"]
     for section, values in config.model_dump().items():
         lines.append(f"[{section}]")
-        for key, value in values.items():
+        for key, value in _effective(getattr(config, section), values).items():
             name = key if re.fullmatch("[A-Za-z0-9_]+", key) else toml_value(key)
             lines.append(
                 f"# {name} is not set" if value is None else f"{name} = {toml_value(value)}"
             )
         lines.append("")
     return "\n".join(lines)
+
+
+def _effective(table: object, values: dict[str, Any]) -> dict[str, Any]:
+    """Return the values that have an effect; a table of an earlier release stays whole."""
+    if not isinstance(table, Section) or table.is_written:
+        return values
+    idle = table.without_effect(values)
+    return {key: value for key, value in values.items() if key not in idle}
 
 
 def toml_value(value: Any) -> str:
@@ -318,16 +374,20 @@ def validate(kind: type[_S], values: dict[str, Any], source: str) -> _S:
     except ValidationError as error:
         first = error.errors(include_url=False)[0]
     key = ".".join(str(part) for part in first["loc"])
-    if first["type"] == "extra_forbidden":
-        raise ConfigError(f"{source}: {_unknown(kind, kind.completed(values), key)}")
-    if first["type"] == "value_error":
-        raise ConfigError(f"{source}: {first['ctx']['error']}")
-    if first["type"] == "missing":
-        raise ConfigError(f"{source}: {key} must be set")
     reason = first["msg"].removeprefix("Input ")
     if first["type"] in ("model_type", "dict_type"):
         reason = "should be a table"
-    raise ConfigError(f"{source}: {key} {reason}, got {first['input']!r}")
+    if first["type"] == "extra_forbidden":
+        text = _unknown(kind, kind.completed(values), key)
+    elif first["type"] == "value_error":
+        text = str(first["ctx"]["error"])
+        key = text.partition(" ")[0]
+    elif first["type"] == "missing":
+        text = f"{key} must be set"
+    else:
+        text = f"{key} {reason}, got {first['input']!r}"
+    line = line_of(Path(source), key, values)
+    raise ConfigError(f"{source}: {text}" + (f" (line {line})" if line else ""))
 
 
 def _unknown(kind: type[Section], values: dict[str, Any], key: str) -> str:
@@ -344,7 +404,7 @@ def _unknown(kind: type[Section], values: dict[str, Any], key: str) -> str:
                 f"{', '.join(map(repr, others))}; remove it"
             )
     meant = [f"{name}.{last}" for name, other in tables.items() if last in _all_keys(other)]
-    for close in difflib.get_close_matches(last, _all_keys(table), n=1):
+    for close in difflib.get_close_matches(last.lower(), _all_keys(table), n=1):
         meant.append(f"{section}.{close}".lstrip("."))
     hint = f"did you mean {meant[0]}? Known" if meant else "known"
     return f"unknown key {key}; {hint} are {', '.join(_chosen(table, given).model_fields)}"

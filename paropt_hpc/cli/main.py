@@ -21,9 +21,11 @@ from paropt_hpc import __version__
 from paropt_hpc._deprecation import compat
 from paropt_hpc.cli import console
 from paropt_hpc.cli.advise import advise_command
+from paropt_hpc.cli.bench import bench_command
 from paropt_hpc.cli.check import check_search
 from paropt_hpc.cli.experiment import experiment_command
 from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
+from paropt_hpc.cli.predict import predict_command
 from paropt_hpc.cli.search_results import show_results
 from paropt_hpc.cli.submit import SubmitCommand, submit_command
 from paropt_hpc.cli.train import train_command
@@ -176,9 +178,8 @@ def _version(
         raise typer.Exit
 
 
-app.command("train", epilog="mpiexec -n 4 paropt train digits.toml --set compress.method=topk")(
-    train_command
-)
+app.command("train", epilog="mpiexec -n 4 paropt train table.csv --label price")(train_command)
+app.command("predict", epilog="paropt predict runs/table new.csv -o prices.csv")(predict_command)
 
 
 @app.command(epilog="mpiexec -n 4 paropt optimize search.toml --set islands.count=4")
@@ -359,6 +360,7 @@ def _write_table(path: Path, table: Table) -> None:
 app.command("advise", epilog="paropt advise digits.toml --network 25Gbit --nodes 8 --memory 80GB")(
     advise_command
 )
+app.command("bench", epilog="mpiexec -n 4 paropt bench")(bench_command)
 app.command("experiment", epilog="paropt experiment sweep.toml --retry")(experiment_command)
 app.command(
     "submit",

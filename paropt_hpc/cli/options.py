@@ -5,7 +5,7 @@ from typing import Annotated
 
 import typer
 
-__all__ = ["Assignments", "ConfigFile", "Resume"]
+__all__ = ["Assignments", "ConfigFile", "Decimal", "Resume", "Sheet"]
 
 ConfigFile = Annotated[
     Path, typer.Argument(metavar="CONFIG", help="TOML file with the settings of the run.")
@@ -16,4 +16,8 @@ Assignments = Annotated[
 ]
 Resume = Annotated[
     bool, typer.Option("--resume", help="Resume from the newest checkpoint, if there is one.")
+]
+Sheet = Annotated[str | None, typer.Option(metavar="NAME", help="Sheet of a workbook.")]
+Decimal = Annotated[
+    str | None, typer.Option(metavar="MARK", help="Decimal mark, if the table leaves it open.")
 ]

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from paropt_hpc.cli import console
-from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
+from paropt_hpc.cli.options import Assignments, Decimal, Resume, Sheet
 from paropt_hpc.cluster import in_job, preflight
 from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import (
@@ -17,6 +17,7 @@ from paropt_hpc.errors import (
 from paropt_hpc.experiments import (
     plot_training,
 )
+from paropt_hpc.settings import toml_value
 from paropt_hpc.train import Config, Summary, load_config, train
 
 __all__ = ["train_command"]
@@ -30,18 +31,33 @@ Trace = Annotated[
 
 
 def train_command(
-    config_file: ConfigFile,
+    config_file: Annotated[
+        Path,
+        typer.Argument(metavar="FILE", help="Table, other data file, or TOML file of settings."),
+    ],
+    label: Annotated[str | None, typer.Option(metavar="COLUMN", help="Column to predict.")] = None,
+    task: Annotated[
+        str | None,
+        typer.Option(help="`classification` or `regression`; by default from the labels."),
+    ] = None,
+    ignore: Annotated[
+        list[str] | None, typer.Option(metavar="COLUMN", help="Column to leave out.")
+    ] = None,
+    sheet: Sheet = None,
+    decimal: Decimal = None,
     assignments: Assignments = None,
     resume: Resume = False,
     trace: Trace = None,
 ) -> None:
-    """Train the model of a configuration on all ranks that were started.
+    """Train a model on a table, or as its settings say, on all ranks that were started.
 
     Results go to the run folder, `runs/NAME` by default: the model, the complete configuration,
     the metrics of every epoch, and a summary.
     """
     with world() as comm:
         assignments = [*(assignments or []), *(["run.resume=true"] if resume else [])]
+        data = {"label": label, "task": task, "ignore": ignore, "sheet": sheet, "decimal": decimal}
+        assignments += [f"data.{key}={toml_value(value)}" for key, value in data.items() if value]
         if trace is not None:
             assignments.append(f"run.trace={json.dumps(str(trace))}")
         config = _shared_config(comm, config_file, assignments)

@@ -15,12 +15,22 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.exchange.dense import DenseConfig
 from paropt_hpc.runs.user_code import import_module
-from paropt_hpc.settings import NotNegative, Positive, Section, load, unknown_keys
+from paropt_hpc.settings import (
+    NotNegative,
+    Positive,
+    Section,
+    assigned,
+    read_toml,
+    unknown_keys,
+    validate,
+)
 from paropt_hpc.train.allreduce import AllReduceConfig
+from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.data.files import is_data_file
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.strategies import StrategyConfig
 
-__all__ = ["Config", "check_identity", "identity", "load_config"]
+__all__ = ["Config", "DataConfig", "check_identity", "identity", "load_config"]
 
 
 class RunConfig(Section):
@@ -34,39 +44,17 @@ class RunConfig(Section):
     resume: bool = False  # continue from the newest checkpoint in the run folder, if there is one
     plugins: list[str] = Field(default=[])  # modules to import, with methods for the other tables
 
-
-class DataConfig(Section):
-    """Training and test data."""
-
-    factory: str | None = None  # `module:callable` that returns the data, in place of files
-    options: dict[str, Any] = Field(default={})  # arguments of `factory`
-    format: Literal["digits", "libsvm", "idx", "npz", "npy", "hdf5"] = "digits"  # of the files
-    train: str | None = None  # file of the training samples (for `idx`: the images)
-    train_labels: str | None = None  # file of their labels, for `idx` and `npy`
-    test: str | None = None  # file of the test samples; by default a part of `train`
-    test_labels: str | None = None  # file of their labels, for `idx` and `npy`
-    # share of each class that is held out for testing if `test` is not set
-    test_fraction: Annotated[float, Field(gt=0, lt=1)] = 0.2
-    classes: Annotated[int, Field(ge=2)] | None = None  # by default as many as there are labels
-    features: Positive | None = None  # for `libsvm`: by default the largest index
-    # scale features to [-1, 1], or to mean 0 and variance 1, measured on the training part
-    scale: Literal["max", "standard", "none"] = "max"
-    buckets: Positive = 8  # groups by length, for samples of varying length
-    prefetch: Annotated[int, Field(ge=0)] = 0  # batches that a thread reads ahead
-
-    @model_validator(mode="after")
-    def _files_fit_the_format(self) -> "DataConfig":
-        needed = {"libsvm": ["train"], "npz": ["train"], "hdf5": ["train"]}
-        for name in ("idx", "npy"):
-            needed[name] = ["train", "train_labels"] + (["test_labels"] if self.test else [])
-        for key in needed.get(self.format, []):
-            if getattr(self, key) is None:
-                raise ValueError(f"data.{key} must name a file when data.format is {self.format!r}")
-        return self
+    @classmethod
+    def completed(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Expand ``~`` in paths, as a shell would."""
+        paths = [key for key in ("dir", "trace") if str(values.get(key)).startswith("~/")]
+        return values | {key: str(Path(values[key]).expanduser()) for key in paths}
 
 
 class ModelConfig(Section):
     """The model and the type of its parameters."""
+
+    written_keys = frozenset({"options", "name", "hidden", "embedding", "dtype"})
 
     factory: str | None = None  # `module:callable` that returns the model, in place of `name`
     options: dict[str, Any] = Field(default={})  # arguments of `factory`
@@ -76,8 +64,19 @@ class ModelConfig(Section):
     dtype: Literal["float32", "float64"] = "float32"  # of parameters and gradients
     autocast: bool = False  # for PyTorch models: use `torch.autocast` with bfloat16
 
+    @classmethod
+    def without_effect(cls, values: dict[str, Any]) -> dict[str, str]:
+        """Return the keys that this model does not use."""
+        if values.get("factory") is not None:
+            return dict.fromkeys(("name", "hidden", "embedding"), "with model.factory")
+        name = str(values.get("name", "mlp"))
+        unused = {"softmax": ["hidden", "embedding"], "mlp": ["embedding"], "embedding-bag": []}
+        keys = [*unused[name], "options"] if name in unused else []
+        return dict.fromkeys(keys, f"with model.name = {name!r}")
+
     @model_validator(mode="after")
     def _settings_fit_the_model(self) -> "ModelConfig":
+        self.check_effect("model")
         if self.autocast and self.factory is None:
             raise ValueError("model.autocast needs a model.factory that returns a torch.nn.Module")
         return self
@@ -175,7 +174,8 @@ def load_config(path: Path, assignments: Iterable[str] = ()) -> Config:
     Parameters
     ----------
     path : Path
-        A TOML file. The names of files in it are relative to the current folder.
+        A TOML file. The names of files in it are relative to the current folder. A data file
+        stands for settings with only ``data.train``.
     assignments : iterable of str
         For instance ``"train.lr=0.1"``; values are TOML, anything else is a string.
 
@@ -184,7 +184,24 @@ def load_config(path: Path, assignments: Iterable[str] = ()) -> Config:
     ConfigError
         Naming the key, what was expected, and what was found.
     """
-    return load(Config, path, assignments)
+    given = {"data": {"train": str(path)}} if is_data_file(path) else read_toml(path)
+    values = assigned(Config, given, assignments, str(path))
+    _keep_written_tables(values, Path("runs", path.stem))
+    return validate(Config, values, str(path))
+
+
+def _keep_written_tables(values: dict[str, Any], default_folder: Path) -> None:
+    """Let a resumed run keep the keys without effect that the release which began it accepted."""
+    run = values.get("run")
+    if not (isinstance(run, dict) and run.get("resume")):
+        return
+    file = Path(str(RunConfig.completed(run).get("dir", default_folder)), "config.toml")
+    stored = read_toml(file) if file.is_file() else {}
+    for name, table in (("data", DataConfig), ("model", ModelConfig)):
+        given, then = values.get(name), stored.get(name, {})
+        if isinstance(given, dict) and table.written_keys <= then.keys():
+            defaults = {key: table.model_fields[key].default for key in table.written_keys}
+            values[name] = defaults | table.completed(given)
 
 
 def stored_config(folder: Path) -> Config:
@@ -196,13 +213,19 @@ def stored_config(folder: Path) -> Config:
 def with_defaults_of_then(config: Config) -> Config:
     """Return the settings with which the run in their folder goes on; local.
 
-    Where they leave a key to a default that has changed since, the run keeps its value. So far only
-    local SGD has such keys.
+    Where they leave a key to a default that has changed since, the run keeps its value.
     """
     folder, now = config.run.dir, config.strategy
-    if now.name != "localsgd" or folder is None or not Path(folder, "config.toml").exists():
+    affected = now.name == "localsgd" or config.data.scale == "auto"
+    if not affected or folder is None or not Path(folder, "config.toml").exists():
         return config
-    then = stored_config(Path(folder)).strategy
+    stored = stored_config(Path(folder))
+    if (stored.data.scale, config.data.scale) == ("max", "auto"):
+        data = config.data.model_copy(update={"scale": "max"})
+        config = config.model_copy(update={"data": data})
+    if now.name != "localsgd":
+        return config
+    then = stored.strategy
     earlier = {"period": 8, "heavy_ball": True}.items()
     kept = {
         key: old for key, old in earlier if then.get(key) == old and key not in now.model_fields_set
@@ -260,7 +283,9 @@ def changed_setting(saved: dict[str, Any], config: Config) -> tuple[str, Any, An
         fields = type(getattr(config, section)).model_fields
         defaults = {key: fields[key].get_default(call_default_factory=True) for key in values}
         before = defaults | saved.get(section, {})
+        idle = getattr(config, section).without_effect(values).keys()
+        idle &= getattr(config, section).without_effect(before).keys()
         for key, value in before.items():
-            if value != values.get(key):
+            if value != values.get(key) and key not in idle:
                 return f"{section}.{key}", value, values.get(key)
     return None

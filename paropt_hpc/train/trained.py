@@ -1,6 +1,7 @@
 """Save a trained model to one file, load it, and apply it to new samples."""
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile
@@ -16,7 +17,9 @@ from paropt_hpc.runs.formats import Format
 from paropt_hpc.train.build import build_model
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.data import Dataset
+from paropt_hpc.train.data.rows import Rows, SparseMatrix, SparseRows
 from paropt_hpc.train.models import Model
+from paropt_hpc.train.ragged import Ragged
 
 __all__ = ["MODEL_FILE", "TrainedModel", "load_model", "save_model"]
 
@@ -24,7 +27,8 @@ __all__ = ["MODEL_FILE", "TrainedModel", "load_model", "save_model"]
 MODEL_FILE = "model.npz"
 # Names of the entries beside the parameters.
 _ABOUT, _STATE = "about", "state/"
-_FORMAT = Format("model")
+# Version 2 adds regression and the columns of tables, which a reader of version 1 would ignore.
+_FORMAT, _FIRST_FORMAT = Format("model", 2, {1: dict}), Format("model")
 
 
 class TrainedModel:
@@ -38,6 +42,8 @@ class TrainedModel:
         By name, such as ``linear1.weight``, each in its shape; views of one vector.
     config : Config
         Of the training.
+    features, schema, target
+        As in the `Dataset` of the training.
     """
 
     def __init__(
@@ -46,25 +52,72 @@ class TrainedModel:
         self.config = config
         self.parameters = model.named(params)
         self.model, self._params, self._about = model, params, about
+        self.features: int = about.get("features", 0)
+        self.schema: dict[str, Any] = json.loads(about.get("schema", "{}"))
+        self.target: NDArray[Any] | None = about.get("target")
 
-    def predict(self, x: NDArray[Any]) -> NDArray[Any]:
-        """Return the most likely label of each sample; local.
+    def predict(self, x: Any) -> NDArray[Any]:
+        """Return the most likely label of each sample, or its value for regression; local.
 
         Parameters
         ----------
-        x : ndarray, shape (samples, features)
-            As in the data file; this method scales them like the training samples.
+        x : ndarray, shape (samples, features), sparse matrix or Ragged
+            As in the data file; this method scales them like the training samples. A model of a
+            table also takes columns by name: a dict or a data frame.
 
         Returns
         -------
         ndarray, shape (samples,)
             Labels as in the data file.
         """
+        if "columns" in self.schema:
+            return self._predict_columns(x)
+        x = SparseMatrix.from_scipy(x) if hasattr(x, "tocsr") else x
+        x = x if hasattr(x, "dtype") or isinstance(x, Ragged) else np.asarray(x)
+        self._check(x)
         if "factor" in self._about:
-            x = np.asarray(x, self._params.dtype)
-            x = (x - self._about["shift"]) * self._about["factor"]
-        found: NDArray[Any] = self.model.predict(self._params, x)
+            x = Rows(x, dtype=self._params.dtype)
+            x.shift, x.factor = self._about["shift"], self._about["factor"]
+            x = SparseRows(x) if x.sparse and self.model.takes_sparse else x
+        return self.predict_features(x)
+
+    def predict_features(self, x: Any) -> NDArray[Any]:
+        """Return what `predict` does, for samples that are scaled already; in batches."""
+        dense = not isinstance(x, SparseRows | Ragged)
+        step = max(1, min(256, 2**23 // max(1, self.features * dense)))
+        batches = (self._shaped(x[first : first + step]) for first in range(0, len(x), step))
+        parts = [self.model.predict(self._params, batch) for batch in batches]
+        found: NDArray[Any] = np.concatenate(parts or [np.empty(0, np.int64)])
+        if self.target is not None:
+            return found.astype(np.float64).ravel() * self.target[1] + self.target[0]
         return self._about["labels"][found] if "labels" in self._about else found
+
+    def _shaped(self, batch: Any) -> Any:
+        """Give flat rows the shape that the training samples had, such as that of images."""
+        if "shape" in self._about and math.prod(batch.shape[1:]) == self.features:
+            return batch.reshape(-1, *self._about["shape"])
+        return batch
+
+    def _check(self, x: Any) -> None:
+        if self.config.model.factory is None and self.config.model.name == "embedding-bag":
+            tokens = x.values if isinstance(x, Ragged) else np.asarray(x[:])
+            if tokens.dtype.kind not in "iu" or tokens.max(initial=0) > self.features:
+                raise DataError(
+                    f"the model takes whole numbers up to {self.features} as tokens, got "
+                    f"{tokens.dtype} up to {tokens.max(initial=0)}"
+                )
+        elif "factor" in self._about and self.features:
+            if isinstance(x, Ragged) or not x.shape or math.prod(x.shape[1:]) != self.features:
+                got = "sequences of tokens" if isinstance(x, Ragged) else f"shape {x.shape}"
+                raise DataError(f"the model takes samples of {self.features} features, got {got}")
+
+    def _predict_columns(self, x: Any) -> NDArray[Any]:
+        from paropt_hpc.train.data.tables.in_memory import InMemory
+        from paropt_hpc.train.data.tables.prediction import NewTable
+
+        table = InMemory(x, [name for name in self.schema["names"] if name != self.schema["label"]])
+        parts = NewTable(table, self.schema, self.config.data).parts(self.config.model.dtype)
+        return np.concatenate([self.predict_features(features) for features, _ in parts])
 
 
 def save_model(
@@ -77,9 +130,16 @@ def save_model(
         about["labels"] = data.labels
     if data.scale is not None:
         about["shift"], about["factor"] = data.scale
+    if data.schema is not None:
+        about["schema"] = json.dumps(data.schema)
+    if data.target is not None:
+        about["target"] = np.array(data.target)
+    if len(data.train.shape) > 2:
+        about["shape"] = np.array(data.train.shape[1:])
+    about = (_FORMAT if data.schema or data.regression else _FIRST_FORMAT).stamped(about)
     state = flatten(without(model.state_dict(), model.shared), _STATE)
     with replacing(path) as file:
-        np.savez(file, **model.named(params), **state, **flatten({_ABOUT: _FORMAT.stamped(about)}))
+        np.savez(file, **model.named(params), **state, **flatten({_ABOUT: about}))
 
 
 def load_model(path: str | Path) -> TrainedModel:
@@ -109,7 +169,7 @@ def load_model(path: str | Path) -> TrainedModel:
         raise
     except (OSError, ValueError, KeyError, EOFError, BadZipFile) as error:
         raise DataError(f"{file} is not the model of a finished training: {error}") from None
-    model = build_model(config, about["features"], about["classes"])
+    model = build_model(config, about["features"], about["classes"], regression="target" in about)
     model.load_state_dict(state)
     params = np.empty(model.size, config.model.dtype)
     for name, view in model.named(params).items():

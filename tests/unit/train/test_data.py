@@ -58,9 +58,11 @@ def test_libsvm_names_the_bad_line(tmp_path, line):
         read_libsvm(libsvm_file(tmp_path, f"0 1:1\n{line}\n"))
 
 
-def test_libsvm_counts_from_one(tmp_path):
-    with pytest.raises(DataError, match="line 1: Invalid index 0"):
-        read_libsvm(libsvm_file(tmp_path, "1 0:3\n"))
+def test_libsvm_counts_from_zero_if_it_has_that_index(tmp_path):
+    path = libsvm_file(tmp_path, "1 0:3\n0 1:4\n")
+    assert read_libsvm(path)[0][:].tolist() == [[3, 0], [0, 4]]
+    with pytest.raises(DataError, match="has an index 0"):  # the other part cannot know
+        read_libsvm(path, part=(0, 2))
 
 
 def test_idx(idx_files):
@@ -147,15 +149,12 @@ def test_a_test_file_may_have_fewer_features(tmp_path):
 
 
 def test_labels_out_of_range(tmp_path):
-    config = npz_config(tmp_path, np.ones((10, 2)), np.arange(10) % 5, classes=3)
+    config = npz_config(tmp_path, np.ones((20, 2)), np.arange(20) % 5, classes=3)
     with pytest.raises(DataError, match=r"label [34] is out of range: labels are 0 to 2"):
         load_dataset(config, 0, "float32")
-    with pytest.raises(DataError, match="label -1 is out of range"):
-        load_dataset(npz_config(tmp_path, np.ones((10, 2)), np.arange(10) - 1), 0, "float32")
+    config = npz_config(tmp_path, np.ones((10, 2)), np.array([0, 10**9] * 5))
     with pytest.raises(DataError, match="label 1000000000 is out of range"):
-        load_dataset(npz_config(tmp_path, np.ones((2, 2)), np.array([0, 10**9])), 0, "float32")
-    with pytest.raises(DataError, match="whole numbers"):
-        load_dataset(npz_config(tmp_path, np.ones((10, 2)), np.full(10, 0.5)), 0, "float32")
+        load_dataset(config, 0, "float32")
 
 
 def test_a_test_label_that_is_missing_in_training_is_refused(tmp_path):

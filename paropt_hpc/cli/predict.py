@@ -1,0 +1,59 @@
+"""``paropt predict``: apply a trained model to new samples."""
+
+import codecs
+import os
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from paropt_hpc.cli import console
+from paropt_hpc.cli.options import Decimal, Sheet
+from paropt_hpc.comm.launcher import launched_rank
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs import replacing
+from paropt_hpc.train import load_model
+from paropt_hpc.train.predictions import predict_file
+
+__all__ = ["predict_command"]
+
+
+def predict_command(
+    run: Annotated[Path, typer.Argument(metavar="RUN", help="Folder of a finished training.")],
+    samples: Annotated[Path, typer.Argument(metavar="FILE", help="Table or other data file.")],
+    output: Annotated[
+        Path | None, typer.Option("--output", "-o", metavar="FILE", help="New CSV file to write.")
+    ] = None,
+    sheet: Sheet = None,
+    decimal: Decimal = None,
+    encoding: Annotated[str | None, typer.Option(help="Of CSV, such as `cp1251`.")] = None,
+) -> None:
+    """Apply a trained model to new samples, with the columns and scaling of its training.
+
+    Prints the table as CSV, with the predicted label as its last column.
+    """
+    if launched_rank(os.environ) > 0:
+        return  # once is enough
+    if output is not None:
+        _check_new(output)
+    given = {"sheet": sheet, "decimal": decimal, "encoding": encoding}
+    reading = {key: value for key, value in given.items() if value is not None}
+    parts = predict_file(load_model(run), str(samples), reading)
+    if output is None:
+        sys.stdout.writelines(parts)
+        return
+    with replacing(output) as file:
+        for part in parts:
+            if not file.tell() and not part.isascii():
+                file.write(codecs.BOM_UTF8)  # without it, Excel assumes a Windows encoding
+            file.write(part.encode())
+        _check_new(output)  # a large table takes a while
+    console.line(f"predictions in {output}")
+
+
+def _check_new(output: Path) -> None:
+    if os.path.lexists(output):
+        raise ConfigError(f"{output} exists already; remove it, or name another --output")
+    if output.suffix.lower() not in ("", ".csv", ".tsv", ".txt", ".out"):
+        raise ConfigError(f"--output writes CSV, got {output}; use {output.with_suffix('.csv')}")

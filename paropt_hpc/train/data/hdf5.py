@@ -1,0 +1,44 @@
+"""HDF5 files, which stay on disk."""
+
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+
+from paropt_hpc.errors import DataError
+from paropt_hpc.train.data.files import existing, require
+
+__all__ = ["open_hdf5", "open_hdf5_samples"]
+
+
+def open_hdf5(path: str | Path) -> tuple[Any, NDArray[Any]]:
+    """Open the data sets ``x`` (samples, ...) and ``y`` (samples,) of an HDF5 file; local.
+
+    Returns
+    -------
+    x : h5py.Dataset
+        Stays on the disk; rows are read when they are used.
+    y : ndarray, shape (samples,)
+    """
+    file = _open(path, {"x", "y"})
+    return file["x"], file["y"][:]
+
+
+def open_hdf5_samples(path: str | Path) -> Any:
+    """Open the data set ``x`` of a file that need not have labels."""
+    return _open(path, {"x"})["x"]
+
+
+def _open(path: str | Path, needed: set[str]) -> Any:
+    h5py = require("h5py", "h5py", "HDF5")
+    try:
+        file = h5py.File(existing(path), "r")
+    except OSError as error:
+        raise DataError(f"{path} is not a complete HDF5 file: {error}") from None
+    missing = needed - set(file)
+    if missing:
+        raise DataError(
+            f"{path} has no data set {min(missing)!r}; it needs x (samples, ...) and y (samples,), "
+            f"and has {', '.join(file) or 'none'}"
+        )
+    return file

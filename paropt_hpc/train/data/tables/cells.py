@@ -1,0 +1,176 @@
+"""What the text of a cell means: nothing, a number, a date or a category."""
+
+import re
+import unicodedata
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+__all__ = [
+    "AMBIGUOUS",
+    "ISO",
+    "NO_NUMBER",
+    "NO_TEXT",
+    "Cells",
+    "as_floats",
+    "as_text",
+    "category_key",
+    "date_orders",
+    "decimal_mark",
+    "first_match",
+    "is_text",
+    "matches",
+    "parse_dates",
+    "parse_numbers",
+    "spelling",
+    "without",
+]
+
+Cells = Any  # a pyarrow.Array: some rows of one column
+
+NO_TEXT = ("", "na", "n/a", "n.a.", "nan", "nat", "null", "<na>", "?", "\\n", "#n/a", "#nv")
+_ERRORS = ("#div/0!", "#value!", "#wert!", "#ref!", "#num!", "#name?", "#null!")
+#: Among words, "none" or "-" may be a category.
+NO_NUMBER = (
+    *NO_TEXT,
+    *_ERRORS,
+    "-nan",
+    "none",
+    "nil",
+    "missing",
+    "unknown",
+    "n.d.",
+    "k.a.",
+    ".",
+    "..",
+    "-",
+    "--",
+    "\u2013",
+    "\u2014",
+)
+#: 1,234 is a fraction, or has thousands.
+AMBIGUOUS = r"^[^\d.,]*[1-9]\d{0,2}[.,]\d{3}\D*$"
+#: In place of an order of day and month, for dates that need none.
+ISO = "iso"
+
+_CURRENCY = r"(US|R|A|C)?\p{Sc}|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|PLN|kr\.?|zł"
+_TRUTH = dict.fromkeys(("wahr", "vrai", "verdadero"), "true")
+_TRUTH |= dict.fromkeys(("falsch", "faux", "falso"), "false")  # codespell:ignore
+_DATE = r"^(\d{4}-\d\d$|\d{1,4}[-./ ]+(\d\d?|\pL{3,9})[-./ ]+\d|\pL{3,9} \d\d?,? \d{4})"
+_YEARS = ("%y", "%Y")  # %Y would take 24 for the year 24
+_TIMES = ("", "-%H:%M:%S", "-%H:%M", "-%I:%M:%S-%p", "-%I:%M-%p")
+
+
+def is_text(cells: Cells) -> bool:
+    """Return whether cells hold anything but binary numbers."""
+    return not (pa.types.is_floating(cells.type) or pa.types.is_integer(cells.type))
+
+
+def as_text(cells: Cells) -> Cells:
+    """Return cells as text without surrounding space; empty ones as ``""``."""
+    return pc.utf8_trim_whitespace(cells.cast(pa.string()).fill_null(""))
+
+
+def as_floats(cells: Cells) -> NDArray[Any]:
+    """Return binary numbers as an array of floats, with NaN for empty cells."""
+    if not pa.types.is_floating(cells.type):
+        cells = cells.cast(pa.float64(), safe=False)
+    return np.asarray(cells)
+
+
+def without(text: Cells, words: Iterable[str]) -> Cells:
+    """Return text with null in place of some words, in any letter case."""
+    found = pc.is_in(pc.utf8_lower(text), pa.array([word.lower() for word in words]))
+    return pc.if_else(found, None, text)
+
+
+def matches(text: Cells, pattern: str) -> NDArray[np.bool_]:
+    """Return which cells contain a regular expression."""
+    return np.asarray(pc.match_substring_regex(text, pattern).fill_null(False))
+
+
+def first_match(text: Cells, pattern: str) -> int | None:
+    """Return the first cell that contains a regular expression."""
+    found = matches(text, pattern)
+    return int(found.argmax()) if found.any() else None
+
+
+def spelling(text: str) -> str:
+    """Return a name or category without the differences that nobody sees."""
+    text = " ".join(re.sub("[\ufeff\u200b]", "", unicodedata.normalize("NFC", text)).split())
+    return re.sub(r"^(-?\d+)[.,]0$", r"\1", text)
+
+
+def category_key(text: str) -> str:
+    """Return what all ways to write a category have in common."""
+    key = spelling(text).casefold().replace("\u2019", "'").removeprefix("'")
+    return _TRUTH.get(key, key)
+
+
+def parse_numbers(text: Cells, mark: str) -> NDArray[np.float64]:
+    """Return the number in each cell, or NaN; `mark` is the decimal mark.
+
+    Currency signs and separators of thousands are dropped; ``(5)`` is -5, and ``5 %`` is 0.05.
+    """
+    if mark == ".":
+        with suppress(pa.ArrowInvalid):
+            text[:16].cast(pa.float64())  # a cast is slow to fail on many cells
+            return as_floats(text)
+    coded = text.dictionary_encode(null_encoding="encode")
+    text = coded.dictionary
+    percent = matches(text, "%")
+    text = pc.replace_substring_regex(text, rf"^'|\pZ*({_CURRENCY}|%)\pZ*", "")
+    text = pc.replace_substring_regex(text, "[\u2212\u2013]", "-")
+    text = pc.replace_substring_regex(text, r"^\((.*)\)$|^(.*\d)-$", r"-\1\2")
+    group = "[" + ("," if mark == "." else ".") + "\\pZ'\u2019]"
+    whole = rf"(\d+|[1-9]\d{{0,2}}({group}\d{{3}})+|[1-9]\d?({group}\d\d)+{group}\d{{3}})"
+    valid = matches(text, rf"^[-+]?({whole}([{mark}]\d*)?|[{mark}]\d+)([eED][-+]?\d+)?$")
+    text = pc.replace_substring_regex(pc.if_else(valid, text, None), group, "")
+    values = as_floats(pc.replace_substring(pc.replace_substring(text, mark, "."), "D", "e"))
+    return np.where(percent, values / 100, values)[np.asarray(coded.indices)]
+
+
+def decimal_mark(text: Cells) -> str | None:
+    """Return the decimal mark with which more cells are numbers; None if both do as well."""
+    marked = text.filter(matches(text, "[.,]"))
+    marked = marked.filter(~matches(marked, AMBIGUOUS))[:100]
+    if not len(marked):
+        return None
+    point, comma = (np.isfinite(parse_numbers(marked, mark)).sum() for mark in ".,")
+    return None if point == comma else "." if point > comma else ","
+
+
+def parse_dates(text: Cells, order: str) -> NDArray[np.float64]:
+    """Return days since 1970 by the clock in each cell, or NaN; `order` is %d-%m or %m-%d."""
+    with suppress(pa.ArrowInvalid):
+        text[:16].cast(pa.timestamp("s"))
+        return as_floats(text.cast(pa.timestamp("s")).cast(pa.int64())) / 86400
+    days, rest = np.full(len(text), np.nan), np.flatnonzero(matches(text, _DATE))
+    text = pc.replace_substring_regex(text, r"(:\d\d)([.,]\d+)? ?(Z|UTC|[-+][\d:]+)?$", r"\1")
+    text = pc.replace_substring_regex(text, r"(\d)T|[-./, ]+", r"\1-")
+    dates = [f"{start}-{year}" for start in (order, "%d-%b", "%b-%d") for year in _YEARS]
+    for form in [date + time for time in _TIMES for date in ("%Y-%m-%d", "%Y-%m", *dates)]:
+        if rest.size:
+            stamps = pc.strptime(text.take(rest), form, "s", error_is_null=True)
+            found = as_floats(stamps.cast(pa.int64())) / 86400
+            valid = found > -350_000  # the year has four digits
+            days[rest[valid]], rest = found[valid], rest[~valid]
+    return days
+
+
+def date_orders(text: Cells) -> list[str]:
+    """Return the orders of day and month that fit best and differ; none if these are no dates."""
+    filled = len(text) - text.null_count
+    if matches(text, _DATE).sum() <= filled / 2:
+        return []
+    days = {order: parse_dates(text, order) for order in ("%d-%m", "%m-%d")}
+    counts = {order: int(np.isfinite(found).sum()) for order, found in days.items()}
+    best = [order for order in days if counts[order] == max(counts.values()) > 0.9 * filled]
+    if best and not matches(text, r"^\d\d?[-./ ]+\d").any():
+        return [ISO]
+    return best[:1] if matches(text, r"^\d\d?\.").any() else best

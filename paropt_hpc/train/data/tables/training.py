@@ -1,0 +1,189 @@
+"""Makes a data set of a table, and says what it has understood."""
+
+import logging
+import re
+from collections import Counter
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from paropt_hpc.errors import DataError
+from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.data.dataset import Dataset
+from paropt_hpc.train.data.labels import Labels, describe_task, encode_labels, listed, split
+from paropt_hpc.train.data.shared import Store
+from paropt_hpc.train.data.tables.categories import count_categories, look_up
+from paropt_hpc.train.data.tables.columns import ColumnReader
+from paropt_hpc.train.data.tables.features import Column, Features
+from paropt_hpc.train.data.tables.pieces import open_table
+from paropt_hpc.train.data.tables.prediction import NewTable
+from paropt_hpc.train.data.tables.scan import Scan, scan
+from paropt_hpc.train.data.tables.selection import Selection
+from paropt_hpc.train.data.tables.table import Table
+from paropt_hpc.train.models import Batch
+
+__all__ = ["load_table"]
+
+_log = logging.getLogger(__name__)
+_USUAL_LABELS = ("label", "target", "class")
+_CLASSES = re.compile(r"(?i)label|class|category|species|(\b|_)(type|id|code)$")
+_FEW_CLASSES = 20
+
+
+def load_table(config: DataConfig, seed: int, dtype: str, store: Store) -> Dataset:
+    """Read the tables that the settings name into `store`; local."""
+    table = open_table(config.source, [config.label] if config.label else _USUAL_LABELS, config)
+    selection = Selection(table, _label_column(table, config.label), config)
+    label, readers = selection.label, selection.readers
+    found = scan(table, readers, label, dtype, store)
+    while selection.revise(found.x, found.y):
+        store.clear()
+        found = scan(table, readers, label, dtype, store)
+    classes = _classes(config, label, found.y)
+    y = _numbered(table, label, found.y, classes)
+    rows, test_rows = (
+        (np.arange(len(y)), None) if config.test else split(config, y, seed, classes is None)
+    )
+    columns = selection.columns(found.x, rows)
+    if not columns:
+        raise DataError(f"{table.path} has no column to learn from; {_left_out(selection, found)}")
+    lookups = {
+        i: look_up(readers[i].codes, c.categories) for i, c in columns.items() if c.categories
+    }
+    x, schema = Features(found.x, rows, columns, lookups), _schema(table, label, columns)
+    if test_rows is None:
+        test = _test_table(config, schema, label, classes, dtype, store)
+    else:
+        test = Batch(Features(found.x, test_rows, columns, lookups), y[test_rows])
+    if classes is None:
+        labels = encode_labels(config, y[rows], test.y, True, dtype)
+    else:
+        labels = Labels(y[rows], test.y, len(classes), classes)
+    pa.default_memory_pool().release_unused()
+    line = f"{_describe(table, label, columns, labels)}; {_left_out(selection, found)}"
+    parts = Batch(x, labels.train), Batch(test.x, labels.test)
+    return Dataset(*parts, labels.classes, classes, None, labels.target, schema, line)
+
+
+def _label_column(table: Table, name: str | None) -> int:
+    usual = [word for word in _USUAL_LABELS if table.find(word) is not None]
+    if name is None and len(usual) != 1:
+        raise DataError(
+            f"{table.path}: name the column to predict with --label or data.label; the columns "
+            f"are {listed(table.names, 30)}"
+        )
+    index = table.index(usual[0] if name is None else name, "to predict")
+    if table.header.count(name := table.names[index]) > 1:
+        raise DataError(f"{table.where(-1)}: two columns are named {name!r}; rename one")
+    return index
+
+
+def _classes(config: DataConfig, label: ColumnReader, y: NDArray[Any]) -> NDArray[Any] | None:
+    """Return the classes in the user's own terms, or None for regression."""
+    about = f"{config.source}: column {label.name!r}"
+    if label.kind == "category":
+        names = np.array([*count_categories(label.codes, y)])
+        if label.overflows or (names.size > max(_FEW_CLASSES, len(y) / 2) and not config.task):
+            raise DataError(
+                f"{about} has {names.size:,} different texts ({listed(names, 3)}), too many for "
+                "classes; choose another label, or write quantities as bare numbers"
+            )
+    else:
+        names = np.unique(y)
+    if names.size < 2:
+        has = f"only the value {listed(names)}" if names.size else "no values"
+        raise DataError(f"{about} has {has}, so there is nothing to learn; choose another label")
+    if label.kind == "category":
+        return names
+    whole = not (names % 1).any() and np.abs(names).max() < 2**53
+    few = names.size <= _FEW_CLASSES or _CLASSES.search(label.name)
+    likely = whole and few and 3 * names.size <= len(y) and not label.stated
+    if config.task == "classification" or (likely and not config.task):
+        return names.astype(np.int64) if whole else names
+    return None
+
+
+def _numbered(
+    table: Table, label: ColumnReader, y: NDArray[Any], classes: NDArray[Any] | None
+) -> NDArray[Any]:
+    """Return labels as indices into `classes`, if there are any."""
+    if classes is None:
+        return y
+    if label.kind == "category":
+        lookup = look_up(label.codes, classes.tolist())
+        numbers, unknown = lookup[y.astype(np.intp)], np.array([*label.codes])[lookup < 0]
+    else:
+        numbers, unknown = np.searchsorted(classes, y), np.setdiff1d(y, classes)
+    if unknown.size:
+        raise DataError(
+            f"{table.path}: column {label.name!r} has {listed(unknown)}, but the classes of the "
+            f"training part are {listed(classes)}; correct or remove these rows"
+        )
+    return numbers
+
+
+def _schema(table: Table, label: ColumnReader, columns: dict[int, Column]) -> dict[str, Any]:
+    return {
+        "label": label.name,
+        "names": table.names,
+        "columns": [asdict(column) for column in columns.values()],
+        "separator": table.separator,
+        "decimal": table.decimal,
+    }
+
+
+def _test_table(
+    config: DataConfig,
+    schema: dict[str, Any],
+    label: ColumnReader,
+    classes: NDArray[Any] | None,
+    dtype: str,
+    store: Store,
+) -> Batch:
+    new = NewTable(str(config.test), schema, config)
+    label = new.reader(Column(label.name, label.kind, stated=label.stated))
+    found = scan(new.table, new.readers, label, dtype, store)
+    if label.unread:
+        raise label.fault(new.table, "correct or empty it")
+    if not found.y.size:
+        raise DataError(
+            f"{config.test} has no labels in {label.name!r}; use it with paropt predict"
+        )
+    if count := found.unlabelled + found.others:
+        _log.warning("%s: rows of totals or without a label are left out: %d", config.test, count)
+    return Batch(new.features(found.x), _numbered(new.table, label, found.y, classes))
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'s' * (count != 1)}"
+
+
+def _describe(table: Table, label: ColumnReader, columns: dict[int, Column], labels: Labels) -> str:
+    kinds = Counter(column.kind for column in columns.values())
+    kinds["gaps"] = sum(column.gaps for column in columns.values())
+    words = {
+        "number": "numeric",
+        "category": "categorical",
+        "date": "of dates",
+        "gaps": "with empty cells",
+    }
+    return (
+        f"{table.path}{f' ({table.remark})' if table.remark else ''}: "
+        f"{len(labels.train) + len(labels.test):,} rows ({len(labels.test):,} for testing), "
+        f"{_counted(len(columns), 'column')} "
+        f"({', '.join(f'{kinds[kind]:,} {word}' for kind, word in words.items() if kinds[kind])}); "
+        f"label {label.name}: {describe_task(labels)}"
+    )
+
+
+def _left_out(selection: Selection, found: Scan) -> str:
+    names: dict[str, list[str]] = {}
+    for name, reason in selection.left_out.items():
+        names.setdefault(reason, []).append(name)
+    parts = [f"{listed(some)} ({reason})" for reason, some in names.items()]
+    rows = {"without a label": found.unlabelled, "of totals or notes": found.others}
+    parts += [f"{_counted(count, 'row')} {why}" for why, count in rows.items() if count]
+    return f"left out: {', '.join(parts) or 'nothing'}"
