@@ -123,9 +123,9 @@ BAD_SETTINGS = [
     ("train.momentun=0.9", "did you mean train.momentum?"),
     ("train.lr=fast", "train.lr should be a valid number"),
     ("compress.density=1", "compress.density does nothing with compress.method = 'none'"),
-    ("model.hidden=[99999999999]", "not enough memory: Unable to allocate"),
+    ("model.hidden=[99999999999]", "GB of memory"),
     ("debug.slow_rank=2", "debug.slow_rank must be one of 2 ranks, 0 to 1, got 2"),
-    ("train.batch=49", "the global batch 49 is not a multiple of 2 ranks; use 48 or 50"),
+    ("train.batch=1", "train.batch = 1 leaves some of 2 ranks without a sample"),
     ("data.format=libsvm", "data.train must name a file"),
 ]
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.cli import main
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.train import load_model
 from paropt_hpc.train.data import read_digits
 
@@ -22,6 +23,7 @@ HOUSES = "id,area,town,price,kind\n" + "".join(
 def paropt(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("paropt_hpc.cli.train.plot_training", lambda folder: folder)
+    monkeypatch.setattr("paropt_hpc.cli.train.world", SerialCommunicator)
     Path("houses.csv").write_text(HOUSES)
 
     def run(command, status=0):

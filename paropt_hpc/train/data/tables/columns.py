@@ -26,6 +26,7 @@ from paropt_hpc.train.data.tables.cells import (
     parse_numbers,
     without,
 )
+from paropt_hpc.train.data.tables.pieces import map_pieces
 from paropt_hpc.train.data.tables.table import RowError, Table
 
 __all__ = ["ColumnReader", "Converted", "make_readers"]
@@ -75,6 +76,12 @@ class ColumnReader:
             orders = date_orders(text)
             self.kind = "date" if orders else "category"
             self.form = orders[0] if len(orders) == 1 else None
+
+    def date_order(self, table: Table) -> str | None:
+        """Read on until a date tells day from month; in a sorted table the first ones may not."""
+        pieces = map_pieces(table, (), lambda piece: piece.columns[self.index].unique())
+        found = (date_orders(self.text(cells)) for _, cells in pieces)
+        return next((orders[0] for orders in found if len(orders) == 1), None)
 
     def convert(self, cells: Cells, rows: NDArray[np.int64]) -> Converted:
         """Convert the cells of a piece, which has them in `rows`. Thread-safe."""

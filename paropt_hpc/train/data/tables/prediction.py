@@ -64,8 +64,9 @@ class NewTable:
         reader.kind, reader.stated, reader.origin = column.kind, column.stated, column.origin
         if column.kind == "date":
             orders = date_orders(reader.text(self._sample[reader.index]))
-            reader.form = orders[0] if len(orders) == 1 and orders[0] != ISO else column.form
-            if len(orders) > 1 and column.form == ISO:
+            own = reader.date_order(self.table) if len(orders) > 1 else next(iter(orders), None)
+            reader.form = column.form if own in (None, ISO) else own
+            if len(orders) > 1 and reader.form == ISO:
                 raise DataError(
                     f"{self.table.where(0)}: the dates in column {column.name!r} may begin with "
                     "the day or the month; write them as 2024-12-31"

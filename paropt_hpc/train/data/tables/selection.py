@@ -84,6 +84,8 @@ class Selection:
         if named_code and not matches(reader.text(cells), r"[.,]\d*[1-9]$").any():
             reader.kind = "category"
         if reader.kind == "date" and reader.form is None:
+            reader.form = reader.date_order(self._table)
+        if reader.kind == "date" and reader.form is None:
             self.left_out[reader.name] = "day or month first? write dates as 2024-12-31"
         elif reader.kind == "category" and len(cells.unique()) == len(cells) >= 1000:
             self.left_out[reader.name] = "identifier or free text"
