@@ -58,7 +58,10 @@ class Defaults:
             usual = math.ceil(rows / type(train).model_fields["batch"].default)
             enough = min(_MAX_EPOCHS, math.ceil(_MIN_STEPS / usual))
             self._choose("train.epochs", max(train.epochs, enough))
-        self._choose("train.batch", max(train.batch, workers))
+        batch = max(train.batch, workers)
+        while data.regression and batch < rows and 0 < rows % batch < batch / 2:
+            batch += 1  # a last batch of a few samples would take a full step on their noise
+        self._choose("train.batch", batch)
         if built_in and self.config.model.name == "mlp":
             width = max(_MIN_WIDTH, _MAX_WEIGHTS // max(1, data.features))
             self._choose("model.hidden", [min(width, own) for own in self.config.model.hidden])
@@ -152,14 +155,15 @@ def _rate(config: Config, data: Dataset, workers: int) -> float:
     The mean squared norm of the samples of a batch bounds the curvature of a linear model.
     """
     mean, largest = (1.0, 1.0) if data.ragged is not None else _squared_norms(data)
-    if not data.regression:
+    if not (data.regression and data.train.shape[0]):
         return _rounded(20 / max(1.0, mean))
-    train = config.train
-    together = train.batch if config.strategy.name == "allreduce" else train.batch / workers
-    curvature = max(1.0, mean + 4 * largest / together)
+    rows, batch = data.train.shape[0], config.train.batch
+    apart = 1 if config.strategy.name in ("allreduce", "parameter-server") else workers
+    # Momentum repeats the step on an outlier ten times; that must not increase its error.
+    weight = max(largest / batch, mean / (rows % batch or batch)) * apart
+    stable = min(1.5 / max(1.0, mean), 0.1 / max(1.0, weight))
     # Many steps allow shorter ones, which leave less noise in the result.
-    steps = math.ceil(data.train.shape[0] / train.batch)
-    return _rounded(min(0.02 * min(1, together / 32), 1.5 / curvature, 0.1 / math.sqrt(steps)))
+    return _rounded(min(0.01, stable, 0.1 * math.sqrt(batch / rows)))
 
 
 def _squared_norms(data: Dataset) -> tuple[float, float]:

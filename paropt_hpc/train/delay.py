@@ -33,6 +33,7 @@ MAX_WAIT_LOCAL = 0.1
 # With Muon, compared with dense gradients; local steps alone cause a part of it.
 _COST = "for a small GPT 5% raised the loss by 4%, and 24% by 10%"
 
+_TOP_TURNS, _RANDOM_TURNS = 20, 50  # how often a run should send the average entry
 _DENSITIES = (0.01, 0.02, 0.05, 0.1, 0.25, 0.5)
 
 
@@ -47,7 +48,7 @@ def least_density(config: Config, steps: int) -> float:
     if config.train.adaptive:
         return min(1.0, 1 / (MAX_WAIT_ADAPTIVE * updates))
     if config.compress.method == "randomk" and config.strategy.name != "choco":
-        return min(1.0, 25 / updates)  # large entries wait as long as small ones
+        return min(1.0, _RANDOM_TURNS / updates)  # large entries wait as long as small ones
     # Overshoot sends a part of the next gradients in advance.
     overshoot: float = config.compress.get("overshoot", 1.0)
     return min(1.0, (2 - overshoot) / (MAX_WAIT * updates))
@@ -55,7 +56,7 @@ def least_density(config: Config, steps: int) -> float:
 
 def ample_density(config: Config, steps: int) -> float:
     """Return a round density with which SGD reaches the accuracy of dense gradients; local."""
-    turns = 50 if config.compress.method == "randomk" else 20  # of each entry during the run
+    turns = _RANDOM_TURNS if config.compress.method == "randomk" else _TOP_TURNS
     turns = max(turns * config.train.accumulate, config.strategy.get("period", 0) / MAX_WAIT_LOCAL)
     return next((density for density in _DENSITIES if density * steps >= turns), 1.0)
 
@@ -82,7 +83,20 @@ def stable_gamma(config: Config) -> float:
     return min(gamma, 0.2 if compress.get("values") == "sign" else 1.0)
 
 
-def _warn_if_unstable(config: Config) -> None:
+def _stable_settings(config: Config, steps: int) -> str:
+    """Return settings for the advice; a low rate alone would be too slow for a short run."""
+    settings, ample = [], ample_density(config, steps)
+    if config.compress.get("density", 1.0) < ample:
+        compress = config.compress.model_copy(update={"density": ample})
+        config = config.model_copy(update={"compress": compress})
+        settings.append(f"compress.density = {ample:g}")
+    if (rate := stable_rate(config)) < math.inf:
+        settings += ["train.nesterov = false"] * config.train.get("nesterov")
+        settings.append(f"train.momentum = 0 and train.lr = {rate:g}")
+    return ", ".join(settings)
+
+
+def _warn_if_unstable(config: Config, steps: int) -> None:
     train, rate, gamma = config.train, stable_rate(config), stable_gamma(config)
     if config.strategy.get("gamma", 0) > 3 * gamma:
         _log.warning(
@@ -92,8 +106,8 @@ def _warn_if_unstable(config: Config) -> None:
     if train.optimizer == "sgd" and train.lr / (1 - train.get("momentum")) > 1.5 * rate:
         _log.warning(
             "train.lr = %g with train.momentum = %g may diverge with this compression; set "
-            "train.momentum = 0 and train.lr = %g, or leave both out",
-            *(train.lr, train.get("momentum"), rate),
+            "%s, or leave these keys out",
+            *(train.lr, train.get("momentum"), _stable_settings(config, steps)),
         )
 
 
@@ -114,7 +128,7 @@ def describe_compression(config: Config, parameters: int, ranks: int, steps: int
     if reason and method != "none":
         _log.info("compress.method = %r is not used: %s", method, reason)
     if not reason:
-        _warn_if_unstable(config)
+        _warn_if_unstable(config, steps)
     if period := config.strategy.get("period"):
         if ranks > 1:
             describe_waiting(period, density, steps)

@@ -204,7 +204,7 @@ class Network(Model):
         if self.regression:
             # Start at the mean of the targets, and with small features: random ones of full size
             # limit the rate, and what they add between the samples is never unlearnt.
-            for end, factor in ((0, 0.3), (-1, 0.0)):
+            for end, factor in ((0, 0.1), (-1, 0.0)):
                 if isinstance(self.stack[end], Linear):
                     params[self._places[end][0][0]] *= factor
         return params

@@ -246,3 +246,24 @@ def test_activation_bytes_of_the_backward_pass():
 def test_unsuitable_models_and_data_are_refused(model, data, text):
     with pytest.raises((ConfigError, DataError), match=text):
         Trainer(config_of(model, data), SerialCommunicator())
+
+
+def flat_output():
+    return nn.Sequential(nn.Linear(3, 1), nn.Flatten(0)), nn.functional.huber_loss
+
+
+def prices():
+    x = np.random.default_rng(0).normal(size=(1000, 3))
+    return x, 5e5 + 1e4 * x.sum(axis=1)
+
+
+@pytest.mark.parametrize("factory", ["perceptron", "line", "flat_output"])
+def test_regression_on_a_table(tmp_path, factory):
+    config = Config(
+        run={"dir": str(tmp_path)},
+        data={"factory": f"{__name__}:prices"},
+        model={"factory": f"{__name__}:{factory}"},
+    )
+    assert Trainer(config, SerialCommunicator()).run().test_r2 > 0.99
+    x, y = prices()
+    np.testing.assert_allclose(load_model(tmp_path).predict(x), y, rtol=0.02)

@@ -1,0 +1,40 @@
+"""Every strategy learns at its defaults, on any number of ranks."""
+
+import numpy as np
+import pytest
+
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.train import Batch, Config, Dataset, Trainer, train
+
+pytestmark = pytest.mark.mpi
+
+COMPRESSING = ["allreduce", "localsgd", "choco", "parameter-server"]
+
+
+def test_the_default_batch_gives_the_result_of_one_rank(comm):
+    config = Config(train={"epochs": 1}, model={"dtype": "float64"})
+    alone = train(config, SerialCommunicator())
+    assert train(config, comm).final_loss == pytest.approx(alone.final_loss, rel=1e-9)
+
+
+@pytest.mark.parametrize("name", [*COMPRESSING, "gossip", "push-sum", "async-gossip"])
+def test_regression(comm, name):
+    x = np.random.default_rng(0).normal(size=(1500, 5)).astype("f")
+    y = 0.6 * x[:, 0] - 0.8 * x[:, 1]
+    data = Dataset(Batch(x[99:], y[99:]), Batch(x[:99], y[:99]), 1, target=(0.0, 1000.0))
+    compress = {"method": "topk"} if name == "choco" else {}
+    config = Config(strategy={"name": name}, compress=compress, train={"epochs": 4})
+    summary = Trainer(config, comm, data).run()
+    assert summary.test_r2 > 0.98
+    assert summary.test_rmse == pytest.approx(1000 * y[:99].std() * (1 - summary.test_r2) ** 0.5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", COMPRESSING)
+@pytest.mark.parametrize("method", ["topk", "randomk", "quantize"])
+def test_compressors_reach_the_accuracy_of_dense_gradients(comm, name, method):
+    if comm.size != 2:
+        pytest.skip("with more workers the parameter server depends on the order of messages")
+    compress = {"method": method} | ({"values": "sign"} if method == "quantize" else {})
+    summary = train(Config(strategy={"name": name}, compress=compress), comm)
+    assert summary.test_accuracy > train(Config(), SerialCommunicator()).test_accuracy - 0.01
