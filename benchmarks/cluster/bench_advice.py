@@ -17,8 +17,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
-from harness.launching import mpiexec
-from harness.network_namespaces import SlowNetwork, check_rights
+from harness.launching import run_ranks
+from harness.network_namespaces import check_rights
 from harness.results import write
 from harness.trainings import read_epochs, training_command, training_config
 from rich.console import Console
@@ -58,17 +58,18 @@ def main() -> None:
 
 def compare(options: argparse.Namespace, hosts: int, rate: float) -> list[Row]:
     """Return the predicted and the measured time of every way on so many hosts."""
-    with SlowNetwork(hosts, rate * 1e6) as network, tempfile.TemporaryDirectory() as folder:
+    link = rate * 1e6, 0.0
+    with tempfile.TemporaryDirectory() as folder:
         config, out = Path(folder) / "run.toml", Path(folder) / "ways.json"
         text = training_config(WIDTHS[rate], options.epochs, BATCH, 0.02)
         config.write_text(text)
         start = [sys.executable, "-m", "mpi4py", __file__]
-        network.mpiexec(mpiexec(), 1, [*start, "--predict", str(config), str(out)], {})
+        run_ranks([*start, "--predict", str(config), str(out)], hosts, link)
         rows = json.loads(out.read_text())
         for number, row in enumerate(rows):
             run = Path(folder) / str(number)
             settings = row["settings"].replace(" = ", "=").splitlines()
-            network.mpiexec(mpiexec(), 1, training_command(config, run, settings), {})
+            run_ranks(training_command(config, run, settings), hosts, link)
             row |= {"hosts": hosts, "rate_mbit": rate, "measured": batch_seconds(run)}
     return rows
 

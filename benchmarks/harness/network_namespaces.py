@@ -72,7 +72,6 @@ class SlowNetwork:
         hosts = ",".join(f"{address}:{ranks_per_host}" for address in self.addresses)
         launch = ["-launcher", "ssh", "-launcher-exec", str(self._launcher())]
         network = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0"}
-        network["PYTHONSAFEPATH"] = "1"  # the source folder must not shadow the installed package
         # The hosts share the cores of this machine.
         network |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
         ranks = str(ranks_per_host * len(self.addresses))

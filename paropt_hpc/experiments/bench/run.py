@@ -40,7 +40,7 @@ def run_bench(comm: Communicator, seconds: float) -> Measured:
     subjects = Cases(comm, timer, gpu=False).subjects()
     if comm.gather_scalars(device.count()).all():
         number = local_device(comm, device.count())
-        device.use(number)
+        device.required().set_device(number)  # unlike device.use, this needs no CuPy
         about["gpu"] = device.devices()[number].name
         subjects += Cases(comm, timer, gpu=True).subjects()
         notes.append(f"GPU: {about['gpu']}. The baselines of its rows work on the host.")
