@@ -3,6 +3,7 @@
 import codecs
 import os
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
 
@@ -41,7 +42,7 @@ def predict_command(
     reading = {key: value for key, value in given.items() if value is not None}
     parts = predict_file(load_model(run), str(samples), reading)
     if output is None:
-        sys.stdout.writelines(parts)
+        _print(parts)
         return
     with replacing(output) as file:
         for part in parts:
@@ -50,6 +51,14 @@ def predict_command(
             file.write(part.encode())
         _check_new(output)  # a large table takes a while
     console.line(f"predictions in {output}")
+
+
+def _print(parts: Iterable[str]) -> None:
+    try:
+        sys.stdout.buffer.writelines(part.encode() for part in parts)  # UTF-8 in any locale
+        sys.stdout.flush()
+    except BrokenPipeError:  # the reader, such as head, has seen enough
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _check_new(output: Path) -> None:

@@ -99,6 +99,8 @@ def is_data_file(path: Path) -> bool:
         return False
     with opened(path) as file:
         text = file.read(1 << 16).replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xff\xfe")
+    if not text.strip():  # empty settings are valid, but a failed export must not pass for them
+        return suffix not in ("", ".cfg", ".conf")
     return not re.match(rb"(?:\s|#.*+)*+(?:$|\[|(?!sep=)[\w.\"' -]+=)", text)
 
 

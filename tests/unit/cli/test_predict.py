@@ -65,6 +65,18 @@ def test_text_labels_go_to_a_new_file_or_none(paropt):
     assert not Path("none.csv").exists()
 
 
+def test_a_known_category_is_no_row_of_totals(paropt):
+    Path("t.csv").write_text("rating,label\n" + "good,yes\naverage,no\n" * 50)
+    Path("new.csv").write_text("rating\ngood\nAverage\n")
+    paropt("train t.csv")
+    assert paropt("predict runs/t new.csv").out == "rating,predicted_label\ngood,yes\nAverage,no\n"
+
+
+def test_a_failed_export_is_not_taken_for_settings(paropt):
+    Path("export.txt").touch()
+    assert "export.txt is empty" in paropt("train export.txt", 2).err
+
+
 def test_libsvm_keeps_its_first_index(paropt):
     Path("wide.txt").write_text("1 0:1\n-1 1:1\n" * 100 + "1 5000:1\n")
     paropt("train wide.txt --set model.name=softmax")

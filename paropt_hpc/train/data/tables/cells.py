@@ -84,8 +84,8 @@ def as_floats(cells: Cells) -> NDArray[Any]:
 
 
 def without(text: Cells, words: Iterable[str]) -> Cells:
-    """Return text with null in place of some words, in any letter case."""
-    found = pc.is_in(pc.utf8_lower(text), pa.array([word.lower() for word in words]))
+    """Return text with null in place of some words, given in lower case, in any case."""
+    found = pc.is_in(pc.utf8_lower(text), pa.array([*words], pa.string()))
     return pc.if_else(found, None, text)
 
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow as pa
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
@@ -39,8 +40,8 @@ class Converted(NamedTuple):
 
     #: NaN if empty; for categories, indices into `words`
     values: NDArray[Any]
-    #: the different categories, or the cells that could not be read
-    words: Cells = None
+    #: the different categories as a list, or the `Cells` that could not be read
+    words: Any = None
     #: of the first cell that could not be read
     row: int = 0
 
@@ -55,6 +56,7 @@ class ColumnReader:
     form: str | None = None  # the decimal mark, or the order of day and month; None if in doubt
     plain: bool = False  # whether the parser of the file can read the numbers
     stated: bool = False  # whether the user has set the kind
+    trained: bool = False  # whether a training has set it
     origin: float = 0.0  # is subtracted, to keep the digits of large and close numbers in float32
     missing: Sequence[str] = ()
     codes: dict[str, int] = field(default_factory=dict)  # of categories, by first appearance
@@ -64,8 +66,11 @@ class ColumnReader:
 
     def text(self, cells: Cells) -> Cells:
         """Return cells as text, with null for those that mean nothing."""
+        return without(as_text(cells), self._nothing())
+
+    def _nothing(self) -> set[str]:
         words = NO_NUMBER if self.kind != "category" else [""] if self.stated else NO_TEXT
-        return without(as_text(cells), (*words, *self.missing))
+        return {*words, *map(str.lower, self.missing)}
 
     def guess(self, cells: Cells) -> None:
         """Choose the kind that most of these cells have."""
@@ -87,7 +92,11 @@ class ColumnReader:
         """Convert the cells of a piece, which has them in `rows`. Thread-safe."""
         if self.kind == "category":
             coded = cells.dictionary_encode(null_encoding="encode")
-            return Converted(np.asarray(coded.indices), self.text(coded.dictionary))
+            # For the few words of most columns, Python is faster than further calls of pyarrow.
+            words, nothing = coded.dictionary.cast(pa.string()).to_pylist(), self._nothing()
+            words = [(word or "").strip() for word in words]
+            words = [None if word.lower() in nothing else word for word in words]
+            return Converted(np.asarray(coded.indices), words)
         if self.kind == "number" and not is_text(cells):
             return Converted(self._finished(as_floats(cells)))
         text = self.text(cells)
@@ -120,14 +129,14 @@ class ColumnReader:
         """Return the categories of a piece by their codes in the whole file."""
         if self.overflows:
             return np.full(len(part.values), np.nan)
-        codes, words = self.codes, part.words.to_pylist()
+        codes, words = self.codes, part.words
         known = [np.nan if word is None else codes.setdefault(word, len(codes)) for word in words]
         return np.array(known, np.float64)[part.values]
 
     @property
     def overflows(self) -> bool:
         """Whether there are so many different texts that later ones have not been kept."""
-        return len(self.codes) > MAX_WORDS and not self.stated
+        return len(self.codes) > MAX_WORDS and not (self.stated or self.trained)
 
     def note_unread(self, part: Converted, first: int) -> None:
         """Remember the cells of a piece that could not be read; `first` is its first row."""

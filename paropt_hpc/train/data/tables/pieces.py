@@ -16,7 +16,7 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES, detect_format
-from paropt_hpc.train.data.tables.cells import Cells, as_text, is_text, matches
+from paropt_hpc.train.data.tables.cells import Cells, as_text, category_key, is_text, matches
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.parquet import Parquet
 from paropt_hpc.train.data.tables.table import RowError, Table
@@ -119,7 +119,7 @@ def _data_rows(table: Table, columns: list[Cells], *, last: bool) -> Piece:
             ends = pc.equal(text, table.header[0]), pc.equal(as_text(columns[-1]), table.header[-1])
             keep &= ~(np.asarray(pc.and_(*ends)) & bool(table.header[0] or table.header[-1]))
     for row in np.flatnonzero(keep)[:0:-1][:_MAX_FOOTER] if last else ():
-        if not _is_footer(columns, row):
+        if not _is_footer(table, columns, row):
             break
         keep[row] = False
     if not keep.all():
@@ -127,10 +127,12 @@ def _data_rows(table: Table, columns: list[Cells], *, last: bool) -> Piece:
     return Piece(columns, np.flatnonzero(keep), filled - int(keep.sum()))
 
 
-def _is_footer(columns: list[Cells], row: int) -> bool:
+def _is_footer(table: Table, columns: list[Cells], row: int) -> bool:
     """Return whether a row begins with a word for totals, or is a remark in one cell."""
     texts = ((cells, as_text(cells[row : row + 1])[0].as_py()) for cells in columns)
     (cells, text), *others = islice((pair for pair in texts if pair[1]), 2)
+    if category_key(text) in table.categories:
+        return False
     remark = not others and len(columns) > 1 and re.search(r"[^\W\d]{3}\W+\w", text)
     # "Average" is also a category, but then other rows have it too.
     return bool(remark or _TOTAL.fullmatch(text)) and pc.equal(as_text(cells), text).true_count == 1

@@ -13,7 +13,7 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.categories import look_up
-from paropt_hpc.train.data.tables.cells import ISO, date_orders
+from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders
 from paropt_hpc.train.data.tables.columns import ColumnReader, make_readers
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.features import Column, Features
@@ -51,6 +51,7 @@ class NewTable:
                 raise DataError(f"{table.where(-1)}: two columns are named {name!r}; rename one")
         if table.separator == schema["separator"]:
             table.decimal = schema["decimal"]
+        table.categories = {category_key(word) for c in self._columns for word in c.categories}
         self._sample = sample(table)
         self._all = make_readers(table, self._sample, config)
         self.readers = [*map(self.reader, self._columns)]
@@ -62,6 +63,7 @@ class NewTable:
         """Return the reader of a column, which reads it as the training did."""
         reader = self._all[self.table.index(column.name, "that the model was trained with")]
         reader.kind, reader.stated, reader.origin = column.kind, column.stated, column.origin
+        reader.trained = True
         if column.kind == "date":
             orders = date_orders(reader.text(self._sample[reader.index]))
             own = reader.date_order(self.table) if len(orders) > 1 else next(iter(orders), None)

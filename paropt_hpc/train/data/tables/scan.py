@@ -110,7 +110,7 @@ def _convert(
 def _labelled(label: ColumnReader, piece: Piece) -> tuple[Piece, Converted]:
     part = label.convert(piece.columns[label.index], piece.rows)
     if label.kind == "category":
-        keep = np.asarray(part.words.is_valid())[part.values]
+        keep = np.array([word is not None for word in part.words], bool)[part.values]
     else:
         keep = ~np.isnan(part.values)
     if keep.all():

@@ -32,6 +32,8 @@ class Table(ABC):
     remark = ""
     #: whether a program has made it, so that no row is a spacer, a total or a note
     only_data = False
+    #: keys of the categories that a model knows; a row that begins with one is data
+    categories: Collection[str] = ()
 
     def __init__(self, path: str, header: Sequence[str], rows: float) -> None:
         self.path, self.header = path, [*map(spelling, header)]

@@ -1,0 +1,21 @@
+"""The figures of docs/tables.md."""
+
+from harness.layout import hardware, wrapped
+from harness.results import read
+
+NAMES = {"numbers.csv": "numeric CSV", "mixed.csv": "mixed CSV", "numbers.parquet": "Parquet"}
+
+
+def texts() -> dict[str, str]:
+    """Return the text under each marker."""
+    result = read("tables")
+    cases = {text: result["cases"][name] for name, text in NAMES.items()}
+    times = (f"{text} {c['load_s']:.1f} s ({c['library_s']:.1f})" for text, c in cases.items())
+    share = max(max(c["peak_bytes"], c["held_bytes"]) / c["float32_bytes"] for c in cases.values())
+    return {
+        "tables": wrapped(
+            f"Loading {cases['Parquet']['file_bytes'] / 1e9:.1f} GB (pyarrow alone): "
+            f"{', '.join(times)}. {result['provenance']['ranks']} ranks peak at {share:.1f} times "
+            f"its float32 numbers (`bench_tables.py`; {hardware(result)})."
+        )
+    }
