@@ -3,12 +3,12 @@
 import os
 from collections.abc import MutableMapping
 
+from paropt_hpc.launchers import local_size
+
 __all__ = ["share_cores"]
 
 # MPICH: a rank that waits yields its core instead of spinning.
 _YIELD = {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}
-# How many ranks a launcher has started on this node.
-_NODE_SIZES = ("MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE", "PALS_LOCAL_SIZE")
 
 
 def share_cores(environ: MutableMapping[str, str]) -> None:
@@ -19,8 +19,7 @@ def share_cores(environ: MutableMapping[str, str]) -> None:
     """
     if not hasattr(os, "sched_getaffinity"):
         return
-    sizes = (environ.get(variable, "") for variable in _NODE_SIZES)
-    ranks = next((int(size) for size in sizes if size.isdecimal() and int(size)), 1)
+    ranks = local_size(environ) or 1
     bound = len(os.sched_getaffinity(0))
     cores = os.cpu_count() or 1
     if ranks > cores:

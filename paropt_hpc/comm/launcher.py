@@ -15,25 +15,18 @@ from pathlib import Path
 from paropt_hpc.comm import native
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
 from paropt_hpc.errors import ConfigError, MPIMismatchError, MPINotFoundError, on_every_rank
+from paropt_hpc.launchers import LAUNCHERS, number
 
 __all__ = ["launched_rank", "launched_size", "local_device", "mpiexec", "srun_plugin", "world"]
 
-# Variables in which launchers set the number of processes. The innermost launcher first: an mpiexec
-# inside a Slurm job does not remove Slurm's variables.
-_SIZES = (
-    "OMPI_COMM_WORLD_SIZE",  # Open MPI
-    "PMI_SIZE",  # MPICH, Intel MPI, Cray MPICH
-    "MV2_COMM_WORLD_SIZE",  # MVAPICH2
-    "FLUX_JOB_SIZE",  # Flux
-    "SLURM_STEP_NUM_TASKS",  # srun
-)
-# The plugin of `srun --mpi=` for each MPI library, by a part of its name.
-_PLUGINS = {"MPICH": "pmi2", "Intel": "pmi2", "MVAPICH": "pmi2", "Open MPI": "pmix"}
-# Variables with the rank of the process: a rank above 0 proves that there are several. SLURM_NTASKS
-# proves nothing, because it is also set in a batch script, which is a single process.
-_RANKS = ("PMIX_RANK", "SLURM_PROCID")
-# All variables with the rank of the process, those of the innermost launcher first.
-_OWN_RANKS = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "MV2_COMM_WORLD_RANK", "FLUX_TASK_RANK", *_RANKS)
+# The plugin of `srun --mpi=` by a part of the library's name. Cray's also calls itself MPICH.
+_PLUGINS = {
+    "CRAY": "cray_shasta",
+    "MPICH": "pmi2",
+    "Intel": "pmi2",
+    "MVAPICH": "pmi2",
+    "Open MPI": "pmix",
+}
 
 
 def world() -> Communicator:
@@ -94,12 +87,12 @@ def launched_size(environ: Mapping[str, str]) -> tuple[int, str]:
     variable : str
         The environment variable that gives the size; empty without a launcher.
     """
-    for variable in _SIZES:
-        if environ.get(variable, "").isdecimal():
-            return int(environ[variable]), variable
-    for variable in _RANKS:
-        if environ.get(variable, "").isdecimal():
-            return int(environ[variable]) + 1, variable
+    for launcher in LAUNCHERS:
+        if (size := number(environ, [launcher.size])) is not None:
+            return size, launcher.size
+    for launcher in LAUNCHERS:  # a rank above 0 proves that there are several
+        if (rank := number(environ, [launcher.rank])) is not None:
+            return rank + 1, launcher.rank
     return 1, ""
 
 
@@ -108,8 +101,7 @@ def launched_rank(environ: Mapping[str, str]) -> int:
 
     Local; does not need MPI. Use it for work that only one process may do before MPI starts.
     """
-    ranks = (environ.get(variable, "") for variable in _OWN_RANKS)
-    return next((int(rank) for rank in ranks if rank.isdecimal()), 0)
+    return number(environ, (launcher.rank for launcher in LAUNCHERS)) or 0
 
 
 def local_device(comm: Communicator, count: int) -> int:

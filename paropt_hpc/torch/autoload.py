@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, urlparse
 
 import torch.distributed as dist
 
+from paropt_hpc import launchers
 from paropt_hpc.torch import _private, ending, launcher, missing_mpi
 
 __all__ = ["register"]
@@ -55,7 +56,8 @@ def _rendezvous(
     ours = "paropt" in _private.requested_backend()
     if not ours and not _are_launched(size):
         return by_address(url, **options)
-    over_mpi = url.startswith("env:") and "MASTER_ADDR" not in os.environ
+    only_mpi_knows = size is None and launchers.find(os.environ) is not None
+    over_mpi = url.startswith("env:") and ("MASTER_ADDR" not in os.environ or only_mpi_knows)
     if not ours and (sets_rank or over_mpi) and size != "1" and rank == "0":
         sys.stderr.write(
             f"paropt-hpc joins the launcher's {size} processes in one torch.distributed group, by "
@@ -74,7 +76,7 @@ def _are_launched(size: str | None) -> bool:
         return False
     if ranks := launcher.ranks(os.environ):
         return ranks["WORLD_SIZE"] == size
-    return any(name in os.environ for name in ("PMIX_RANK", "PMI_RANK", "PALS_RANKID"))
+    return launchers.find(os.environ) is not None
 
 
 def _create(options: Any, backend_options: Any = None) -> dist.ProcessGroup:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from paropt_hpc import comm
 from paropt_hpc.comm.launcher import launched_rank, launched_size
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
-from paropt_hpc.torch import _private, timeouts
+from paropt_hpc.torch import _private, launcher, timeouts
 from paropt_hpc.torch.ending import end_all_after_exceptions
 
 __all__ = ["LazyStore", "by_launcher", "job", "wait_for_all_ranks"]
@@ -81,6 +81,8 @@ def by_launcher(
     if size == 1 or size != ranks.size:  # the backend refuses the latter, with the remedy
         yield dist.HashStore(), rank, size
         return
+    for name, value in launcher.variables(rank, size, ranks.node_rank, ranks.node_size).items():
+        os.environ.setdefault(name, value)  # PMIx and PALS do not tell them all
     end_all_after_exceptions()  # this rank would wait for the others at the end of MPI
     ranks.timeout = timeouts.seconds(timeout)
     connect = _connector(ranks, ranks.rank, timeout)

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.launchers import LAUNCHERS
 
 __all__ = ["Isolated", "without_launcher"]
 
@@ -18,7 +19,8 @@ _START = 60.0  # seconds for the start of the process and the import of the func
 _LAUNCHER = (
     *("PMI", "PMIX", "OMPI_", "PRTE_", "MPI_LOCAL", "HYDI_", "HYDRA_", "MPIR_", "SLURM_PROC"),
     "SLURM_GPUS",  # by which srun would give each job step all GPUs of a node
-    *("SLURM_STEP_NUM_TASKS", "MV2_COMM_WORLD_", "FLUX_TASK_", "FLUX_JOB_SIZE", "PALS_RANKID"),
+    *("MV2_COMM_WORLD_", "FLUX_TASK_"),
+    *(name for one in LAUNCHERS for name in (one.rank, one.size, one.local_size) if name),
 )
 # `import torch` derives these from the launcher's. With them a training would wait for its peers.
 _TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
