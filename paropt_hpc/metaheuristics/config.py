@@ -65,10 +65,9 @@ class SearchConfig(Section):
     def _is_possible(self) -> "SearchConfig":
         if self.islands.asynchronous and self.islands.count < 2:
             raise ValueError("islands.asynchronous needs islands.count of at least 2")
-        if self.islands.asynchronous and (self.run.resume or self.run.checkpoint_every):
+        if self.islands.asynchronous and self.run.checkpoint_every:
             raise ValueError(
-                "islands.asynchronous has no checkpoints: run.resume and run.checkpoint_every need "
-                "synchronous islands"
+                "run.checkpoint_every needs synchronous islands; others save on their own"
             )
         if self.algorithm.is_sampler:
             if idle := self.run.only_for_populations():

@@ -169,7 +169,7 @@ def _has_other_results(path: Path) -> bool:
     metrics = path / "metrics.jsonl"
     if metrics.exists() and metrics.stat().st_size:
         return True
-    return any(path.glob("summary*.json")) or any(path.glob("checkpoints/step-*"))
+    return any(path.glob("summary*.json")) or any(path.glob("checkpoints/**/step-*"))
 
 
 def _read_identity(path: Path) -> dict[str, Any]:

@@ -84,7 +84,9 @@ class Run:
             one_group=self._would_repeat(objective, algorithms),
         )
         checkpoints = None if place is None else Checkpoints(place / "checkpoints", self.comm)
-        if checkpoints is not None and config.run.resume:
+        if checkpoints is not None and config.islands.asynchronous:
+            search.save_separately(checkpoints.folder, resume=config.run.resume)
+        elif checkpoints is not None and config.run.resume:
             search.resume(checkpoints)
         done, table = search.evaluated, None
         if place is not None and config.keeps_evaluations:
@@ -156,9 +158,10 @@ class Run:
         if not self.config.islands.asynchronous:
             every = self.config.run.checkpoint_every
             return search.run(self.budget, checkpoints=checkpoints, every=every, observer=observe)
+        whole = not any(search.evaluated.values())  # a replay needs the log from the start
         outcome, log = search.run_asynchronous(self.budget, observer=observe)
         with self.comm.raise_on_all_ranks():
-            if self.folder is not None:
+            if self.folder is not None and whole:
                 log.save(self.folder.table.with_name("migration.jsonl"))
         return outcome
 

@@ -117,6 +117,8 @@ class AsyncMigration:
         The rank that receives the messages for each island.
     replay : MigrationLog, optional
         The run to repeat.
+    save : callable, optional
+        Called with an island before each of its rounds but the first.
     """
 
     def __init__(
@@ -127,7 +129,10 @@ class AsyncMigration:
         migration: Migration,
         topology: Topology,
         replay: MigrationLog | None,
+        save: Callable[[Island], None] | None = None,
     ) -> None:
+        self._save = save
+        self._first: dict[int, int] = {}  # the round in which each island starts or resumes
         self.comm, self.group, self.owners = comm, group, owners
         self.migration, self.topology = migration, topology
         self.replay = replay
@@ -180,7 +185,10 @@ class AsyncMigration:
         should_stop: Callable[[], bool],
         report: Callable[[], None],
     ) -> None:
-        rounds = self.rounds = {island.number: 0 for island in islands}
+        if self._save is not None:
+            interval = self.migration.interval
+            self._first = {one.number: one.algorithm.generation // interval for one in islands}
+        rounds = self.rounds = {one.number: self._first.get(one.number, 0) for one in islands}
         log = self.replay
         left = [i for i in islands if log is None or log.rounds[i.number] > 0]
         while left and not self.over:
@@ -203,7 +211,10 @@ class AsyncMigration:
     ) -> bool:
         """Do one round of an island; return whether it was its last."""
         number = island.number
-        self._take_in(island, rounds[number])
+        if rounds[number] != self._first.get(number):  # or it would leave its saved course
+            self._take_in(island, rounds[number])
+            if self._save is not None:
+                self._save(island)
         until = (rounds[number] + 1) * self.migration.interval
         log = self.replay
         if log is not None:

@@ -14,6 +14,7 @@ import math
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -46,13 +47,14 @@ from paropt_hpc.metaheuristics.islands.migration import (
     unpacked_emigrants,
 )
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
+from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints, part_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
 from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.progress import Clock, Moment, Outcome
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.resuming import check_unchanged
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.runs import Checkpoints, SavePolicy, StopRequest
+from paropt_hpc.runs import Checkpoint, Checkpoints, SavePolicy, StopRequest
 from paropt_hpc.runs import stopped as stopped_by
 
 __all__ = ["Budget", "Moment", "Outcome", "Search"]
@@ -141,6 +143,7 @@ class Search:
                 )
             )
         self._table: EvaluationTable | None = None
+        self._separate: SeparateCheckpoints | None = None
         self._patience = Patience(comm)
         self._policy = SavePolicy()
         self._synced = 0  # generation of the last synchronisation
@@ -258,7 +261,7 @@ class Search:
         Raises
         ------
         EvaluationError, StoppedError, ConfigError
-            As for :meth:`run`, but without a checkpoint.
+            As for :meth:`run`, with a checkpoint only after :meth:`save_separately`.
         """
         if self.migration is None or self.topology is None:
             raise ConfigError("asynchronous islands need a migration and at least 2 islands")
@@ -270,7 +273,7 @@ class Search:
         k = len(self.algorithms)
         owners = [-(-(i * self.groups // k) * self.comm.size // self.groups) for i in range(k)]
         parts = self.comm, self.group, owners, self.migration, self.topology, replay
-        exchange = AsyncMigration(*parts)
+        exchange = AsyncMigration(*parts, self._save_island if self._separate else None)
         clock = Clock(budget.seconds, observer if self.comm.rank == 0 else None)
 
         def reports() -> list[Report]:
@@ -291,14 +294,32 @@ class Search:
                 exchange.finish()
                 raise
             exchange.finish()
+            with self.comm.raise_on_all_ranks():
+                for island in self._islands:
+                    self._save_island(island, last=True)
             gathered = self._gathered(reports())
             signal, late = self._why(any(r.stopped for r in gathered), clock, request)
         if signal:
-            raise stopped_by(signal, self._so_far(gathered), None)
+            raise stopped_by(
+                signal, self._so_far(gathered), self._separate.folder if self._separate else None
+            )
         log = exchange.log([report.generation for report in gathered])
         reason = self._reason(gathered, budget) or ("seconds" if late else "target")
         outcome = self._outcome(gathered, reason, clock.seconds)
         return outcome, log
+
+    def save_separately(self, folder: Path, *, resume: bool = False) -> None:
+        """Give :meth:`run_asynchronous` checkpoints, and `resume` from them; collective."""
+        self._separate = SeparateCheckpoints(folder, self.group, self._identity())
+        with self.comm.raise_on_all_ranks():
+            if resume and any(folder.glob("step-*")):
+                raise ConfigError(f"{folder} is of synchronous islands; unset islands.asynchronous")
+            for island in self._islands if resume else ():
+                self._separate.load(island, self._restore)
+
+    def _save_island(self, island: Island, *, last: bool = False) -> None:
+        if self._separate is not None:
+            self._separate.save(island, self._table, last=last)
 
     def free(self) -> None:
         """Free the communicators of the groups; collective."""
@@ -463,7 +484,7 @@ class Search:
                 self._table.flush()
         parts = {}
         if self.group.rank == 0:
-            parts = {_part(island.number): island.state_dict() for island in self._islands}
+            parts = {part_of(island): island.state_dict() for island in self._islands}
         position = {
             "search": self._identity(),
             "met": self._synced,
@@ -484,15 +505,18 @@ class Search:
         if found is None:
             return
         with self.comm.raise_on_all_ranks():
-            saved = found.position.get("search", {})
-            check_unchanged(saved, self._identity(), self._defaults, found.folder)
             for island in self._islands:
-                try:
-                    island.load_state_dict(found.state(_part(island.number)))
-                except ValueError as error:
-                    raise ConfigError(f"cannot resume from {found.folder}: {error}") from None
+                self._restore(found, island)
         self._synced, self._stride = found.position["met"], found.position["stride"]
         self._history = [Moment(*values) for values in found.position["history"]]
+
+    def _restore(self, found: Checkpoint, island: Island) -> None:
+        saved = found.position.get("search", {})
+        check_unchanged(saved, self._identity(), self._defaults, found.folder)
+        try:
+            island.load_state_dict(found.state(part_of(island)))
+        except ValueError as error:
+            raise ConfigError(f"cannot resume from {found.folder}: {error}") from None
 
     def _identity(self) -> dict[str, Any]:
         """Return the values that must not change when the search is resumed."""
@@ -599,10 +623,6 @@ class Search:
 
 def _feasible(report: Report) -> float:
     return report.best_f if report.best_violation == 0 else np.inf
-
-
-def _part(island: int) -> str:
-    return f"island-{island:05d}"
 
 
 def _checksum(space: Space) -> str:

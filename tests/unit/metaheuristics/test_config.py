@@ -83,8 +83,8 @@ def test_bad_settings(folder, assignment, text):
 
 
 def test_settings_that_exclude_each_other(folder):
-    both = ["islands.asynchronous=true", "islands.count=2", "run.resume=true"]
-    with pytest.raises(ConfigError, match="has no checkpoints"):
+    both = ["islands.asynchronous=true", "islands.count=2", "run.checkpoint_every=5"]
+    with pytest.raises(ConfigError, match="needs synchronous islands"):
         build(folder, *both)
     (folder / "search.toml").write_text(SPHERE.replace("generations", "evaluations"))
     with pytest.raises(ConfigError, match=r"run\.evaluator does nothing with algorithm 'random'"):
