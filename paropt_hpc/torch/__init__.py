@@ -7,9 +7,18 @@ imported only when they are asked for.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-__all__ = ["Muon", "MuonAdamW", "PeriodicSync", "largest_changes", "muon_and_adamw", "node_group"]
+__all__ = [
+    "Checkpointer",
+    "Muon",
+    "MuonAdamW",
+    "PeriodicSync",
+    "largest_changes",
+    "muon_and_adamw",
+    "node_group",
+]
 
 _MODULES = {
+    "Checkpointer": "checkpointer",
     "Muon": "muon",
     "MuonAdamW": "muon",
     "muon_and_adamw": "muon",
@@ -19,6 +28,7 @@ _MODULES = {
 }
 
 if TYPE_CHECKING:
+    from paropt_hpc.torch.checkpointer import Checkpointer
     from paropt_hpc.torch.muon import Muon, MuonAdamW, muon_and_adamw
     from paropt_hpc.torch.periodic_sync import PeriodicSync, largest_changes, node_group
 else:

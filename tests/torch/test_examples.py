@@ -56,12 +56,13 @@ def test_a_stopped_training_resumes(tmp_path):
     run = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert run.stdout.readline().startswith("step 0, ")
     run.send_signal(signal.SIGUSR1)  # SIGTERM ends Open MPI at once
-    output, errors = run.communicate(timeout=120)
+    _, errors = run.communicate(timeout=120)
     assert run.returncode == 75, errors
-    step = re.findall(r"^saved at step (\d+)$", output, re.MULTILINE)[-1]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True)
-    loss = re.search(rf"^steps {step} to 1000, loss (.*)$", done.stdout, re.MULTILINE)[1]
-    assert float(loss) < 0.01
+    step = re.search(r"stopped at step (\d+)", errors)[1]
+    alone = command[3:]
+    done = subprocess.run(alone, capture_output=True, text=True, timeout=120, check=True)
+    assert f"checkpoint at step {step}\n" in done.stderr
+    assert int(re.search(r"(\d+)% of unseen", done.stdout)[1]) > 85
 
 
 def test_layouts(start, tmp_path):

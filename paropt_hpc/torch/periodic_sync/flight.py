@@ -27,6 +27,11 @@ class Flag(enum.IntFlag):
     NOT_FINITE = 4
     SAVING = 8
     LOADED = 16  # it has new weights
+    WANTS_SAVE = 32
+    WANTS_STOP = 64
+
+
+_WISHES = Flag.WANTS_SAVE | Flag.WANTS_STOP
 
 
 class Header(NamedTuple):
@@ -56,6 +61,15 @@ class Flight:
     def all_have(self, flag: Flag) -> bool:
         """Return whether all peers have set a flag."""
         return len(self.ranks_with(flag)) == len(self.headers)
+
+    def take_wishes(self) -> Flag:
+        """Return the strongest wish of any peer, and remove all from the headers."""
+        strongest = max((header.flags & _WISHES for header in self.headers), default=0)
+        self.headers = self._without_wishes()
+        return Flag(strongest)
+
+    def _without_wishes(self) -> list[Header]:
+        return [one._replace(flags=one.flags & ~int(_WISHES)) for one in self.headers]
 
     def differ_in(self, name: str) -> bool:
         """Return whether the peers disagree on a field of the header."""
@@ -115,7 +129,7 @@ class Flight:
         return {
             "part": self.part,
             "tensors": sorted(self.tensors),
-            "headers": [tuple(header) for header in self.headers],
+            "headers": [tuple(header) for header in self._without_wishes()],
             "messages": [torch.from_numpy(message) for message in self.messages],
         }
 

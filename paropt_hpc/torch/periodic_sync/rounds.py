@@ -50,6 +50,8 @@ class Rounds:
         self.progress = Progress()
         self.flight: Flight | None = None
         self.bytes_sent, self.seconds_waited = 0, 0.0
+        self._wish = self._heard = Flag.NONE  # of this rank, and of any peer
+        self._uneven = False  # whether some peers had run out of batches in the last collective
         self._identity = digest(replica.description())
 
     def step(self, local_steps: int) -> None:
@@ -109,6 +111,20 @@ class Rounds:
             self.seconds_waited += time.perf_counter() - began
         return self.flight
 
+    def agree(self, wish: Flag) -> Flag:
+        """Send a wish with the next messages; return those that all peers now know and can meet."""
+        self._wish = wish
+        if self._heard and (flight := self.arrived()):
+            self._hear(flight)
+        if not self._heard or self._uneven:
+            return Flag.NONE
+        heard, self._wish, self._heard = self._heard, Flag.NONE, Flag.NONE
+        return heard
+
+    def _hear(self, flight: Flight) -> None:
+        self._heard |= flight.take_wishes()
+        self._uneven = bool(flight.ranks_with(Flag.DONE)) and not flight.all_have(Flag.DONE)
+
     def check_all_save(self) -> None:
         """Raise on all peers unless all are about to save; changes nothing."""
         number = self.progress.collectives + (self.flight is not None)
@@ -148,7 +164,7 @@ class Rounds:
         if any(restart["loaded"] for restart in self.restarts.pending.values()):
             flags |= Flag.LOADED
         buffers = self.replica.digest_of_buffers() if flight.part == len(rule.parts) - 1 else 0
-        header = Header(flags, self._stamp(number), self.restarts.announce(), buffers)
+        header = Header(flags | self._wish, self._stamp(number), self.restarts.announce(), buffers)
         self.bytes_sent += flight.start(self.link, rule, header, message, seed)
         self.flight, self.progress.steps = flight, 0
         return flight
@@ -158,6 +174,7 @@ class Rounds:
             return
         self.flight, progress = None, self.progress
         _check(flight)
+        self._hear(flight)
         self._resolve_differences(flight)
         if flight.ranks_with(Flag.LOADED):
             progress.age = 0

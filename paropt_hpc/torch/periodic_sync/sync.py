@@ -17,6 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, DataError, RankFailed, on_every_rank
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.connection import connect
+from paropt_hpc.torch.periodic_sync.flight import Flag
 from paropt_hpc.torch.periodic_sync.hidden_ddp import HiddenDDP
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
@@ -231,6 +232,17 @@ class PeriodicSync:
             )
             self._records.restore(record)
         self.steps = record["steps"]
+
+    def _agree(self, wish: Flag) -> Flag:
+        """Return the wish of any rank on all, some steps later, without waiting for the network."""
+
+        def of_team(own: Flag) -> Flag:
+            return Flag(int(self._team.comm.gather_scalars(int(own)).max()))
+
+        wish = of_team(wish)
+        if self._team.count == 1:
+            return wish
+        return of_team(self._rounds.agree(wish) if self._rounds else Flag.NONE)
 
     def _everybody(self) -> Communicator:
         """Return the communicator of the group, once the user's collectives on it have ended."""

@@ -23,12 +23,9 @@ def save(
 ) -> None:
     """Write a checkpoint, with some entries of the record `replaced`; collective."""
     with comm.raise_on_all_ranks():
-        _check_stateful(others)
+        check_stateful(others)
         record = records.collect(steps, lasting=False) | (replaced or {})
-        record["others"] = {name: other.state_dict() for name, other in others.items()}
-        record["random"] = {"cpu": torch.get_rng_state()}
-        if torch.cuda.is_initialized():
-            record["random"]["cuda"] = torch.cuda.get_rng_state()
+        record |= extras(others)
     folder.write(comm, path, record)
 
 
@@ -40,14 +37,8 @@ def load(
     Nothing changes until every rank has read and checked its records.
     """
     with comm.raise_on_all_ranks():
-        _check_stateful(others)
-        saved = folder.find(path)
-    if len(set(comm.gather_texts(saved.name if saved else ""))) > 1:
-        raise on_every_rank(
-            DataError(
-                f"the ranks find different checkpoints in {path}, or some none; use a shared folder"
-            )
-        )
+        check_stateful(others)
+    saved = find(comm, path)
     if saved is None:
         return None
     same = saved.roles == records.roles
@@ -61,16 +52,45 @@ def load(
         records.restore(own)
     else:
         records.merge(found, total)
-    for name, other in others.items():
-        other.load_state_dict(copy.deepcopy(own["others"][name]))
-    if same and "random" in own:  # on more ranks, some would draw the same numbers
-        torch.set_rng_state(own["random"]["cpu"].clone())
-        if "cuda" in own["random"] and torch.cuda.is_available():
-            torch.cuda.set_rng_state(own["random"]["cuda"].clone())
+    restore_extras(own, others, same_ranks=same)
     return int(own["steps"])
 
 
-def _check_stateful(others: Mapping[str, object]) -> None:
+def find(comm: Communicator, path: Path) -> folder.Saved | None:
+    """Return the checkpoint that all ranks see; collective."""
+    with comm.raise_on_all_ranks():
+        if path.is_file():
+            raise DataError(f"{path} is a file; name a folder for the checkpoints")
+        saved = folder.find(path)
+    if len(set(comm.gather_texts(saved.name if saved else ""))) > 1:
+        raise on_every_rank(
+            DataError(
+                f"the ranks find different checkpoints in {path}, or some none; use a shared folder"
+            )
+        )
+    return saved
+
+
+def extras(others: Mapping[str, Stateful]) -> Record:
+    """Return the entries of a record for the caller's objects and the random numbers."""
+    random = {"cpu": torch.get_rng_state()}
+    if torch.cuda.is_initialized():
+        random["cuda"] = torch.cuda.get_rng_state()
+    return {"others": {name: one.state_dict() for name, one in others.items()}, "random": random}
+
+
+def restore_extras(own: Record, others: Mapping[str, Stateful], *, same_ranks: bool) -> None:
+    """Load what `extras` has returned."""
+    for name, other in others.items():
+        other.load_state_dict(copy.deepcopy(own["others"][name]))
+    if same_ranks and "random" in own:  # on more ranks, some would draw the same numbers
+        torch.set_rng_state(own["random"]["cpu"].clone())
+        if "cuda" in own["random"] and torch.cuda.is_available():
+            torch.cuda.set_rng_state(own["random"]["cuda"].clone())
+
+
+def check_stateful(others: Mapping[str, object]) -> None:
+    """Raise ConfigError for an object that cannot be saved."""
     for name, other in others.items():
         if not isinstance(other, Stateful):
             raise ConfigError(

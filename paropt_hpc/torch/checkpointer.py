@@ -1,0 +1,162 @@
+"""Checkpoints for a script that a scheduler may stop, and start again on other nodes."""
+
+import contextlib
+import os
+import signal
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+from torch import nn
+from torch.distributed.checkpoint.stateful import Stateful
+from torch.distributed.tensor import DTensor
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError, DataError, StoppedError
+from paropt_hpc.runs import StopRequest
+from paropt_hpc.torch.connection import connect
+from paropt_hpc.torch.periodic_sync import PeriodicSync
+from paropt_hpc.torch.periodic_sync.flight import Flag
+from paropt_hpc.torch.periodic_sync.state import folder as stored
+from paropt_hpc.torch.periodic_sync.state import resuming
+
+__all__ = ["Checkpointer"]
+
+
+class Checkpointer:
+    """Resume a training, save it every few minutes, and save and exit after a signal; collective.
+
+    From the first `step` until `close`, SIGTERM, SIGUSR1 or Ctrl-C to any rank ends all ranks in
+    one of the next steps, with a checkpoint and status 75. ``paropt submit`` then requeues the job.
+
+    Parameters
+    ----------
+    folder : str or Path
+        To resume on other nodes, all must share it.
+    sync : PeriodicSync, optional
+        Is saved with its model and optimizers. Its messages carry the decision to save; without
+        it, the ranks exchange one number in each step.
+    minutes : float
+        From one checkpoint to the next.
+    **others
+        Objects with a ``state_dict``, such as ``scheduler=``; without `sync` also ``model=`` and
+        ``optimizer=``. On another number of ranks each takes those of a saved rank.
+
+    Examples
+    --------
+    .. code-block:: python
+
+        checkpointer = Checkpointer("checkpoint", sync)
+        for step in range(checkpointer.load(), 10_000):
+            ...
+            sync.step()
+            checkpointer.step()
+    """
+
+    def __init__(
+        self,
+        folder: str | os.PathLike[str],
+        sync: PeriodicSync | None = None,
+        *,
+        minutes: float = 5.0,
+        **others: Stateful,
+    ) -> None:
+        if not minutes >= 0:
+            raise ConfigError(f"minutes must be 0 or more, got {minutes}")
+        if not (isinstance(sync, PeriodicSync) or (sync is None and others)):
+            raise ConfigError(
+                f"expected a PeriodicSync after the folder, got {type(sync).__name__}; without "
+                "one, name what to save: Checkpointer(folder, model=model, optimizer=optimizer)"
+            )
+        resuming.check_stateful(others)
+        self._folder, self._others, self._seconds = Path(folder), others, 60 * minutes
+        self._training = sync or _Replicated(others)
+        self._speaks = self._training._everybody().rank == 0
+        self._handlers = contextlib.ExitStack()
+        self._stop: StopRequest | None = None
+        self._saved = time.monotonic()
+
+    def load(self) -> int:
+        """Restore the checkpoint, of any number of ranks, if there is one; return its steps."""
+        if steps := self._training.load(self._folder, missing_ok=True, **self._others):
+            self._say(f"resumed from {self._folder} at step {steps}")
+        return steps
+
+    def step(self) -> None:
+        """Call it last in each step; saves if it is time, and exits after a signal."""
+        self._stop = self._stop or self._handlers.enter_context(StopRequest())
+        if isinstance(self._training, _Replicated):
+            self._training.steps += 1
+        wish = Flag.WANTS_SAVE if time.monotonic() - self._saved >= self._seconds else Flag.NONE
+        agreed = self._training._agree(Flag.WANTS_STOP if self._stop.number else wish)
+        if agreed:
+            self.save()
+        if agreed & Flag.WANTS_STOP:
+            self._say(f"stopped at step {self._training.steps}; saved in {self._folder}")
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it would replace the status
+            self._training._everybody().barrier()  # the first rank that ends takes the others along
+            sys.exit(StoppedError.status)
+
+    def save(self) -> None:
+        """Write a checkpoint now."""
+        self._training.save(self._folder, **self._others)
+        self._saved = time.monotonic()
+
+    def close(self) -> None:
+        """Give signals their former effect, for a script that goes on after training; local."""
+        self._handlers.close()
+        self._stop = None
+
+    def _say(self, text: str) -> None:
+        if self._speaks:
+            print(text, file=sys.stderr, flush=True)
+
+
+class _Replicated:
+    """Stands in for `PeriodicSync` where ranks take each step together on whole models."""
+
+    def __init__(self, others: Mapping[str, Stateful]) -> None:
+        self.steps, self._ranks = 0, connect()
+        models = [one for one in others.values() if isinstance(one, nn.Module)]
+        if any(isinstance(one, DTensor) for model in models for one in model.parameters()):
+            raise ConfigError(
+                "a sharded model needs PeriodicSync to resume on other ranks; pass one, or save "
+                "with torch.distributed.checkpoint"
+            )
+        equal = bool(models) and all(
+            isinstance(model, DistributedDataParallel)
+            and model.process_group.size() == self._ranks.comm.size
+            for model in models
+        )
+        self._saved_once = (nn.Module, Optimizer) if equal else ()
+
+    def save(self, folder: Path, **others: Stateful) -> None:
+        comm = self._everybody()
+        if comm.rank:
+            others = {k: one for k, one in others.items() if not isinstance(one, self._saved_once)}
+        with comm.raise_on_all_ranks():
+            record = {"steps": self.steps, "roles": [0] * comm.size} | resuming.extras(others)
+        stored.write(comm, folder, record)
+
+    def load(self, folder: Path, *, missing_ok: bool, **others: Stateful) -> int:
+        comm = self._everybody()
+        if (saved := resuming.find(comm, folder)) is None:
+            return self.steps
+        with comm.raise_on_all_ranks():
+            own = saved.read(comm.rank % len(saved.roles))
+            own["others"] = saved.read(0).get("others", {}) | own.get("others", {})
+            if missing := others.keys() - own["others"].keys():
+                raise DataError(f"{folder} has no {min(missing)}; name the objects that were saved")
+            resuming.restore_extras(own, others, same_ranks=len(saved.roles) == comm.size)
+        self.steps = int(own["steps"])
+        return self.steps
+
+    def _agree(self, wish: Flag) -> Flag:
+        return Flag(int(self._everybody().gather_scalars(int(wish)).max()))
+
+    def _everybody(self) -> Communicator:
+        self._ranks.sequence.run(lambda: None)
+        return self._ranks.comm

@@ -1,0 +1,77 @@
+"""All ranks save and exit in the same step, and resume to the bit."""
+
+import contextlib
+import signal
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange import Dense
+from paropt_hpc.torch import Checkpointer, PeriodicSync
+
+WAYS = ["ddp", "streaming", "dense", "one team", "pairs"]
+
+
+def train(way, folder, steps=24, signal_at=None, minutes=5):
+    """Return the first step and the final weights."""
+    torch.manual_seed(dist.get_rank())
+    model = layer = torch.nn.Linear(8, 4)
+    if way in ("ddp", "one team"):
+        model = DistributedDataParallel(layer)
+    elif way == "pairs":
+        ranks = range(dist.get_world_size())
+        group, _ = dist.new_subgroups_by_enumeration([[*ranks[i : i + 2]] for i in ranks[::2]])
+        model = DistributedDataParallel(layer, process_group=group)
+    optimizer = torch.optim.Adam(model.parameters())
+    sync, others = None, {"model": model, "optimizer": optimizer}
+    if way != "ddp":
+        sync, others = PeriodicSync(model, optimizer, exchange={"dense": Dense}.get(way)), {}
+    with contextlib.closing(Checkpointer(folder, sync, minutes=minutes, **others)) as checkpointer:
+        for step in range(first := checkpointer.load(), steps):
+            optimizer.zero_grad()
+            model(torch.randn(4, 8)).square().mean().backward()
+            optimizer.step()
+            if sync:
+                sync.step()
+            if step == signal_at and dist.get_rank() == min(1, dist.get_world_size() - 1):
+                signal.raise_signal(signal.SIGTERM)
+            checkpointer.step()
+    if sync:
+        sync.synchronize()
+    return first, layer.weight
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_signal_to_one_rank_stops_all(way, folder):
+    handler = signal.getsignal(signal.SIGTERM)
+    _, expected = train(way, folder)
+    with pytest.raises(SystemExit, match="75"):
+        train(way, folder, signal_at=5)
+    first, weights = train(way, folder)
+    assert 6 <= first <= 8
+    torch.testing.assert_close(weights, expected, rtol=0, atol=1e-7 * (way in ("ddp", "one team")))
+    assert signal.getsignal(signal.SIGTERM) == handler
+
+
+@pytest.mark.parametrize("way", WAYS[:3])
+def test_the_clock_of_one_rank_saves_all(way, folder, rank):
+    train(way, folder, steps=8, minutes=rank)
+    assert train(way, folder, steps=8)[0] >= 6
+
+
+@pytest.mark.parametrize("way", ["streaming", "dense"])
+@pytest.mark.parametrize("steps", [4, 5, 6])
+def test_no_rank_saves_while_others_are_out_of_batches(way, folder, rank, steps):
+    train(way, folder, steps=steps + 5 * rank, minutes=0)
+    assert 0 < train(way, folder, steps=0)[0] <= steps
+
+
+def test_wrong_arguments(folder):
+    model = torch.nn.Linear(1, 1)
+    with pytest.raises(ConfigError, match="got Linear; without one, name what to save"):
+        Checkpointer(folder, model)
+    with pytest.raises(ConfigError, match="minutes must be 0 or more"):
+        Checkpointer(folder, model=model, minutes=-1)
