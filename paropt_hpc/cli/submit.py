@@ -8,7 +8,7 @@ from typer.core import TyperCommand
 
 from paropt_hpc import experiments
 from paropt_hpc.cli import console
-from paropt_hpc.cluster import sbatch, submission
+from paropt_hpc.cluster import sbatch, site_options, submission
 from paropt_hpc.cluster.durations import parse_duration
 from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.metaheuristics.config import load_search
@@ -35,12 +35,17 @@ def submit_command(
             help="What to run: a TOML file, or any program that `srun` can start.",
         ),
     ] = None,
-    nodes: Annotated[int, typer.Option("--nodes", help="Number of nodes.")] = 1,
+    nodes: Annotated[
+        str, typer.Option("--nodes", help="Number of nodes; with 2-4 the job outlives failed ones.")
+    ] = "1",
     ntasks_per_node: Annotated[int, typer.Option("--ntasks-per-node", help="Ranks per node.")] = 1,
     cpus_per_task: Annotated[
         int, typer.Option("--cpus-per-task", help="Cores and threads per rank.")
     ] = 1,
-    time: Annotated[str, typer.Option("--time", help="Time limit: 90m, 2h, 1-12:00:00.")] = "1h",
+    time: Annotated[
+        str,
+        typer.Option("--time", envvar="SBATCH_TIMELIMIT", help="Time limit: 90m, 2h, 1-12:00:00."),
+    ] = "1h",
     gpus_per_node: Annotated[int, typer.Option("--gpus-per-node", help="GPUs per node.")] = 0,
     template: Annotated[
         str | None,
@@ -73,8 +78,12 @@ def submit_command(
         str | None, typer.Option("--mpi", help="Value of srun --mpi; by default for the MPI here.")
     ] = None,
     signal_before: Annotated[
-        int, typer.Option("--signal-before", help="Seconds before the limit at which ranks save.")
-    ] = 120,
+        int | None,
+        typer.Option(
+            "--signal-before",
+            help="Seconds before the limit at which ranks save; by default up to 120.",
+        ),
+    ] = None,
     run_dir: Annotated[
         Path | None,
         typer.Option("--run-dir", help="Run folder; by default that of CONFIG, or runs/NAME."),
@@ -85,20 +94,28 @@ def submit_command(
     follow: Annotated[
         bool, typer.Option("--follow", help="Show state and log until the job ends.")
     ] = False,
+    further: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--sbatch", metavar="OPTION", help="Any further option: --sbatch=--reservation=course."
+        ),
+    ] = None,
 ) -> None:
     """Write a batch script for CONFIG or a program, and submit it to Slurm.
 
     The run folder gets the script, the log and the job number. Before its time limit, or when it is
     preempted, a job saves a checkpoint; it resumes when Slurm starts it again. A program gets
     SIGTERM instead, and is started again if it ends with status 75. The script has a partition, an
-    account and the like only if you name them.
+    account and the like only if you name them; otherwise `SBATCH_ACCOUNT` and its kin hold.
 
     For an experiment, all runs without a result are submitted, as one job array for each number of
     ranks. A run may have up to `--nodes` times `--ntasks-per-node` ranks. `--array` selects runs;
     `--array %8` runs 8 at a time.
     """
     named = {"partition": partition, "account": account, "qos": qos, "constraint": constraint}
-    site = {option: value for option, value in (named | {"mem": mem}).items() if value is not None}
+    site = {option: value for option, value in (named | {"mem": mem}).items() if value}
+    least, most = site_options.parse_nodes(str(nodes))
+    seconds = parse_duration(time)
     program: tuple[str, ...] = context.obj
     config, purpose = _subject(config, program)
     if purpose.template == "train" and gpus_per_node:
@@ -108,16 +125,19 @@ def submit_command(
         folder=(run_dir or purpose.folder).resolve(),
         template=purpose.chosen(template),
         command=program if setup else submission.located(program),
-        nodes=nodes,
+        nodes=least,
+        max_nodes=most,
         ntasks_per_node=ntasks_per_node,
         cpus_per_task=cpus_per_task,
-        seconds=parse_duration(time),
+        seconds=seconds,
         gpus_per_node=gpus_per_node,
         mpi=mpi or submission.mpi_plugin(),
         array=None if array is None else sbatch.Array.parse(array),
-        site=site,
+        site=site_options.parse_options(further or ()) | site,
         setup=tuple(setup or ()),
-        signal_seconds=signal_before,
+        signal_seconds=submission.signal_seconds(seconds)
+        if signal_before is None
+        else signal_before,
     )
     _check_config(job)
     jobs = _jobs_of_runs(job) if job.template == "experiment" else [job]
@@ -187,13 +207,14 @@ def _follow(jobs: dict[str, sbatch.Job]) -> None:
     """Show the state of the jobs until they end; raise if one fails."""
     arrays = {number: job.array for number, job in jobs.items() if job.array is not None}
     first, job = next(iter(jobs.items()))
+    cluster = submission.cluster_of(job)
     try:
         if arrays:
-            ended = submission.follow_arrays(arrays, console.line)
+            ended = submission.follow_arrays(arrays, console.line, cluster=cluster)
             bad = [f"{count} {state}" for state, count in ended.items() if state != "COMPLETED"]
             fault = f"not all elements have completed: {', '.join(bad)}" if bad else ""
         else:
-            state, code = submission.follow(job, first, console.line)
+            state, code = submission.follow(job, first, console.line, cluster=cluster)
             bad = [] if state == "COMPLETED" else [state]
             fault = f"job {first} ended as {state}, exit code {code}" if bad else ""
     except KeyboardInterrupt:

@@ -166,6 +166,7 @@ class Job:
     setup: tuple[str, ...] = ()  # lines of shell before Python starts
     signal_seconds: int = 120  # between the checkpoint and the time limit
     max_restarts: int = 50
+    max_nodes: int | None = None  # with it `nodes` is the minimum, and the job outlives a node
 
     @property
     def name(self) -> str:
@@ -199,6 +200,7 @@ def by_ranks(job: Job, ranks: Mapping[int, int]) -> list[Job]:
     ConfigError
         An element needs more ranks than the maximum.
     """
+    job = replace(job, nodes=job.max_nodes or job.nodes, max_nodes=None)  # a run has a fixed size
     jobs, most = [], job.nodes * job.ntasks_per_node
     for count in sorted(set(ranks.values())):
         elements = tuple(number for number, needed in ranks.items() if needed == count)

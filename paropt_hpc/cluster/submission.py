@@ -1,20 +1,19 @@
-"""Checks a job, submits it to Slurm, and follows its state."""
+"""Checks a job, and submits it to Slurm."""
 
 import contextlib
 import json
+import logging
 import os
 import re
 import shutil
-import subprocess
-import time
-from collections import Counter
-from collections.abc import Callable, Mapping
 from dataclasses import fields
 from pathlib import Path
 from typing import NamedTuple
 
+from paropt_hpc.cluster import clients, site_options
 from paropt_hpc.cluster.durations import parse_duration, slurm_duration
-from paropt_hpc.cluster.sbatch import Array, Job, render, script_of
+from paropt_hpc.cluster.following import follow, follow_arrays
+from paropt_hpc.cluster.sbatch import Job, render, script_of
 from paropt_hpc.comm.launcher import srun_plugin
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
@@ -23,26 +22,21 @@ __all__ = [
     "Partition",
     "check",
     "check_folder",
+    "cluster_of",
     "follow",
     "follow_arrays",
     "located",
     "mpi_plugin",
     "partitions",
+    "signal_seconds",
     "submit",
     "write",
 ]
 
+_log = logging.getLogger(__name__)
+
 _MAX_SIGNAL = 65535  # seconds, the maximum of sbatch --signal
-_ENDED = {
-    "BOOT_FAIL",
-    "CANCELLED",
-    "COMPLETED",
-    "DEADLINE",
-    "FAILED",
-    "NODE_FAIL",
-    "OUT_OF_MEMORY",
-    "TIMEOUT",
-}
+_EARLY = 60  # seconds by which Slurm may send that signal too early
 
 
 class Partition(NamedTuple):
@@ -58,7 +52,7 @@ class Partition(NamedTuple):
 
 def partitions() -> list[Partition]:
     """Return the partitions that ``sinfo`` lists; empty without Slurm."""
-    done = _run("sinfo", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l")
+    done = clients.ask("sinfo", "--all", "--noheader", "--exact", "--format=%R|%P|%D|%c|%G|%l")
     found: dict[str, Partition] = {}
     for line in done.stdout.splitlines() if done.returncode == 0 else []:
         name, marked, nodes, cpus, gres, limit = (part.strip() for part in line.split("|"))
@@ -95,9 +89,7 @@ def check(job: Job, known: list[Partition]) -> None:
             raise ConfigError(f"--{option} must be at least 1, got {getattr(job, name)}")
     if job.gpus_per_node < 0 or (job.template == "gpu" and job.gpus_per_node == 0):
         raise ConfigError(f"--gpus-per-node must be at least 1, got {job.gpus_per_node}")
-    for option, value in job.site.items():
-        if "\n" in value:
-            raise ConfigError(f"--{option} must be one line, got {value!r}")
+    _check_lines(job)
     if job.array is not None and not job.array.elements:
         raise ConfigError(f"--array {job.array} names no elements; write 0-15{job.array}")
     if job.template == "tune" and job.array and job.array.elements[-1] >= len(job.array.elements):
@@ -112,12 +104,36 @@ def check(job: Job, known: list[Partition]) -> None:
             f"--time {slurm_duration(job.seconds)} leaves no time for a checkpoint "
             f"{job.signal_seconds} s before its end; raise --time or lower --signal-before"
         )
-    _check_partition(job, known)
+    if job.signal_seconds + _EARLY >= job.seconds:
+        _log.warning(
+            "Slurm may signal up to %d s early, and stop this job before it has done any work; "
+            "raise --time or lower --signal-before", _EARLY,
+        )  # fmt: skip
+    if not _is_remote(job):
+        _check_partition(job, known)
+
+
+def signal_seconds(limit: int) -> int:
+    """Return the default time for the last checkpoint; it leaves a short job time to work."""
+    return min(Job.signal_seconds, max(10, (limit - _EARLY) // 2))
+
+
+def _check_lines(job: Job) -> None:
+    """Refuse line breaks: in a comment of the script, what follows one would run as a command."""
+    texts = {f"--{option}": value for option, value in job.site.items()}
+    texts |= {"the file's name": str(job.config), "the run folder": str(job.folder)}
+    for what, text in (texts | {"--mpi": job.mpi}).items():
+        if "\n" in text or "\r" in text:
+            raise ConfigError(f"{what} must be one line, got {text!r}; remove the line break")
+
+
+def _is_remote(job: Job) -> bool:
+    return "clusters" in job.site or any(map(os.getenv, ("SBATCH_CLUSTERS", "SLURM_CLUSTERS")))
 
 
 def _check_partition(job: Job, known: list[Partition]) -> None:
     """Raise if none of the requested partitions can run the job."""
-    chosen = job.site.get("partition")
+    chosen = job.site.get("partition") or os.environ.get("SBATCH_PARTITION") or None
     names = [partition.name for partition in known]
     if chosen is not None and known and not set(chosen.split(",")) <= set(names):
         raise ConfigError(f"there is no partition {chosen!r}; sinfo knows {', '.join(names)}")
@@ -220,8 +236,15 @@ def check_folder(folder: Path) -> None:
             f"{folder} already holds the results of a run; name another --run-dir, or remove it"
         )
     for kept in sorted(folder.glob("job*.json")):
-        number = json.loads(kept.read_text(encoding="utf-8"))["job_id"]
-        if _run("squeue", "--noheader", "--jobs", number).stdout.strip():
+        about = json.loads(kept.read_text(encoding="utf-8"))
+        number, cluster = about["job_id"], about.get("cluster", "")
+        done = clients.ask("squeue", "--noheader", "--jobs", number, cluster=cluster)
+        if done.returncode and shutil.which("squeue") and not clients.is_forgotten(done):
+            raise ConfigError(
+                f"cannot tell whether job {number} still writes into {folder} "
+                f"({done.stderr.strip()}); try again, or name another --run-dir"
+            )
+        if done.stdout.strip():
             raise ConfigError(
                 f"job {number} has not ended, and writes into {folder}; wait for it, end it by "
                 f"scancel {number}, or name another --run-dir"
@@ -240,123 +263,20 @@ def submit(job: Job, script: Path) -> str:
         raise ConfigError(
             f"sbatch is not on PATH: submit {script} from a login node, or use --dry-run"
         )
-    # If this process is in a job, Slurm's variables of that job would leak into the new one.
-    clean = {name: value for name, value in os.environ.items() if not _of_a_job(name)}
-    done = _run("sbatch", "--parsable", str(script), env=clean)
+    environ = site_options.environment(job, os.environ)
+    done = clients.run("sbatch", "--parsable", str(script), env=environ)
     if done.returncode != 0:
         raise ConfigError(f"sbatch refused {script}: {' '.join(done.stderr.split())}")
-    number = done.stdout.strip().split(";")[0]
+    # Wrappers of sites print notices first.
+    number, _, cluster = done.stdout.strip().rpartition("\n")[2].partition(";")
     values = {each.name: getattr(job, each.name) for each in fields(job)}
+    values["cluster"] = cluster if _is_remote(job) else ""
     known = {name: str(value) for name, value in values.items() if value}
     text = json.dumps({"job_id": number} | known, indent=2)
     write_atomically(script.with_suffix(".json"), text + "\n")
     return number
 
 
-def _of_a_job(name: str) -> bool:
-    return name.startswith(("SLURM_", "SBATCH_", "SRUN_", "PMI_", "PMIX_")) and name not in (
-        "SLURM_CONF",
-    )
-
-
-def follow(
-    job: Job, number: str, show: Callable[[str], None], pause: float = 1.0
-) -> tuple[str, str]:
-    """Show the states of a job and the new lines of its log until it ends.
-
-    Returns
-    -------
-    state : str
-        As Slurm names it, such as COMPLETED.
-    code : str
-        Exit status and signal of its script, such as ``0:0``.
-    """
-    log = job.folder / f"{job.name}-{number}.out"
-    state, shown = "", 0
-    while True:
-        described = _describe(number)
-        now = described.get("JobState", "UNKNOWN")
-        ended = now in _ENDED or not described
-        if ended:  # first the last lines of the log, then the state
-            _show_tail(log, shown, show)
-        if now != state:
-            reason = described.get("Reason", "None")
-            show(f"job {number}: {now}" + (f" ({reason})" if reason != "None" else ""))
-            state = now
-        if ended:
-            return now, described.get("ExitCode", "unknown")
-        shown = _show_tail(log, shown, show)
-        time.sleep(pause)
-
-
-def follow_arrays(
-    arrays: Mapping[str, Array], show: Callable[[str], None], pause: float = 1.0
-) -> Counter[str]:
-    """Show how many array elements are in each state, until all have ended.
-
-    Parameters
-    ----------
-    arrays : mapping
-        The array elements of each job, by job number.
-    show : callable
-        Takes one line.
-    pause : float
-        Seconds between two queries to Slurm.
-
-    Returns
-    -------
-    Counter
-        The number of elements by final state.
-    """
-    states = {(job, each): "PENDING" for job, array in arrays.items() for each in array.elements}
-    shown: Counter[str] = Counter()
-    while True:
-        alive = False
-        for job in arrays:
-            for described in _describe_all(job):
-                alive = True
-                for each in Array.parse(described.get("ArrayTaskId", "")).elements:
-                    states[job, each] = described.get("JobState", "UNKNOWN")
-        counts = Counter(states.values())
-        if counts != shown:
-            show(", ".join(f"{count} {state}" for state, count in sorted(counts.items())))
-            shown = counts
-        # Slurm forgets a job some minutes after its end.
-        if not alive or set(counts) <= _ENDED:
-            return counts
-        time.sleep(pause)
-
-
-def _describe(number: str) -> dict[str, str]:
-    """Return the controller's record of a job, which it keeps until some minutes after the end."""
-    return next(iter(_describe_all(number)), {})
-
-
-def _describe_all(number: str) -> list[dict[str, str]]:
-    """Return the records of all elements of an array; pending elements share one."""
-    done = _run("scontrol", "show", "job", "--oneliner", number)
-    lines = [line for line in done.stdout.splitlines() if "JobState=" in line]
-    return [dict(part.split("=", 1) for part in line.split() if "=" in part) for line in lines]
-
-
-def _show_tail(log: Path, shown: int, show: Callable[[str], None]) -> int:
-    """Show the complete lines of a log after position `shown`; return the new position."""
-    if not log.exists():
-        return shown
-    with log.open("rb") as file:
-        file.seek(shown)
-        whole, newline, _ = file.read().rpartition(b"\n")
-    for line in whole.decode(errors="replace").split("\n") if newline else []:
-        show(line)
-    return shown + len(whole) + len(newline)
-
-
-def _run(*command: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
-    if shutil.which(command[0]) is None:  # no Slurm on this machine
-        return subprocess.CompletedProcess(command, 127, "", f"{command[0]} is not on PATH")
-    try:
-        return subprocess.run(
-            command, capture_output=True, text=True, timeout=60, check=False, env=env
-        )
-    except subprocess.TimeoutExpired:
-        raise ConfigError(f"{command[0]} does not answer; is the Slurm controller up?") from None
+def cluster_of(job: Job) -> str:
+    """Return the cluster that has taken a submitted job; empty for the local one."""
+    return str(json.loads(job.script.with_suffix(".json").read_bytes()).get("cluster", ""))

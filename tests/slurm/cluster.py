@@ -1,4 +1,4 @@
-"""A real Slurm of two nodes on this machine: munge, one controller, two node daemons.
+"""A real Slurm on this machine: munge, one controller, and a daemon for each node.
 
 Everything lives in one folder, with its own ports and sockets. Only processes that were started
 here are ended, and the job steps that a killed node leaves behind.
@@ -55,7 +55,7 @@ ReturnToService=2
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 GresTypes=gpu
-NodeName=n[1-2] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{node_ports}] CPUs=4 \
+NodeName=n[1-{count}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{node_ports}] CPUs=4 \
 RealMemory=2000 Gres=gpu:2 State=UNKNOWN
 PartitionName=low Nodes=ALL Default=YES PriorityTier=1 PreemptMode=REQUEUE GraceTime=15 \
 MaxTime=120 State=UP
@@ -79,13 +79,14 @@ def search_path():
 
 
 class Cluster:
-    """Two nodes of four (imagined) cores and two fake GPUs each; a context manager."""
+    """Nodes of four (imagined) cores and two fake GPUs each; a context manager."""
 
-    def __init__(self):
+    def __init__(self, nodes=3):
+        self.nodes = [f"n{number + 1}" for number in range(nodes)]
         # munge needs a socket that other users can reach; pytest's folders are private.
         self.folder = Path(tempfile.mkdtemp(prefix="paropt-slurm-"))
         self.processes = {}
-        self._frozen = set()  # processes of failed nodes
+        self._frozen = {}  # the processes of each node that hangs
         self.environ = os.environ | {
             "SLURM_CONF": str(self.folder / "slurm.conf"),
             "PATH": search_path(),
@@ -108,26 +109,28 @@ class Cluster:
         self.stop()
 
     def _write(self):
-        for name in ("state", "spool/n1", "spool/n2", "run", "log", "munge", "tmp/n1", "tmp/n2"):
+        of_nodes = [f"{kind}/{node}" for kind in ("spool", "tmp") for node in self.nodes]
+        for name in ("state", "run", "log", "munge", *of_nodes):
             (self.folder / name).mkdir(parents=True)
         self.folder.chmod(0o755)
         (self.folder / "munge").chmod(0o711)
         key = self.folder / "munge" / "munge.key"
         key.touch(0o600)
         key.write_bytes(os.urandom(1024))
-        port, first, second = _free_ports(3)
+        port, *node_ports = _free_ports(1 + len(self.nodes))
         conf = SLURM_CONF.format(
             host=socket.gethostname().split(".")[0],
             folder=self.folder,
             port=port,
             # MPICH names shared memory after the job, and killed ranks leave it behind.
-            job=int(time.time()) % 10**7 + 1,
-            node_ports=f"{first},{second}",
+            job=time.time_ns() // 1000 % 10**7 + 1,
+            node_ports=",".join(map(str, node_ports)),
+            count=len(self.nodes),
         )
         (self.folder / "slurm.conf").write_text(conf)
         for number in (0, 1):  # Slurm accepts any character device as a GPU
             os.mknod(self.folder / f"gpu{number}", 0o20666, os.makedev(1, 3))
-        gres = f"NodeName=n[1-2] Name=gpu File={self.folder}/gpu[0-1]\n"
+        gres = f"NodeName=n[1-{len(self.nodes)}] Name=gpu File={self.folder}/gpu[0-1]\n"
         (self.folder / "gres.conf").write_text(gres)
 
     def _start(self):
@@ -141,20 +144,37 @@ class Cluster:
         _until(lambda: (munge / "munge.sock").exists(), "munge's socket")
         conf = self.environ["SLURM_CONF"]
         self._spawn("slurmctld", "slurmctld", "-D", "-f", conf)
-        for node in ("n1", "n2"):
+        for node in self.nodes:
             self.start_node(node)
 
     def start_node(self, node):
         """Start a node, after its failure too."""
-        _signal(self._frozen, signal.SIGKILL)
+        _signal(self._frozen.pop(node, ()), signal.SIGKILL)
         self._spawn(node, "slurmd", "-D", "-N", node, "-f", self.environ["SLURM_CONF"])
 
-    def kill_node(self, node):
-        """Simulate the failure of a node: its daemon and all that it started no longer answer."""
-        daemon = self.processes[f"failed {node}"] = self.processes.pop(node)
-        frozen = {daemon.pid} | _started_by(self._log(node))
-        _signal(frozen, signal.SIGSTOP)
-        self._frozen |= frozen
+    def kill_node(self, node, *, hangs=False, when=lambda: True):
+        """Kill the daemon of a node and all that it started, at a moment for which `when` holds.
+
+        If it `hangs`, they only stop: connections stay open and silent, as after a loss of power.
+        """
+        daemon = self.processes.pop(node)
+        self.processes[f"failed {daemon.pid}"] = daemon
+        self._frozen[node] = {daemon.pid} | _started_by(self._log(node))
+        while True:
+            _until(when, "the moment to kill", 120, pause=0.001)
+            _signal(self._frozen[node], signal.SIGSTOP)  # none may report the end of another
+            if when():
+                break
+            _signal(self._frozen[node], signal.SIGCONT)
+        self._frozen[node] |= _started_by(self._log(node))
+        if not hangs:
+            _signal(self._frozen.pop(node), signal.SIGKILL)
+
+    def repair(self):
+        """Start the nodes that have failed, and wait until all are idle."""
+        for node in set(self.nodes) - set(self.processes):
+            self.start_node(node)
+        self._await_nodes()
 
     def _log(self, node):
         return self.folder / "log" / f"slurmd.{node}.log"
@@ -172,7 +192,7 @@ class Cluster:
 
     def _await_nodes(self):
         states = ("sinfo", "-h", "-p", "low", "-N", "-o", "%T")
-        _until(lambda: self.run(*states).stdout.split() == ["idle", "idle"], "two idle nodes")
+        _until(lambda: set(self.run(*states).stdout.split()) == {"idle"}, "idle nodes", 60)
 
     def run(self, *command, timeout=60, **environ):
         """Run a client of Slurm, or another command that needs the cluster."""
@@ -204,8 +224,8 @@ class Cluster:
     def stop(self):
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.run("scancel", "--user=root", timeout=10)
-        started = self._frozen
-        for node in ("n1", "n2"):
+        started = set().union(*self._frozen.values())
+        for node in self.nodes:
             started |= _started_by(self._log(node))
         started -= {process.pid for process in self.processes.values()}
         for process in reversed(list(self.processes.values())):
@@ -228,12 +248,12 @@ def _free_ports(count):
         return [each.getsockname()[1] for each in sockets]
 
 
-def _until(condition, what, seconds=30, explain=lambda: ""):
+def _until(condition, what, seconds=30, explain=lambda: "", pause=0.25):
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"waited {seconds} s for {what} {explain()}")
-        time.sleep(0.1)
+        time.sleep(pause)
 
 
 def _parents():
@@ -267,6 +287,6 @@ def _started_by(log):
 
 
 def _signal(pids, number):
-    for pid in pids:
+    for pid in sorted(pids, reverse=True):  # children first: stopped orphans would be woken
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, number)

@@ -301,8 +301,10 @@ def test_a_search_goes_on_after_a_node_failure(slurm, folder):
     text = text.replace('ranks = "n"', 'ranks = "n"\nretries = 1')
     number = submit(slurm, folder, text, "--nodes", "2", "--ntasks-per-node=4", "--time", "10m")
     _until(lambda: steps.exists() and steps.read_text().count("\n") >= 4, "four evaluations", 60)
-    (other,) = {"n1", "n2"} - {slurm.job(number)["BatchHost"]}
-    slurm.kill_node(other)
+    other = slurm.run(
+        "scontrol", "show", "hostnames", slurm.job(number)["NodeList"]
+    ).stdout.split()[1]
+    slurm.kill_node(other, hangs=True)
     try:
         slurm.wait(number, "PENDING", seconds=90)
     finally:
@@ -395,7 +397,7 @@ def test_a_stopped_job_resumes_with_the_same_result(slurm, folder, uninterrupted
     number = submit(slurm, folder, STOPPABLE, "--nodes", "2", "--time", "10m")
     await_training(slurm, folder, number)
     if how == "preempted":
-        urgent = slurm.run("sbatch", "--parsable", "-phigh", "-N2", "--exclusive", "--wrap=sleep 1")
+        urgent = slurm.run("sbatch", "--parsable", "-phigh", "-N3", "--exclusive", "--wrap=sleep 1")
         slurm.wait(urgent.stdout.strip(), "COMPLETED")
     else:  # the signal that Slurm sends to the script alone before the time limit
         slurm.run("scancel", "--batch", "--signal=USR1", number)
@@ -458,7 +460,7 @@ def test_a_job_is_requeued_after_a_node_failure(slurm, folder):
     number = submit(slurm, folder, text, "--nodes", "1", "--time", "10m")
     await_training(slurm, folder, number)
     first = slurm.job(number)["NodeList"]
-    slurm.kill_node(first)
+    slurm.kill_node(first, hangs=True)
     try:
         slurm.wait(number, "PENDING", seconds=90)
         slurm.run("scontrol", "update", f"JobId={number}", "StartTime=now")

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple, Protocol
 
 from paropt_hpc.comm.launcher import launched_size, mpiexec
+from paropt_hpc.launchers import per_node
 
 __all__ = ["JobSteps", "Machine", "Place", "Placement", "Shares", "find_placement"]
 
@@ -130,7 +131,7 @@ class JobSteps(_Pool):
     """
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        self._nodes = [*_cores_of_nodes(environ["SLURM_JOB_CPUS_PER_NODE"])]
+        self._nodes = per_node(environ["SLURM_JOB_CPUS_PER_NODE"])
         # Of each node:
         self._node_gpus = int(environ.get("SLURM_GPUS_ON_NODE", 0))
         self._node_megabytes = int(environ.get("SLURM_MEM_PER_NODE", 0))
@@ -140,6 +141,7 @@ class JobSteps(_Pool):
             [*map(str, range(count * self._node_gpus))],
             count * self._node_megabytes or sys.maxsize,
         )
+        self._node_check = environ.get("PAROPT_NODE_IS_LOST")  # shell code of the batch script
         self._state = "squeue", "--noheader", "--format=%T", f"--jobs={environ['SLURM_JOB_ID']}"
 
     def _count(self, shares: Shares, cores: int, gpus: int, megabytes: int) -> int:
@@ -168,12 +170,19 @@ class JobSteps(_Pool):
         with self._taken(shares):
             try:
                 yield Place(words, _threads(shares))
-            except RuntimeError:
+            except (RuntimeError, TimeoutError):
                 # When a job ends early, Slurm kills its steps before this process. Their
                 # evaluations have not failed, and are repeated when the job starts again.
                 while self._is_ending():
                     time.sleep(0.5)
+                while self._node_is_lost():  # the batch script starts the search again
+                    time.sleep(30)
                 raise
+
+    def _node_is_lost(self) -> bool:
+        return self._node_check is not None and not subprocess.call(
+            ["bash", "-c", self._node_check]
+        )
 
     def _is_ending(self) -> bool:
         done = subprocess.run(self._state, capture_output=True, text=True, check=False)
@@ -211,13 +220,6 @@ class Machine(_Pool):
 def _threads(shares: Shares) -> dict[str, str]:
     """Return the variables that let a rank use all its cores; none for a single core."""
     return {"OMP_NUM_THREADS": str(shares.cores)} if shares.cores > 1 else {}
-
-
-def _cores_of_nodes(text: str) -> Iterator[int]:
-    """Read Slurm's ``8(x2),4``."""
-    for part in text.split(","):
-        cores, _, times = part.partition("(x")
-        yield from [int(cores)] * int(times.rstrip(")") or 1)
 
 
 def _visible_gpus() -> list[str]:

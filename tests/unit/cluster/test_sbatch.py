@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -52,9 +53,10 @@ def test_a_template_gives_the_recorded_text(template):
 
 
 @pytest.mark.parametrize("template", sbatch.TEMPLATES)
-def test_a_script_is_valid_shell(template, tmp_path):
+@pytest.mark.parametrize("max_nodes", [None, pytest.param(8, marks=pytest.mark.slow)])
+def test_a_script_is_valid_shell(template, max_nodes, tmp_path):
     script = tmp_path / "job.sbatch"
-    script.write_text(render(job(template), tmp_path))
+    script.write_text(render(replace(job(template), max_nodes=max_nodes), tmp_path))
     subprocess.run(["bash", "-n", script], check=True)
     if shutil.which("shellcheck") is None:
         pytest.skip("shellcheck is not installed: apt-get install shellcheck")

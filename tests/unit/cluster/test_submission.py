@@ -1,12 +1,14 @@
 """The checks before a job is submitted, with fake clients of Slurm."""
 
 import json
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster import submission
+from paropt_hpc.cluster import following, submission
 from paropt_hpc.cluster.sbatch import Array, Job
 from paropt_hpc.cluster.submission import Partition
 from paropt_hpc.errors import ConfigError
@@ -165,6 +167,15 @@ def test_a_program_that_only_the_job_finds_is_kept(submit, tmp_path):
     [
         ([], "a program after -- (paropt submit -- python train.py)"),
         (["run.toml", "--", "python"], "name either a configuration"),
+        (["--nodes=4-2", "--", "python"], "a rising range such as 2-4, got '4-2'"),
+        (["--nodes=two", "--", "python"], "--nodes must be a number"),
+        (["--nodes=0-2", "--", "python"], "--nodes must be at least 1"),
+        (["--", "python", "a\nb"], "name must be one line"),
+        (["--run-dir=runs/a\rb", "--", "python"], "the run folder must be one line"),
+        (["--sbatch=--comment=a\nb", "--", "python"], "--sbatch must be one line"),
+        (["--sbatch=--comment='a", "--", "python"], "open quote"),
+        (["--sbatch=--comment=a b", "--", "python"], "got 'b'"),
+        (["--sbatch=-N3", "--", "python"], "use paropt submit --nodes"),
         (["train.py"], "write it after --: paropt submit -- python train.py"),
         (["--", "no-such-python", "train.py"], "there is no program 'no-such-python'"),
         (["--", "python", "tarin.py"], "there is no script tarin.py in /"),
@@ -231,3 +242,104 @@ esac""",
     ended = submission.follow_arrays({"9": Array((0, 1, 2))}, shown.append, pause=0)
     assert ended == {"COMPLETED": 2, "FAILED": 1}
     assert shown == ["3 PENDING", "2 PENDING, 1 RUNNING", "2 COMPLETED, 1 FAILED"]
+
+
+@pytest.mark.parametrize("in_job", [False, True])
+def test_variables_hold_unless_an_option_contradicts(submit, fake_program, monkeypatch, in_job):
+    fake_program("sbatch", "env > seen; echo 'a notice'; echo '5;far'")
+    fake_program("scontrol", "echo JobState=COMPLETED Reason=$SLURM_CLUSTERS")
+    kept = {"SBATCH_ACCOUNT": "a", "SBATCH_RESERVATION": "r", "SLURM_CLUSTERS": "near,far"}
+    overruled = {"SBATCH_QOS": "low", "SBATCH_MEM_PER_CPU": "1G", "SBATCH_TIMELIMIT": "3"}
+    for name, value in (kept | overruled | ({"SLURM_JOB_ID": "1"} if in_job else {})).items():
+        monkeypatch.setenv(name, value)
+    further = "--sbatch", "--exclusive -x n7", "--sbatch=comment='a b'"
+    status, said = submit("--qos=high", "--mem=4G", *further, "--follow", "--", "python")
+    assert status == 0
+    assert said.endswith("job 5: COMPLETED (far)")
+    seen = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()}
+    assert seen & {*kept, *overruled} == {*kept}
+    script = Path("runs/python/job.sbatch").read_text()
+    for line in ("exclusive", "exclude=n7", "comment='a b'", "time=00:03:00", "signal=B:USR1@60"):
+        assert f"#SBATCH --{line}\n" in script
+
+
+def test_a_signal_that_may_come_at_the_start_is_announced(caplog):
+    submission.check(job(seconds=180, signal_seconds=120), [])
+    assert "60 s early" in caplog.text
+
+
+@pytest.fixture
+def run_script(fake_program, tmp_path):
+    """Run the script of a job whose srun prints its environment."""
+    fake_program("srun", "env")
+
+    def run(*setup, **variables):
+        task = job(folder=tmp_path, template="program", command=("true",), setup=setup)
+        variables |= {"HOME": str(tmp_path), "SLURM_JOB_ID": "1", "SLURM_NTASKS": "1"}
+        variables["PATH"] = os.environ["PATH"]
+        command = ["bash", submission.write(task, tmp_path)]
+        return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+
+    return run
+
+
+def test_setup_lines_run_as_in_an_interactive_shell(run_script, fake_program, tmp_path):
+    rc = "[[ $- = *i* ]] || return\necho hello\nworkon() { false; export A=$1$UNSET; }\n"
+    (tmp_path / ".bashrc").write_text(rc + "alias b='export B=2' srun=false\n")
+    (tmp_path / "site.sh").write_text("false\nexport D=4$UNSET")
+    fake_program("conda", "echo 'conda() { export C=$2; }'")
+    lines = "workon 1", "b", "conda activate 3", ". ~/site.sh"
+    done = run_script(*lines, CONDA_EXE=str(tmp_path / "bin/conda"))
+    assert (done.returncode, done.stderr) == (0, "")
+    assert {"A=1", "B=2", "C=3", "D=4"} <= {*done.stdout.split()}
+
+
+def test_a_failed_setup_line_ends_the_job(run_script):
+    done = run_script("test -d nowhere")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "--setup has failed: test -d nowhere" in done.stderr
+
+
+def test_intel_mpi_gets_the_library_beside_srun(run_script, tmp_path):
+    (tmp_path / "lib64").mkdir()
+    (tmp_path / "lib64/libpmi2.so").touch()
+    assert f"I_MPI_PMI_LIBRARY={tmp_path}/bin/../lib64/libpmi2.so\n" in run_script().stdout
+    assert "I_MPI_PMI_LIBRARY=/site.so\n" in run_script(I_MPI_PMI_LIBRARY="/site.so").stdout
+
+
+@pytest.fixture
+def answers(fake_program, tmp_path):
+    """Let scontrol run one line of shell for each query."""
+    path = tmp_path / "answers"
+    fake_program("scontrol", f'line=$(head -1 {path}); sed -i 1d {path}; eval "$line"')
+    return lambda *lines: path.write_text("\n".join(lines))
+
+
+SILENT = "echo Socket timed out >&2; exit 1"
+FORGOTTEN = "echo Invalid job id specified >&2; exit 1"
+
+
+def test_following_outlasts_a_silent_controller(answers, fake_program, monkeypatch):
+    answers("echo JobState=RUNNING", *[SILENT] * 11, FORGOTTEN)
+    fake_program("sacct", "echo '9|COMPLETED|0:0'")
+    shown, slept = [], []
+    monkeypatch.setattr(following.time, "sleep", slept.append)
+    assert submission.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
+    assert shown[1:-1] == ["Slurm does not answer (Socket timed out); trying again"]
+    assert sum(slept) > 180
+
+
+def test_following_reads_long_array_lists(answers):
+    array = Array(tuple(range(0, 200, 2)))
+    whole = f'[ "$SLURM_BITSTR_LEN" = 0 ] && echo ArrayTaskId={array}%4 JobState=CANCELLED'
+    answers("echo ArrayTaskId=0,2,1... JobState=PENDING", SILENT, whole)
+    assert submission.follow_arrays({"9": array}, print, pause=0) == {"CANCELLED": 100}
+
+
+def test_a_silent_controller_frees_no_folder(fake_program, tmp_path):
+    (tmp_path / "job.json").write_text('{"job_id": "7"}')
+    fake_program("squeue", SILENT)
+    with pytest.raises(ConfigError, match="cannot tell whether job 7"):
+        submission.check_folder(tmp_path)
+    fake_program("squeue", FORGOTTEN)
+    submission.check_folder(tmp_path)
