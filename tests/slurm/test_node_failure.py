@@ -113,3 +113,15 @@ def test_job_steps_on_a_lost_node_are_no_failed_evaluations(slurm, folder):
     summary = json.loads((folder / "runs/run/summary.json").read_text())
     assert (summary["evaluations"], summary["failures"]) == (60, {})
     assert len(calls.read_text().split()) <= 62  # two may have ended just as their node did
+
+
+def test_a_range_reserves_the_resources_of_each_node_and_can_be_cancelled(slurm, folder):
+    options = "--cpus-per-task=2", "--gpus-per-node=2", "--mem=1G", "--array=3", "--setup=true"
+    job = Job(slurm, folder, *options, "--sbatch=--comment=mine")
+    job.shows("rank 5 of 6 in start 0")
+    described = slurm.job(job.number)
+    assert (described["NumCPUs"], described["Comment"]) == ("12", "mine")
+    slurm.kill_node("n1")
+    job.shows("rank 3 of 4 in start 0")
+    slurm.run("scancel", job.number)
+    assert slurm.wait(job.number, "CANCELLED", "PENDING")["JobState"] == "CANCELLED"
