@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast
 
@@ -18,8 +19,11 @@ from paropt_hpc.settings import Positive, validate
 from paropt_hpc.train import Config, Trainer, load_config
 from paropt_hpc.train.config import identity
 from paropt_hpc.train.data import load_together
+from paropt_hpc.train.defaults import with_fixed_defaults
 
 __all__ = ["TuneConfig", "load_tuning", "optimise"]
+
+_FITTED = "defaults follow the data"  # a fact that searches of earlier releases lack
 
 
 @old_members("objective", "schedule")
@@ -107,20 +111,29 @@ def optimise(
     if config.objective.train is None:
         return minimise(config, comm, observer)
     check_agreement(comm, config.model_dump(mode="json"))
+    fitted = bool(comm.gather_scalars(comm.rank == 0 and _fits_defaults(config))[0])
     with comm.raise_on_all_ranks():
         base = Path(config.objective.train)
-        training = _trial_config(base, {})
+        training = _trial_config(base, {}, fitted)
         _check_space(build_space(config.space), base)
     _check_same_training(comm, training)
 
     def objective(trial: Trial) -> float:
-        return _value(_trial_config(base, trial.params), trial, config.objective.figure)
+        return _value(_trial_config(base, trial.params, fitted), trial, config.objective.figure)
 
-    facts = {"train.epochs": training.train.epochs}
+    facts = {"train.epochs": training.train.epochs} | ({_FITTED: True} if fitted else {})
     for section, values in identity(training).items():
         named = values if isinstance(values, dict) else {"": values}
         facts |= {f"{section}.{key}".rstrip("."): value for key, value in named.items()}
     return sample(config, comm, observer, training=objective, facts=facts)
+
+
+def _fits_defaults(config: SearchConfig) -> bool:
+    """Return False for a search that began with fixed defaults: its values must stay comparable."""
+    if config.run.resume and config.folder is not None:
+        with suppress(OSError, ValueError, TypeError):  # the search reports a damaged file
+            return _FITTED in json.loads((config.folder / "objective.json").read_bytes())
+    return True
 
 
 def _check_same_training(comm: Communicator, config: Config) -> None:
@@ -146,12 +159,13 @@ def _check_space(space: Space, base: Path) -> None:
     raise faults[0]
 
 
-def _trial_config(path: Path, params: dict[str, Any]) -> Config:
+def _trial_config(path: Path, params: dict[str, Any], fitted: bool = False) -> Config:
     """Return the settings of a training, which writes no files."""
     # Names last: they remove settings without effect, for example Adam removes the momentum.
     ordered = sorted(params.items(), key=lambda item: isinstance(item[1], str))
     assignments = [f"{name}={_toml(value)}" for name, value in ordered]
     config = load_config(path, assignments)
+    config = config if fitted else with_fixed_defaults(config)
     return config.model_copy(
         update={"run": config.run.model_copy(update={"dir": None, "resume": False})}
     )

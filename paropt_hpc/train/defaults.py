@@ -21,7 +21,7 @@ from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
 
-__all__ = ["Defaults", "as_started"]
+__all__ = ["Defaults", "as_started", "with_fixed_defaults"]
 
 _log = logging.getLogger(__name__)
 
@@ -91,12 +91,16 @@ class Defaults:
         """Momentum delays gradients as error feedback does; together they oscillate."""
         config = self.config
         if (most := stable_rate(config)) < math.inf:
-            self._choose("train.momentum", 0.0)
+            # A server hides staleness by looking ahead, for which it needs some momentum.
+            ahead = config.strategy.get("look_ahead") and config.compress.method == "quantize"
+            momentum = 0.5 if ahead else 0.0
+            self._choose("train.momentum", momentum)
+            self._choose("train.nesterov", momentum > 0)
             # The limit is for data that take the fixed default. The squared error has no bounded
             # derivative, so it does not recover from a step that was too long.
             factor = most / type(config.train).model_fields["lr"].default
             factor = min(factor, 2) if self._regression else factor
-            self._choose("train.lr", _rounded(factor * config.train.lr))
+            self._choose("train.lr", _rounded(factor * config.train.lr) * (1 - momentum))
         elif config.compress.method in ("topk", "threshold") and config.strategy.name in (
             "allreduce",
             "parameter-server",
@@ -136,6 +140,15 @@ def as_started(config: Config) -> Config:
             f"{path.with_name('config.toml')}"
         ) from None
     return config
+
+
+def with_fixed_defaults(config: Config) -> Config:
+    """Return the settings as releases without these rules understood them."""
+    if config.data.scale == "auto":
+        config = _with(config, "data.scale", "max")
+    tables = {name: getattr(config, name) for name in ("model", "train", "strategy", "compress")}
+    all_set = {name: table.model_copy(update=dict(table)) for name, table in tables.items()}
+    return config.model_copy(update=all_set)
 
 
 def _is_set(config: Config, name: str) -> bool:

@@ -111,6 +111,17 @@ def _warn_if_unstable(config: Config, steps: int) -> None:
         )
 
 
+def _warn_of_small_groups(config: Config, workers: int) -> None:
+    late = config.compress.get("density", 1.0) < 1 or stable_rate(config) < math.inf
+    unset = "group" not in config.strategy.model_fields_set
+    if late and unset and config.strategy.get("group", workers) < workers:
+        _log.warning(
+            "with compression an update for each worker's gradient may cost accuracy; "
+            "set strategy.group = %d",
+            workers,
+        )
+
+
 def describe_compression(config: Config, parameters: int, ranks: int, steps: int) -> None:
     """Log that a compressor is not used, is unstable, or lets entries wait too long; local.
 
@@ -129,6 +140,7 @@ def describe_compression(config: Config, parameters: int, ranks: int, steps: int
         _log.info("compress.method = %r is not used: %s", method, reason)
     if not reason:
         _warn_if_unstable(config, steps)
+        _warn_of_small_groups(config, config.strategy.workers(ranks))
     if period := config.strategy.get("period"):
         if ranks > 1:
             describe_waiting(period, density, steps)

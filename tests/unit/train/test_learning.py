@@ -13,7 +13,7 @@ from paropt_hpc.experiments.report import comparison, figures
 from paropt_hpc.experiments.sweep import Target
 from paropt_hpc.runs import read_metrics
 from paropt_hpc.train import MLP, Batch, Config, Dataset, Trainer
-from paropt_hpc.train.defaults import Defaults
+from paropt_hpc.train.defaults import Defaults, with_fixed_defaults
 from paropt_hpc.train.delay import describe_compression
 
 
@@ -114,6 +114,13 @@ def test_a_loss_that_explodes_is_reported_once(caplog):
 
 def test_the_default_batch_has_a_sample_for_every_rank():
     assert [Defaults(Config()).fit_data(WINE, n).train.batch for n in (3, 100)] == [64, 100]
+
+
+def test_fixed_defaults_stay():
+    defaults = Defaults(with_fixed_defaults(Config(compress={"method": "randomk"})))
+    defaults.fit_data(WINE, 4)
+    defaults.fit_exchange(9000, 4, 30)
+    assert not defaults.chosen
 
 
 def test_a_resumed_run_keeps_its_defaults(tmp_path):
