@@ -40,7 +40,8 @@ ELSEWHERE = {
     r"^mpiexec -n \d python (train|examples/)": "needs PyTorch: tests/torch",
     r"-m mpi4py examples/": "in tests/unit/test_examples.py",
     r"python (train|examples/(layouts|slow_.*))\.py|torch_model:": "needs PyTorch: tests/torch",
-    r"paropt (selftest|tune-comm)": "in tests/unit/cli/test_cli.py",
+    r"paropt (selftest|tune-comm|bench)": "in tests/unit/cli",
+    r"torchrun --nnodes": "needs several nodes: tests/torch",
 }
 # Settings for pages that leave them out.
 DEFAULTS = {
@@ -108,11 +109,11 @@ def commands_of(page, folder):
 
 
 def lines_of(language, text):
-    """Return the commands after prompts, the lines of a block without any, or a whole script."""
+    """Return the commands after prompts, the lines of a block without any, or a whole loop."""
     text = text.replace("\\\n", " ")
     if language == "console":
         return [line[2:] for line in text.splitlines() if line.startswith("$ ")]
-    return [text] if language == "bash" else text.splitlines()
+    return [text] if language == "bash" and "; do\n" in text else text.splitlines()
 
 
 def parsed(line, folder):
