@@ -53,7 +53,7 @@ def checked_labels(source: str, y: NDArray[Any], samples: int) -> NDArray[Any]:
 
 def is_regression(config: DataConfig, y: NDArray[Any]) -> bool:
     """Return whether the labels of arrays are quantities; raise DataError if that is in doubt."""
-    if y.dtype.kind in "bU":
+    if y.dtype.kind in "Ub":
         if config.task == "regression":
             raise DataError(
                 f"data.task = 'regression' needs numbers, got the label {y[0].item()!r}"
