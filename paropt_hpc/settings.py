@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Self, TypeVar, get_args
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, TypeVar, get_args
 
 from pydantic import (
     BaseModel,
@@ -26,6 +26,7 @@ from pydantic import (
 )
 from pydantic_core import InitErrorDetails
 
+from paropt_hpc._deprecation import compat
 from paropt_hpc.errors import ConfigError, check_format_version
 from paropt_hpc.toml_text import line_of, parse_toml
 
@@ -79,6 +80,13 @@ class Section(BaseModel):
         for key, why in self.without_effect(given).items():
             if key in given and not self.is_written:
                 raise ValueError(_does_nothing(f"{section}.{key}", why))
+
+    if not TYPE_CHECKING:  # or mypy would accept any key
+
+        def __getattr__(self, name: str) -> Any:
+            if name.startswith("_") or "_place" not in vars(self):  # see train/_linked_tables.py
+                return super().__getattr__(name)
+            return compat("layout:old_key")(self, name)
 
     @classmethod
     def prepare(cls, values: dict[str, Any]) -> None:
@@ -151,9 +159,18 @@ class Choice(Section):
         if cls.discriminator in cls.__annotations__:
             cls.choices[cls.model_fields[cls.discriminator].default] = cls
 
+    def __new__(cls, /, **values: Any) -> Self:
+        """Let ``StrategyConfig(name="gossip")`` make the class of that name."""
+        return super().__new__(_chosen(cls, values) if values or cls.__abstractmethods__ else cls)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        kind = type(self)  # pickle cannot import one that `_derived` has made
+        bases = kind.__bases__ if kind.__module__ == __name__ else (kind,)
+        return _blank, bases, self.__getstate__()
+
     def get(self, key: str, default: Any = None) -> Any:
         """Return the value of a key that only some choices have, or `default` without it."""
-        return getattr(self, key, default)
+        return getattr(self, key) if hasattr(type(self), key) else dict(self).get(key, default)
 
     @model_validator(mode="wrap")
     @classmethod
@@ -184,12 +201,19 @@ def _chosen(table: type[_S], values: dict[str, Any]) -> type[_S]:
     return _joined(*kinds, table)
 
 
-@cache
 def _joined(*kinds: type[Any]) -> type[Any]:
     """Return a class that derives from all `kinds`: one of them if possible, else a new one."""
     last = [kind for kind in kinds if not any(kind in other.__mro__[1:] for other in kinds)]
-    bases = tuple(dict.fromkeys(last))
+    return _derived(*dict.fromkeys(last))
+
+
+@cache
+def _derived(*bases: type[Any]) -> type[Any]:
     return bases[0] if len(bases) == 1 else create_model(bases[-1].__name__, __base__=bases)
+
+
+def _blank(*bases: type[Any]) -> Any:
+    return object.__new__(_derived(*bases))
 
 
 def load(kind: type[_S], path: Path, assignments: Iterable[str] = ()) -> _S:

@@ -66,7 +66,7 @@ def _named_model(config: Config, features: int, classes: int) -> Model:
     settings = config.model
     if settings.factory is not None:
         return _user_model(config, settings.factory, features, classes)
-    if hasattr(settings, "norm"):
+    if "norm" in dict(settings):
         return compat("settings:old_model")(config, features, classes)
     if settings.name == "softmax":
         return Softmax(features, classes)

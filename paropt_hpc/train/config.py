@@ -24,6 +24,7 @@ from paropt_hpc.settings import (
     unknown_keys,
     validate,
 )
+from paropt_hpc.train._linked_tables import LinkedTables
 from paropt_hpc.train.allreduce import AllReduceConfig
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import is_data_file
@@ -115,7 +116,7 @@ class DebugConfig(Section):
     slow_factor: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 2.0  # how much slower it is
 
 
-class Config(Section):
+class Config(LinkedTables):
     """All settings of a run; every key has a default."""
 
     run: RunConfig = RunConfig()

@@ -110,7 +110,7 @@ class Defaults:
     def _choose(self, name: str, value: Any) -> None:
         section, key = name.split(".")
         # A table without the key, such as that of another strategy, stays as it is.
-        differs = getattr(getattr(self.config, section), key, value) != value
+        differs = dict(getattr(self.config, section)).get(key, value) != value
         if differs and not self._begun and not _is_set(self._given, name):
             self.chosen[name] = value
             self.config = _with(self.config, name, value)
