@@ -8,6 +8,7 @@ import pytest
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.train import Config, read_libsvm, readers, train
+from paropt_hpc.train.data import libsvm
 
 pytestmark = pytest.mark.mpi
 
@@ -24,14 +25,14 @@ def text_of(lines):
 
 def parsed(monkeypatch):
     """Return a list that receives the number of samples of every parsed part."""
-    found, real = [], readers._parse
+    found, real = [], libsvm._parse
 
     def parse(path, lines):
         x, y = real(path, lines)
         found.append(len(y))
         return x, y
 
-    monkeypatch.setattr(readers, "_parse", parse)
+    monkeypatch.setattr(libsvm, "_parse", parse)
     return found
 
 

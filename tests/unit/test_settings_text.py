@@ -29,7 +29,7 @@ def test_any_text_comes_back(table):
     assert tomllib.loads(written) == {"table": {k: v for k, v in table.items() if v is not None}}
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 def test_files_of_other_editors(tmp_path, encoding, newline):
     path = tmp_path / "run.toml"
@@ -39,7 +39,7 @@ def test_files_of_other_editors(tmp_path, encoding, newline):
 
 
 def test_an_unknown_encoding_is_not_guessed(tmp_path):
-    (tmp_path / "run.toml").write_text("# höhe", "cp1252")
+    (tmp_path / "run.toml").write_text("# 高さ、幅", "shift_jis")
     with pytest.raises(ConfigError, match="save it as UTF-8"):
         load_config(tmp_path / "run.toml")
 

@@ -143,11 +143,11 @@ def test_bad_data_on_two_ranks(folder):
         return paropt("train", "small.toml", *(f"--set={s}" for s in settings), ranks=2)
 
     assert_refused(train_on("none.npz"), "there is no file none.npz")
-    np.savez(folder / "data.npz", x=np.ones((9, 2)), y=np.arange(9) % 3 - 1)
-    assert_refused(train_on("data.npz"), "label -1 is out of range")
+    np.savez(folder / "data.npz", x=np.ones((9, 2)), y=np.arange(8) % 3)
+    assert_refused(train_on("data.npz"), "every sample needs one label")
     (folder / "short.npz").write_bytes((folder / "data.npz").read_bytes()[:-40])
     assert_refused(train_on("short.npz"), "short.npz is not a complete .npz file")
-    np.savez(folder / "few.npz", x=np.ones((3, 2)), y=np.array([0, 1, 0]))
+    np.savez(folder / "few.npz", x=np.ones((4, 2)), y=np.array([0, 1, 0, 0]))
     few = paropt(
         "train", "small.toml", "--set=data.format=npz", "--set=data.train=few.npz", ranks=4
     )

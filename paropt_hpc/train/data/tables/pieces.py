@@ -24,7 +24,8 @@ from paropt_hpc.train.data.tables.workbook import Workbook
 
 __all__ = ["Piece", "in_threads", "map_pieces", "open_table", "sample"]
 
-_T, _R = TypeVar("_T"), TypeVar("_R")
+_T = TypeVar("_T")
+_R = TypeVar("_R")
 _SAMPLE_ROWS = 1000
 _MAX_FOOTER = 12  # rows
 _SUBTOTAL = "sub-?total|grand total|zwischensumme|gesamtergebnis"

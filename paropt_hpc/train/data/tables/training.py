@@ -40,6 +40,7 @@ def load_table(config: DataConfig, seed: int, dtype: str, store: Store) -> Datas
     label, readers = selection.label, selection.readers
     found = scan(table, readers, label, dtype, store)
     while selection.revise(found.x, found.y):
+        del found
         store.clear()
         found = scan(table, readers, label, dtype, store)
     classes = _classes(config, label, found.y)
