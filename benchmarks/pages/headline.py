@@ -58,7 +58,7 @@ def texts() -> dict[str, str]:
     text = (
         f"`PeriodicSync` at its defaults, AdamW for all: a GPT of {about['parameters'] / 1e6:.2f} "
         f"million parameters learns Python code in batches of {about['windows']}, "
-        f"on two emulated hosts at 100 Mbit/s with {hardware(about)} in all. "
+        f"on two emulated hosts at 100 Mbit/s that divide {hardware(about)}, one core each. "
         f"Means of {seeds} seeds; times are steps times the median of {about['repeats']} timings. "
         f"Every run reaches a loss of {goal:.2f}."
     )

@@ -94,11 +94,14 @@ class Cases:
                 decoders[name] = hot(self._call(index_codec.decode, data, n, k, codec, decoded))
                 bits[name] = 8 * data.size / k
 
+        short = np.full(k, x[0], np.uint16)
+
         def gaps() -> NDArray[np.uint16]:
-            return np.diff(x, prepend=np.uint32(0)).astype(np.uint16)
+            np.subtract(x[1:], x[:-1], out=short[1:], casting="unsafe")
+            return short
 
         case = partial(self._timer.case, moved=4 * k, bits=bits)
-        sums = partial(gaps().cumsum, dtype=np.uint32)
+        sums = partial(gaps().cumsum, dtype=np.uint32, out=np.empty_like(x))
         case(self._name("encode indices", n), encoders, {"NumPy gaps": hot(gaps)})
         case(self._name("decode indices", n), decoders, {"NumPy gaps": hot(sums)})
 
