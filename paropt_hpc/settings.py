@@ -204,16 +204,16 @@ def _chosen(table: type[_S], values: dict[str, Any]) -> type[_S]:
 def _joined(*kinds: type[Any]) -> type[Any]:
     """Return a class that derives from all `kinds`: one of them if possible, else a new one."""
     last = [kind for kind in kinds if not any(kind in other.__mro__[1:] for other in kinds)]
-    return _derived(*dict.fromkeys(last))
+    return _derived(tuple(dict.fromkeys(last)))
 
 
 @cache
-def _derived(*bases: type[Any]) -> type[Any]:
+def _derived(bases: tuple[type[Any], ...]) -> type[Any]:
     return bases[0] if len(bases) == 1 else create_model(bases[-1].__name__, __base__=bases)
 
 
 def _blank(*bases: type[Any]) -> Any:
-    return object.__new__(_derived(*bases))
+    return object.__new__(_derived(bases))
 
 
 def load(kind: type[_S], path: Path, assignments: Iterable[str] = ()) -> _S:
