@@ -201,7 +201,7 @@ def _chosen(table: type[_S], values: dict[str, Any]) -> type[_S]:
     return _joined(*kinds, table)
 
 
-def _joined(*kinds: type[Any]) -> type[Any]:
+def _joined(*kinds: Any) -> type[Any]:
     """Return a class that derives from all `kinds`: one of them if possible, else a new one."""
     last = [kind for kind in kinds if not any(kind in other.__mro__[1:] for other in kinds)]
     return _derived(tuple(dict.fromkeys(last)))
@@ -212,7 +212,7 @@ def _derived(bases: tuple[type[Any], ...]) -> type[Any]:
     return bases[0] if len(bases) == 1 else create_model(bases[-1].__name__, __base__=bases)
 
 
-def _blank(*bases: type[Any]) -> Any:
+def _blank(*bases: Any) -> Any:
     return object.__new__(_derived(bases))
 
 

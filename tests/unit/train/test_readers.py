@@ -146,7 +146,7 @@ def test_features_that_are_not_finite_are_found_on_the_disk_too(tmp_path):
     x = np.ones((10, 2))
     x[:, 1] = np.nan
     named = files(tmp_path, x, np.arange(10) % 2)
-    with pytest.raises(DataError, match="npy: row 0 .* has a feature that is NaN"):
+    with pytest.raises(DataError, match=r"npy: row 0 .* has a feature that is NaN"):
         load_dataset(DataConfig(format="npy", **named["npy"]), 0, "float32")
 
 
