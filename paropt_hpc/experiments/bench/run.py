@@ -67,8 +67,7 @@ def _ascend(subject: Callable[[int], None], timer: Timer) -> list[str]:
 def _notes(comm: Communicator) -> list[str]:
     notes = [
         "Medians of the slowest rank, with one thread. Numbers are float32 entries of a vector; "
-        "Top-k and the indices take 1% of them. Indices are in the cache. Baselines run on the "
-        "host, also beside a GPU."
+        "Top-k and the indices take 1% of them. Indices are in the cache."
     ]
     if comm.size == 1:
         notes.append("All-reduce needs several ranks: mpiexec -n 2 paropt bench.")
