@@ -54,6 +54,9 @@ def predict_command(
 
 
 def _print(parts: Iterable[str]) -> None:
+    if not hasattr(sys.stdout, "buffer"):  # as in a notebook
+        sys.stdout.writelines(parts)
+        return
     try:
         sys.stdout.buffer.writelines(part.encode() for part in parts)  # UTF-8 in any locale
         sys.stdout.flush()

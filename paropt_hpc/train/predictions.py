@@ -80,6 +80,7 @@ def _read_libsvm(model: TrainedModel, path: str) -> SparseMatrix:
 
 
 def _of_table(model: TrainedModel, config: DataConfig) -> Iterator[str]:
+    from paropt_hpc.train.data.tables.cells import as_words
     from paropt_hpc.train.data.tables.prediction import NewTable, by_position
 
     named = "columns" in model.schema
@@ -100,7 +101,7 @@ def _of_table(model: TrainedModel, config: DataConfig) -> Iterator[str]:
         if not named and np.isnan(x[:]).any():
             raise DataError(f"{table.path} has empty cells; only a model of a table can fill them")
         found = model.predict_features(x) if named else model.predict(x[:])
-        columns = [column.cast("string").fill_null("").to_pylist() for column in cells]
+        columns = [as_words(column) for column in cells]
         yield header + _as_csv([*columns, _texts(found, model, mark)], separator)
         header = ""
 

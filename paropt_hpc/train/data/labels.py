@@ -1,5 +1,6 @@
 """Labels: classes or quantities, their numbers, and the split into training and test."""
 
+import logging
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -8,6 +9,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.data.files import TABLES
 
 __all__ = [
     "Labels",
@@ -18,6 +20,8 @@ __all__ = [
     "listed",
     "split",
 ]
+
+_log = logging.getLogger(__name__)
 
 # Larger labels are an error unless data.classes allows them.
 MAX_CLASSES = 100_000
@@ -87,7 +91,12 @@ def split(
     is_test = np.zeros(len(y), bool)
     for members in groups:
         is_test[members[: round(config.test_fraction * members.size)]] = True
-    if is_test.all() or not is_test.any():
+    # Programs train on all their arrays by a tiny fraction; labels that never recur are a mistake.
+    meant = not regression and config.format not in TABLES and len(y) >= 2 * len(groups)
+    if meant and not is_test.any():
+        text = "%s: data.test_fraction = %g leaves no test samples, so the test accuracy shows as 0"
+        _log.warning(text, config.source, config.test_fraction)
+    elif is_test.all() or not is_test.any():
         raise DataError(
             f"{config.source}: data.test_fraction = {config.test_fraction} of {len(y):,} samples "
             + ("" if regression else f"in {len(groups):,} classes ")

@@ -1,10 +1,13 @@
+import io
 import os
 import subprocess
 import sys
 import tarfile
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import numpy as np
+import openpyxl
 import pytest
 
 from paropt_hpc.cli import main
@@ -124,3 +127,15 @@ with world() as comm:
     launcher = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
     command = [*launcher, "-n", "2", sys.executable, "-c", code]
     subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
+
+
+def test_a_workbook_gives_the_predictions_of_csv_also_in_a_notebook(paropt):
+    paropt("train houses.csv --label price --ignore kind")
+    Path("new.csv").write_text("id,area,town\n30000000000,20.5,Ulm\n")
+    book = openpyxl.Workbook()
+    book.active.append(["id", "area", "town"])
+    book.active.append([30000000000, 20.5, "Ulm"])
+    book.save("new.xlsx")
+    with redirect_stdout(io.StringIO()) as out:
+        paropt("predict runs/houses new.xlsx")
+    assert out.getvalue() == paropt("predict runs/houses new.csv").out

@@ -141,3 +141,10 @@ def test_a_stored_run_keeps_its_scaling_and_its_idle_keys():
         config = settings(text, "run.dir=runs/s", "run.resume=true", f"train.epochs={epochs}")
         assert train(config, SerialCommunicator()).epochs == epochs
     assert load_model("runs/s").config.data.scale == "max"
+
+
+def test_a_tiny_test_fraction_trains_on_all_samples(caplog):
+    np.savez("all.npz", x=X, y=Y)
+    data = load_dataset(DataConfig(train="all.npz", test_fraction=1e-9), 0, "float32")
+    assert (len(data.train.y), len(data.test.y)) == (len(Y), 0)
+    assert "no test samples" in caplog.text

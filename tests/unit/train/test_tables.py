@@ -224,3 +224,41 @@ def test_damaged_tables_give_finite_features_or_a_message():
             assert np.isfinite(load(bytes(content)).train.x[:]).all()
             loaded += 1
     assert loaded
+
+
+@pytest.mark.parametrize(
+    ("saved", "clean"),
+    [("{}.5 m²", "{}.5"), ('"{},5km/h"', "{}.5"), ("201410{}T063000", "2014-10-{} 06:30:00")],
+)
+def test_units_and_compact_dates(saved, clean):
+    def features(form):
+        return load(with_column("a", lambda i: form.format(10 + i % 19)), test="t.csv").test.x[:]
+
+    np.testing.assert_array_equal(features(saved), features(clean))
+
+
+def test_another_unit_is_not_taken_for_the_trained_one():
+    Path("new.csv").write_text(with_column("a", "{} g".format))
+    with pytest.raises(DataError, match=r"new\.csv, line 2: column 'a' has '0 g'"):
+        load(with_column("a", "{} kg".format), test="new.csv")
+
+
+@pytest.mark.parametrize(
+    ("name", "values", "classes"),
+    [("y", ["01", "02", "10"], True), ("y", [0, 1, 2], True), ("price", [100, 250, 900], False)],
+)
+def test_few_labels(name, values, classes):
+    rows = 8 if classes else 60
+    data = load(
+        with_column("y", lambda i: values[i % 3], rows).replace("y,x,price", f"{name},x,z"),
+        label=name,
+    )
+    assert data.labels.tolist() == values if classes else data.regression
+
+
+def test_long_codes_that_are_stored_as_floats_keep_their_category():
+    codes = [123456789012345, 30000000000]
+    columns = {"shop_id": np.array(codes, float), "x": [0, 7], "price": [0.5, 1.5]}
+    parquet.write_table(pa.table(columns), "new.parquet")
+    data = load(with_column("shop_id", lambda i: codes[i % 2]), test="new.parquet")
+    np.testing.assert_array_equal(data.test.x[:], data.train.x[:2])

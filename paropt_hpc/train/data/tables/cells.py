@@ -19,7 +19,9 @@ __all__ = [
     "Cells",
     "as_floats",
     "as_text",
+    "as_words",
     "category_key",
+    "common_unit",
     "date_orders",
     "decimal_mark",
     "first_match",
@@ -61,7 +63,7 @@ ISO = "iso"
 _CURRENCY = r"(US|R|A|C)?\p{Sc}|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|PLN|kr\.?|zł"
 _TRUTH = dict.fromkeys(("wahr", "vrai", "verdadero"), "true")
 _TRUTH |= dict.fromkeys(("falsch", "faux", "falso"), "false")  # codespell:ignore
-_DATE = r"^(\d{4}-\d\d$|\d{1,4}[-./ ]+(\d\d?|\pL{3,9})[-./ ]+\d|\pL{3,9} \d\d?,? \d{4})"
+_DATE = r"^(\d{4}-\d\d$|\d{8}T\d|\d{1,4}[-./ ]+(\d\d?|\pL{3,9})[-./ ]+\d|\pL{3,9} \d\d?,? \d{4})"
 _YEARS = ("%y", "%Y")  # %Y would take 24 for the year 24
 _TIMES = ("", "-%H:%M:%S", "-%H:%M", "-%I:%M:%S-%p", "-%I:%M-%p")
 
@@ -74,6 +76,18 @@ def is_text(cells: Cells) -> bool:
 def as_text(cells: Cells) -> Cells:
     """Return cells as text without surrounding space; empty ones as ``""``."""
     return pc.utf8_trim_whitespace(cells.cast(pa.string()).fill_null(""))
+
+
+def as_words(cells: Cells) -> list[str]:
+    """Return cells as text; a long code that is stored as a float gets digits, not an exponent."""
+    words = [word or "" for word in cells.cast(pa.string()).to_pylist()]
+    if not pa.types.is_floating(cells.type):
+        return words
+    return [f"{float(w):.0f}" if "e+" in w and _is_whole(float(w)) else w for w in words]
+
+
+def _is_whole(value: float) -> bool:
+    return value.is_integer() and abs(value) < 2**63
 
 
 def as_floats(cells: Cells) -> NDArray[Any]:
@@ -135,6 +149,14 @@ def parse_numbers(text: Cells, mark: str) -> NDArray[np.float64]:
     return np.where(percent, values / 100, values)[np.asarray(coded.indices)]
 
 
+def common_unit(text: Cells) -> str:
+    """Return the word that follows the number in all cells, as in ``72 m²``; else ``""``."""
+    if not matches(text, r"^[-+]?\d[\d.,\pZ]*([\pL°][\pL°²³/. ]*[23]?)?$").all():
+        return ""
+    units = {*pc.replace_substring_regex(text, r"^[-+\d.,\pZ]+", "").unique().to_pylist()} - {""}
+    return units.pop() if len(units) == 1 else ""
+
+
 def decimal_mark(text: Cells) -> str | None:
     """Return the decimal mark with which more cells are numbers; None if both do as well."""
     marked = text.filter(matches(text, "[.,]"))
@@ -151,6 +173,8 @@ def parse_dates(text: Cells, order: str) -> NDArray[np.float64]:
         text[:16].cast(pa.timestamp("s"))
         return as_floats(text.cast(pa.timestamp("s")).cast(pa.int64())) / 86400
     days, rest = np.full(len(text), np.nan), np.flatnonzero(matches(text, _DATE))
+    compact = r"^(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)"
+    text = pc.replace_substring_regex(text, compact, r"\1-\2-\3T\4:\5:\6")
     text = pc.replace_substring_regex(text, r"(:\d\d)([.,]\d+)? ?(Z|UTC|[-+][\d:]+)?$", r"\1")
     text = pc.replace_substring_regex(text, r"(\d)T|[-./, ]+", r"\1-")
     dates = [f"{start}-{year}" for start in (order, "%d-%b", "%b-%d") for year in _YEARS]

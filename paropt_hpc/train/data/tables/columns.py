@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
@@ -18,6 +18,8 @@ from paropt_hpc.train.data.tables.cells import (
     Cells,
     as_floats,
     as_text,
+    as_words,
+    common_unit,
     date_orders,
     decimal_mark,
     first_match,
@@ -58,6 +60,7 @@ class ColumnReader:
     stated: bool = False  # whether the user has set the kind
     trained: bool = False  # whether a training has set it
     origin: float = 0.0  # is subtracted, to keep the digits of large and close numbers in float32
+    unit: str = ""  # may follow each number
     missing: Sequence[str] = ()
     codes: dict[str, int] = field(default_factory=dict)  # of categories, by first appearance
     unread: list[str] = field(default_factory=list)  # the first cells that are not of the kind
@@ -66,7 +69,16 @@ class ColumnReader:
 
     def text(self, cells: Cells) -> Cells:
         """Return cells as text, with null for those that mean nothing."""
-        return without(as_text(cells), self._nothing())
+        text = without(as_text(cells), self._nothing())
+        if self.unit and self.kind == "number":
+            return pc.replace_substring_regex(text, rf"(\d)\pZ*\Q{self.unit}\E$", r"\1")
+        return text
+
+    def use_unit(self, unit: str, cells: Cells) -> None:
+        """Read numbers without a unit, which has hidden their decimal mark so far."""
+        self.unit = unit
+        if unit and self.kind == "number":
+            self.form = decimal_mark(self.text(cells)) or self.form
 
     def _nothing(self) -> set[str]:
         words = NO_NUMBER if self.kind != "category" else [""] if self.stated else NO_TEXT
@@ -77,7 +89,9 @@ class ColumnReader:
         if not is_text(cells) or not len(text := self.text(cells).drop_null()):
             return
         numbers = np.isfinite(parse_numbers(text, self.form or "."))
-        if numbers.mean() < 0.5 or matches(text, r"^0\d{2,}$").any():  # 007 is a code
+        if numbers.mean() < 0.5 and len(text.unique()) > 5 and (unit := common_unit(text)):
+            self.use_unit(unit, cells)
+        elif numbers.mean() < 0.5 or matches(text, r"^0\d{2,}$").any():  # 007 is a code
             orders = date_orders(text)
             self.kind = "date" if orders else "category"
             self.form = orders[0] if len(orders) == 1 else None
@@ -93,8 +107,7 @@ class ColumnReader:
         if self.kind == "category":
             coded = cells.dictionary_encode(null_encoding="encode")
             # For the few words of most columns, Python is faster than further calls of pyarrow.
-            words, nothing = coded.dictionary.cast(pa.string()).to_pylist(), self._nothing()
-            words = [(word or "").strip() for word in words]
+            words, nothing = [*map(str.strip, as_words(coded.dictionary))], self._nothing()
             words = [None if word.lower() in nothing else word for word in words]
             return Converted(np.asarray(coded.indices), words)
         if self.kind == "number" and not is_text(cells):

@@ -27,6 +27,7 @@ class Column:
     factor: float = 1.0
     gaps: bool = False  # whether a feature marks its empty cells
     categories: Sequence[str] = ()
+    unit: str = ""  # may follow each number
 
 
 class Features:

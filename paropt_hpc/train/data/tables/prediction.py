@@ -64,6 +64,7 @@ class NewTable:
         reader = self._all[self.table.index(column.name, "that the model was trained with")]
         reader.kind, reader.stated, reader.origin = column.kind, column.stated, column.origin
         reader.trained = True
+        reader.use_unit(column.unit, self._sample[reader.index])
         if column.kind == "date":
             orders = date_orders(reader.text(self._sample[reader.index]))
             own = reader.date_order(self.table) if len(orders) > 1 else next(iter(orders), None)

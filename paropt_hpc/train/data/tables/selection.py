@@ -14,7 +14,14 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.scaling import Moments
 from paropt_hpc.train.data.tables.categories import count_categories
-from paropt_hpc.train.data.tables.cells import Cells, as_floats, is_text, matches, parse_numbers
+from paropt_hpc.train.data.tables.cells import (
+    Cells,
+    as_floats,
+    common_unit,
+    is_text,
+    matches,
+    parse_numbers,
+)
 from paropt_hpc.train.data.tables.columns import ColumnReader, make_readers
 from paropt_hpc.train.data.tables.features import Column
 from paropt_hpc.train.data.tables.pieces import in_threads, sample
@@ -30,7 +37,10 @@ _SERIAL = re.compile(
     r"(?i)^(column 1|unnamed: 0.*|__index_level_\d+__|#|index|idx|row.?(names|number)?|key)$"
     r"|(^|[\W_])(no|nr)\.?$"
 )
-_AXIS = re.compile(r"(?i)([a-z]\d*$|time|day|week|month|year|hour|min|sec|step|age|cycle)")
+_AXIS = re.compile(
+    r"(?i)([a-z]\d*$|time|day|week|month|year|hour|min|sec|step|age|cycle"
+    r"|level|dose|size|temp|depth|jahr|monat|woche|alter)"
+)
 
 
 class Selection:
@@ -56,6 +66,7 @@ class Selection:
             elif reader.index in stated:
                 reader.stated = True
                 reader.kind = "number" if stated[reader.index] == "numeric" else "category"
+                reader.use_unit(common_unit(reader.text(some).drop_null()), some)
             else:
                 self._guess(reader, some)
         self.readers = [r for r in readers if r is not self.label and r.name not in self.left_out]
@@ -78,7 +89,10 @@ class Selection:
     def _guess(self, reader: ColumnReader, cells: Cells) -> None:
         reader.guess(cells)
         if reader is self.label:
-            reader.kind = "number" if reader.kind == "number" else "category"
+            # Classes such as 01 or "6 months" are predicted as the user writes them.
+            spelled = reader.unit or matches(reader.text(cells), r"^0\d$").any()
+            if reader.kind != "number" or (spelled and len(cells.unique()) <= _FEW):
+                reader.kind = "category"
             return
         named_code = reader.kind == "number" and _CODE.search(reader.name)
         if named_code and not matches(reader.text(cells), r"[.,]\d*[1-9]$").any():
@@ -122,8 +136,9 @@ class Selection:
         figures = zip(self.readers, moments.known, moments.mean, moments.deviation, strict=True)
         for place, (reader, known, mean, deviation) in enumerate(figures):
             form = reader.form if reader.kind == "date" else None
+            gaps = bool(known < len(rows))
             column = Column(
-                reader.name, reader.kind, form, reader.stated, gaps=bool(known < len(rows))
+                reader.name, reader.kind, form, reader.stated, gaps=gaps, unit=reader.unit
             )
             if not deviation and not (known and column.gaps):
                 if known or self._table.header[reader.index]:

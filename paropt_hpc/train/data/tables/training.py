@@ -30,6 +30,7 @@ __all__ = ["load_table"]
 _log = logging.getLogger(__name__)
 _USUAL_LABELS = ("label", "target", "class")
 _CLASSES = re.compile(r"(?i)label|class|category|species|(\b|_)(type|id|code)$")
+_QUANTITY = re.compile(r"(?i)(price|preis|cost|amount|salary|revenue|sales|weight|(\b|_)age)$")
 _FEW_CLASSES = 20
 
 
@@ -101,7 +102,9 @@ def _classes(config: DataConfig, label: ColumnReader, y: NDArray[Any]) -> NDArra
         return names
     whole = not (names % 1).any() and np.abs(names).max() < 2**53
     few = names.size <= _FEW_CLASSES or _CLASSES.search(label.name)
-    likely = whole and few and 3 * names.size <= len(y) and not label.stated
+    recurring = (2 if names[-1] <= names.size else 3) * names.size <= len(y)
+    quantity = label.stated or (names.size > 2 and _QUANTITY.search(label.name))
+    likely = whole and few and recurring and not quantity
     if config.task == "classification" or (likely and not config.task):
         return names.astype(np.int64) if whole else names
     return None
@@ -145,7 +148,7 @@ def _test_table(
     store: Store,
 ) -> Batch:
     new = NewTable(str(config.test), schema, config)
-    label = new.reader(Column(label.name, label.kind, stated=label.stated))
+    label = new.reader(Column(label.name, label.kind, stated=label.stated, unit=label.unit))
     found = scan(new.table, new.readers, label, dtype, store)
     if label.unread:
         raise label.fault(new.table, "correct or empty it")
