@@ -48,7 +48,7 @@ def experiment_command(
     if cell is not None:
         warn("--cell", "--run")
         run = cell
-    sweep = experiments.load_sweep(sweep_file)
+    sweep = experiments.load_sweep(sweep_file, folder)
     folder = folder or Path("runs") / sweep_file.stem
     if run is not None:
         with world() as comm:

@@ -17,7 +17,7 @@ from paropt_hpc.metaheuristics.minimise import minimise, sample
 from paropt_hpc.runs import Section, check_agreement, load
 from paropt_hpc.settings import Positive, validate
 from paropt_hpc.train import Config, Trainer, load_config
-from paropt_hpc.train.config import identity
+from paropt_hpc.train.config import identity, load_accepted
 from paropt_hpc.train.data import load_together
 from paropt_hpc.train.defaults import with_fixed_defaults
 
@@ -115,7 +115,7 @@ def optimise(
     with comm.raise_on_all_ranks():
         base = Path(config.objective.train)
         training = _trial_config(base, {}, fitted)
-        _check_space(build_space(config.space), base)
+        _check_space(build_space(config.space), base, fitted)
     _check_same_training(comm, training)
 
     def objective(trial: Trial) -> float:
@@ -143,7 +143,7 @@ def _check_same_training(comm: Communicator, config: Config) -> None:
     check_agreement(comm, {"data": data.facts()})
 
 
-def _check_space(space: Space, base: Path) -> None:
+def _check_space(space: Space, base: Path, fitted: bool = False) -> None:
     """Raise unless all variables are settings of a training, and accept values of the space."""
     for name in space.variables:
         section, _, key = name.partition(".")
@@ -152,7 +152,7 @@ def _check_space(space: Space, base: Path) -> None:
     faults = []
     for number in range(20):  # some combinations may be invalid, but not all
         try:
-            _trial_config(base, space.decode(Random(space).suggest(number)))
+            _trial_config(base, space.decode(Random(space).suggest(number)), fitted)
             return
         except ConfigError as error:
             faults.append(error)
@@ -164,8 +164,10 @@ def _trial_config(path: Path, params: dict[str, Any], fitted: bool = False) -> C
     # Names last: they remove settings without effect, for example Adam removes the momentum.
     ordered = sorted(params.items(), key=lambda item: isinstance(item[1], str))
     assignments = [f"{name}={_toml(value)}" for name, value in ordered]
-    config = load_config(path, assignments)
-    config = config if fitted else with_fixed_defaults(config)
+    if fitted:
+        config = load_config(path, assignments)
+    else:
+        config = with_fixed_defaults(load_accepted(path, assignments))
     return config.model_copy(
         update={"run": config.run.model_copy(update={"dir": None, "resume": False})}
     )

@@ -8,8 +8,9 @@ from pathlib import Path
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError, StoppedError
-from paropt_hpc.experiments.sweep import Run, Sweep, config_of
+from paropt_hpc.experiments.sweep import Run, Sweep, config_of, has_fixed_defaults
 from paropt_hpc.runs import read_summary
+from paropt_hpc.settings import to_toml
 from paropt_hpc.train.config import changed_setting, identity, stored_config, with_defaults_of_then
 from paropt_hpc.train.defaults import as_started
 from paropt_hpc.train.evaluation import check_metric
@@ -108,20 +109,29 @@ def run_cells(
     for run in sweep.runs():
         state = outcome(folder, run)
         if state == "missing" or (state == "failed" and retry):
-            _run(run, path.parent / sweep.base, folder)
+            _run(sweep, path, run, folder)
         show(run, outcome(folder, run))
         if outcome(folder, run) == "done":  # the task is known now, not after all runs
             regression = read_summary(folder / run.name).get("test_rmse") is not None
             check_metric("target.metric", sweep.target.metric, regression)
 
 
-def _run(run: Run, base: Path, folder: Path) -> None:
+def _arguments(sweep: Sweep, path: Path, run: Run, folder: Path) -> list[str]:
+    """Return the settings of a run as arguments of ``paropt train``."""
+    if has_fixed_defaults(folder):  # a file with all keys leaves none to today's defaults
+        file = folder / run.name / "given.toml"
+        config = with_defaults_of_then(config_of(sweep, path, run, folder))
+        file.write_text(to_toml(config), encoding="utf-8")
+        return [str(file)]
+    return [str(path.parent / sweep.base), *(f"--set={one}" for one in run.assignments(folder))]
+
+
+def _run(sweep: Sweep, path: Path, run: Run, folder: Path) -> None:
     place = folder / run.name
     place.mkdir(parents=True, exist_ok=True)
     (place / FAILURE).unlink(missing_ok=True)
-    command = [sys.executable, "-m", "paropt_hpc", "train", str(base), "--resume"]
-    for assignment in run.assignments(folder):
-        command += ["--set", assignment]
+    command = [sys.executable, "-m", "paropt_hpc", "train", "--resume"]
+    command += _arguments(sweep, path, run, folder)
     if run.ranks > 1:
         command = [*mpiexec(), "-n", str(run.ranks), *command]
     with (place / "log.txt").open("w", encoding="utf-8") as log:

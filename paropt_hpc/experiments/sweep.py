@@ -1,5 +1,6 @@
 """The sweep of an experiment: every combination of its axes, several times each."""
 
+import functools
 import itertools
 import math
 import re
@@ -12,7 +13,8 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from paropt_hpc.settings import Section, load, toml_value
-from paropt_hpc.train.config import Config, load_config
+from paropt_hpc.train.config import Config, load_accepted, load_config, predates_defaults
+from paropt_hpc.train.defaults import with_fixed_defaults
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 
 __all__ = ["RANKS", "Run", "Sweep", "Target", "config_of", "load_sweep"]
@@ -134,8 +136,10 @@ class Run:
         return [f"{key}={toml_value(values[key])}" for key in keys]
 
 
-def load_sweep(path: Path) -> Sweep:
+def load_sweep(path: Path, folder: Path | None = None) -> Sweep:
     """Read the sweep of an experiment and check the configuration of each of its runs.
+
+    `folder` has the runs that were made so far; by default it is ``runs/NAME``.
 
     Raises
     ------
@@ -144,13 +148,26 @@ def load_sweep(path: Path) -> Sweep:
     """
     sweep = load(Sweep, path)
     for run in sweep.runs()[:: sweep.repeats]:
-        config_of(sweep, path, run, Path())
+        config_of(sweep, path, run, folder or Path("runs", path.stem))
     return sweep
 
 
 def config_of(sweep: Sweep, path: Path, run: Run, folder: Path) -> Config:
     """Return the configuration of one run."""
-    return load_config(path.parent / sweep.base, run.assignments(folder))
+    base, assignments = path.parent / sweep.base, run.assignments(folder)
+    if has_fixed_defaults(folder):
+        return with_fixed_defaults(load_accepted(base, assignments))
+    return load_config(base, assignments)
+
+
+def has_fixed_defaults(folder: Path) -> bool:
+    """Return whether an earlier release began the experiment, whose runs must stay comparable."""
+    return folder.is_dir() and _has_earlier_run(folder.resolve(), folder.stat().st_mtime_ns)
+
+
+@functools.lru_cache(maxsize=1)  # each run asks, and there may be thousands
+def _has_earlier_run(folder: Path, _modified: int) -> bool:
+    return any(map(predates_defaults, folder.glob("*seed-*")))
 
 
 def _settings(axes: Mapping[str, Any], combination: tuple[Any, ...]) -> Iterator[tuple[str, Any]]:

@@ -33,6 +33,8 @@ from paropt_hpc.train.strategies import StrategyConfig
 
 __all__ = ["Config", "DataConfig", "check_identity", "identity", "load_config"]
 
+DEFAULTS_FILE = "defaults.json"  # in the run folder: the values that were chosen for the run
+
 
 class RunConfig(Section):
     """Where results go, and the seed of all random numbers."""
@@ -185,10 +187,29 @@ def load_config(path: Path, assignments: Iterable[str] = ()) -> Config:
     ConfigError
         Naming the key, what was expected, and what was found.
     """
-    given = {"data": {"train": str(path)}} if is_data_file(path) else read_toml(path)
-    values = assigned(Config, given, assignments, str(path))
+    values = _read(path, assignments)
     _keep_written_tables(values, Path("runs", path.stem))
     return validate(Config, values, str(path))
+
+
+def load_accepted(path: Path, assignments: Iterable[str]) -> Config:
+    """Read settings to resume with, which an earlier release took despite keys without effect."""
+    values = _read(path, [*assignments, "run.resume=true"])
+    _complete(values, "data", DataConfig)
+    _complete(values, "model", ModelConfig)
+    return validate(Config, values, str(path))
+
+
+def _read(path: Path, assignments: Iterable[str]) -> dict[str, Any]:
+    given = {"data": {"train": str(path)}} if is_data_file(path) else read_toml(path)
+    return assigned(Config, given, assignments, str(path))
+
+
+def _complete(values: dict[str, Any], name: str, table: type[Section]) -> None:
+    """Give a table all keys that releases wrote."""
+    if isinstance(given := values.get(name), dict):
+        defaults = {key: table.model_fields[key].default for key in table.written_keys}
+        values[name] = defaults | table.completed(given)
 
 
 def _keep_written_tables(values: dict[str, Any], default_folder: Path) -> None:
@@ -199,10 +220,13 @@ def _keep_written_tables(values: dict[str, Any], default_folder: Path) -> None:
     file = Path(str(RunConfig.completed(run).get("dir", default_folder)), "config.toml")
     stored = read_toml(file) if file.is_file() else {}
     for name, table in (("data", DataConfig), ("model", ModelConfig)):
-        given, then = values.get(name), stored.get(name, {})
-        if isinstance(given, dict) and table.written_keys <= then.keys():
-            defaults = {key: table.model_fields[key].default for key in table.written_keys}
-            values[name] = defaults | table.completed(given)
+        if table.written_keys <= stored.get(name, {}).keys():
+            _complete(values, name, table)
+
+
+def predates_defaults(folder: Path) -> bool:
+    """Return whether a run was begun by a release whose defaults did not follow the data."""
+    return (folder / "config.toml").is_file() and not (folder / DEFAULTS_FILE).exists()
 
 
 def stored_config(folder: Path) -> Config:

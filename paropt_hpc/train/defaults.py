@@ -15,8 +15,9 @@ import numpy as np
 from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
+from paropt_hpc.runs.formats import Format
 from paropt_hpc.settings import toml_value
-from paropt_hpc.train.config import Config
+from paropt_hpc.train.config import DEFAULTS_FILE, Config, predates_defaults
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
@@ -25,7 +26,7 @@ __all__ = ["Defaults", "as_started", "with_fixed_defaults"]
 
 _log = logging.getLogger(__name__)
 
-_FILE = "defaults.json"  # in the run folder: the values that the rules have chosen
+_FORMAT = Format(DEFAULTS_FILE)
 _MIN_STEPS, _MAX_EPOCHS = 200, 100  # for small tables
 _MAX_WEIGHTS, _MIN_WIDTH = 2**23, 8  # of the first layer, for wide ones
 _PROBED = 2048  # samples whose norms are measured
@@ -44,6 +45,7 @@ class Defaults:
     def __init__(self, config: Config) -> None:
         folder = config.run.dir if config.run.resume else None
         self._begun = folder is not None and any(Path(folder).glob("checkpoints/step-*"))
+        self._earlier = folder is not None and predates_defaults(Path(folder))
         self._given = config
         self.config = as_started(config) if self._begun else config
         self.chosen: dict[str, Any] = {}
@@ -122,19 +124,21 @@ class Defaults:
 
     def save(self, folder: Path) -> None:
         """Record the chosen values of a new run in its folder."""
-        if self.chosen or (not self._begun and (folder / _FILE).exists()):
-            write_atomically(folder / _FILE, json.dumps(self.chosen, indent=2) + "\n")
+        if self.chosen or not (self._begun or self._earlier):
+            text = json.dumps(_FORMAT.stamped(self.chosen), indent=2)
+            write_atomically(folder / DEFAULTS_FILE, text + "\n")
 
 
 def as_started(config: Config) -> Config:
     """Return the settings with the defaults that were chosen for the run in their folder; local."""
-    if config.run.dir is None or not (path := Path(config.run.dir, _FILE)).exists():
+    if config.run.dir is None or not (path := Path(config.run.dir, DEFAULTS_FILE)).exists():
         return config
+    _FORMAT.refuse_later(path)
     try:
-        for name, value in json.loads(path.read_bytes()).items():
+        for name, value in _FORMAT.read(json.loads(path.read_bytes()), path).items():
             if not _is_set(config, name):
                 config = _with(config, name, value)
-    except (OSError, ValueError, AttributeError) as error:
+    except (OSError, ValueError, TypeError, AttributeError) as error:
         raise ConfigError(
             f"{path} is damaged: {error}; remove it, and resume with the settings in "
             f"{path.with_name('config.toml')}"
@@ -146,7 +150,10 @@ def with_fixed_defaults(config: Config) -> Config:
     """Return the settings as releases without these rules understood them."""
     if config.data.scale == "auto":
         config = _with(config, "data.scale", "max")
-    tables = {name: getattr(config, name) for name in ("model", "train", "strategy", "compress")}
+    for key in ("group", "gamma"):  # its other keys are left to `with_defaults_of_then`
+        if key in dict(config.strategy):
+            config = _with(config, f"strategy.{key}", config.strategy.get(key))
+    tables = {name: getattr(config, name) for name in ("model", "train", "compress")}
     all_set = {name: table.model_copy(update=dict(table)) for name, table in tables.items()}
     return config.model_copy(update=all_set)
 
