@@ -28,7 +28,8 @@ unexport PYTHONDONTWRITEBYTECODE
 
 MAKEFLAGS += --no-print-directory
 
-INSTALL := $(BIN)/python -m pip --quiet install $(LOWEST:%=-c $(VENV)/%.txt)
+# --no-compile: Python compiles the few modules that are imported, pip would compile all.
+INSTALL := $(BIN)/python -m pip --quiet install --no-compile $(LOWEST:%=-c $(VENV)/%.txt)
 ifeq ($(MPI),system)
   MPIEXEC_PATH := mpiexec
   MPICXX       := mpicxx
@@ -79,8 +80,9 @@ test-lowest:  ## test with the lowest versions that pyproject.toml admits, PyTor
 	$$lowest -k test-mpi test-finetune NP="$(or $(NP),2)" || status=1; \
 	exit $$status
 
-# The parts. MARKS=slow or MARKS="not slow" selects among their tests.
-PYTEST = -m pytest -q --no-header --durations=10 --durations-min=1
+# The parts. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2 among the cases of
+# each test, and K by name.
+PYTEST = -m pytest -q --no-header --durations=10 --durations-min=1 $(SHARE:%=--share=%) $(if $(K),-k "$(K)")
 # Test processes: one per core, since most tests wait for the ranks that they start.
 WORKERS ?= auto
 # $(call in_workers,MARKER,MOST WORKERS)
@@ -137,7 +139,8 @@ test-tools: build $(VENV)/.finetune-tools $(OTHER_MPI)
 KERNELS := $(wildcard csrc/base/*.cpp csrc/kernels/*.cpp)
 
 FUZZ_SECONDS ?= 60
-SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1
+SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1 \
+            -U_FORTIFY_SOURCE
 
 test-slurm: build $(VENV)/.test-tools  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
 	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python -m pytest -q -rs tests/slurm
@@ -173,11 +176,13 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 	@touch $@
 
 sanitize: $(VENV)/.test-tools  ## run the kernel tests under AddressSanitizer and UBSan
-	@PAROPT_BUILD_ONLY=_native PAROPT_BUILD_FLAGS="$(SANITIZE)" $(BIN)/python setup.py -q build \
+	@PAROPT_BUILD_ONLY=_native PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
+	  $(BIN)/python setup.py -q build \
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
 	@LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
 	  ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib \
-	  $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 -k "not reference-" tests/unit/kernels
+	  $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
+	  -k "not reference- and not [reference]" tests/unit/kernels
 
 AARCH64  := aarch64-linux-gnu
 QEMU      = $(shell command -v qemu-aarch64-static || command -v qemu-aarch64)
@@ -263,11 +268,10 @@ $(VENV)/.build-tools: $(VENV)/.created pyproject.toml $(LOWEST:%=$(VENV)/%.txt)
 	@touch $@
 
 # The requirements of a first run; the targets for tests, docs and lint install their own.
-# --no-compile: Python compiles the few modules that are imported, pip would compile all.
 $(VENV)/.dependencies: $(VENV)/.build-tools
 	@$(call requirements,p["project"]["dependencies"] + extra["data"] + extra["plots"]) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
-	@$(INSTALL) --no-compile $(MPI4PY) -r $@.txt
+	@$(INSTALL) $(MPI4PY) -r $@.txt
 	@touch $@
 
 # Rewritten when a variable that setup.py reads has changed, so that the package is rebuilt.
@@ -286,7 +290,7 @@ $(VENV)/.wheel: $(VENV)/.settings $(SOURCES)
 	@touch $@
 
 $(VENV)/.installed: $(VENV)/.dependencies $(VENV)/.wheel
-	@$(INSTALL) --no-deps --force-reinstall $(VENV)/dist/*.whl
+	@$(INSTALL) --compile --no-deps --force-reinstall $(VENV)/dist/*.whl
 	@touch $@
 
 # The other MPI wheel, and _mpi built against it, in a separate folder; or links to OTHER_VENV, an

@@ -14,6 +14,7 @@ PAROPT_CUDA_ARCH : compute capabilities for ``_cuda`` (default ``75,80,90``), th
 PAROPT_BUILD_ONLY : the one module to build, e.g. ``_mpi`` (default: all)
 PAROPT_BUILD_JOBS : number of files to compile in parallel (default: one per core)
 PAROPT_BUILD_FLAGS : extra compiler and linker flags, e.g. ``-fsanitize=address``
+PAROPT_BUILD_BINDING_FLAGS : extra compiler flags for csrc/bindings; ``-O0`` shortens a test build
 """
 
 import hashlib
@@ -52,6 +53,7 @@ CXX = shlex.split(os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c
 CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidden", "-Icsrc"]
 EXTRA_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_FLAGS", ""))
 CXX_FLAGS += ["-Wall", "-Wextra", *EXTRA_FLAGS]
+BINDING_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_BINDING_FLAGS", ""))
 NVCC_FLAGS = ["-std=c++17", "-O3", "-fmad=false", "-t0", "-Xcompiler=-fPIC", "-Xptxas=-v", "-Icsrc"]
 PYTHON_HEADERS = [f"-isystem{pybind11.get_include()}", f"-isystem{sysconfig.get_path('include')}"]
 
@@ -217,6 +219,7 @@ class BuildExt(build_ext):
             headers = PYTHON_HEADERS
         command += ext.extra_compile_args
         bindings = pybind11.__version__ if source.startswith("csrc/bindings/") else ""
+        command += BINDING_FLAGS if bindings else []
         digest = hashlib.sha256(f"{command} {ext.toolchain} {bindings}".encode()).hexdigest()[:12]
         target = Path(self.build_temp, digest, f"{source}.o")
         if is_current(target):

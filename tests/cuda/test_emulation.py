@@ -23,7 +23,7 @@ def checked():
     done = subprocess.run(probe, input="int main() {}", capture_output=True, text=True, check=False)
     if done.returncode != 0:
         pytest.skip(f"{CXX} has no ThreadSanitizer here")
-    flags = [*FLAGS, *flags, "-g", "-DPAROPT_CUDA_BLOCK=64"]
+    flags = [*FLAGS, *flags, "-g1", "-DPAROPT_CUDA_BLOCK=64"]
     path = folder_for(flags, CHECK.read_bytes()) / "race_check"
     compile_all([*KERNELS, CHECK], flags, path)
 

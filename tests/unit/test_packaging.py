@@ -136,6 +136,9 @@ def test_only_another_mpi_or_other_flags_cause_a_rebuild(clone, tmp_path):
     assert call(clone, "name") == "b'first'"
     build(clone, **first, PAROPT_BUILD_FLAGS="-DEXTRA=7")
     assert call(clone, "extra", "c_int") == "7"
+    changed = compiled(build(clone, **first, PAROPT_BUILD_BINDING_FLAGS="-DEXTRA=8"))
+    assert call(clone, "extra", "c_int") == "8"
+    assert not changed & {"fold", "topk"}
 
 
 def test_a_changed_header_recompiles_the_sources_that_include_it(clone, tmp_path):
@@ -191,7 +194,8 @@ def sdist(tmp_path_factory):
     assert made.returncode == 0, made.stdout
     assert not (folder / "called").exists()
     with tarfile.open(next(folder.glob("clone/dist/*.tar.gz"))) as archive:
-        archive.extractall(folder, filter="data")
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # new in Python 3.11.4
+        archive.extractall(folder)
     return next(folder.glob("paropt_hpc-*"))
 
 

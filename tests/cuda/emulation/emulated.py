@@ -39,28 +39,30 @@ def folder_for(*what):
     return folder
 
 
-def compile_all(sources, flags, target):
-    """Compile and link the sources, two at a time, unless already done; concurrent calls wait."""
+def build_once(target, arguments):
+    """Run the compiler unless the target exists; concurrent calls wait."""
     with target.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not target.exists():
-            _compile_all(sources, flags, target)
+            made = target.with_suffix(".new")
+            subprocess.run([CXX, *arguments, "-o", made], check=True)
+            made.rename(target)
+    return target
 
 
-def _compile_all(sources, flags, target):
-    objects = [target.parent / f"{source.stem}.o" for source in sources]
+def compile_all(sources, flags, target):
+    """Compile the sources, two at a time, and link them."""
 
-    def compile_one(source, made):
-        language = ["-x", "c++"] if source.suffix == ".cu" else []
-        # The bindings compute nothing, and optimising pybind11 takes long.
-        level = ["-O0"] if source.parent.name == "bindings" else []
-        subprocess.run([CXX, *flags, *level, *language, "-c", source, "-o", made], check=True)
+    def compile_one(source):
+        own, folder = flags, target.parent
+        if source.parent.name == "bindings":
+            # They compute nothing and serve every block size, and optimising pybind11 takes long.
+            own = [*(flag for flag in flags if "PAROPT_CUDA_BLOCK" not in flag), "-O0"]
+            folder = folder_for(own)
+        return build_once(folder / f"{source.name}.o", [*own, "-x", "c++", "-c", source])
 
     with ThreadPoolExecutor(2) as pool:
-        list(pool.map(compile_one, sources, objects))
-    made = target.with_suffix(".new")
-    subprocess.run([CXX, *flags, *objects, "-o", made], check=True)
-    made.rename(target)
+        build_once(target, [*flags, *pool.map(compile_one, sources)])
 
 
 def emulated_module(block):
