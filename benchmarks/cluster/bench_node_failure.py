@@ -37,7 +37,12 @@ space.x = { low = -5.0, high = 5.0 }
 space.y = { low = -5.0, high = 5.0 }
 budget.evaluations = 144
 """
-ISLANDS = 'algorithm = { name = "de", population = 6 }\nislands.count = 3\nislands.interval = 2\n'
+ISLANDS = """
+algorithm = { name = "de", population = 6 }
+islands.count = 3
+islands.interval = 2
+islands.replacement = "nearest"
+"""
 TRAINING = "train = { epochs = 30, batch = 96 }\ncheckpoint.every_steps = 20\n"
 
 
@@ -121,9 +126,9 @@ class Job:
 
 
 def disturb(job: Job, kill: int) -> Result:
-    """Kill a random node at a random moment; every other time at the next checkpoint."""
+    """Kill each node in turn at a random moment; every other time at the next checkpoint."""
     rng = random.Random(kill)
-    node, share, saving = rng.choice(job.cluster.nodes), rng.uniform(0.1, 0.6), False
+    node, share, saving = job.cluster.nodes[(kill - 1) % 3], rng.uniform(0.1, 0.6), False
     waits = kill % 2 and job.kind != KINDS["sampler"]  # a sampler has only its table
 
     def is_time() -> bool:
@@ -133,7 +138,6 @@ def disturb(job: Job, kill: int) -> Result:
 
     job.until(lambda: job.progress() >= share)
     job.cluster.kill_node(node, when=is_time)
-    killed = time.time()
     job.await_new_work()
     resumed, log = time.time(), (job.cluster.folder / "log" / "slurmctld.log").read_text()
     down = datetime.fromisoformat(re.findall(r"\[(\S+)\].*Removing failed node", log)[0])
@@ -141,7 +145,7 @@ def disturb(job: Job, kill: int) -> Result:
     result |= job.result()
     if result["evaluations"]:
         calls = [line.split() for line in job.read("progress").splitlines()]
-        before = {point for ended, point in calls if float(ended) < killed}
+        before = {point for ended, point in calls if float(ended) <= down.timestamp()}
         later = [point for ended, point in calls if float(ended) > down.timestamp()]
         result["repeated"] = sum(point in before for point in later)
     return result

@@ -14,6 +14,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Columns, Record, latest, table_files
 from paropt_hpc.metaheuristics.spreadsheet import Dialect, parse_sheet
@@ -213,5 +214,6 @@ def has_values(folder: Path) -> bool:
 
 def remove_tables(folder: Path) -> None:
     """Remove the tables of an earlier search."""
+    LastResults(folder / "evaluations*.csv").remove()
     for path in table_files(folder):
         path.unlink(missing_ok=True)

@@ -9,11 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from paropt_hpc.errors import StoppedError
+from paropt_hpc.errors import DataError, StoppedError
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import read_evaluations
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints
 from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.train import Config, Trainer
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.slow]
@@ -27,7 +28,9 @@ TRAININGS = [
     {"strategy": {"name": "gossip", "tracking": True}},
     *({"strategy": {"name": name}} for name in ("allreduce", "gossip", "push-sum", "async-gossip")),
 ]
-DE, ISLANDS = {"algorithm": {"name": "de", "population": 6}}, {"count": 3, "interval": 1}
+DE = {"algorithm": {"name": "de", "population": 6}}
+# Other replacements fill so small a population with copies, which are not evaluated.
+ISLANDS = {"count": 3, "interval": 1, "size": 1, "replacement": "nearest"}
 SEARCHES = [
     DE,
     DE | {"run": {"evaluator": "manager"}},
@@ -95,6 +98,39 @@ def test_a_search_repeats_no_evaluation(comm, world, folder, monkeypatch, settin
     config = SearchConfig.model_validate(settings)
     stop_twice(comm, run)
     stop_at.clear()
-    minimise(config, comm)
+    assert minimise(config, comm)["evaluations"] == 144
     everything = [*itertools.chain(*world.allgather(calls))]
-    assert 130 < len(everything) == len(read_evaluations(folder)[1]) <= 144
+    assert len(everything) == len(read_evaluations(folder)[1]) <= 144
+
+
+@pytest.mark.parametrize("again", ["resume", "overwrite"])
+def test_results_that_rank_0_has_missed_are_kept(comm, world, folder, monkeypatch, again):
+    calls, add = [], TrialTable.add
+
+    def cost(point):
+        time.sleep(0.02)
+        calls.append(point["x"])
+        return point["x"]
+
+    def add_three(table, record):
+        if len(table.records) == 3:
+            raise DataError("rank 0 is lost")
+        add(table, record)
+
+    monkeypatch.setitem(sys.modules, "resized", SimpleNamespace(cost=cost))
+    config = SearchConfig(
+        objective={"function": "resized:cost"},
+        space={"x": {"low": 0.0, "high": 1.0}},
+        algorithm={"name": "random"},
+        budget={"evaluations": 10},
+        run={"dir": str(folder), again: True},
+    )
+    monkeypatch.setattr(TrialTable, "add", add_three)
+    with pytest.raises(DataError, match="is lost"):
+        minimise(config, comm)
+    monkeypatch.setattr(TrialTable, "add", add)
+    if again == "overwrite":
+        calls.clear()
+    minimise(config, comm)
+    assert world.allreduce(len(calls)) == len(read_evaluations(folder)[1]) == 10
+    assert not [*folder.glob(".*.json")]

@@ -12,7 +12,7 @@ from cluster import Cluster, why_not
 
 @pytest.fixture(scope="session")
 def slurm():
-    """A running cluster of two nodes; skips if none can start."""
+    """A running cluster of three nodes; skips if none can start."""
     reason = why_not()
     if reason:
         pytest.skip(reason)

@@ -75,10 +75,11 @@ print(1.0)
 """
 PROGRAMS = """
 [objective]
-command = "python simulate.py {n} LOG"
+command = "python simulate.py {n} LOG {x}"
 ranks = "n"
 [space]
 n = { kind = "integer", low = 1, high = 3 }
+x = { low = 0.0, high = 1.0 }
 [algorithm]
 name = "random"
 [budget]

@@ -10,6 +10,7 @@ import logging
 import math
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -26,6 +27,7 @@ from paropt_hpc.errors import (
     on_every_rank,
 )
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.last_results import LastResults
 from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
 from paropt_hpc.metaheuristics.record import Columns, Record
@@ -172,16 +174,19 @@ def _spread(
     group = comm.split(color)
     channel = Inbox(comm)
     leaders = [1 + g * ranks_per_trial for g in range(groups)]
-
+    table = comm.gather_texts(str(manager.table.path or "") if manager else "")[0]
+    last = LastResults(Path(table)) if table else None
     patience = Patience(comm)
 
     def work() -> None:
         if manager is not None:
             manager.serve(channel, leaders, patience, _heartbeat(comm))
         else:
-            Worker(group, channel, objective, sampler, request).serve()
+            Worker(group, channel, objective, sampler, request, last).serve()
 
     patience.raise_on_all_ranks(work)
+    if last and manager:
+        last.remove()
     channel.flush()
     group.free()
 
@@ -229,6 +234,8 @@ class Manager:
         self._running: dict[int, tuple[int, Rows]] = {}  # number and row by leader
         self._heard: dict[int, float] = {}  # time of each leader's last message
         self._ends = False  # after an error: results of running trials are ignored
+        if table.path is not None:
+            self._recover(LastResults(table.path))
         done = {record.number for record in table.records}
         left = (number for number in itertools.count(first, step) if number not in done)
         self._suggestions = Suggestions(sampler, problem, left, budget.evaluations)
@@ -368,11 +375,7 @@ class Manager:
         failed = message["status"] not in (Status.OK, Status.PRUNED)
         if failed and self._stop_signal():
             return  # perhaps it was stopped as well; the next search repeats it
-        space, values = self.sampler.space, message["values"]
-        if self.sampler.constrained and values:
-            values[-1] = max(0.0, values[-1])  # a constraint that holds by far is no better
-        # The row as a resumed run reads it from the table.
-        record = Record(number, space.encode(space.decode(row)), **message)
+        record = self._as_record(number, row, message)
         self.table.add(record)
         if len(self.table.records) == 1 and self.table.path is not None:
             _log.info("first evaluation saved in %s; %s", self.table.path, how_to_resume())
@@ -381,6 +384,21 @@ class Manager:
         self._tally.add(Results(np.zeros(1), status, {0: record.cause}, record.seconds))
         if self._observer is not None:
             self._observer(self.table.records, len(self._running))
+
+    def _as_record(self, number: int, row: Rows, message: dict[str, Any]) -> Record:
+        space, values = self.sampler.space, message["values"]
+        if self.sampler.constrained and values:
+            values[-1] = max(0.0, values[-1])  # a constraint that holds by far is no better
+        # The row as a resumed run reads it from the table.
+        return Record(number, space.encode(space.decode(row)), **message)
+
+    def _recover(self, last: LastResults) -> None:
+        """Add the results that have not reached rank 0 of a killed search."""
+        done = {record.number for record in self.table.records}
+        for number, row, message in last.read():
+            if number not in done:
+                self.table.add(self._as_record(number, np.array(row), message))
+        last.remove()
 
     def _check(self) -> None:
         if self._tally.exhausted:
@@ -403,8 +421,9 @@ class Worker:
         objective: TrialObjective,
         sampler: Sampler,
         request: StopRequest,
+        last: LastResults | None = None,
     ) -> None:
-        self._group, self._channel = group, channel
+        self._group, self._channel, self._last = group, channel, last
         self._objective, self._sampler, self._request = objective, sampler, request
         self._leads = group.rank == 0
         self._sent = time.monotonic()  # time of this group's last message
@@ -430,6 +449,8 @@ class Worker:
                         f"evaluation {task['number']}, whose rank 0 is rank {first} of the search: "
                         f"{error}"
                     ) from None
+                if self._last and self._leads:
+                    self._last.write(self._channel.rank, task, message)
                 self._send(message)
 
     def _ask(self, step: int, value: float) -> int:

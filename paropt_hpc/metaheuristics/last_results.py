@@ -1,0 +1,45 @@
+"""The last result of each worker, in a hidden file beside the table.
+
+Only rank 0 writes the table. When its node fails, the others work on until the scheduler notices;
+a resumed search finds here what they have finished meanwhile.
+"""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+__all__ = ["LastResults"]
+
+_LONG = 0.01  # seconds; a shorter evaluation is not worth a file
+
+
+class LastResults:
+    """The files that belong to one file of a table; local."""
+
+    def __init__(self, table: Path) -> None:
+        self._table = table
+
+    def write(self, rank: int, task: dict[str, Any], message: dict[str, Any]) -> None:
+        """Keep a success, if this rank can reach the folder."""
+        if message.get("values") and message["seconds"] > _LONG:
+            path = self._table.with_name(f".{self._table.name}-{rank}.json")
+            with suppress(OSError):
+                path.write_text(json.dumps([task["number"], task["row"], message]), "utf-8")
+
+    def read(self) -> list[tuple[int, list[float], dict[str, Any]]]:
+        """Return number, row and message of each result that was written whole."""
+        found = []
+        for path in self._files():
+            with suppress(OSError, ValueError, TypeError):
+                number, row, message = json.loads(path.read_bytes())
+                found.append((number, row, message))
+        return found
+
+    def remove(self) -> None:
+        """Remove all, once the table has them."""
+        for path in self._files():
+            path.unlink(missing_ok=True)
+
+    def _files(self) -> list[Path]:
+        return sorted(self._table.parent.glob(f".{self._table.name}-*.json"))
