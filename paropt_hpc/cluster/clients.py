@@ -5,8 +5,9 @@ import shutil
 import subprocess
 from collections.abc import Mapping
 
-__all__ = ["ask", "is_forgotten", "run"]
+__all__ = ["TIMED_OUT", "ask", "is_forgotten", "run"]
 
+TIMED_OUT = 124
 _PATIENCE = 60  # seconds
 
 
@@ -20,7 +21,7 @@ def run(*command: str, env: Mapping[str, str] | None = None) -> subprocess.Compl
         )
     except subprocess.TimeoutExpired:
         silent = f"no answer in {_PATIENCE} s; is the Slurm controller up?"
-        return subprocess.CompletedProcess(command, 124, "", silent)
+        return subprocess.CompletedProcess(command, TIMED_OUT, "", silent)
 
 
 def ask(*command: str, cluster: str = "") -> subprocess.CompletedProcess[str]:

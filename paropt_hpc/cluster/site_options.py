@@ -83,6 +83,7 @@ def environment(job: Job, environ: Mapping[str, str]) -> dict[str, str]:
     Those stay out that contradict the command line, or describe a job around this process.
     """
     given = {*_OWN, *job.site, *(["gpus-per-node"] if job.gpus_per_node else [])}
+    given |= {"open-mode", *(["no-requeue"] if job.max_nodes else [])}  # restarts rely on these
     if given & (memory := {"mem", "mem-per-cpu", "mem-per-gpu"}):
         given |= memory  # they exclude each other
     dropped = {f"SBATCH_{_VARIABLES.get(name, name.upper().replace('-', '_'))}" for name in given}

@@ -90,6 +90,8 @@ def check(job: Job, known: list[Partition]) -> None:
     if job.gpus_per_node < 0 or (job.template == "gpu" and job.gpus_per_node == 0):
         raise ConfigError(f"--gpus-per-node must be at least 1, got {job.gpus_per_node}")
     _check_lines(job)
+    if job.max_nodes and "no-requeue" in job.site:
+        raise ConfigError("a range of --nodes needs requeues; remove it, or --no-requeue")
     if job.array is not None and not job.array.elements:
         raise ConfigError(f"--array {job.array} names no elements; write 0-15{job.array}")
     if job.template == "tune" and job.array and job.array.elements[-1] >= len(job.array.elements):
@@ -265,6 +267,8 @@ def submit(job: Job, script: Path) -> str:
         )
     environ = site_options.environment(job, os.environ)
     done = clients.run("sbatch", "--parsable", str(script), env=environ)
+    if done.returncode == clients.TIMED_OUT:
+        raise ConfigError("sbatch does not answer; look for the job in squeue before you try again")
     if done.returncode != 0:
         raise ConfigError(f"sbatch refused {script}: {' '.join(done.stderr.split())}")
     # Wrappers of sites print notices first.

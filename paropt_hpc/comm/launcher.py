@@ -14,7 +14,13 @@ from pathlib import Path
 
 from paropt_hpc.comm import native
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
-from paropt_hpc.errors import ConfigError, MPIMismatchError, MPINotFoundError, on_every_rank
+from paropt_hpc.errors import (
+    ConfigError,
+    MPIMismatchError,
+    MPINotFoundError,
+    install_hint,
+    on_every_rank,
+)
 from paropt_hpc.launchers import LAUNCHERS, number
 
 __all__ = ["launched_rank", "launched_size", "local_device", "mpiexec", "srun_plugin", "world"]
@@ -54,7 +60,7 @@ def world() -> Communicator:
             reason = (str(error).splitlines() or [type(error).__name__])[0]
             missing = MPINotFoundError(
                 f"{variable} shows that at least {size} processes were started, but mpi4py has "
-                f"no MPI library ({reason}); install one (pip install mpich, or load your "
+                f"no MPI library ({reason}); install one ({install_hint('mpich')}, or load your "
                 f"cluster's MPI module), or unset {variable} to run each process alone"
             )
             raise on_every_rank(missing) from error
@@ -140,6 +146,7 @@ def mpiexec() -> list[str]:
     found = str(beside) if beside.exists() else shutil.which("mpiexec")
     if found is None:
         raise ConfigError(
-            "mpiexec is not on PATH: pip install mpich, load your MPI module, or set PAROPT_MPIEXEC"
+            f"mpiexec is not on PATH: {install_hint('mpich')}, load your MPI module, "
+            "or set PAROPT_MPIEXEC"
         )
     return [found]

@@ -125,3 +125,10 @@ def test_a_range_reserves_the_resources_of_each_node_and_can_be_cancelled(slurm,
     job.shows("rank 3 of 4 in start 0")
     slurm.run("scancel", job.number)
     assert slurm.wait(job.number, "CANCELLED", "PENDING")["JobState"] == "CANCELLED"
+
+
+def test_ranks_that_are_too_slow_to_save_are_requeued_in_time(slurm, folder):
+    job = Job(slurm, folder, "--time=1m", "--setup=sed -i 's/exit 75/:/' run.sh")
+    job.shows("rank 5 of 6 in start 0")
+    slurm.run("scancel", "--batch", "--signal=USR1", job.number)
+    assert slurm.wait(job.number, "PENDING", "TIMEOUT", seconds=120)["JobState"] == "PENDING"

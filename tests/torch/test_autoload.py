@@ -6,6 +6,7 @@ import pytest
 import torch.distributed as dist
 
 from paropt_hpc.errors import MPINotFoundError
+from paropt_hpc.launchers import LAUNCHERS
 from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
 from paropt_hpc.torch import autoload, ending, launcher, rendezvous
 
@@ -65,9 +66,9 @@ def test_which_scripts_name_the_backend(source, named):
     assert ending._names_backend(compile(source, "train.py", "exec")) == named
 
 
-@pytest.mark.parametrize("names", launcher._LAUNCHERS, ids=lambda names: names.rank)
+@pytest.mark.parametrize("names", LAUNCHERS, ids=lambda names: names.rank)
 def test_an_evaluation_is_no_rank(names):
     own = {"RANKING": "best", "SLURM_JOB_ID": "7"}
-    variables = {names.rank: "1", names.size: "2"}
+    variables = {names.rank: "1"} | ({names.size: "2"} if names.size else {})
     variables |= launcher.ranks(variables) | {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
     assert without_launcher(variables | own) == own

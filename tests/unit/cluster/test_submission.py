@@ -63,6 +63,7 @@ def test_without_slurm_there_are_no_partitions(monkeypatch, tmp_path):
         ({"seconds": 60}, "leaves no time for a checkpoint"),
         ({"ntasks_per_node": 65}, "65 cpus, but a node of partition cpu has 64"),
         ({"ntasks_per_node": 33, "cpus_per_task": 2}, "are 66 cpus"),
+        ({"max_nodes": 2, "site": {"no-requeue": ""}}, "needs requeues"),
         ({"nodes": 5}, "partition cpu has 4"),
         ({"seconds": 90000}, "above the limit of partition cpu, 1-00:00:00"),
         ({"gpus_per_node": 1}, "a node of partition cpu has 0"),
