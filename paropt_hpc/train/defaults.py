@@ -58,7 +58,7 @@ class Defaults:
         self._regression = data.regression
         if built_in and not data.sparse:
             usual = math.ceil(rows / type(train).model_fields["batch"].default)
-            enough = min(_MAX_EPOCHS, math.ceil(_MIN_STEPS / usual))
+            enough = min(_MAX_EPOCHS, math.ceil(_steps_needed(data) / usual))
             self._choose("train.epochs", max(train.epochs, enough))
         batch = max(train.batch, workers)
         while data.regression and batch < rows and 0 < rows % batch < batch / 2:
@@ -167,6 +167,12 @@ def _with(config: Config, name: str, value: Any) -> Config:
     section, key = name.split(".")
     table = getattr(config, section).model_copy(update={key: value})
     return config.model_copy(update={section: table})
+
+
+def _steps_needed(data: Dataset) -> int:
+    """At the low rate of a regression, one category among many learns slowly."""
+    columns = (data.schema or {}).get("columns", []) if data.regression else []
+    return max([_MIN_STEPS, *(8 * len(column["categories"]) for column in columns)])
 
 
 def _rate(config: Config, data: Dataset, workers: int) -> float:

@@ -12,7 +12,7 @@ import pytest
 
 from paropt_hpc.cli import main
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.train import load_model
+from paropt_hpc.train import load_model, read_summary
 from paropt_hpc.train.data import read_digits
 
 HOUSES = "id,area,town,price,kind\n" + "".join(
@@ -139,3 +139,10 @@ def test_a_workbook_gives_the_predictions_of_csv_also_in_a_notebook(paropt):
     with redirect_stdout(io.StringIO()) as out:
         paropt("predict runs/houses new.xlsx")
     assert out.getvalue() == paropt("predict runs/houses new.csv").out
+
+
+def test_prices_of_many_towns_are_learnt_from_a_small_table(paropt):
+    rows = "".join(f"t{i % 100},{i % 97},{i % 97 + i * 37 % 100}\n" for i in range(1500))
+    Path("towns.csv").write_text("town,area,price\n" + rows)
+    paropt("train towns.csv --label price")
+    assert read_summary(Path("runs/towns"))["test_r2"] > 0.97
