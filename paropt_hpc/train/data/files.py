@@ -31,7 +31,7 @@ _MAGIC = {
 _SUFFIXES = {".h5": "hdf5", ".hdf5": "hdf5", ".svm": "libsvm"}
 _SUFFIXES |= {f".{name}": name for name in ("csv", "tsv", "parquet", "npz", "npy", "libsvm")}
 # Comments and samples without features may precede the first pair.
-_LIBSVM = re.compile(rb"(?:#.*+\n|[-+.\deE]*+\s++)*+(?:qid|\d+):")
+_LIBSVM = re.compile(rb"(?>#.*+\n|[-+.\deE]*+\s++)*+(?:qid|\d+):")
 
 
 def require(module: str, package: str, purpose: str) -> Any:
@@ -101,7 +101,7 @@ def is_data_file(path: Path) -> bool:
         text = file.read(1 << 16).replace(b"\0", b"").lstrip(b"\xef\xbb\xbf\xff\xfe")
     if not text.strip():  # empty settings are valid, but a failed export must not pass for them
         return suffix not in ("", ".cfg", ".conf")
-    return not re.match(rb"(?:\s|#.*+)*+(?:$|\[|(?!sep=)[\w.\"' -]+=)", text)
+    return not re.match(rb"(?>\s|#.*+)*+(?:$|\[|(?!sep=)[\w.\"' -]+=)", text)
 
 
 def _archive_format(path: str | Path) -> str:

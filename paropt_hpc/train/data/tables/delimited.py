@@ -124,7 +124,7 @@ class Delimited(Table):
         if b'"' not in piece or not np.count_nonzero(np.frombuffer(piece, np.uint8) == 34) % 2:
             return None
         # Inside a cell, as in 5" nail, a quotation mark is a character like others.
-        closed = rf'(?:[^"]++|(?<=[^\n{self.separator}])"|"(?:[^"]++|"")*+")*+'
+        closed = rf'(?>[^"]++|(?<=[^\n{self.separator}])"|"(?>[^"]++|"")*+")*+'
         found = re.match(closed.encode(), piece)
         return found.end() if found and found.end() < len(piece) else None
 
