@@ -12,6 +12,7 @@ from paropt_hpc.cluster import sbatch, site_options, submission
 from paropt_hpc.cluster.durations import parse_duration
 from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.train.data.files import is_data_file
 
 __all__ = ["SubmitCommand", "submit_command"]
 
@@ -174,6 +175,11 @@ def _subject(config: Path | None, program: tuple[str, ...]) -> tuple[Path, sbatc
             f"{config} is not a configuration; to submit a program, write it after --: "
             f"paropt submit -- python {config}"
         )
+    if is_data_file(config):
+        raise ConfigError(
+            f"{config} is not a configuration; submit a TOML file with the line "
+            f"data.train = '{config}', and for a table data.label = 'COLUMN'"
+        )
     return config.resolve(), sbatch.purpose(config)
 
 
@@ -187,7 +193,7 @@ def _check_config(job: sbatch.Job) -> None:
 
 def _jobs_of_runs(job: sbatch.Job) -> list[sbatch.Job]:
     """Return the jobs for the runs of an experiment without a result."""
-    sweep = experiments.load_sweep(job.config)
+    sweep = experiments.load_sweep(job.config, job.folder)
     experiments.check_settings(sweep, job.config, job.folder)
     runs = {run.number: run for run in sweep.runs()}
     named = job.array.elements if job.array else ()

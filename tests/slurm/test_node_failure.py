@@ -102,14 +102,19 @@ def test_a_signal_requeues_but_an_error_is_not_retried(slurm, folder):
     assert job.log().count("rank 5 of") == 2
 
 
-def test_job_steps_on_a_lost_node_are_no_failed_evaluations(slurm, folder):
+@pytest.mark.parametrize(("node", "ranks"), [("n2", 1), ("n1", 3)])
+def test_job_steps_on_a_lost_node_are_no_failed_evaluations(node, ranks, slurm, folder):
     calls = folder / "calls"
-    (folder / "simulate.sh").write_text(f"sleep 1; echo $1 | tee -a {calls}")
-    (folder / "run.toml").write_text(PROGRAMS.replace("FOLDER", str(folder)))
+    (folder / "simulate.sh").write_text(
+        f"sleep {1 / ranks}; ((SLURM_PROCID)) || echo $1 | tee -a {calls}"
+    )
+    (folder / "run.toml").write_text(
+        PROGRAMS.replace("FOLDER", str(folder)).replace("cores = 1", f"ranks = {ranks}")
+    )
     job = Job(slurm, folder, "run.toml")
     _until(calls.exists, "an evaluation", 60, job.log)
-    slurm.kill_node("n2")
-    assert job.end() == ("COMPLETED", 0), job.log()
+    slurm.kill_node(node)
+    assert job.end() == ("COMPLETED", node == "n1"), job.log()
     summary = json.loads((folder / "runs/run/summary.json").read_text())
     assert (summary["evaluations"], summary["failures"]) == (60, {})
     assert len(calls.read_text().split()) <= 62  # two may have ended just as their node did

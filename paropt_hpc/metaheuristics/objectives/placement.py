@@ -142,6 +142,8 @@ class JobSteps(_Pool):
             count * self._node_megabytes or sys.maxsize,
         )
         self._node_check = environ.get("PAROPT_NODE_IS_LOST")  # shell code of the batch script
+        # Ranks by host, in a job that has shrunk: Slurm's count of its free cores is wrong then.
+        self._load = dict.fromkeys(environ.get("PAROPT_STEP_HOSTS", "").split(), 0)
         self._state = "squeue", "--noheader", "--format=%T", f"--jobs={environ['SLURM_JOB_ID']}"
 
     def _count(self, shares: Shares, cores: int, gpus: int, megabytes: int) -> int:
@@ -159,17 +161,18 @@ class JobSteps(_Pool):
     def place(self, shares: Shares) -> Iterator[Place]:
         """Wait for free resources, and return a job step."""
         # Otherwise the other ranks would wait for one that has failed.
-        words = ["srun", "--exact", "--kill-on-bad-exit"]
+        words = ["srun", "--overlap" if self._load else "--exact", "--kill-on-bad-exit"]
         words += [f"--ntasks={shares.ranks}", f"--cpus-per-task={shares.cores}"]
         # By default a step waits for a core on every node, and takes all GPUs and all memory.
-        words.append(f"--nodes=1-{shares.ranks}")
+        if not self._load:
+            words.append(f"--nodes=1-{shares.ranks}")
         words.append(f"--gpus={shares.gpus}" if shares.gpus else "--gres=none")
         per_core = shares.megabytes // (shares.ranks * shares.cores)
         if per_core := per_core or self._node_megabytes // max(self._nodes):
             words.append(f"--mem-per-cpu={per_core}M")
-        with self._taken(shares):
+        with self._taken(shares), self._on_hosts(shares.ranks) as where:
             try:
-                yield Place(words, _threads(shares))
+                yield Place(words + where, _threads(shares))
             except (RuntimeError, TimeoutError):
                 # When a job ends early, Slurm kills its steps before this process. Their
                 # evaluations have not failed, and are repeated when the job starts again.
@@ -178,6 +181,25 @@ class JobSteps(_Pool):
                 while self._node_is_lost():  # the batch script starts the search again
                     time.sleep(30)
                 raise
+
+    @contextmanager
+    def _on_hosts(self, ranks: int) -> Iterator[list[str]]:
+        """Yield srun's options for the least busy hosts; none while Slurm chooses."""
+        if not self._load:
+            yield []
+            return
+        hosts = []
+        with self._changed:
+            for _ in range(ranks):
+                hosts.append(min(self._load, key=self._load.__getitem__))
+                self._load[hosts[-1]] += 1
+        where = [f"--nodes={len({*hosts})}", f"--nodelist={','.join(sorted(hosts))}"]
+        try:
+            yield [*where, "--distribution=arbitrary", "--whole", "--cpu-bind=none"]
+        finally:
+            with self._changed:
+                for host in hosts:
+                    self._load[host] -= 1
 
     def _node_is_lost(self) -> bool:
         return self._node_check is not None and not subprocess.call(

@@ -177,6 +177,7 @@ def test_a_program_that_only_the_job_finds_is_kept(submit, tmp_path):
         (["--sbatch=--comment='a", "--", "python"], "open quote"),
         (["--sbatch=--comment=a b", "--", "python"], "got 'b'"),
         (["--sbatch=-N3", "--", "python"], "use paropt submit --nodes"),
+        (["table.csv"], "submit a TOML file with the line data.train"),
         (["train.py"], "write it after --: paropt submit -- python train.py"),
         (["--", "no-such-python", "train.py"], "there is no program 'no-such-python'"),
         (["--", "python", "tarin.py"], "there is no script tarin.py in /"),
