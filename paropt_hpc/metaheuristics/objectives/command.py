@@ -13,9 +13,9 @@ from paropt_hpc.metaheuristics.objectives.deck import Deck, is_inside, normal
 __all__ = ["Command"]
 
 _LOG = logging.getLogger(__name__)
-_QUOTED = r"""'[^']*+'|"(?:[^"\\]|\\.)*+"|\\."""
-_RAW_WORD = re.compile(rf"(?:{_QUOTED}|\S)++", re.DOTALL)
-_SHELL_TOKEN = re.compile(rf"(?:{_QUOTED}|[^\s|&;<>()`])++|[|&;<>\n]++", re.DOTALL)
+_QUOTED = r"""'[^']*+'|"(?>[^"\\]|\\.)*+"|\\."""
+_RAW_WORD = re.compile(rf"(?>{_QUOTED}|\S)++", re.DOTALL)
+_SHELL_TOKEN = re.compile(rf"(?>{_QUOTED}|[^\s|&;<>()`])++|[|&;<>\n]++", re.DOTALL)
 _OPERATOR = re.compile(r"(?:\||&&|[12&]?>|<(?!.*>)).*|[&;]")
 _WRITES = re.compile(r"-o|--?(?:out|output|result|log)(?:[-_]?(?:file|dir))?=?|of=|&?>[>|&]?|tee")
 _SHELLS = ("sh", "bash", "dash", "ksh", "zsh", "csh", "tcsh")

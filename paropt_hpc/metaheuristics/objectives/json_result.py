@@ -10,7 +10,7 @@ from paropt_hpc.metaheuristics.objectives.log_lines import excerpt
 __all__ = ["json_value"]
 
 _MAX_OBJECT = 1 << 25  # characters
-_TOKEN = re.compile(r'"(?:[^"\\]++|\\.?)*+"?|[{}]')
+_TOKEN = re.compile(r'"(?>[^"\\]++|\\.?)*+"?|[{}]')
 
 
 def json_value(lines: Iterable[str], key: str) -> tuple[Any, str] | None:

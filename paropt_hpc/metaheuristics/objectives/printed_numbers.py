@@ -15,7 +15,7 @@ __all__ = ["Comma", "Number", "numbers_in", "without_frames", "without_uncertain
 
 Comma = Literal["decimal", "thousands", "separator"]
 
-_DIGITS = r"(?:[0-9]++(?:\.[0-9]*+)?+|\.[0-9]++)"
+_DIGITS = r"(?:[0-9]++(?>\.[0-9]*+)?+|\.[0-9]++)"
 _EXPONENT = r"(?:[eEdDqQ][-+]?[0-9]++)"
 # Fortran drops the letter from an exponent of three digits: 0.1234567-100.
 _NUMBER = re.compile(
@@ -24,20 +24,20 @@ _NUMBER = re.compile(
     re.ASCII,
 )
 _START = re.compile(r"[-+]*+\.?\d")
-_UNIT = r"(?:[/*·.]?(?:[^\W\d_⁰¹²³⁴-⁹]|[%°])++(?:\^?-?[1-4]|⁻?[¹²³])?)*+"
+_UNIT = r"(?>[/*·.]?(?>[^\W\d_⁰¹²³⁴-⁹]|[%°])++(?:\^?-?[1-4]|⁻?[¹²³])?)*+"
 # No units are: half an exponent, a prefix, an imaginary part, a product, the end of a file name.
 _IS_UNIT = re.compile(
     rf"(?!(?:[eEDkMGuµnpij]|(?i:meg)|st|[nr]d|th)$|[xX].|.*(?:\.|(?<=\.))[a-z]{{3,}}$){_UNIT}"
 )
 _WORD = re.compile(
-    r"\*{3,}|(?:[\w.,+\-/\\^%°·⁻\u00d7]|(?<=[\d.])[#:](?=[\dIQS])|(?<=\w)\*(?=\w))++"
+    r"\*{3,}|(?>[\w.,+\-/\\^%°·⁻\u00d7]|(?<=[\d.])[#:](?=[\dIQS])|(?<=\w)\*(?=\w))++"
 )
-_CLOCK = re.compile(r"[-+]?[\dT/-]++(?::\d\d)++(?!\d).*")
+_CLOCK = re.compile(r"[-+]?[\dT/-]++(?>:\d\d)++(?!\d).*")
 _TOUCHES_LABEL = re.compile(rf"[^\W\d]\w*?(?<![_\d])([-+]?\d++\.(\d++{_EXPONENT}?))")
-_GROUPED = r"[1-9]\d{0,2}(?:,\d\d(?=,))*+(?:,\d{3})++(?:\.\d*+)?"
-_WITH_COMMA = rf"(?:[1-9]\d{{0,2}}(?:\.\d{{3}})++|\d++),\d++{_EXPONENT}?"
+_GROUPED = r"[1-9]\d{0,2}(?>,\d\d(?=,))*+(?>,\d{3})++(?:\.\d*+)?"
+_WITH_COMMA = rf"(?:[1-9]\d{{0,2}}(?>\.\d{{3}})++|\d++),\d++{_EXPONENT}?"
 _THOUSANDS = re.compile(rf"[-+]?{_GROUPED}{_UNIT}")
-_DECIMAL = re.compile(rf"[-+]?{_WITH_COMMA}(?:[-+]{_WITH_COMMA})*+(?:[-+]\d{{3}})?{_UNIT}")
+_DECIMAL = re.compile(rf"[-+]?{_WITH_COMMA}(?>[-+]{_WITH_COMMA})*+(?:[-+]\d{{3}})?{_UNIT}")
 _FRAME = re.compile(r"\s*+(\*++)([^*]++)(\**+)\s*")
 _COUNTER = re.compile(r"[\s=]\d++\W*+$")
 _MAX_FRAMED = 8  # lines

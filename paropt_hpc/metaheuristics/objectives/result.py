@@ -24,10 +24,10 @@ _NO_VALUE = re.compile(
 )
 # Between a label and its number: punctuation, a unit in brackets, "is", "np.float64(".
 _GAP = re.compile(
-    r"(?:[(\[](?!(?i:nan|inf))(?:[^\W\d]|%|1/|-(?=[)\]]))[^()\[\]]*+[)\]]|\.{2,}|\.\s|-+>"
+    r"(?>[(\[](?!(?i:nan|inf))(?:[^\W\d]|%|1/|-(?=[)\]]))[^()\[\]]*+[)\]]|\.{2,}|\.\s|-+>"
     r"|[\s=:,;|\"'>~≈(\[]|\b(?:is|was|of)\b|(?!(?i:nan))[a-zA-Z][\w.]*+\()*+"
 )
-_CSV_HEADER = re.compile(r"[^\d,;\t][^,;\t]*+(?:,[^\d\s,;][^,;\t]*+)++")
+_CSV_HEADER = re.compile(r"[^\d,;\t][^,;\t]*+(?>,[^\d\s,;][^,;\t]*+)++")
 
 
 class Reading(NamedTuple):
