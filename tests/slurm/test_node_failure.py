@@ -137,3 +137,16 @@ def test_ranks_that_are_too_slow_to_save_are_requeued_in_time(slurm, folder):
     job.shows("rank 5 of 6 in start 0")
     slurm.run("scancel", "--batch", "--signal=USR1", job.number)
     assert slurm.wait(job.number, "PENDING", "TIMEOUT", seconds=120)["JobState"] == "PENDING"
+
+
+def test_the_output_of_a_step_that_has_lost_its_node_is_no_result(slurm, folder):
+    program = f"echo -1; touch {folder}/$SLURMD_NODENAME; sleep 5; echo $1"
+    (folder / "simulate.sh").write_text(program)
+    (folder / "run.toml").write_text(PROGRAMS.replace("= 60", "= 6").replace("FOLDER", str(folder)))
+    job = Job(slurm, folder, "run.toml")
+    _until((folder / "n2").exists, "an evaluation", 60, job.log)
+    slurm.kill_node("n2", hangs=True)
+    assert job.end() == ("COMPLETED", 0), job.log()
+    summary = json.loads((folder / "runs/run/summary.json").read_text())
+    assert (summary["evaluations"], summary["failures"]) == (6, {})
+    assert summary["best_f"] >= 0

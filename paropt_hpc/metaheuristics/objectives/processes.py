@@ -63,6 +63,10 @@ class Processes:
         if status := process.returncode:
             name = f" ({signal.strsignal(-status)})" if status < 0 else ""
             raise RuntimeError(f"the program ended with status {status}{name}: {_cause(*streams)}")
+        # srun returns 0 if all its tasks were on a failed node; their output may be incomplete.
+        last = itertools.islice(lines_backwards(streams[1]), _LAST_LINES)
+        if command[0] == "srun" and any("srun: error: Node failure" in line for line in last):
+            raise RuntimeError("the node of the program has failed")
 
     def close(self) -> None:
         """Kill the running programs and their child processes."""
