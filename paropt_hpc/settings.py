@@ -84,7 +84,8 @@ class Section(BaseModel):
     if not TYPE_CHECKING:  # or mypy would accept any key
 
         def __getattr__(self, name: str) -> Any:
-            if name.startswith("_") or "_place" not in vars(self):  # see train/_linked_tables.py
+            probe = name.startswith("_") or name == "keys"  # dict() asks for the latter
+            if probe or "_place" not in vars(self):  # see train/_linked_tables.py
                 return super().__getattr__(name)
             return compat("layout:old_key")(self, name)
 

@@ -60,7 +60,7 @@ def test_the_network_is_removed_after_a_signal(signal):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="changes the user, which needs root")
 def test_missing_root_rights_are_reported():
-    source = (BENCHMARKS / "network_namespaces.py").read_text()
+    source = (BENCHMARKS / "harness" / "network_namespaces.py").read_text()
     script = f"import os; exec({source!r}); os.setuid(65534); check_rights()"
     command = [sys.executable, "-c", script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
