@@ -66,7 +66,7 @@ def regression_figures(
     for batch in part:
         y = to_host(batch.y).astype(np.float64)
         errors = to_host(one_output(model.predict(params, batch.x))) - y
-        sums += errors @ errors, y.sum(), y @ y, y.size
+        sums += np.array([errors @ errors, y.sum(), y @ y, y.size])
     rows = comm.gather_vectors(sums.tolist())
     check_finite(rows[:, 0], "in the evaluation after an epoch")
     error, mean, square, _ = (rows.sum(axis=0) / max(1, rows[:, -1].sum())).tolist()

@@ -108,8 +108,8 @@ class ColumnReader:
             coded = cells.dictionary_encode(null_encoding="encode")
             # For the few words of most columns, Python is faster than further calls of pyarrow.
             words, nothing = [*map(str.strip, as_words(coded.dictionary))], self._nothing()
-            words = [None if word.lower() in nothing else word for word in words]
-            return Converted(np.asarray(coded.indices), words)
+            known = [None if word.lower() in nothing else word for word in words]
+            return Converted(np.asarray(coded.indices), known)
         if self.kind == "number" and not is_text(cells):
             return Converted(self._finished(as_floats(cells)))
         text = self.text(cells)
