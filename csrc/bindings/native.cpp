@@ -330,6 +330,58 @@ void dequantize(const Bytes& data, int type, Array<float>& out) {
   });
 }
 
+// The try_ functions are fast paths for the usual arguments, since the checks in Python take as
+// long as 10,000 indices. They make all of these checks, and do nothing if one fails.
+
+template <class T>
+bool is_vector(const py::array& array) {
+  return Array<T>::check_(array) && array.ndim() == 1 &&
+         reinterpret_cast<std::uintptr_t>(array.data()) % alignof(T) == 0;
+}
+
+// The arrays of a kernel that reads one and writes the other.
+template <class In, class Out>
+struct Pair {
+  const In* in;
+  Out* out;
+  std::size_t count, room;
+
+  static std::optional<Pair> of(const py::array& in, py::array& out) {
+    if (!is_vector<In>(in) || !is_vector<Out>(out) || !out.writeable()) return {};
+    const auto from = reinterpret_cast<std::intptr_t>(in.data());
+    const auto to = reinterpret_cast<std::intptr_t>(out.data());
+    if (from < to + out.nbytes() && to < from + in.nbytes()) return {};
+    return Pair{static_cast<const In*>(in.data()), static_cast<Out*>(out.mutable_data()),
+                static_cast<std::size_t>(in.size()), static_cast<std::size_t>(out.size())};
+  }
+};
+
+std::optional<std::size_t> try_encode_indices(const py::array& indices, std::uint32_t n, int codec,
+                                              py::array& out) {
+  const auto a = Pair<std::uint32_t, std::uint8_t>::of(indices, out);
+  const paropt::Codec c = codec_of(codec);
+  if (!a || a->count > n || a->room < paropt::max_encoded_bytes(n, a->count, c)) return {};
+  return unlocked([&] { return paropt::encode_indices(a->in, a->count, n, c, a->out); });
+}
+
+bool try_decode_indices(const py::array& data, std::uint32_t n, int codec, py::array& out) {
+  const auto a = Pair<std::uint8_t, std::uint32_t>::of(data, out);
+  const paropt::Codec c = codec_of(codec);
+  if (!a || a->room > n) return false;
+  unlocked([&] { paropt::decode_indices(a->in, a->count, n, a->room, c, a->out); });
+  return true;
+}
+
+// Returns the numbers of bytes, of saturated values and of those that are not finite.
+py::object try_quantize(const py::array& values, int type, py::array& out) {
+  const auto a = Pair<float, std::uint8_t>::of(values, out);
+  const paropt::ValueType t = value_type_of(type);
+  if (!a || type <= 2 || a->room < paropt::value_bytes(t, a->count)) return py::none();
+  const paropt::QuantizeCounts counts =
+      unlocked([&] { return paropt::quantize(t, a->in, nullptr, a->count, 0, a->out); });
+  return py::make_tuple(paropt::value_bytes(t, a->count), counts.saturated, counts.nonfinite);
+}
+
 py::tuple read_header(const Bytes& data) {
   const paropt::MessageHeader h = paropt::read_header(input(data), length(data));
   return py::make_tuple(h.version, static_cast<int>(h.codec), static_cast<int>(h.value_type), h.n,
@@ -498,6 +550,9 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
         py::arg("value_type"), py::arg("seed"), py::arg("out").noconvert());
   m.def("dequantize", &dequantize, py::arg("data").noconvert(), py::arg("value_type"),
         py::arg("out").noconvert());
+  m.def("try_encode_indices", &try_encode_indices);
+  m.def("try_decode_indices", &try_decode_indices);
+  m.def("try_quantize", &try_quantize);
   m.def("max_chosen_bytes", &max_chosen_bytes, py::arg("n"), py::arg("k"));
   m.def("max_encoded_bytes", &max_encoded_bytes, py::arg("n"), py::arg("k"), py::arg("codec"));
   m.def("validate_indices", &validate_indices, py::arg("data").noconvert(), py::arg("n"),

@@ -9,6 +9,7 @@ namespace paropt {
 
 constexpr unsigned kMaxVectorPack = 14;    // 2^width is a signed factor of 16 bits
 constexpr unsigned kMaxVectorUnpack = 25;  // the bits of a number lie within 4 bytes
+constexpr unsigned kMaxWordUnpack = 9;     // within 2 bytes
 
 // Four numbers take width / 2 bytes and so many bits.
 constexpr unsigned odd_bits(unsigned width) { return 4 * (width % 2); }
@@ -21,6 +22,10 @@ struct alignas(32) PackPlan {
 
 struct alignas(32) UnpackPlan {
   std::uint32_t bytes[8], shifts[8], mask[8];
+};
+
+struct alignas(32) WordPlan {
+  std::uint16_t bytes[16], up[16];
 };
 
 constexpr auto kPackPlans = [] {
@@ -46,6 +51,18 @@ constexpr auto kUnpackPlans = [] {
       plans[width].bytes[i] = bit / 8 * 0x01010101 + 0x03020100;
       plans[width].shifts[i] = bit % 8;
       plans[width].mask[i] = (1u << width) - 1;
+    }
+  }
+  return plans;
+}();
+
+constexpr auto kWordPlans = [] {
+  std::array<WordPlan, kMaxWordUnpack + 1> plans{};
+  for (unsigned width = 0; width <= kMaxWordUnpack; ++width) {
+    for (unsigned i = 0; i < 16; ++i) {
+      const unsigned bit = i % 8 * width;
+      plans[width].bytes[i] = static_cast<std::uint16_t>(bit / 8 * 0x0101 + 0x0100);
+      plans[width].up[i] = static_cast<std::uint16_t>(1u << (16 - width - bit % 8));
     }
   }
   return plans;

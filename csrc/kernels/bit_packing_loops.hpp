@@ -44,27 +44,47 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i words_of(__m256i first, __m256i secon
   return _mm256_permute4x64_epi64(_mm256_packus_epi32(first, second), 0xd8);
 }
 
-// Pack 16 words into 2 * width bytes, by joining neighbours three times; writes width + 16 bytes.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void pack16(__m256i words, unsigned width, std::uint8_t* to) {
-  const PackPlan& plan = kPackPlans[width];
-  const __m256i pairs = _mm256_madd_epi16(words, load256(plan.factors));
-  const __m256i fours =
-      _mm256_srlv_epi64(_mm256_sllv_epi32(pairs, load256(plan.up)), load256(plan.down));
-  const __m256i eights = _mm256_or_si256(_mm256_blend_epi32(fours, __m256i{}, 0xcc),
-                                         _mm256_shuffle_epi8(fours, load256(plan.second_four)));
-  store(to, _mm256_castsi256_si128(eights));
-  store(to + width, _mm256_extracti128_si256(eights, 1));
-}
+// Packs 16 words into 2 * width bytes, by joining neighbours three times; writes width + 16 bytes.
+struct Packer {
+  std::size_t width;
+  __m256i factors, up, down, second_four;
 
-// Unpack 8 numbers from `width` bytes; reads width / 2 + 16. Bytes are shuffled within the halves
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE explicit Packer(unsigned bits)
+      : width(bits),
+        factors(load256(kPackPlans[bits].factors)),
+        up(load256(kPackPlans[bits].up)),
+        down(load256(kPackPlans[bits].down)),
+        second_four(load256(kPackPlans[bits].second_four)) {}
+
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint8_t* operator()(__m256i words,
+                                                              std::uint8_t* to) const {
+    const __m256i pairs = _mm256_madd_epi16(words, factors);
+    const __m256i fours = _mm256_srlv_epi64(_mm256_sllv_epi32(pairs, up), down);
+    const __m256i eights =
+        _mm256_blend_epi32(fours, __m256i{}, 0xcc) | _mm256_shuffle_epi8(fours, second_four);
+    store(to, _mm256_castsi256_si128(eights));
+    store(to + width, _mm256_extracti128_si256(eights, 1));
+    return to + 2 * width;
+  }
+};
+
+// Unpacks 8 numbers from `width` bytes; reads width / 2 + 16. Bytes are shuffled within the halves
 // of a register, so each half is loaded with the bytes of its four numbers.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i unpack8(const std::uint8_t* from, unsigned width) {
-  const UnpackPlan& plan = kUnpackPlans[width];
-  const __m256i both = _mm256_inserti128_si256(_mm256_castsi128_si256(load<__m128i>(from)),
-                                               load<__m128i>(from + width / 2), 1);
-  const __m256i spread = _mm256_shuffle_epi8(both, load256(plan.bytes));
-  return _mm256_and_si256(_mm256_srlv_epi32(spread, load256(plan.shifts)), load256(plan.mask));
-}
+struct Unpacker {
+  std::size_t half;
+  __m256i bytes, shifts, mask;
+
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE explicit Unpacker(unsigned width)
+      : half(width / 2),
+        bytes(load256(kUnpackPlans[width].bytes)),
+        shifts(load256(kUnpackPlans[width].shifts)),
+        mask(load256(kUnpackPlans[width].mask)) {}
+
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE __m256i operator()(const std::uint8_t* from) const {
+    const __m256i both = _mm256_set_m128i(load<__m128i>(from + half), load<__m128i>(from));
+    return _mm256_srlv_epi32(_mm256_shuffle_epi8(both, bytes), shifts) & mask;
+  }
+};
 
 // Turns gaps into indices, 8 at a time. Each half of the register has its own base, which grows by
 // the two halves before it; so only one shuffle crosses the halves.

@@ -71,11 +71,17 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t at_least64(const float* x, std:
   const __m256i magnitude = _mm256_set1_epi32(0x7fffffff);
   const __m256i below = _mm256_set1_epi32(static_cast<int>(bound - 1));
   std::uint64_t hits = 0;
-  for (int j = 0; j < 64; j += 8) {
-    const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(x + j));
-    const __m256i above = _mm256_cmpgt_epi32(_mm256_and_si256(bits, magnitude), below);
-    const int mask = _mm256_movemask_ps(_mm256_castsi256_ps(above));
-    hits |= static_cast<std::uint64_t>(mask) << j;
+  const __m256i in_order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);  // packs works on halves
+  for (int j = 0; j < 64; j += 32) {
+    __m256i above[4];
+    for (int i = 0; i < 4; ++i) {
+      const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(x + j) + i);
+      above[i] = _mm256_cmpgt_epi32(_mm256_and_si256(bits, magnitude), below);
+    }
+    const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32(above[0], above[1]),
+                                             _mm256_packs_epi32(above[2], above[3]));
+    const int mask = _mm256_movemask_epi8(_mm256_permutevar8x32_epi32(bytes, in_order));
+    hits |= std::uint64_t{static_cast<std::uint32_t>(mask)} << j;
   }
   return hits;
 }

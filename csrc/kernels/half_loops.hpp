@@ -157,7 +157,6 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_in_range(const float* acc, float*
   __m256i most = {};
 #pragma GCC unroll 2
   for (std::size_t i = 0; i < kGroup; i += 16) {
-    if (residual == nullptr) fetch_ahead(acc + i);
     const __m256 first = _mm256_loadu_ps(acc + i), second = _mm256_loadu_ps(acc + i + 8);
     const __m256i halves = halves_of<Half>(first, second, most);
     _mm256_storeu_si256(reinterpret_cast<__m256i*>(out + 2 * i), halves);
@@ -165,6 +164,24 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_in_range(const float* acc, float*
     _mm256_storeu_ps(residual + i, first - floats_of<Half>(_mm256_castsi256_si128(halves)));
     _mm256_storeu_ps(residual + i + 8,
                      second - floats_of<Half>(_mm256_extracti128_si256(halves, 1)));
+  }
+  return _mm256_movemask_epi8(_mm256_cmpgt_epi16(most, _mm256_set1_epi16(kLastSafe<Half>))) == 0;
+}
+
+// The same for kBatch values without a residual. From the caches, the hardware fetches the input in
+// time, but not the lines of the output.
+template <class Half, bool kStream>
+PAROPT_TARGET bool encode_batch(const float* x, std::uint8_t* out) {
+  __m256i most = {};
+  for (const float* end = x + kBatch; x < end; x += 32, out += 64) {
+    if (!kStream) fetch_ahead(out);
+    for (std::size_t i = 0; i < 32; i += 16) {
+      if (kStream) fetch_ahead(x + i);
+      const __m256i halves =
+          halves_of<Half>(_mm256_loadu_ps(x + i), _mm256_loadu_ps(x + i + 8), most);
+      auto* to = reinterpret_cast<__m256i*>(out + 2 * i);
+      kStream ? _mm256_stream_si256(to, halves) : _mm256_storeu_si256(to, halves);
+    }
   }
   return _mm256_movemask_epi8(_mm256_cmpgt_epi16(most, _mm256_set1_epi16(kLastSafe<Half>))) == 0;
 }
@@ -179,8 +196,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_half(const float* x, float* resid
   alignas(64) float room[kGroup], sent[kGroup];
   alignas(64) std::uint8_t buffer[2 * kGroup];
   std::uint8_t* halves = stream ? buffer : out;
-  const bool plain = PAROPT_LEVEL == 1 && residual == nullptr;  // prefetched while it is encoded
-  const float* acc = plain ? x : accumulate(x, residual, kGroup, room);
+  const float* acc = accumulate(x, residual, kGroup, room);
 #if PAROPT_LEVEL == 1
   if (__builtin_expect(encode_in_range<Half>(acc, residual, halves), 1)) {
     if (stream) stream_bytes(out, buffer, sizeof buffer);
@@ -223,7 +239,15 @@ PAROPT_TARGET QuantizeCounts quantize_half(const float* values, float* residual,
   stream = stream && even;
   QuantizeCounts counts;
   std::size_t part = even && to_line > 0 ? to_line / 2 : kGroup;
+  [[maybe_unused]] bool usual = residual == nullptr;
   for (std::size_t first = 0; first < count; first += part, part = kGroup) {
+#if PAROPT_LEVEL == 1
+    while (usual && part == kGroup && count - first > kBatch) {
+      usual = stream ? encode_batch<Half, true>(values + first, out + 2 * first)
+                     : encode_batch<Half, false>(values + first, out + 2 * first);
+      if (usual) first += kBatch;
+    }
+#endif
     part = std::min(part, count - first);
     float* rest = residual == nullptr ? nullptr : residual + first;
     if (part == kGroup) {

@@ -38,6 +38,7 @@ constexpr std::size_t kBitmapPiece = kBlock / 8;  // bytes of a bitmap that are 
 struct Block {
   unsigned low_bits;
   std::size_t count, low_bytes, unary_bytes;
+  bool ascends = false;  // planning has shown that its indices do
 };
 
 std::size_t block_count(std::size_t k, std::size_t block) {
@@ -57,9 +58,12 @@ Block plan_rice(const I* indices, std::size_t count, std::uint64_t start) {
   const unsigned width = bit_width(gaps * 177 / 256 / count);
   const unsigned l = width > 0 ? width - 1 : 0;
   std::uint64_t sums[2];
-  PAROPT_DISPATCH(quotient_sums(indices, count, start, l, sums));
+  const I bits = PAROPT_DISPATCH(quotient_sums(indices, count, start, l, sums));
   const unsigned more = sums[1] + count < sums[0];
-  return block_of(count, l + more, sums[more]);
+  Block block = block_of(count, l + more, sums[more]);
+  // Such gaps cannot wrap around and still end after `start`.
+  block.ascends = bits < (std::uint64_t{1} << 32) / kBlock;
+  return block;
 }
 
 // The sum of all quotients is the quotient of the last distance; one more low bit would halve it.
@@ -89,13 +93,18 @@ Block plan(const I* indices, std::size_t count, std::uint64_t start) {
   return plan_elias_fano(indices[count - 1] - start, count);
 }
 
+// Each block is checked before it is written, which saves a pass over all indices.
 template <bool kGaps, class I>
-std::size_t encode_split(const I* indices, std::size_t k, std::uint8_t* out) {
+std::size_t encode_split(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out) {
   std::uint8_t* entry = out;
   std::uint8_t* end = out + ceil_div(k, kBlock) * kEntry;
   std::uint64_t start = 0;
   for (std::size_t i = 0; i < k; i += kBlock) {
-    const Block block = plan<kGaps>(indices + i, std::min(kBlock, k - i), start);
+    const std::size_t count = std::min(kBlock, k - i);
+    const std::uint64_t last = indices[i + count - 1];
+    if (indices[i] < start || last >= n || last + 1 < start + count) check_indices(indices, k, n);
+    const Block block = plan<kGaps>(indices + i, count, start);
+    if (!block.ascends) check_indices(indices + i, count, n);
     // The block is encoded on the stack first, since the loops write whole words.
     std::uint8_t streams[kMaxLowBytes + kMaxUnaryBytes + 2 * kSlack];
     std::uint8_t* unary = streams + block.low_bytes + kSlack;
@@ -106,7 +115,7 @@ std::size_t encode_split(const I* indices, std::size_t k, std::uint8_t* out) {
     std::memcpy(end + block.low_bytes, unary, block.unary_bytes);
     entry += kEntry;
     end += block.low_bytes + block.unary_bytes;
-    start = std::uint64_t{indices[i + block.count - 1]} + 1;
+    start = last + 1;
   }
   return static_cast<std::size_t>(end - out);
 }
@@ -356,11 +365,15 @@ std::size_t encode_indices(const I* indices, std::size_t k, std::uint64_t n, Cod
     throw std::invalid_argument("codec full must have all " + std::to_string(n) + " entries, got " +
                                 std::to_string(k));
   }
+  if (codec == Codec::rice) return encode_split<true>(indices, k, n, out);
+  if (codec == Codec::elias_fano) return encode_split<false>(indices, k, n, out);
+  if (codec == Codec::packed) {
+    const std::size_t size = encode_packed(indices, k, n, out);
+    if (size == 0) check_indices(indices, k, n);
+    return size;
+  }
   if (indices != nullptr) check_indices(indices, k, n);
   if (codec == Codec::full) return 0;
-  if (codec == Codec::rice) return encode_split<true>(indices, k, out);
-  if (codec == Codec::elias_fano) return encode_split<false>(indices, k, out);
-  if (codec == Codec::packed) return encode_packed(indices, k, out);
   if (codec == Codec::raw) {
     const bool narrow = n <= std::uint64_t{1} << 32;
     for (std::size_t i = 0; i < k; ++i) {

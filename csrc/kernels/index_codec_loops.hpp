@@ -8,19 +8,23 @@ PAROPT_TARGET bool ascending(const I* indices, std::size_t count) {
   return bad == 0;
 }
 
-// Sums of the quotients of a block's gaps for the parameters l and l + 1. They fit into I.
+// Sums of the quotients of a block's gaps for the parameters l and l + 1. They fit into I. Returns
+// the bits that are set in any gap.
 template <class I>
-PAROPT_TARGET void quotient_sums(const I* indices, std::size_t count, std::uint64_t start,
-                                 unsigned l, std::uint64_t* sums) {
+PAROPT_TARGET I quotient_sums(const I* indices, std::size_t count, std::uint64_t start, unsigned l,
+                              std::uint64_t* sums) {
   const I first = indices[0] - static_cast<I>(start);
-  I sum = first >> l, next = first >> l >> 1;
+  I sum = first >> l, next = first >> l >> 1, bits = first;
+#pragma GCC unroll 4
   for (std::size_t i = 1; i < count; ++i) {
-    const I quotient = static_cast<I>(indices[i] - indices[i - 1] - 1) >> l;
+    const I gap = indices[i] - indices[i - 1] - 1, quotient = gap >> l;
+    bits |= gap;
     sum += quotient;
     next += quotient >> 1;
   }
   sums[0] = sum;
   sums[1] = next;
+  return bits;
 }
 
 // Encode the indices of a block from the i-th on, one after the other. With kGaps the low bits and
@@ -125,32 +129,37 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t
 
 #elif PAROPT_LEVEL == 1
 
-// The unary code of four quotients; the bits are valid if the last one is below bit 32.
-struct UnaryFour {
-  std::uint32_t bits;
-  std::uint16_t third_one, last_one;
+// The unary codes of eight quotients. The size is above 56 where they do not fit.
+struct UnaryEight {
+  std::uint64_t bits, size;
 };
 
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void join_unary(__m256i quotients, UnaryFour* fours) {
-  __m256i ones = _mm256_add_epi16(quotients, _mm256_slli_epi64(quotients, 16));
-  ones = _mm256_add_epi16(ones, _mm256_slli_epi64(ones, 32));
-  ones = _mm256_add_epi16(ones, _mm256_set1_epi64x(0x0003000200010000));
+// Join 16 quotients to codes of four in 32 bits, and these to two codes of eight.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void join_unary(__m256i quotients, UnaryEight* eights) {
+  __m256i ends = _mm256_add_epi16(quotients, _mm256_slli_epi64(quotients, 16));
+  ends = _mm256_add_epi16(ends, _mm256_slli_epi64(ends, 32));
+  const __m256i ones = _mm256_add_epi16(ends, _mm256_set1_epi64x(0x0003000200010000));
   const __m256i one = _mm256_set1_epi32(1);
   const __m256i pairs = _mm256_sllv_epi32(one, ones & _mm256_set1_epi32(0xffff)) |
                         _mm256_sllv_epi32(one, _mm256_srli_epi32(ones, 16));
-  const __m256i bits = pairs | _mm256_srli_epi64(pairs, 32);
-  _mm256_storeu_si256(reinterpret_cast<__m256i*>(fours), _mm256_blend_epi32(bits, ones, 0xaa));
+  const __m256i bits = _mm256_blend_epi32(pairs, __m256i{}, 0xaa) | _mm256_srli_epi64(pairs, 32);
+  __m256i sizes = _mm256_add_epi64(_mm256_srli_epi64(ends, 48), _mm256_set1_epi64x(4));
+  sizes |= _mm256_cmpgt_epi32(sizes, _mm256_set1_epi32(32));
+  const __m256i first = _mm256_unpacklo_epi64(bits, sizes),
+                second = _mm256_unpackhi_epi64(bits, sizes);
+  const __m256i moved = _mm256_sllv_epi64(second, _mm256_blend_epi32(sizes, __m256i{}, 0xcc));
+  _mm256_storeu_si256(reinterpret_cast<__m256i*>(eights), _mm256_add_epi64(first, moved));
 }
 
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void append_fours(const UnaryFour* fours,
-                                                     const std::uint16_t* quotients,
-                                                     std::size_t count, BitWriter& unary) {
-  for (std::size_t i = 0; i < count; i += 8, fours += 2) {
-    const unsigned first = fours[0].last_one + 1u, second = fours[1].last_one + 1u;
-    if (__builtin_expect(first <= 28 && second <= 28, 1)) {
-      unary.append(fours[0].bits | std::uint64_t{fours[1].bits} << first, first + second);
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void append_quotients(const std::uint16_t* quotients,
+                                                         std::size_t count, BitWriter& unary) {
+  alignas(32) UnaryEight eights[kBlock / 8];
+  for (std::size_t i = 0; i < count / 8; i += 2) join_unary(load256(quotients + 8 * i), eights + i);
+  for (std::size_t i = 0; i < count / 8; ++i) {
+    if (__builtin_expect(eights[i].size <= 56, 1)) {
+      unary.append(eights[i].bits, static_cast<unsigned>(eights[i].size));
     } else {
-      for (std::size_t j = i; j < i + 8; ++j) unary.append_unary(quotients[j]);
+      for (std::size_t j = 0; j < 8; ++j) unary.append_unary(quotients[8 * i + j]);
     }
   }
 }
@@ -164,10 +173,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t
   if (l > kMaxVectorPack) return 0;
   const __m256i by = _mm256_set1_epi32(static_cast<int>(l)), mask = _mm256_set1_epi32((1 << l) - 1);
   const __m256i first = _mm256_set1_epi32(static_cast<int>(start));
+  const Packer pack(l);
   alignas(32) std::uint16_t quotients[kBlock];
-  alignas(32) UnaryFour fours[kBlock / 4];
   std::size_t i = 0;
-  for (; i + 16 <= count; i += 16, lows.to += 2 * l) {
+  for (; i + 16 <= count; i += 16) {
     __m256i low[2], high[2];
     for (std::size_t j = 0; j < 2; ++j) {
       const std::uint32_t* at = indices + i + 8 * j;
@@ -179,12 +188,11 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t encode_groups(const std::uint32_t
       if (kGaps) continue;
       high[j] = _mm256_sub_epi32(high[j], _mm256_srlv_epi32(_mm256_sub_epi32(before, first), by));
     }
-    pack16(words_of(low[0], low[1]), l, lows.to);
+    lows.to = pack(words_of(low[0], low[1]), lows.to);
     const __m256i words = words_of(high[0], high[1]);
     _mm256_store_si256(reinterpret_cast<__m256i*>(quotients + i), words);
-    join_unary(words, fours + i / 4);
   }
-  append_fours(fours, quotients, i, unary);
+  append_quotients(quotients, i, unary);
   return i;
 }
 
@@ -255,6 +263,7 @@ PAROPT_TARGET void encode_block(const I* indices, std::size_t count, std::uint64
 
 PAROPT_TARGET std::size_t count_ones(const std::uint8_t* bytes, std::size_t size) {
   std::size_t ones = 0, i = 0;
+#pragma GCC unroll 4
   for (; i + 8 <= size; i += 8) ones += __builtin_popcountll(load<std::uint64_t>(bytes + i));
   for (; i < size; ++i) ones += __builtin_popcount(bytes[i]);
   return ones;
@@ -262,9 +271,23 @@ PAROPT_TARGET std::size_t count_ones(const std::uint8_t* bytes, std::size_t size
 
 // List the positions of the ones among at most 8184 bits; writes up to 64 entries past the list.
 // The bytes are readable for a whole word past their last one.
+template <bool kDense = false>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t list_ones16(const std::uint8_t* bytes,
                                                            std::size_t size, std::uint16_t* out) {
   const std::uint16_t* begin = out;
+#if PAROPT_LEVEL == 1
+  if (kDense) {  // loading the bytes one by one is cheaper than cutting them from a word
+    __m128i base{};
+#pragma GCC unroll 8
+    for (std::size_t i = 0; i < size; ++i, base = _mm_add_epi16(base, _mm_set1_epi16(8))) {
+      const std::size_t byte = bytes[i];
+      const __m128i places = _mm_load_si128(reinterpret_cast<const __m128i*>(kByteOnes.at[byte]));
+      _mm_storeu_si128(reinterpret_cast<__m128i*>(out), _mm_add_epi16(base, places));
+      out += __builtin_popcountll(byte);
+    }
+    return static_cast<std::size_t>(out - begin);
+  }
+#endif
   for (std::size_t i = 0; i < size; i += 8) {
     std::uint64_t word = load<std::uint64_t>(bytes + i);
     if (size - i < 8) word &= (std::uint64_t{1} << (8 * (size - i))) - 1;
@@ -322,18 +345,56 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
 
 #elif PAROPT_LEVEL == 1
 
+// Rice for l <= 9, where low bits lie within 2 bytes: 16 numbers at once, in words of 16 bits. With
+// m = 2^l - 1, an index is start + m + (the sum of all low - m up to it) + (its one << l). Each
+// half of the register has its own base, as in GapSums.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_short_gaps(const std::uint8_t* lows,
+                                                          const std::uint16_t* ones,
+                                                          std::size_t count, std::uint32_t start,
+                                                          unsigned l, std::uint32_t* out) {
+  const __m256i bytes = load256(kWordPlans[l].bytes), up = load256(kWordPlans[l].up);
+  const __m256i down = _mm256_set1_epi16(static_cast<short>(1 << l));
+  const __m256i m = _mm256_set1_epi16(static_cast<short>((1 << l) - 1));
+  const __m256i factors = _mm256_set1_epi32(1 | 0x10000 << l);
+  __m256i base = _mm256_set1_epi32(static_cast<int>(start + (1u << l) - 1)), before{};
+  for (std::size_t i = 0; i < count; i += 16, lows += 2 * l) {
+    const __m256i both = _mm256_set_m128i(load<__m128i>(lows + l), load<__m128i>(lows));
+    const __m256i top = _mm256_mullo_epi16(_mm256_shuffle_epi8(both, bytes), up);
+    __m256i sums = _mm256_sub_epi16(_mm256_mulhi_epu16(top, down), m);
+    sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 2));
+    sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 4));
+    sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
+    const __m256i totals = _mm256_srai_epi32(_mm256_shuffle_epi32(sums, 0xff), 16);
+    const __m256i between = _mm256_permute2x128_si256(before, totals, 0x21);
+    base = _mm256_add_epi32(_mm256_add_epi32(base, before), between);
+    before = totals;
+    const __m256i one = load256(ones + i);
+    const __m256i first = _mm256_madd_epi16(_mm256_unpacklo_epi16(sums, one), factors);
+    const __m256i second = _mm256_madd_epi16(_mm256_unpackhi_epi16(sums, one), factors);
+    auto* to = reinterpret_cast<__m128i*>(out + i);
+    const __m256i a = _mm256_add_epi32(base, first), b = _mm256_add_epi32(base, second);
+    _mm_storeu_si128(to, _mm256_castsi256_si128(a));
+    _mm_storeu_si128(to + 1, _mm256_castsi256_si128(b));
+    _mm_storeu_si128(to + 2, _mm256_extracti128_si256(a, 1));
+    _mm_storeu_si128(to + 3, _mm256_extracti128_si256(b, 1));
+  }
+}
+
 // As for AVX-512, but 8 numbers at once.
 template <bool kGaps>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
                                                       const std::uint16_t* ones, std::size_t count,
                                                       std::uint32_t start, unsigned l,
                                                       std::uint32_t* out) {
+  if (kGaps && l <= kMaxWordUnpack) return decode_short_gaps(lows, ones, count, start, l, out);
   const __m256i by = _mm256_set1_epi32(static_cast<int>(l));
   const __m256i first = _mm256_set1_epi32(static_cast<int>(start));
   __m256i before = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);  // ones before that of each number
+  const Unpacker unpack(l);
   GapSums sums(start);
+#pragma GCC unroll 4
   for (std::size_t i = 0; i < count; i += 8, lows += l) {
-    const __m256i low = unpack8(lows, l);
+    const __m256i low = unpack(lows);
     const __m256i one =
         _mm256_cvtepu16_epi32(_mm_loadu_si128(reinterpret_cast<const __m128i*>(ones + i)));
     const __m256i high = _mm256_sllv_epi32(_mm256_sub_epi32(one, before), by);
@@ -357,8 +418,8 @@ PAROPT_TARGET std::uint64_t decode_block(const std::uint8_t* lows, const std::ui
     // 32-bit sums would wrap around and hide an index beyond 2^32.
     const std::uint64_t most = (std::uint64_t{unary_bytes} * 8 + count) << l;
     if (l <= kMaxVectorUnpack && start + most < std::uint64_t{1} << 32) {
-      std::uint16_t ones[kBlock + kSlack];
-      list_ones16(unary, unary_bytes, ones);
+      alignas(64) std::uint16_t ones[kBlock + kSlack];
+      list_ones16<true>(unary, unary_bytes, ones);
       decode_groups<kGaps>(lows, ones, count, static_cast<std::uint32_t>(start), l, out);
       return std::uint64_t{out[count - 1]} + 1;
     }

@@ -44,15 +44,19 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t* append_ones(std::uint64_t word
     list[1] = static_cast<std::uint16_t>(place + __builtin_ctzll((word & (word - 1)) | kLast));
     return list + ones;
   }
-  // With an array in place of this type, compilers broadcast the base anew for each byte.
-  using Eight = std::uint16_t __attribute__((vector_size(16)));
-  Eight base = Eight{} + static_cast<std::uint16_t>(place);
-  for (int bit = 0; bit < 64; bit += 8, base += 8) {
+  for (int bit = 0; bit < 64; bit += 8) {
     const std::uint64_t byte = word >> bit & 255;
-    Eight places;
-    std::memcpy(&places, kByteOnes.at[byte], sizeof places);
-    places += base;
-    std::memcpy(list, &places, sizeof places);
+#if PAROPT_LEVEL == 1
+    // GCC would turn a plain addition into a broadcast for each byte; this one never saturates.
+    const __m128i base = _mm_adds_epu16(_mm_set1_epi16(static_cast<short>(place)),
+                                        _mm_set1_epi16(static_cast<short>(bit)));
+    const __m128i places = _mm_load_si128(reinterpret_cast<const __m128i*>(kByteOnes.at[byte]));
+    _mm_storeu_si128(reinterpret_cast<__m128i*>(list), _mm_add_epi16(base, places));
+#else
+    for (int j = 0; j < 8; ++j) {
+      list[j] = static_cast<std::uint16_t>(place + bit + kByteOnes.at[byte][j]);
+    }
+#endif
     list += __builtin_popcountll(byte);
   }
   return list;

@@ -55,8 +55,8 @@ std::uint64_t max_packed_bytes(std::uint64_t n, std::uint64_t k) {
 }
 
 template <class I>
-std::size_t encode_packed(const I* indices, std::size_t k, std::uint8_t* out) {
-  return PAROPT_DISPATCH(pack_blocks(indices, k, out));
+std::size_t encode_packed(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out) {
+  return PAROPT_DISPATCH(pack_blocks(indices, k, n, out));
 }
 
 template <class I>
@@ -70,8 +70,8 @@ void decode_packed(const std::uint8_t* data, std::size_t size, std::uint64_t n, 
   }
 }
 
-template std::size_t encode_packed(const std::uint32_t*, std::size_t, std::uint8_t*);
-template std::size_t encode_packed(const std::uint64_t*, std::size_t, std::uint8_t*);
+template std::size_t encode_packed(const std::uint32_t*, std::size_t, std::uint64_t, std::uint8_t*);
+template std::size_t encode_packed(const std::uint64_t*, std::size_t, std::uint64_t, std::uint8_t*);
 template void decode_packed(const std::uint8_t*, std::size_t, std::uint64_t, std::size_t,
                             std::uint32_t*);
 template void decode_packed(const std::uint8_t*, std::size_t, std::uint64_t, std::size_t,

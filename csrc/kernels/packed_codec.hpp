@@ -10,9 +10,9 @@ namespace paropt {
 
 std::uint64_t max_packed_bytes(std::uint64_t n, std::uint64_t k);
 
-// The caller has checked the indices.
+// Returns 0 unless the indices are strictly ascending and below n.
 template <class I>
-std::size_t encode_packed(const I* indices, std::size_t k, std::uint8_t* out);
+std::size_t encode_packed(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out);
 
 // Only validates if `out` is null.
 template <class I>

@@ -1,11 +1,16 @@
 // The loops of packed_codec.cpp; see foreach_isa.hpp. `start` is the lowest value that an index may
 // have: one past its predecessor.
 
-// Pack the gaps of any block and return their width. Writes up to kPackSlack bytes more.
+// Pack the gaps of any block and return their width, 0 unless the indices ascend. Writes up to
+// kPackSlack bytes more.
 template <class I>
 PAROPT_TARGET unsigned pack_any(const I* indices, std::size_t count, I start, std::uint8_t* to) {
-  I bits = (indices[0] - start) | 1;
-  for (std::size_t i = 1; i < count; ++i) bits |= indices[i] - indices[i - 1] - 1;
+  I bits = (indices[0] - start) | 1, bad = indices[0] < start;
+  for (std::size_t i = 1; i < count; ++i) {
+    bits |= indices[i] - indices[i - 1] - 1;
+    bad |= static_cast<I>(indices[i - 1] >= indices[i]);
+  }
+  if (bad != 0) return 0;
   const unsigned width = bit_width(bits);
   BitWriter writer{to};
   writer.append(indices[0] - start, width);
@@ -13,7 +18,8 @@ PAROPT_TARGET unsigned pack_any(const I* indices, std::size_t count, I start, st
   return width;
 }
 
-// The same, but a usual block stays in registers from the search for its width to its bytes.
+// The same, but a usual block stays in registers from the search for its width to its bytes. Its
+// last index is at least `start`; so if all gaps are narrow, none of them wraps around.
 template <class I>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned pack_block(const I* indices, std::size_t count, I start,
                                                        std::uint8_t* to) {
@@ -33,7 +39,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned pack_block(const I* indices, std::si
     const auto two = static_cast<std::uint64_t>(four[0] | four[1]);
     const unsigned width = bit_width(static_cast<std::uint32_t>(two | two >> 32 | 1));
     if (width <= kMaxVectorPack) {
-      for (unsigned i = 0; i < kPackedBlock / 16; ++i) pack16(words[i], width, to + 2 * width * i);
+      const Packer pack(width);
+      for (const __m256i& sixteen : words) to = pack(sixteen, to);
       return width;
     }
   }
@@ -42,14 +49,18 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned pack_block(const I* indices, std::si
 }
 
 template <class I>
-PAROPT_TARGET std::size_t pack_blocks(const I* indices, std::size_t k, std::uint8_t* out) {
+PAROPT_TARGET std::size_t pack_blocks(const I* indices, std::size_t k, std::uint64_t n,
+                                      std::uint8_t* out) {
   std::uint8_t* end = out + ceil_div(k, kPackedBlock);
   std::uint8_t padded[kMaxPackedBytes + kPackSlack];
   for (std::size_t i = 0; i < k; i += kPackedBlock) {
     const std::size_t count = std::min<std::size_t>(kPackedBlock, k - i);
     const bool direct = k - i - count >= 8 * kPackSlack;  // later gaps overwrite the slack
-    const I start = i == 0 ? 0 : indices[i - 1] + 1;
-    const unsigned width = pack_block(indices + i, count, start, direct ? end : padded);
+    const std::uint64_t start = i == 0 ? 0 : std::uint64_t{indices[i - 1]} + 1;
+    if (const I last = indices[i + count - 1]; last < start || last >= n) return 0;
+    const unsigned width =
+        pack_block(indices + i, count, static_cast<I>(start), direct ? end : padded);
+    if (width == 0) return 0;
     const std::size_t bytes = (count * width + 7) / 8;
     if (!direct) std::memcpy(end, padded, bytes);
     out[i / kPackedBlock] = static_cast<std::uint8_t>(width);
@@ -67,10 +78,11 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t unpack_block(const std::uint8_t
   // 32-bit sums would wrap around and hide an index beyond 2^32.
   if (sizeof(I) == 4 && count == kPackedBlock && width <= kMaxVectorUnpack &&
       start + (count << width) <= std::uint64_t{1} << 32) {
+    const Unpacker unpack(width);
     GapSums sums(static_cast<std::uint32_t>(start));
-#pragma GCC unroll 2
+#pragma GCC unroll 16
     for (std::size_t i = 0; i < kPackedBlock; i += 8, from += width) {
-      _mm256_storeu_si256(reinterpret_cast<__m256i*>(out + i), sums.next(unpack8(from, width)));
+      _mm256_storeu_si256(reinterpret_cast<__m256i*>(out + i), sums.next(unpack(from)));
     }
     return std::uint64_t{out[kPackedBlock - 1]} + 1;
   }

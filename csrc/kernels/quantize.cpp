@@ -118,7 +118,8 @@ QuantizeCounts quantize(ValueType type, const float* values, float* residual, st
   if (0 < count && count <= kBatch) return job.range(0, count);
   const std::size_t chunks = ceil_div(count, kChunk);
   std::size_t saturated = 0, nonfinite = 0;
-  [[maybe_unused]] const int threads = threads_for_entries(count);
+  const int threads = threads_for_entries(count);
+  if (threads == 1 && 0 < count && count < kStreamFrom) return job.range(0, count);
 #pragma omp parallel for schedule(static) num_threads(threads) if (threads > 1) \
     reduction(+ : saturated, nonfinite)
   for (std::size_t chunk = 0; chunk < chunks; ++chunk) {

@@ -198,16 +198,6 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_sign(const float* x,
     const __mmask16 minus = _mm512_movepi32_mask(_mm512_loadu_si512(x + i));
     store(codes + i / 8, static_cast<std::uint16_t>(minus));
   }
-#elif PAROPT_LEVEL == 1
-  // Saturating packs keep the signs; they work on the halves of a register.
-  const __m256i in_order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
-  for (std::size_t i = 0; i < kGroup; i += 32) {
-    const auto* at = reinterpret_cast<const __m256i*>(x + i);
-    const __m256i low = _mm256_packs_epi32(_mm256_loadu_si256(at), _mm256_loadu_si256(at + 1));
-    const __m256i high = _mm256_packs_epi32(_mm256_loadu_si256(at + 2), _mm256_loadu_si256(at + 3));
-    const __m256i bytes = _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), in_order);
-    store(codes + i / 8, _mm256_movemask_epi8(bytes));
-  }
 #else
   for (std::size_t i = 0; i < kGroup; i += 8) {
     unsigned byte = 0;
@@ -225,6 +215,28 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE float add_by_halves(__m256 low, __m256 high) 
   const __m128 four = _mm_add_ps(_mm256_castps256_ps128(eight), _mm256_extractf128_ps(eight, 1));
   const __m128 two = _mm_add_ps(four, _mm_movehl_ps(four, four));
   return _mm_cvtss_f32(_mm_add_ss(two, _mm_movehdup_ps(two)));
+}
+
+// encode_sign and sum_magnitudes in one pass, which also prefetches. Saturating packs keep the
+// signs; they work on the halves of a register.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE float signs_and_sum(const float* x, std::uint8_t* codes) {
+  const __m256i in_order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
+  const __m256i magnitude = _mm256_set1_epi32(0x7fffffff);
+  __m256 sums[2] = {};
+#pragma GCC unroll 1
+  for (const float* end = x + kGroup; x < end; x += 32, codes += 4) {
+    fetch_ahead(x);
+    fetch_ahead(x + 16);
+    __m256i bits[4];
+    for (int j = 0; j < 4; ++j) {
+      bits[j] = _mm256_lddqu_si256(reinterpret_cast<const __m256i*>(x) + j);
+      sums[j % 2] += _mm256_castsi256_ps(bits[j] & magnitude);
+    }
+    const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32(bits[0], bits[1]),
+                                             _mm256_packs_epi32(bits[2], bits[3]));
+    store(codes, _mm256_movemask_epi8(_mm256_permutevar8x32_epi32(bytes, in_order)));
+  }
+  return add_by_halves(sums[0], sums[1]);
 }
 
 // The largest magnitude of a group and the sum of all; a NaN may only show in the sum. Unrolled
@@ -402,7 +414,12 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE float encode_group(const float* x, std::size_
                                                       std::uint32_t random, std::uint8_t* codes,
                                                       float& threshold) {
   if constexpr (kType == ValueType::sign) {
+#if PAROPT_LEVEL == 1
+    const float mean = signs_and_sum(x, codes) / static_cast<float>(count);
+    if (__builtin_expect(key_of(mean) < FloatBits<float>::kInfinity, 1)) return mean;
+#else
     encode_sign(x, codes);
+#endif
     return mean_magnitude(x, count);
   }
   if constexpr (kType == ValueType::two_bit) return encode_two_bit(x, count, codes, threshold);
@@ -460,7 +477,8 @@ PAROPT_TARGET QuantizeCounts quantize_scaled(const float* values, float* residua
   for (std::size_t first = 0; first < count; first += kGroup, ++group) {
     const std::size_t part = count - first < kGroup ? count - first : kGroup;
     float* rest = residual == nullptr ? nullptr : residual + first;
-    const float* acc = accumulate(values + first, rest, part, room);
+    const bool plain = PAROPT_LEVEL == 1 && kType == ValueType::sign && !rest && part == kGroup;
+    const float* acc = plain ? values + first : accumulate(values + first, rest, part, room);
     const std::uint32_t random = kType == ValueType::qsgd4 ? group_random(seed, group) : 0;
     float threshold = 0;
     const float scale = encode_group<kType>(acc, part, random, codes, threshold);

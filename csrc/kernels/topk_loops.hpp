@@ -93,8 +93,9 @@ template <class T, class I>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void take(const std::uint16_t* __restrict places, std::size_t m,
                                              const T* x, I first, KeyOf<T> guess,
                                              I* __restrict positions, T* values, T* residual) {
+  for (std::size_t i = 0; i < m; ++i) positions[i] = static_cast<I>(first + places[i]);
+#pragma GCC unroll 4
   for (std::size_t i = 0; i < m; ++i) {
-    positions[i] = static_cast<I>(first + places[i]);
     values[i] = x[places[i]];
     if (residual != nullptr) {
       residual[places[i]] = key_of(values[i]) >= guess ? T{} : values[i];
@@ -141,7 +142,7 @@ PAROPT_TARGET std::size_t count_reaching(const T* gradient, T* residual, std::si
 
 template <class T>
 PAROPT_TARGET std::size_t count_nonfinite(const T* x, std::size_t n) {
-  std::size_t found = 0;
+  std::uint32_t found = 0;  // of one block
   for (std::size_t i = 0; i < n; ++i) found += key_of(x[i]) >= FloatBits<T>::kInfinity;
   return found;
 }

@@ -19,10 +19,20 @@ import importlib
 import os
 from types import ModuleType
 
+from numpy import ndarray
+
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels import reference
 
-__all__ = ["BACKENDS", "ISAS", "implementation", "import_extension", "name", "native_module"]
+__all__ = [
+    "BACKENDS",
+    "ISAS",
+    "fast_path",
+    "implementation",
+    "import_extension",
+    "name",
+    "native_module",
+]
 
 BACKENDS = ("native", "reference", "cuda")
 ISAS = ("baseline", "avx2", "avx512")
@@ -57,6 +67,17 @@ def implementation(*, for_arrays: bool = False) -> ModuleType:
             f"unset it, or install a C++17 compiler and run {install_hint()}"
         )
     return native or reference
+
+
+def fast_path(array: object, out: object) -> ModuleType | None:
+    """Return the native module if it is in use and both are plain NumPy arrays.
+
+    Its ``try_`` functions check such arrays themselves, in a fraction of the time.
+    """
+    if type(array) is type(out) is ndarray:
+        module = implementation(for_arrays=True)
+        return None if module is reference else module
+    return None
 
 
 def name() -> str:

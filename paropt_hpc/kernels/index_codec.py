@@ -4,14 +4,13 @@
 """
 
 import enum
-import functools
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels.backend import implementation
+from paropt_hpc.kernels.backend import fast_path, implementation
 from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of
 
 __all__ = [
@@ -79,10 +78,6 @@ def max_encoded_bytes(n: int, k: int, codec: Codec | str = Codec.RICE) -> int:
     return int(implementation().max_encoded_bytes(n, k, int(found)))
 
 
-# A training encodes the same sizes in every step; the bound costs as much as 5,000 indices.
-_cached_max_bytes = functools.lru_cache(maxsize=256)(max_encoded_bytes)
-
-
 def encode(
     indices: NDArray[Any],
     n: int,
@@ -121,11 +116,15 @@ def encode(
     Rice codes are optimal prefix codes for geometric gaps: S. W. Golomb, "Run-length encodings",
     IEEE Trans. Inf. Theory 12(3), 1966; R. F. Rice, JPL Publication 79-22, 1979.
     """
+    found = resolve(codec)
+    if found and type(n) is int and 0 <= n < 2**32 and (native := fast_path(indices, out)):
+        assert out is not None
+        if (size := native.try_encode_indices(indices, n, found, out)) is not None:
+            return out[:size]
     n, _ = check_counts(n)
     memory = memory_of(indices)
-    k = memory.check_array("indices", indices, (index_dtype(n),)).size
-    found = resolve(codec)
-    size = _cached_max_bytes(n, k, found or "auto")
+    _, k = check_counts(n, memory.check_array("indices", indices, (index_dtype(n),)).size)
+    size = max_encoded_bytes(n, k, codec)
     codec = found or choose(indices, n)
     if out is None:
         out = memory.empty(size, np.uint8)
@@ -166,10 +165,14 @@ def decode(
     MessageError
         If the bytes do not encode exactly k ascending positions below n.
     """
+    codec = _named(codec)
+    if type(n) is type(k) is int and 0 <= n < 2**32 and (native := fast_path(data, out)):
+        assert out is not None
+        if out.size == k and native.try_decode_indices(data, n, codec, out):
+            return out
     n, k = check_counts(n, k)
     memory = memory_of(data if out is None else out)
     data = memory.to_bytes("data", data)
-    codec = _named(codec)
     if out is None:
         if codec is not Codec.FULL:
             _check_plausible(memory.check_array("data", data, (_UINT8,)).size, k)

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.memory import MAX_ENTRIES, memory_of
 
 __all__ = ["Quantized", "ValueType", "decode", "encode", "encoded_bytes"]
@@ -59,7 +60,7 @@ class Quantized(NamedTuple):
 
 def resolve(value_type: ValueType | str) -> ValueType:
     """Return the value type with this name in lower case."""
-    if isinstance(value_type, ValueType):
+    if type(value_type) is ValueType:
         return value_type
     found = _BY_NAME.get(value_type) if isinstance(value_type, str) else None
     if found is None:
@@ -128,6 +129,10 @@ def encode(
        arXiv:2508.15706 (``two_bit``).
     """
     found = resolve(value_type)
+    if residual is None and operator.index(seed) == 0 and (native := fast_path(values, out)):
+        assert out is not None
+        if done := native.try_quantize(values, found, out):
+            return Quantized(out[: done[0]], found, values.size, done[1], done[2])
     if found <= ValueType.FLOAT64:
         raise ValueError(
             f"value_type must be a quantised type, got {found.name.lower()}; send plain values "
