@@ -280,10 +280,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t list_ones16(const std::uint8_t* b
     __m128i base{};
 #pragma GCC unroll 8
     for (std::size_t i = 0; i < size; ++i, base = _mm_add_epi16(base, _mm_set1_epi16(8))) {
-      const std::size_t byte = bytes[i];
-      const __m128i places = _mm_load_si128(reinterpret_cast<const __m128i*>(kByteOnes.at[byte]));
+      const std::size_t row = bytes[i] * sizeof(__m128i);  // has as many ones as the byte
+      const __m128i places = load<__m128i>(reinterpret_cast<const std::uint8_t*>(&kByteOnes) + row);
       _mm_storeu_si128(reinterpret_cast<__m128i*>(out), _mm_add_epi16(base, places));
-      out += __builtin_popcountll(byte);
+      out += __builtin_popcountll(row);
     }
     return static_cast<std::size_t>(out - begin);
   }
@@ -357,13 +357,18 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_short_gaps(const std::uint8_t* lo
   const __m256i m = _mm256_set1_epi16(static_cast<short>((1 << l) - 1));
   const __m256i factors = _mm256_set1_epi32(1 | 0x10000 << l);
   __m256i base = _mm256_set1_epi32(static_cast<int>(start + (1u << l) - 1)), before{};
+  // Two loops, since one would wait for its long chain of dependent instructions.
+  __m256i all_sums[kBlock / 16];
   for (std::size_t i = 0; i < count; i += 16, lows += 2 * l) {
     const __m256i both = _mm256_set_m128i(load<__m128i>(lows + l), load<__m128i>(lows));
     const __m256i top = _mm256_mullo_epi16(_mm256_shuffle_epi8(both, bytes), up);
     __m256i sums = _mm256_sub_epi16(_mm256_mulhi_epu16(top, down), m);
     sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 2));
     sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 4));
-    sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
+    all_sums[i / 16] = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
+  }
+  for (std::size_t i = 0; i < count; i += 16) {
+    const __m256i sums = all_sums[i / 16];
     const __m256i totals = _mm256_srai_epi32(_mm256_shuffle_epi32(sums, 0xff), 16);
     const __m256i between = _mm256_permute2x128_si256(before, totals, 0x21);
     base = _mm256_add_epi32(_mm256_add_epi32(base, before), between);
@@ -371,12 +376,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_short_gaps(const std::uint8_t* lo
     const __m256i one = load256(ones + i);
     const __m256i first = _mm256_madd_epi16(_mm256_unpacklo_epi16(sums, one), factors);
     const __m256i second = _mm256_madd_epi16(_mm256_unpackhi_epi16(sums, one), factors);
-    auto* to = reinterpret_cast<__m128i*>(out + i);
+    auto* to = reinterpret_cast<__m256i*>(out + i);
     const __m256i a = _mm256_add_epi32(base, first), b = _mm256_add_epi32(base, second);
-    _mm_storeu_si128(to, _mm256_castsi256_si128(a));
-    _mm_storeu_si128(to + 1, _mm256_castsi256_si128(b));
-    _mm_storeu_si128(to + 2, _mm256_extracti128_si256(a, 1));
-    _mm_storeu_si128(to + 3, _mm256_extracti128_si256(b, 1));
+    _mm256_storeu_si256(to, _mm256_inserti128_si256(a, _mm256_castsi256_si128(b), 1));
+    _mm256_storeu_si256(to + 1, _mm256_permute2x128_si256(a, b, 0x31));
   }
 }
 
