@@ -85,14 +85,38 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE V accumulate(const SyncArrays<T>& a, std::siz
   return residual;
 }
 
-// Add the change of the entries [i, end) to the residual; return its largest magnitude.
+// The processor's own prefetching stops at the end of each page.
+template <class... T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_ahead(const T*... entries) {
+  constexpr std::size_t kBytesAhead = 512;
+  (__builtin_prefetch(
+       reinterpret_cast<const void*>(reinterpret_cast<std::uintptr_t>(entries) + kBytesAhead)),
+   ...);
+}
+
+// Add the change of the entries [i, end) to the residual, and take their snapshot while the next
+// ones are read. Return the largest magnitude of the residual.
 template <class T>
 PAROPT_TARGET std::int32_t accumulate_block(const SyncArrays<T> a, std::size_t i, std::size_t end,
                                             float ahead) {
+  constexpr std::size_t kLine = 64 / sizeof(T);
+  const bool aligned =
+      a.params != nullptr && reinterpret_cast<std::uintptr_t>(a.snapshot + i) % 64 == 0;
+  const std::size_t first = i;
   Keys lanes{};
-  for (; i + kFloats <= end; i += kFloats) {
-    const Keys keys = reinterpret_cast<Keys>(accumulate<Floats>(a, i, ahead)) & 0x7fffffff;
-    lanes = keys > lanes ? keys : lanes;
+  for (; i + kLine <= end; i += kLine) {
+    for (std::size_t j = 0; j < kLine; j += kFloats) {
+      const Keys keys = reinterpret_cast<Keys>(accumulate<Floats>(a, i + j, ahead)) & 0x7fffffff;
+      lanes = keys > lanes ? keys : lanes;
+    }
+    if (!aligned) continue;
+    fetch_ahead(a.params + i, a.common + i, a.residual + i);
+    stream_line(a.snapshot + i, a.params + i);
+  }
+  if (a.params != nullptr) {
+    const std::size_t rest = aligned ? i : first;
+    stream_bytes(reinterpret_cast<std::uint8_t*>(a.snapshot + rest),
+                 reinterpret_cast<const std::uint8_t*>(a.params + rest), (end - rest) * sizeof(T));
   }
   std::int32_t largest = 0;
   for (std::size_t j = 0; j < kFloats; ++j) largest = lanes[j] > largest ? lanes[j] : largest;
@@ -106,10 +130,6 @@ PAROPT_TARGET bool select_block(const SyncArrays<T>& a, std::size_t first, float
                                 std::uint8_t* out) {
   const std::size_t n = record.n, k = record.k;
   const std::int32_t largest = accumulate_block(a, first, first + n, ahead);
-  if (a.params != nullptr) {
-    stream_bytes(reinterpret_cast<std::uint8_t*>(a.snapshot + first),
-                 reinterpret_cast<const std::uint8_t*>(a.params + first), n * sizeof(T));
-  }
   if (largest >= static_cast<std::int32_t>(FloatBits<float>::kInfinity)) {
     std::fill_n(out, record.bytes, 0);
     return false;
@@ -168,7 +188,11 @@ PAROPT_TARGET bool apply_block(const SyncArrays<T> a, std::size_t first,
   alignas(64) float sum[kSyncBlock];
   if (!sum_records(messages, offset, record, sum)) return false;
   std::size_t i = 0;
-  for (; i + kFloats <= record.n; i += kFloats) outer_step<Floats>(a, first + i, sum + i, rates);
+  for (; i + 16 <= record.n; i += 16) {
+    const std::size_t at = first + i;
+    fetch_ahead(a.params + at, a.snapshot + at, a.common + at, a.residual + at);
+    for (std::size_t j = 0; j < 16; j += kFloats) outer_step<Floats>(a, at + j, sum + i + j, rates);
+  }
   for (; i < record.n; ++i) outer_step<float>(a, first + i, sum + i, rates);
   return true;
 }

@@ -68,6 +68,16 @@ def test_both_passes_equal_the_reference(path, dtype, n, code, kind, seed):
     assert_same_bits(ours, theirs)
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_the_snapshot_may_start_anywhere_in_a_cache_line(path, dtype):
+    n = BLOCK + 77
+    arrays, room = drawn(n, dtype), np.empty(n + 64, dtype)
+    for at in range(32):
+        room[:] = 0
+        selected(arrays._replace(snapshot=room[at : at + n]), DEFAULT)
+        assert_same_bits([room], [np.pad(arrays.params, (at, 64 - at))])
+
+
 def test_a_record_has_the_documented_bytes(path):
     arrays = Arrays(*np.zeros((4, 16), np.float32))
     arrays.params[[2, 7, 13]] = -3, 0.5, 1
