@@ -236,14 +236,13 @@ def encode_indices(indices: _Array, n: int, codec: int, out: _Bytes) -> int:
 
 
 def _checked_positions(indices: _Array, n: int) -> _Array:
-    positions = indices.astype(np.int64)
-    bad = np.flatnonzero(np.diff(positions) <= 0)
+    bad = np.flatnonzero(indices[1:] <= indices[:-1])
     if bad.size:
-        before, after = positions[bad[0] : bad[0] + 2]
+        before, after = indices[bad[0] : bad[0] + 2]
         raise ValueError(f"indices must be strictly ascending, got {before} before {after}")
-    if positions.size and positions[-1] >= n:
-        raise ValueError(f"indices must be below n = {n}, got {positions[-1]}")
-    return positions
+    if indices.size and int(indices[-1]) >= n:
+        raise ValueError(f"indices must be below n = {n}, got {indices[-1]}")
+    return indices.astype(np.int64)
 
 
 def decode_indices(data: _Bytes, n: int, codec: int, out: _Array) -> None:

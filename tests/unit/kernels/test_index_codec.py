@@ -291,6 +291,8 @@ def u32(*values):
     [
         (lambda: index_codec.encode(u32(1, 1), 9), ValueError, "ascending, got 1 before 1"),
         (lambda: index_codec.encode(u32(0, 5, 2), 9), ValueError, "ascending, got 5 before 2"),
+        (lambda: index_codec.encode(np.uint64([2**63, 5]), 2**40), ValueError, f"{2**63} before 5"),
+        (lambda: index_codec.encode(np.uint64([2**63]), 2**40), ValueError, f"got {2**63}"),
         (lambda: index_codec.encode(u32(1, 9), 9), ValueError, "below n = 9, got 9"),
         (lambda: index_codec.encode(u32(1), 2**32 + 1), TypeError, "uint64, got uint32"),
         (lambda: index_codec.encode(u32(1), 2**41), ValueError, r"n must be in \[0, 2\*\*40\]"),
