@@ -11,6 +11,9 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	done
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_sparse_allreduce.py \
 	  --json benchmarks/results/sparse_allreduce.json
+	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_collectives.py \
+	  --json benchmarks/results/collectives.json
+	@$(MPIEXEC) -n 2 $(BIN)/python benchmarks/training/bench_torch.py --json benchmarks/results/torch.json
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/search/bench_evaluators.py --repeats 7 \
 	  --json benchmarks/results/evaluators.json
 	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --rounds 3 --repeats 15 --gloo $(VENV) \

@@ -14,7 +14,8 @@ def texts() -> dict[str, str]:
     right = sum(min(rows, key=lambda row: row["measured"])["chosen"] for rows in networks.values())
     text = (
         f"On {right} of {len(networks)} emulated networks ({'; '.join(networks)}) the advised "
-        f"strategy is the fastest that converges like a serial run, on {hardware(result)}."
+        f"strategy has the shortest step of those that may be advised, on {hardware(result)}. "
+        "This compares times only; [convergence](convergence.md) has the accuracy."
     )
     rows = [(way, span(found, ".2f")) for way, found in ratios.items()]
     return {

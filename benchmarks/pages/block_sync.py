@@ -16,7 +16,8 @@ def texts() -> dict[str, str]:
     rows = [
         (
             "work of a round",
-            f"{times['round']:.2f} s, as {times['round'] / times['copy']:.1f} copies of the model",
+            f"{times['round']:.2f} s, "
+            f"as long as copying the model {times['round'] / times['copy']:.1f} times",
         ),
         (
             "the same in plain PyTorch, without encoding",

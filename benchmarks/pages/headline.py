@@ -48,9 +48,10 @@ def texts() -> dict[str, str]:
     goal, steps, short, details = goal_of(lines), about["steps"], [], []
     for method, line in lines.items():
         step, losses = median(line.step_s), line.curves[:, -1, 1]
-        times = [step * steps_to(curve, goal) for curve in line.curves]
+        needed = [steps_to(curve, goal) for curve in line.curves]
+        times = np.outer(needed, line.step_s).ravel()
         short.append(
-            (method, f"{mean(times):.0f} s", f"{steps * step:.0f} s", f"{mean(losses):.3f}")
+            (method, f"{mean(needed) * step:.0f} s", f"{steps * step:.0f} s", f"{mean(losses):.3f}")
         )
         per_step = f"{line.step_bytes / 1e3:,.0f}", span((1e3 * s for s in line.step_s), ".0f")
         details.append((method, line.rate, *per_step, span(times, ".0f"), span(losses, ".3f")))
@@ -58,8 +59,10 @@ def texts() -> dict[str, str]:
     text = (
         f"`PeriodicSync` at its defaults, AdamW for all: a GPT of {about['parameters'] / 1e6:.2f} "
         f"million parameters learns Python code in batches of {about['windows']}, "
-        f"on two emulated hosts at 100 Mbit/s that divide {hardware(about)}, one core each. "
-        f"Means of {seeds} seeds; times are steps times the median of {about['repeats']} timings. "
+        f"on {hardware(about)}. Two emulated hosts have one core each, and 100 Mbit/s. "
+        "One rank alone is timed on one core with the whole batch, and given DDP's losses. "
+        "The baselines use gloo and clip their gradients. "
+        f"Losses come from {seeds} seeds, the time of a step from {about['repeats']} timings. "
         f"Every run reaches a loss of {goal:.2f}."
     )
     heads = ("method", "rate", "kB/step", "ms/step", f"seconds to {goal:.2f}", "final loss")

@@ -4,7 +4,7 @@ import re
 from contextlib import suppress
 from typing import NamedTuple
 
-from harness.layout import hardware, save, span, table
+from harness.layout import hardware, save, span, table, wrapped
 from harness.results import Result, read
 from matplotlib.figure import Figure
 
@@ -23,20 +23,21 @@ class Work(NamedTuple):
 WORKS = [
     Work("Top-k of 1e7, 0.1\N{EN DASH}10%", "NumPy", "topk", "n=1e7", "numpy"),
     Work("Top-k, short vectors", "NumPy", "topk", ".*100 calls"),
-    Work("index encoding", "pyfastpfor", "index_codec", "encode,", "simd"),
-    Work("index decoding", "pyfastpfor", "index_codec", "decode,", "simd"),
-    Work("Rice encoding", "pyfastpfor", "index_codec", "encode,", "simd", "rice$"),
-    Work("Rice decoding", "pyfastpfor", "index_codec", "decode,", "simd", "rice$"),
+    Work("index encoding, packed", "pyfastpfor", "index_codec", "encode,", "simd", "packed$"),
+    Work("index decoding, packed", "pyfastpfor", "index_codec", "decode,", "simd", "packed$"),
+    Work("index encoding, Rice", "pyfastpfor", "index_codec", "encode,", "simd", "rice$"),
+    Work("index decoding, Rice", "pyfastpfor", "index_codec", "decode,", "simd", "rice$"),
     Work("to float16, bfloat16", "PyTorch", "quantize", "b?float16", "torch", "encode$"),
     Work("to int8", "NumPy", "quantize", "int8", "numpy", "encode$"),
     Work("to signs", "NumPy", "quantize", "sign", "numpy", "encode$"),
-    Work("all-reduce", "MPI", "allreduce", ours="paropt, {}$"),
-    Work("all-reduce, 8 ranks sharing cores", "MPI", "allreduce_8", ours="paropt, {}$"),
-    Work("all-gather", "MPI", "collectives", "allgather", ours="paropt"),
-    Work("reduce-scatter", "MPI", "collectives", "reduce_scatter", ours="paropt"),
+    Work("all-reduce", "tuned MPI", "allreduce", ours="paropt, {}$"),
+    Work("all-reduce, 4 ranks sharing cores", "tuned MPI", "allreduce_4", ours="paropt, {}$"),
+    Work("all-reduce, 8 ranks sharing cores", "tuned MPI", "allreduce_8", ours="paropt, {}$"),
+    Work("all-gather", "MPICH", "collectives", "allgather", ours="paropt"),
+    Work("reduce-scatter", "MPICH", "collectives", "reduce_scatter", ours="paropt"),
     Work(
         "sparse all-reduce, 1%, one size",
-        "dense MPI",
+        "MPICH, dense",
         "sparse_allreduce",
         theirs="mpi",
         ours="auto",
@@ -86,7 +87,10 @@ def texts() -> dict[str, str]:
     machines = " or ".join(sorted({hardware(read(work.result)) for work in works}))
     rows = [(work.name, work.baseline, span(factors, ".2f")) for work, factors in works.items()]
     return {
-        "performance": f"Measured on {machines}, kernels with one thread, collectives on 2 ranks:",
+        "performance": wrapped(
+            f"Measured on {machines}: kernels with one thread, collectives on 2 ranks "
+            "of one node unless a row says otherwise."
+        ),
         "performance table": table(("work", "baseline", "times as fast"), rows),
     }
 

@@ -20,12 +20,12 @@ def texts() -> dict[str, str]:
     few = read("few_evaluations")
     ranks = {name: mean(row.values()) for name, row in mean_ranks(few["best"]).items()}
     title = (
-        f"mean rank of {len(ranks)} after {few['budget']} evaluations, "
+        f"mean rank among {len(ranks)} optimisers after {few['budget']} evaluations, "
         f"on the {len(PROBLEMS)} problems that chose our default"
     )
     ours, other = ranks.pop("paropt"), min(ranks, key=ranks.__getitem__)
     rows.append((title, f"{ours:.1f}", f"{ranks[other]:.1f}, {other}"))
     memory = read("search_memory")
-    copies = f"{max(memory['copies'].values()):.1f} copies"
+    copies = f"{max(memory['copies'].values()):.1f} times the population"
     rows.append((f"peak memory, {memory['members']:,} members", copies, ""))
     return {"search quality": table(("search", "ours", "best baseline"), rows)}

@@ -14,7 +14,7 @@ def texts() -> dict[str, str]:
     share = max(max(c["peak_bytes"], c["held_bytes"]) / c["float32_bytes"] for c in cases.values())
     return {
         "tables": wrapped(
-            f"Loading {cases['Parquet']['file_bytes'] / 1e9:.1f} GB (pyarrow alone): "
+            f"Loading {cases['Parquet']['file_bytes'] / 1e9:.1f} GB (pyarrow's time in brackets): "
             f"{', '.join(times)}. {result['provenance']['ranks']} ranks peak at {share:.1f} times "
             f"its float32 numbers (`bench_tables.py`; {hardware(result)})."
         )

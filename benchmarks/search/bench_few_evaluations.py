@@ -7,7 +7,7 @@ Every method solves every problem with 5 seeds, which for BBOB are also the inst
 problem and seed the methods are ranked by their best value; the result is their mean rank. No times
 are measured, so the machine may be busy. The settings of our default were chosen on
 the same problems and seeds. The results of each method are kept in the file:
-``--methods`` runs some of them, and what is in the file is not repeated.
+``--methods`` runs some of them, and what is in the file is repeated only with ``--again``.
 """
 
 import argparse
@@ -236,6 +236,7 @@ def main() -> None:
     parser.add_argument("--json", type=Path, required=True, help="results, which are added to")
     parser.add_argument("--methods", nargs="+", default=[*METHODS], choices=METHODS)
     parser.add_argument("--report", action="store_true", help="run nothing, only print the ranks")
+    parser.add_argument("--again", action="store_true", help="replace results of these methods")
     options = parser.parse_args()
     warnings.filterwarnings("ignore")  # of experimental parts of Optuna
     result: dict[str, Any] = {"subject": "few_evaluations", "budget": BUDGET, "best": {}}
@@ -244,7 +245,7 @@ def main() -> None:
     for method in [] if options.report else options.methods:
         found = result["best"].setdefault(method, {})
         for problem, seed in itertools.product(PROBLEMS, SEEDS):
-            if f"{problem}, {seed}" not in found:
+            if options.again or f"{problem}, {seed}" not in found:
                 found[f"{problem}, {seed}"] = best_value(method, problem, seed)
                 write(options.json, result, adds=True)
     means = mean_ranks({method: result["best"][method] for method in options.methods})
