@@ -140,6 +140,14 @@ def test_srun_starts_one_world(slurm, mpi):
     assert sorted(done.stdout.split("\n")) == ["", "rank 0 of 2", "rank 1 of 2"], done.stderr
 
 
+def test_bench_runs_under_srun(slurm, folder, mpi):
+    command = ("srun", f"--mpi={mpi}", "-N2", "--ntasks-per-node=1", sys.executable)
+    done = slurm.run(*command, "-m", "paropt_hpc", "bench", "--seconds=2", "--dir=out", timeout=120)
+    assert done.returncode == 0, done.stderr
+    assert json.loads((folder / "out" / "bench.json").read_text())["provenance"]["ranks"] == 2
+    assert "all-reduce" in (folder / "out" / "bench.md").read_text()
+
+
 @pytest.mark.parametrize("wrong", ["none", "other"])
 def test_the_wrong_plugin_is_named(slurm, folder, mpi, wrong):
     """Every process would be rank 0 of 1; only MPICH itself reports the mismatch."""
