@@ -148,10 +148,10 @@ Block read_entry(const std::uint8_t* data, std::size_t block, std::size_t k) {
 }
 
 // Spare bits must be zero, so that each encoding is unique for its parameters.
-void check_streams(const std::uint8_t* lows, const Block& block, std::size_t number) {
+void check_streams(const std::uint8_t* lows, const Block& block, std::size_t number, bool decoded) {
   const std::uint8_t* unary = lows + block.low_bytes;
-  const std::size_t ones = PAROPT_DISPATCH(count_ones(unary, block.unary_bytes));
-  if (ones != block.count || unary[block.unary_bytes - 1] == 0) {
+  if (!decoded || unary[block.unary_bytes - 1] == 0) {
+    const std::size_t ones = PAROPT_DISPATCH(count_ones(unary, block.unary_bytes));
     throw FormatError("unary stream must hold " + std::to_string(block.count) +
                       " ones and end with one, got " + std::to_string(ones) + " in block " +
                       std::to_string(number));
@@ -199,7 +199,6 @@ void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std
       throw FormatError("index stream is truncated: block " + std::to_string(b) + " takes " +
                         std::to_string(bytes) + " bytes, got " + std::to_string(size - at));
     }
-    check_streams(data + at, block, b);
     std::uint8_t padded[kMaxLowBytes + kMaxUnaryBytes + kSlack];
     const std::uint8_t* lows = data + at;
     if (size - at < bytes + kSlack) {  // the loops read whole words
@@ -213,6 +212,7 @@ void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std
     const std::uint64_t end =
         PAROPT_DISPATCH(decode_block<kGaps>(lows, lows + block.low_bytes, block.unary_bytes,
                                             block.count, start, block.low_bits, indices));
+    check_streams(lows, block, b, end != 0);
     if (!kGaps && !in_order(indices, lows, block, start, end)) fail_to_ascend(b);
     start = end;
     if (start > n) {

@@ -409,9 +409,10 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void decode_groups(const std::uint8_t* lows,
 
 #endif
 
-// Decode a block whose unary stream holds exactly `count` ones, and return the position after its
-// last index. Both streams are readable for kSlack bytes past their last bit, and `out` has room
-// for as many entries. With kGaps the low bits are those of gaps, else of distances from `start`.
+// Decode a block and return the position after its last index, or 0 unless its unary stream holds
+// exactly `count` ones. Both streams are readable for kSlack bytes past their last bit, and `out`
+// has room for as many entries. With kGaps the low bits are those of gaps, else of distances from
+// `start`.
 template <bool kGaps, class I>
 PAROPT_TARGET std::uint64_t decode_block(const std::uint8_t* lows, const std::uint8_t* unary,
                                          std::size_t unary_bytes, std::size_t count,
@@ -421,15 +422,14 @@ PAROPT_TARGET std::uint64_t decode_block(const std::uint8_t* lows, const std::ui
     // 32-bit sums would wrap around and hide an index beyond 2^32.
     const std::uint64_t most = (std::uint64_t{unary_bytes} * 8 + count) << l;
     if (l <= kMaxVectorUnpack && start + most < std::uint64_t{1} << 32) {
-      alignas(64) std::uint16_t ones[kBlock + kSlack];
-      list_ones16<true>(unary, unary_bytes, ones);
+      alignas(64) std::uint16_t ones[8 * kMaxUnaryBytes + kSlack];
+      if (list_ones16<true>(unary, unary_bytes, ones) != count) return 0;
       decode_groups<kGaps>(lows, ones, count, static_cast<std::uint32_t>(start), l, out);
       return std::uint64_t{out[count - 1]} + 1;
     }
   }
-#else
-  (void)unary_bytes;
 #endif
+  if (count_ones(unary, unary_bytes) != count) return 0;
   const std::uint64_t mask = (std::uint64_t{1} << l) - 1;
   std::uint64_t word = load<std::uint64_t>(unary);
   std::uint64_t word_first = 0, past = 0;  // unary positions: bit 0 of word, after the last one

@@ -262,6 +262,14 @@ def test_an_index_beyond_32_bits_is_refused(path, indices, n):
         index_codec.decode(data, n, 2, "elias_fano")
 
 
+@pytest.mark.parametrize("codec", ["rice", "elias_fano"])
+@pytest.mark.parametrize("size", [0, 31, 33, 1023])
+def test_too_few_or_too_many_ones_are_refused(path, codec, size):
+    data = np.frombuffer((1 << 10 | size).to_bytes(2, "little") + b"\xff" * (32 + size), np.uint8)
+    with pytest.raises(MessageError, match="256 ones"):
+        index_codec.decode(data, 10**6, 256, codec)
+
+
 @pytest.mark.skipif(native is None, reason="the reference implementation does not plan sizes")
 def test_bad_indices_are_refused_before_their_size_is_planned():
     """With an `out` that is too short for valid indices, which no caller in the package passes."""
