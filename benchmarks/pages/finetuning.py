@@ -1,30 +1,31 @@
 """Fine-tuning of a pretrained model."""
 
-from statistics import median
-
-from harness.layout import hardware, table, wrapped
+from harness.layout import hardware, span, table, wrapped
 from harness.results import read
-from slow_links.curves import rate_text
+from slow_links.curves import best_rate, rate_text
 
 
 def texts() -> dict[str, str]:
     """Return a paragraph and a table of the longest stored runs."""
     runs, rows = read("finetuning")["runs"], []
-    still = next(run for run in runs if "tried" not in run)
+    still = next(run for run in runs if run["lr"] == 0)
     steps = max(run["steps"] for run in runs)
-    for run in (run for run in runs if "tried" in run and run["steps"] == steps):
-        best = run["tried"][0]
-        seconds = f"{median(one['seconds'] for one in run['tried']):.0f} s"
-        if run["method"] == "DDP":
-            seconds = f"{steps * still['seconds']:,.0f} s, from one step; {seconds} without a link"
-        rows.append(
-            (run["method"], rate_text(best["lr"], run["tried"]), f"{best['loss']:.3f}", seconds)
-        )
+    runs = [run for run in runs if run is not still and run["steps"] == steps]
+    for method in dict.fromkeys(run["method"] for run in runs):
+        tried = [run for run in runs if run["method"] == method]
+        best = next(run for run in tried if run["lr"] == best_rate(tried))
+        seconds = span((run["seconds"] for run in tried), ".0f")
+        if method == "DDP":
+            computed = steps * still["fastest_step_s"]
+            seconds = f"{computed:,.0f}, computed from a step; {seconds} without a link"
+        rows.append((method, rate_text(best["lr"], tried), f"{best['loss']:.3f}", seconds))
     text = (
-        f"{steps} steps of {still['name'].rpartition('/')[2]} with AdamW on Python code, from a "
-        f"loss of {still['loss']:.2f}; two hosts at 100 Mbit/s on {hardware(still)}, one seed:"
+        f"Fine-tuning {still['name'].rpartition('/')[2]} in float32 on Python code, from a loss of "
+        f"{still['loss']:.2f}: {steps} steps of AdamW, one seed, two hosts at 100 Mbit/s on "
+        f"{hardware(still)}. Each rank has one core and reads one window in a step, so one alone "
+        "reads half the text. Times range over the tried rates."
     )
     return {
         "finetuning": wrapped(text),
-        "finetuning table": table(("method", "rate", "loss", "time"), rows),
+        "finetuning table": table(("method", "rate", "loss", "seconds"), rows),
     }

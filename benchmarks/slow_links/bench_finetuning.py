@@ -7,16 +7,16 @@ distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the 
 standard library; a rank reads one window in a step. The learning rate of each method is halved or
 doubled until both neighbours are worse, on another part of the text than the reported one.
 PeriodicSync trains between two hosts. DDP would take hours there, so it trains without a link, and
-a step is timed over it. The default is sized for two hours on two cores. The runs of each method
-are saved at once, and the next call skips them.
+three steps are timed over it. The default is sized for two hours on two cores. Each run is saved at
+once, and the next call skips it.
 """
 
-import gc
 import math
 import os
 import sys
 import time
-from functools import cache, partial
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -47,7 +47,6 @@ METHODS = {
 }
 
 
-@cache
 def read(name: str) -> tuple[Tensor, Tensor, Tensor]:
     """Return the tokens for training, for the choice of a rate, and for reported losses."""
     text = library().decode(errors="replace")
@@ -80,7 +79,6 @@ def schedule(step: int, steps: int) -> float:
 
 def train(lr: float, method: str, name: str, steps: int) -> dict[str, Any]:
     """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
-    gc.collect()  # the model of the last rate
     text, choose, report = read(name)
     forward = model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
@@ -90,7 +88,7 @@ def train(lr: float, method: str, name: str, steps: int) -> dict[str, Any]:
         forward = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
     torch.manual_seed(dist.get_rank())
     dist.barrier()
-    began = time.perf_counter()
+    clock = [time.perf_counter()]
     for start in torch.randint(len(text) - LENGTH, (steps, 1)):
         loss_of(forward, batch(text, start)).backward()
         optimizer.step()
@@ -98,21 +96,15 @@ def train(lr: float, method: str, name: str, steps: int) -> dict[str, Any]:
         rates.step()
         if sync:
             sync.step()
+        clock.append(time.perf_counter())
     if sync:
         sync.synchronize()
-    seconds = time.perf_counter() - began
     return {
-        "lr": lr,
-        "seconds": seconds,
+        "seconds": time.perf_counter() - clock[0],
+        "fastest_step_s": min(end - start for start, end in pairwise(clock)),
         "choose": measured(model, choose),
         "loss": measured(model, report),
     }
-
-
-def tuned(method: str, name: str, steps: int) -> dict[str, Any]:
-    """Return the runs of a method, the best first; all ranks see the same losses."""
-    run = partial(train, method=method, name=name, steps=steps)
-    return {"tried": search_rate(run, METHODS[method][2])}
 
 
 def main() -> None:
@@ -125,11 +117,16 @@ def main() -> None:
         kind.from_pretrained(options.model)
     os.environ["HF_HUB_OFFLINE"] = "1"
     runs = Runs(options.json, again=options.again)
-    still = {"method": "DDP", "name": options.model, "steps": 1, "lr": 0}
+    still = {"method": "DDP", "name": options.model, "steps": 3, "lr": 0}
     runs.get(still, 2, partial(launch, train, 2, LINK, **still))
-    for method, (ranks, link, _) in METHODS.items():
-        case = {"method": method, "name": options.model, "steps": options.steps}
-        runs.get(case, ranks, partial(launch, tuned, ranks, link, **case))
+
+    def trained(method: str, lr: float) -> dict[str, Any]:
+        ranks, link, _ = METHODS[method]
+        case = {"method": method, "name": options.model, "steps": options.steps, "lr": lr}
+        return runs.get(case, ranks, partial(launch, train, ranks, link, **case))
+
+    for method, (_, _, rate) in METHODS.items():
+        search_rate(partial(trained, method), rate)
 
 
 if __name__ == "__main__":
