@@ -37,6 +37,9 @@ struct BlockRecord {
 #define PAROPT_LOOPS "kernels/block_record_loops.hpp"
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS
+#define PAROPT_LOOPS "kernels/count_loops.hpp"
+#include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/block_topk_loops.hpp"
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS

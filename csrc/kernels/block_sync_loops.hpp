@@ -138,8 +138,10 @@ PAROPT_TARGET bool select_block(const SyncArrays<T>& a, std::size_t first, float
   alignas(64) std::uint16_t positions[kPaddedBlock];
   alignas(64) float values[kSyncBlock];
   top_positions(residual, n, k, largest, guess, positions, Lookahead<T>(a, first + n));
+#pragma GCC unroll 8
   for (std::size_t i = 0; i < k; ++i) values[i] = residual[positions[i]];
   write_record(record, positions, values, seed, out);
+#pragma GCC unroll 8
   for (std::size_t i = 0; i < k; ++i) residual[positions[i]] = values[i];
   return true;
 }
@@ -151,7 +153,9 @@ PAROPT_TARGET inline bool sum_records(const BlockMessages& messages, std::size_t
   alignas(64) float values[kSyncBlock];
   std::fill_n(sum, record.n, 0.0f);
   for (const std::uint8_t* message : messages) {
+    for (std::size_t i = 0; i < record.bytes; i += 64) fetch_ahead(message + offset + i);
     if (!read_record(record, message + offset, positions, values)) return false;
+#pragma GCC unroll 8
     for (std::size_t i = 0; i < record.k; ++i) sum[positions[i]] += values[i];
   }
   return true;

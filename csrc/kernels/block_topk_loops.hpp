@@ -30,37 +30,17 @@ struct Lookahead {
   }
 };
 
-// One bit for each of 32 values: whether its magnitude is at least `least`.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint32_t reaching(const float* x, std::int32_t least) {
-  std::uint32_t bits = 0;
-#if PAROPT_LEVEL == 2
-  for (int i = 0; i < 32; i += 16) {
-    const __m512i keys = _mm512_and_si512(_mm512_loadu_si512(x + i), _mm512_set1_epi32(0x7fffffff));
-    bits |= std::uint32_t{_mm512_cmpge_epi32_mask(keys, _mm512_set1_epi32(least))} << i;
-  }
-#elif PAROPT_LEVEL == 1
-  for (int i = 0; i < 32; i += 8) {
-    const __m256i keys = _mm256_and_si256(_mm256_castps_si256(_mm256_loadu_ps(x + i)),
-                                          _mm256_set1_epi32(0x7fffffff));
-    const __m256i above = _mm256_cmpgt_epi32(keys, _mm256_set1_epi32(least - 1));
-    bits |= static_cast<std::uint32_t>(_mm256_movemask_ps(_mm256_castsi256_ps(above))) << i;
-  }
-#else
-  for (int i = 0; i < 32; ++i) bits |= std::uint32_t{magnitude(x[i]) >= least} << i;
-#endif
-  return bits;
-}
-
 template <class Next>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t collect(const float* x, std::size_t n,
                                                        std::int32_t least, std::uint16_t* positions,
                                                        Next& next) {
   std::size_t count = 0, i = 0;
-  for (; i + 32 <= n; i += 32) {
+  Eight base{};
+  for (; i + 64 <= n; i += 64) {
     next.fetch_line();
-    const std::uint32_t bits = reaching(x + i, least);
-    for (unsigned j = 0; j < 32; j += 8)
-      count = append_ones(positions, count, bits >> j & 255, i + j);
+    next.fetch_line();
+    const std::uint64_t bits = at_least64(x + i, static_cast<std::uint32_t>(least));
+    for (int j = 0; j < 64; j += 8) count = append_ones(positions, count, bits >> j & 255, base);
   }
   for (; i < n; ++i) {
     positions[count] = static_cast<std::uint16_t>(i);
@@ -108,16 +88,20 @@ PAROPT_TARGET void top_positions(const float* x, std::size_t n, std::size_t k, s
   }
   if (count == k) return;
   alignas(64) std::int32_t keys[kPaddedBlock];
+#pragma GCC unroll 8
   for (std::size_t i = 0; i < count; ++i) keys[i] = magnitude(x[positions[i]]);
   std::fill_n(keys + count, 32, 0);
   Threshold threshold = bisect(keys, count, k, low, largest + 1, next);
   for (std::size_t i = count; threshold.surplus > 0;) {
     if (keys[--i] == threshold.least) keys[i] = -1, --threshold.surplus;
   }
-  for (std::size_t i = 0, kept = 0; i < count; ++i) {
-    if (i % 8 == 0) next.fetch_line();
-    positions[kept] = positions[i];
-    kept += keys[i] >= threshold.least;
+  std::fill_n(positions + count, 8, 0);
+  for (std::size_t i = 0, kept = 0; i < count; i += 8) {
+    next.fetch_line();
+    for (std::size_t j = 0; j < 8; ++j) {
+      positions[kept] = positions[i + j];
+      kept += keys[i + j] >= threshold.least;
+    }
   }
   guess = threshold.least;
 }

@@ -53,6 +53,7 @@ def assert_same_bits(found, expected):
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(SIZES, CODES, st.sampled_from(list(CHANGES)), st.integers(0, 99))
 @example(33 * BLOCK + 5, DEFAULT, "normal", 1)  # enough for two threads
+@example(BLOCK + 48, DEFAULT, "mostly zero", 0)  # an odd number of nibbles in the last block
 def test_both_passes_equal_the_reference(path, dtype, n, code, kind, seed):
     ours = drawn(n, dtype, kind, seed)
     theirs = copy.deepcopy(ours)
