@@ -106,6 +106,7 @@ def test_a_table_is_resumed(comm, tmp_path, report_faults):
     tune(comm, bowl, Random(SPACE, seed=2), trials=4, table=table())
     if comm.rank == 0:
         lines = path.read_text().splitlines(keepends=True)
+        lines[1:] = sorted(lines[1:])  # trials end in any order, and the failed one must not stay
         path.write_text("".join([*lines[:3], lines[4][:9]]))  # one lost, one cut short
     tried = []
     ours = plain(tune(comm, lambda t: tried.append(t.number) or bowl(t), Random(SPACE, seed=2),
