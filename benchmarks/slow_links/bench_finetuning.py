@@ -6,44 +6,51 @@
 distilgpt2 from Hugging Face, with 82 million parameters in float32, learns the sources of Python's
 standard library; a rank reads one window in a step. The learning rate of each method is halved or
 doubled until both neighbours are worse, on another part of the text than the reported one.
-PeriodicSync trains between two hosts. DDP would take hours there, so it trains without a link, and
-three steps are timed over it. The default is sized for two hours on two cores. Each run is saved at
-once, and the next call skips it.
+
+Losses do not depend on the link, and DDP would take hours over it, so the trainings run without
+it. Steps are then timed between two hosts at 100 Mbit/s, in turns. The default takes less than two
+hours on two cores. Each run is saved at once, and the next call skips it.
 """
 
 import math
 import os
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 
 import torch
 import torch.distributed as dist
-from harness.launching import launch
-from harness.results import Runs, runs_parser
+from harness.launching import launch, slowest
+from harness.network_namespaces import check_rights
+from harness.results import Result, Runs, runs_parser
 from slow_links.curves import search_rate
 from slow_links.language_model import LENGTH, batch, library
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim.lr_scheduler import LambdaLR
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from paropt_hpc.torch import PeriodicSync
 
 NAME = "distilbert/distilgpt2"
 LINK = 1e8, 0.0
-WINDOWS = 16  # of each of the two parts of the text that measure the loss
-#: Ranks, link and first learning rate.
-METHODS = {
-    "PeriodicSync": (2, LINK, 4e-4),
-    "DDP": (2, None, 4e-4),
-    "one rank alone": (1, None, 2e-4),
+WINDOWS = 32  # of each of the two parts of the text that measure the loss
+POINTS = 4  # of a curve
+ALONE = "one rank alone"
+RATES = {"PeriodicSync": 4e-4, "DDP": 2e-4, ALONE: 2e-4}  # where the search begins
+TIMED = {"PeriodicSync": 8, "DDP": 1, ALONE: 8}  # steps in a turn; 8 are two rounds
+# By default glibc returns the memory of the gradients in each step, which takes a third of it.
+ALLOCATOR = {
+    "MALLOC_MMAP_MAX_": "0",
+    "MALLOC_TRIM_THRESHOLD_": str(1 << 34),
+    "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
 
 
@@ -77,56 +84,101 @@ def schedule(step: int, steps: int) -> float:
     return min(1, 8 * (step + 1) / steps) * (0.55 + 0.45 * math.cos(math.pi * step / steps))
 
 
-def train(lr: float, method: str, name: str, steps: int) -> dict[str, Any]:
-    """Fine-tune the model; return its losses, and the seconds with the last synchronisation."""
+class Tuning:
+    """One rank's part of a fine-tuning."""
+
+    def __init__(self, method: str, name: str, lr: float, steps: int, text: Tensor) -> None:
+        self.forward = self.model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, fused=True)
+        self.rates = LambdaLR(self.optimizer, lambda step: schedule(step, steps))
+        self.sync = PeriodicSync(self.model, self.optimizer) if method == "PeriodicSync" else None
+        if method == "DDP":
+            self.forward = DistributedDataParallel(
+                self.model, init_sync=False, gradient_as_bucket_view=True
+            )
+        self.text, self.draws = text, torch.Generator().manual_seed(dist.get_rank())
+
+    def run(self, steps: int) -> None:
+        """Train for some steps."""
+        for start in torch.randint(len(self.text) - LENGTH, (steps, 1), generator=self.draws):
+            loss_of(self.forward, batch(self.text, start)).backward()
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            self.rates.step()
+            if self.sync:
+                self.sync.step()
+
+    def finish(self) -> None:
+        """Give all ranks the same model."""
+        if self.sync:
+            self.sync.synchronize()
+
+
+def train(method: str, lr: float, name: str, steps: int) -> Result:
+    """Return the losses of a fine-tuning; the last ones are those of the synchronised model."""
     text, choose, report = read(name)
-    forward = model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-    optimizer = torch.optim.AdamW(model.parameters(), lr, fused=True)
-    rates = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: schedule(step, steps))
-    sync = PeriodicSync(model, optimizer) if method == "PeriodicSync" else None
-    if method == "DDP":
-        forward = DistributedDataParallel(model, init_sync=False, gradient_as_bucket_view=True)
-    torch.manual_seed(dist.get_rank())
+    tuning, curve = Tuning(method, name, lr, steps, text), []
+    for begin, end in pairwise(steps * point // POINTS for point in range(POINTS + 1)):
+        tuning.run(end - begin)
+        if end == steps:
+            tuning.finish()
+        curve.append((end, measured(tuning.model, report)))
+    return {"curve": curve, "choose": measured(tuning.model, choose)}
+
+
+def seconds_of(call: Callable[[], object]) -> float:
+    """Return the time of a call on the slowest rank; collective."""
     dist.barrier()
-    clock = [time.perf_counter()]
-    for start in torch.randint(len(text) - LENGTH, (steps, 1)):
-        loss_of(forward, batch(text, start)).backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        rates.step()
-        if sync:
-            sync.step()
-        clock.append(time.perf_counter())
-    if sync:
-        sync.synchronize()
+    began = time.perf_counter()
+    call()
+    return slowest(time.perf_counter() - began)
+
+
+def time_steps(name: str, steps: int, turns: int) -> Result:
+    """Return the seconds of a step in every turn and of the end, by method, and the first loss."""
+    text, _, report = read(name)
+    tunings = {method: Tuning(method, name, lr, steps, text) for method, lr in RATES.items()}
+    first = measured(tunings[ALONE].model, report)
+    times: dict[str, list[float]] = {method: [] for method in tunings}
+    for _ in range(turns + 1):  # in the first, the optimizers make their state
+        for method, tuning in tunings.items():
+            own = 0 if method == ALONE and dist.get_rank() else TIMED[method]
+            times[method].append(seconds_of(partial(tuning.run, own)) / TIMED[method])
     return {
-        "seconds": time.perf_counter() - clock[0],
-        "fastest_step_s": min(end - start for start, end in pairwise(clock)),
-        "choose": measured(model, choose),
-        "loss": measured(model, report),
+        "first_loss": first,
+        "step_s": {method: seconds[1:] for method, seconds in times.items()},
+        "finish_s": {method: seconds_of(tuning.finish) for method, tuning in tunings.items()},
     }
 
 
 def main() -> None:
-    """Train with each method, and write the results."""
+    """Train with each method, time their steps, and write the results."""
     parser = runs_parser(__doc__)
-    parser.add_argument("--steps", type=int, default=480)
+    parser.add_argument("--steps", type=int, default=320)
+    parser.add_argument("--turns", type=int, default=3, help="of timed steps; 0 only trains")
     parser.add_argument("--model", default=NAME, help="name at Hugging Face, or a folder")
     options = parser.parse_args()
+    if options.steps < POINTS:
+        parser.error(f"--steps must be at least {POINTS}, got {options.steps}")
+    if options.turns:
+        check_rights()  # not only after the trainings
     for kind in (AutoTokenizer, AutoModelForCausalLM):  # the hosts reach only each other
         kind.from_pretrained(options.model)
-    os.environ["HF_HUB_OFFLINE"] = "1"
+    os.environ.update(ALLOCATOR, HF_HUB_OFFLINE="1")
     runs = Runs(options.json, again=options.again)
-    still = {"method": "DDP", "name": options.model, "steps": 3, "lr": 0}
-    runs.get(still, 2, partial(launch, train, 2, LINK, **still))
+    sizes = {"name": options.model, "steps": options.steps}
+    if not all(sizes.items() <= run.items() for run in runs.runs):
+        parser.error(f"{options.json} has runs of another model or length; name another file")
 
-    def trained(method: str, lr: float) -> dict[str, Any]:
-        ranks, link, _ = METHODS[method]
-        case = {"method": method, "name": options.model, "steps": options.steps, "lr": lr}
-        return runs.get(case, ranks, partial(launch, train, ranks, link, **case))
+    def trained(method: str, lr: float) -> Result:
+        ranks, case = 1 if method == ALONE else 2, sizes | {"method": method, "lr": lr}
+        return runs.get(case, ranks, partial(launch, train, ranks, **case))
 
-    for method, (_, _, rate) in METHODS.items():
+    for method, rate in RATES.items():
         search_rate(partial(trained, method), rate)
+    if options.turns:
+        case = sizes | {"turns": options.turns}
+        runs.get(case, 2, partial(launch, time_steps, 2, LINK, **case))
 
 
 if __name__ == "__main__":
