@@ -54,9 +54,12 @@ auto with_arrays(Optional params, Optional snapshot, Optional common, py::array 
   const auto call = [&](auto zero) {
     using T = decltype(zero);
     const auto n = static_cast<std::size_t>(residual.size());
-    const paropt::SyncArrays<T> arrays = {entries<T>(params, n),       entries<T>(snapshot, n),
-                                          entries<float>(common, n),   entries<float>(residual, n),
-                                          entries<float>(momentum, n), n};
+    const paropt::SyncArrays<T> arrays = {entries<paropt::Unaligned<T>>(params, n),
+                                          entries<T>(snapshot, n),
+                                          entries<float>(common, n),
+                                          entries<float>(residual, n),
+                                          entries<float>(momentum, n),
+                                          n};
     const py::gil_scoped_release release;
     return kernel(arrays);
   };

@@ -22,10 +22,16 @@ struct BlockCode {
   std::size_t bytes(std::size_t n) const;    // of the records of n entries
 };
 
+// A T at any address: weights that are mapped from a file may begin at any byte.
+template <class T>
+struct Unaligned {
+  std::uint8_t bytes[sizeof(T)];
+};
+
 // n entries of a tensor and of its state. No two arrays overlap.
 template <class T>
 struct SyncArrays {
-  T* params;
+  Unaligned<T>* params;
   T* snapshot;
   float* common;
   float* residual;

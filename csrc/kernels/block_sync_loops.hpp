@@ -9,13 +9,13 @@ using Words = std::uint32_t __attribute__((vector_size(sizeof(Floats))));
 using Halves = std::uint16_t __attribute__((vector_size(sizeof(Floats) / 2)));
 constexpr std::size_t kFloats = sizeof(Floats) / sizeof(float);
 
-template <class V, class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE V read(const T* from) {
+template <class V, class Stored, class T = ValueOf<Stored>>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE V read(const Stored* from) {
   V x{};
   if constexpr (std::is_same_v<T, float>) {
     std::memcpy(&x, from, sizeof x);
   } else if constexpr (std::is_same_v<V, float>) {
-    x = to_float(*from);
+    x = to_float(load<T>(reinterpret_cast<const std::uint8_t*>(from)));
   } else {
     Halves halves;
     std::memcpy(&halves, from, sizeof halves);
@@ -27,7 +27,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE V read(const T* from) {
 #elif PAROPT_LEVEL == 1
     x = _mm256_cvtph_ps(reinterpret_cast<__m128i>(halves));
 #else
-    for (std::size_t i = 0; i < kFloats; ++i) x[i] = to_float(from[i]);
+    for (std::size_t i = 0; i < kFloats; ++i) x[i] = read<float>(from + i);
 #endif
   }
   return x;
@@ -39,12 +39,12 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Words bfloat16_words(Floats x) {
   return x == x ? bits + 0x7fff + (bits >> 16 & 1) : (bits & 0x80000000) | 0x7fc00000;
 }
 
-template <class T, class V>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void write(T* to, V x) {
+template <class Stored, class V, class T = ValueOf<Stored>>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void write(Stored* to, V x) {
   if constexpr (std::is_same_v<T, float>) {
     std::memcpy(to, &x, sizeof x);
   } else if constexpr (std::is_same_v<V, float>) {
-    *to = rounded<T>(x);
+    store(reinterpret_cast<std::uint8_t*>(to), rounded<T>(x));
   } else {
     Halves halves{};
     if constexpr (std::is_same_v<T, BFloat16>) {
@@ -85,42 +85,42 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE V accumulate(const SyncArrays<T>& a, std::siz
   return residual;
 }
 
-// The processor's own prefetching stops at the end of each page.
-template <class... T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_ahead(const T*... entries) {
-  constexpr std::size_t kBytesAhead = 512;
-  (__builtin_prefetch(
-       reinterpret_cast<const void*>(reinterpret_cast<std::uintptr_t>(entries) + kBytesAhead)),
-   ...);
-}
-
-// Add the change of the entries [i, end) to the residual, and take their snapshot while the next
-// ones are read. Return the largest magnitude of the residual.
+// Add the change of a block of n entries to the residual. While the next entries are read, take the
+// snapshot of these and collect their candidates. Return the largest magnitude of the residual.
 template <class T>
-PAROPT_TARGET std::int32_t accumulate_block(const SyncArrays<T> a, std::size_t i, std::size_t end,
-                                            float ahead) {
+PAROPT_TARGET std::int32_t accumulate_block(const SyncArrays<T> a, std::size_t first, std::size_t n,
+                                            float ahead, Candidates& candidates) {
   constexpr std::size_t kLine = 64 / sizeof(T);
   const bool aligned =
-      a.params != nullptr && reinterpret_cast<std::uintptr_t>(a.snapshot + i) % 64 == 0;
-  const std::size_t first = i;
+      a.params != nullptr && reinterpret_cast<std::uintptr_t>(a.snapshot + first) % 64 == 0;
+  Candidates found = candidates;  // a copy stays in registers
   Keys lanes{};
-  for (; i + kLine <= end; i += kLine) {
-    for (std::size_t j = 0; j < kLine; j += kFloats) {
-      const Keys keys = reinterpret_cast<Keys>(accumulate<Floats>(a, i + j, ahead)) & 0x7fffffff;
-      lanes = keys > lanes ? keys : lanes;
+  std::size_t done = 0;
+  for (; done + 64 <= n; done += 64) {
+    for (std::size_t i = first + done; i < first + done + 64; i += kLine) {
+      for (std::size_t j = 0; j < kLine; j += kFloats) {
+        const Keys keys = reinterpret_cast<Keys>(accumulate<Floats>(a, i + j, ahead)) & 0x7fffffff;
+        lanes = keys > lanes ? keys : lanes;
+      }
+      if (!aligned) continue;
+      fetch_ahead(a.params + i, a.common + i, a.residual + i);
+      stream_line(a.snapshot + i, a.params + i);
     }
-    if (!aligned) continue;
-    fetch_ahead(a.params + i, a.common + i, a.residual + i);
-    stream_line(a.snapshot + i, a.params + i);
+    found.collect(a.residual + first, done, done + 64);
   }
   if (a.params != nullptr) {
-    const std::size_t rest = aligned ? i : first;
-    stream_bytes(reinterpret_cast<std::uint8_t*>(a.snapshot + rest),
-                 reinterpret_cast<const std::uint8_t*>(a.params + rest), (end - rest) * sizeof(T));
+    const std::size_t rest = aligned ? done : 0;
+    stream_bytes(reinterpret_cast<std::uint8_t*>(a.snapshot + first + rest),
+                 reinterpret_cast<const std::uint8_t*>(a.params + first + rest),
+                 (n - rest) * sizeof(T));
   }
   std::int32_t largest = 0;
   for (std::size_t j = 0; j < kFloats; ++j) largest = lanes[j] > largest ? lanes[j] : largest;
-  for (; i < end; ++i) largest = std::max(largest, magnitude(accumulate<float>(a, i, ahead)));
+  for (std::size_t i = first + done; i < first + n; ++i) {
+    largest = std::max(largest, magnitude(accumulate<float>(a, i, ahead)));
+  }
+  found.collect(a.residual + first, done, n);
+  candidates = found;
   return largest;
 }
 
@@ -129,15 +129,16 @@ PAROPT_TARGET bool select_block(const SyncArrays<T>& a, std::size_t first, float
                                 const BlockRecord& record, std::uint64_t seed, std::int32_t& guess,
                                 std::uint8_t* out) {
   const std::size_t n = record.n, k = record.k;
-  const std::int32_t largest = accumulate_block(a, first, first + n, ahead);
+  alignas(64) std::uint16_t positions[kPaddedBlock];
+  Candidates found(positions, k == n ? 0 : guess, kMargin);
+  const std::int32_t largest = accumulate_block(a, first, n, ahead, found);
   if (largest >= static_cast<std::int32_t>(FloatBits<float>::kInfinity)) {
     std::fill_n(out, record.bytes, 0);
     return false;
   }
   float* const residual = a.residual + first;
-  alignas(64) std::uint16_t positions[kPaddedBlock];
   alignas(64) float values[kSyncBlock];
-  top_positions(residual, n, k, largest, guess, positions, Lookahead<T>(a, first + n));
+  top_positions(residual, n, k, largest, found, guess, Lookahead<T, false>(a, first + n));
 #pragma GCC unroll 8
   for (std::size_t i = 0; i < k; ++i) values[i] = residual[positions[i]];
   write_record(record, positions, values, seed, out);
@@ -147,16 +148,21 @@ PAROPT_TARGET bool select_block(const SyncArrays<T>& a, std::size_t first, float
 }
 
 // Sum the records at `offset` of all messages, in their order; return whether all are valid.
-PAROPT_TARGET inline bool sum_records(const BlockMessages& messages, std::size_t offset,
-                                      const BlockRecord& record, float* sum) {
+template <class Next>
+PAROPT_TARGET bool sum_records(const BlockMessages& messages, std::size_t offset,
+                               const BlockRecord& record, float* sum, Next next) {
   alignas(64) std::uint16_t positions[kPaddedBlock];
   alignas(64) float values[kSyncBlock];
   std::fill_n(sum, record.n, 0.0f);
   for (const std::uint8_t* message : messages) {
     for (std::size_t i = 0; i < record.bytes; i += 64) fetch_ahead(message + offset + i);
     if (!read_record(record, message + offset, positions, values)) return false;
-#pragma GCC unroll 8
-    for (std::size_t i = 0; i < record.k; ++i) sum[positions[i]] += values[i];
+    std::size_t i = 0;
+    for (; i + 16 <= record.k; i += 16) {
+      next.fetch_line();
+      for (std::size_t j = 0; j < 16; ++j) sum[positions[i + j]] += values[i + j];
+    }
+    for (; i < record.k; ++i) sum[positions[i]] += values[i];
   }
   return true;
 }
@@ -164,7 +170,7 @@ PAROPT_TARGET inline bool sum_records(const BlockMessages& messages, std::size_t
 PAROPT_TARGET inline bool add_block(float* dense, const BlockMessages& messages, std::size_t offset,
                                     const BlockRecord& record) {
   alignas(64) float sum[kSyncBlock];
-  if (!sum_records(messages, offset, record, sum)) return false;
+  if (!sum_records(messages, offset, record, sum, NoLookahead{})) return false;
   for (std::size_t i = 0; i < record.n; ++i) dense[i] += sum[i];
   return true;
 }
@@ -190,7 +196,7 @@ PAROPT_TARGET bool apply_block(const SyncArrays<T> a, std::size_t first,
                                const BlockMessages& messages, std::size_t offset,
                                const BlockRecord record, const OuterRates rates) {
   alignas(64) float sum[kSyncBlock];
-  if (!sum_records(messages, offset, record, sum)) return false;
+  if (!sum_records(messages, offset, record, sum, Lookahead<T, true>(a, first))) return false;
   std::size_t i = 0;
   for (; i + 16 <= record.n; i += 16) {
     const std::size_t at = first + i;

@@ -1,53 +1,40 @@
 // The exact Top-k of one block of finite values. Loops of block_sync.cpp; see foreach_isa.hpp.
 //
-// Neighbouring blocks have similar thresholds. So one pass collects the entries above a guess, and
-// a bisection among these few finds the threshold. The guess changes the speed, never the result.
+// Neighbouring blocks have similar thresholds. So the pass that computes the values also collects
+// those above a guess, and a bisection among these few finds the threshold. The guess changes the
+// speed, never the result.
 
 // Signed, since AVX2 compares signed integers only.
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::int32_t magnitude(float x) {
   return static_cast<std::int32_t>(key_of(x));
 }
 
-// Fetches the next block of some arrays while the processor is busy with this one.
-template <class T>
-struct Lookahead {
-  std::uintptr_t params, common, residual;
-  std::size_t at, end;
+constexpr std::int64_t kMargin = 1 << 20;  // an eighth of the way to half the magnitude
 
-  Lookahead(const SyncArrays<T>& arrays, std::size_t first)
-      : params(reinterpret_cast<std::uintptr_t>(arrays.params)),
-        common(reinterpret_cast<std::uintptr_t>(arrays.common)),
-        residual(reinterpret_cast<std::uintptr_t>(arrays.residual)),
-        at(first),
-        end(arrays.params == nullptr ? 0 : std::min(arrays.n, first + kSyncBlock)) {}
+// The ascending positions of the entries whose magnitude is at least a margin below a guess.
+struct Candidates {
+  std::uint16_t* positions;
+  std::int32_t least;
+  std::size_t count = 0;
+  Eight base{};
 
-  PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_line() {
-    if (at >= end) return;
-    __builtin_prefetch(reinterpret_cast<const void*>(params + at * sizeof(T)), 0, 2);
-    __builtin_prefetch(reinterpret_cast<const void*>(common + at * sizeof(float)), 0, 2);
-    __builtin_prefetch(reinterpret_cast<const void*>(residual + at * sizeof(float)), 0, 2);
-    at += 16;
+  PAROPT_TARGET Candidates(std::uint16_t* room, std::int32_t guess, std::int64_t margin)
+      : positions(room),
+        least(static_cast<std::int32_t>(std::max<std::int64_t>(0, guess - margin))) {}
+
+  // Look at the entries [i, end) of a block. Calls follow each other without gaps, and only the
+  // last ends elsewhere than at a multiple of 64.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void collect(const float* x, std::size_t i, std::size_t end) {
+    for (; i + 64 <= end; i += 64) {
+      const std::uint64_t bits = at_least64(x + i, static_cast<std::uint32_t>(least));
+      for (int j = 0; j < 64; j += 8) count = append_ones(positions, count, bits >> j & 255, base);
+    }
+    for (; i < end; ++i) {
+      positions[count] = static_cast<std::uint16_t>(i);
+      count += magnitude(x[i]) >= least;
+    }
   }
 };
-
-template <class Next>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t collect(const float* x, std::size_t n,
-                                                       std::int32_t least, std::uint16_t* positions,
-                                                       Next& next) {
-  std::size_t count = 0, i = 0;
-  Eight base{};
-  for (; i + 64 <= n; i += 64) {
-    next.fetch_line();
-    next.fetch_line();
-    const std::uint64_t bits = at_least64(x + i, static_cast<std::uint32_t>(least));
-    for (int j = 0; j < 64; j += 8) count = append_ones(positions, count, bits >> j & 255, base);
-  }
-  for (; i < n; ++i) {
-    positions[count] = static_cast<std::uint16_t>(i);
-    count += magnitude(x[i]) >= least;
-  }
-  return count;
-}
 
 // The entries of a magnitude of at least `least` are selected, but for the last `surplus` ties.
 struct Threshold {
@@ -62,7 +49,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Threshold bisect(const std::int32_t* keys, st
                                                     std::int32_t high, Next& next) {
   const std::size_t padded = ceil_div(count, 32) * 32;
   while (count > k && high - low > 1) {
-    for (int i = 0; i < 6; ++i) next.fetch_line();
+    for (int i = 0; i < 3; ++i) next.fetch_line();
     const std::int32_t middle = low + (high - low) / 2;
     std::uint32_t below = 0;
 #pragma GCC unroll 4
@@ -75,23 +62,22 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Threshold bisect(const std::int32_t* keys, st
   return {low, count - k};
 }
 
-// Write the positions of the k largest of n magnitudes, ascending; ties go to the lowest.
+// Reduce the candidates to the k largest of n magnitudes; ties go to the lowest positions.
 template <class Next>
 PAROPT_TARGET void top_positions(const float* x, std::size_t n, std::size_t k, std::int32_t largest,
-                                 std::int32_t& guess, std::uint16_t* positions, Next next) {
-  constexpr std::int64_t kMargin = 1 << 20;  // an eighth of the way to half the magnitude
-  std::int32_t low = k == n ? 0 : std::min(guess, largest);
-  std::size_t count = 0;
-  for (std::int64_t margin = kMargin; count < k; margin *= 4) {
-    low = static_cast<std::int32_t>(std::max<std::int64_t>(0, low - margin));
-    count = collect(x, n, low, positions, next);
+                                 Candidates found, std::int32_t& guess, Next next) {
+  std::uint16_t* const positions = found.positions;
+  for (std::int64_t margin = 2 * kMargin; found.count < k; margin *= 4) {
+    found = Candidates(positions, std::min(found.least, largest), margin);
+    found.collect(x, 0, n);
   }
+  const std::size_t count = found.count;
   if (count == k) return;
   alignas(64) std::int32_t keys[kPaddedBlock];
 #pragma GCC unroll 8
   for (std::size_t i = 0; i < count; ++i) keys[i] = magnitude(x[positions[i]]);
   std::fill_n(keys + count, 32, 0);
-  Threshold threshold = bisect(keys, count, k, low, largest + 1, next);
+  Threshold threshold = bisect(keys, count, k, found.least, largest + 1, next);
   for (std::size_t i = count; threshold.surplus > 0;) {
     if (keys[--i] == threshold.least) keys[i] = -1, --threshold.surplus;
   }

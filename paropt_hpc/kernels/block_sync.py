@@ -63,7 +63,7 @@ class Code(NamedTuple):
 class Arrays(NamedTuple):
     """Contiguous vectors of one length, which do not overlap."""
 
-    #: float32, float16 or bfloat16
+    #: float32, float16 or bfloat16; they may begin at any byte, as weights mapped from a file do
     params: Any
     #: the parameters at the time of `select`, in their dtype
     snapshot: Any
@@ -187,7 +187,7 @@ def _kernels() -> ModuleType:
 def _check(arrays: Arrays) -> None:
     if isinstance(arrays, CheckedArrays):
         return
-    check_array("params", arrays.params, _PARAMS, writable=True)
+    check_array("params", arrays.params, _PARAMS, writable=True, aligned=False)
     named = list(zip(arrays._fields, arrays[: 4 if arrays.momentum is None else 5], strict=False))
     for name, array in named[1:]:
         dtypes = (arrays.params.dtype,) if name == "snapshot" else _FLOAT32

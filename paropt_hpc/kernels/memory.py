@@ -50,8 +50,9 @@ def check_array(
     *,
     writable: bool = False,
     length: int | None = None,
+    aligned: bool = True,
 ) -> None:
-    """Raise unless `array` is 1-d, of one of `dtypes`, contiguous and aligned.
+    """Raise unless `array` is 1-d, of one of `dtypes`, contiguous and, if asked for, aligned.
 
     Raises
     ------
@@ -83,7 +84,7 @@ def check_array(
         raise ValueError(
             f"{name} must be contiguous, got a stride of {array.strides[0]} bytes; pass a copy"
         )
-    if not flags.aligned:
+    if aligned and not flags.aligned:
         raise ValueError(f"{name} must be aligned to {array.dtype.alignment} bytes; pass a copy")
     if writable and not flags.writeable:
         raise ValueError(f"{name} must be writable, got a read-only array; pass a copy")

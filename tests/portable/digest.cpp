@@ -95,8 +95,12 @@ template <class T>
 void check_block_sync(std::vector<float> common) {
   std::vector<T> params(kMax), snapshot(kMax);
   std::vector<float> residual(kMax, 0.3f), momentum(kMax, -0.1f);
-  const paropt::SyncArrays<T> arrays = {params.data(),   snapshot.data(), common.data(),
-                                        residual.data(), momentum.data(), kMax};
+  const paropt::SyncArrays<T> arrays = {reinterpret_cast<paropt::Unaligned<T>*>(params.data()),
+                                        snapshot.data(),
+                                        common.data(),
+                                        residual.data(),
+                                        momentum.data(),
+                                        kMax};
   const paropt::BlockCode code = {300, paropt::ValueType::two_bit};
   std::vector<std::uint8_t> bytes(code.bytes(kMax));
   paropt::block_select(arrays, 0.25f, code, 7, bytes.data());

@@ -212,7 +212,7 @@ class Rule:
         device, ready, staged = self.vectors["common"].device, [], []
         for segment in segments:
             param = local(self.params[segment.tensor])
-            if param.device != device or not (param.is_contiguous() and _is_aligned(param)):
+            if param.device != device or not param.is_contiguous():
                 staged.append(segment)
                 continue
             if segment not in self._views or self._views[segment][0] != param.data_ptr():
@@ -229,7 +229,7 @@ class Rule:
     ) -> Iterator[tuple[Segment, Arrays]]:
         """Yield the arrays of each segment.
 
-        Parameters are copied only if they are not contiguous, aligned and on the state's device.
+        Parameters are copied only if they are not contiguous and on the state's device.
         """
         device = self.vectors["common"].device
         for number, own in itertools.groupby(segments, lambda segment: segment.tensor):
@@ -237,7 +237,7 @@ class Rule:
             contiguous = param.contiguous()
             for segment in own:
                 place = contiguous.view(-1).narrow(0, segment.start, segment.size)
-                staged = (place if _is_aligned(place) else place.clone()).to(device)
+                staged = place.to(device)
                 yield segment, self._arrays(segment, staged)
                 if writes and staged is not place:
                     place.copy_(staged)
@@ -258,11 +258,6 @@ class Rule:
         )
         momentum = vectors["momentum"][place] if "momentum" in vectors else None
         return Arrays(params, snapshot, common, residual, momentum)
-
-
-def _is_aligned(tensor: Tensor) -> bool:
-    """Weights that are mapped from a file, as by ``from_pretrained``, may begin at any byte."""
-    return tensor.data_ptr() % tensor.element_size() == 0
 
 
 def _places(segments: Sequence[Segment], code: Code) -> dict[Segment, slice]:

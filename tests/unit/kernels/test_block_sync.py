@@ -79,6 +79,20 @@ def test_the_snapshot_may_start_anywhere_in_a_cache_line(path, dtype):
         assert_same_bits([room], [np.pad(arrays.params, (at, 64 - at))])
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("offset", [1, 2, 29])
+def test_the_parameters_may_begin_at_any_byte(path, dtype, offset):
+    n = 2 * BLOCK + 77
+    aligned, ours = drawn(n, dtype), drawn(n, dtype)
+    room = np.zeros(ours.params.nbytes + 64, np.uint8)
+    ours = ours._replace(params=np.frombuffer(room, dtype, n, offset))
+    ours.params[:] = aligned.params
+    for arrays in (aligned, ours):
+        block_sync.apply(arrays, [selected(arrays, DEFAULT)], DEFAULT, Rates(0.5, 1, 0, 0.5))
+    assert_same_bits(ours, aligned)
+    assert_same_bits([room], [np.pad(aligned.params.view(np.uint8), (offset, 64 - offset))])
+
+
 def test_a_record_has_the_documented_bytes(path):
     arrays = Arrays(*np.zeros((4, 16), np.float32))
     arrays.params[[2, 7, 13]] = -3, 0.5, 1
