@@ -27,6 +27,7 @@ RATES = {"AdamW": 6e-3, "Muon": 1.8e-2}
 #: Ranks, optimizer, arguments of PeriodicSync, and seeds.
 CASES = [
     (4, "AdamW", {"density": 0.058}, 3),
+    (4, "AdamW", {"density": 0.058, "outer_lr": 1.4}, 3),
     (16, "AdamW", {}, 1),
     (16, "AdamW", {"outer_lr": 1}, 1),
     (4, "Muon", {"density": 0.07, "values": "sign"}, 3),
