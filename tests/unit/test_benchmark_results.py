@@ -53,6 +53,25 @@ def test_steps_to_a_loss(load):
     assert [steps_to(curve, goal) for goal in (5, 2.5, 1)] == [10, 27.5, None]
 
 
+def test_a_fine_tuning_counts_at_its_chosen_rate_and_with_its_end(load, monkeypatch):
+    def run(method, lr, choose, *losses):
+        curve = [*zip((10, 20), losses, strict=True)]
+        return {"method": method, "lr": lr, "choose": choose, "curve": curve}
+
+    timed = {"name": "a/b", "steps": 20, "turns": 3, "first_loss": 4}
+    timed["provenance"] = {"cores": 2, "processor": "any"}
+    timed["step_s"] = {"PeriodicSync": [1, 2, 9], "DDP": [100] * 3}
+    timed["finish_s"] = {"PeriodicSync": 5, "DDP": 0}
+    runs = [run("PeriodicSync", 1, 3, 1, 1), run("PeriodicSync", 2, 2, 3, 2)]
+    runs += [run("PeriodicSync", 4, 5, 5, 5), run("DDP", 1, 1, 1.5, 1), timed]
+    page = load("pages.finetuning")
+    monkeypatch.setattr(page, "read", lambda _: {"runs": runs})
+    assert page.texts()["finetuning table"].splitlines()[2:] == [
+        "| PeriodicSync | 2 | 1.00 to 9.00 | 45 s | 45 s | 2.000 |",
+        "| DDP | 1† | 100.00 | 800 s | 2,000 s | 1.000 |",
+    ]
+
+
 def test_a_larger_codec_does_not_count(load):
     page = load("pages.performance")
     keys = ("candidate", "baseline", "median_s", "bits_per_index")

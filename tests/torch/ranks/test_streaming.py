@@ -13,6 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange import Dense
+from paropt_hpc.kernels import block_sync
 from paropt_hpc.torch import MuonAdamW
 from paropt_hpc.torch.periodic_sync import passes, settings
 
@@ -113,8 +114,14 @@ def test_plain_operations_give_the_bits_of_the_kernel(route, options, monkeypatc
 
 
 @pytest.mark.parametrize("dtype", DTYPES[:2])
-def test_weights_may_begin_at_any_byte_of_a_file(rank, dtype):
-    results = []
+def test_weights_may_begin_at_any_byte_of_a_file(rank, dtype, monkeypatch):
+    results, addresses, select = [], set(), block_sync.select
+
+    def watched(arrays, *others):
+        addresses.add(arrays.params.ctypes.data)
+        return select(arrays, *others)
+
+    monkeypatch.setattr(block_sync, "select", watched)
     for offset in (0, 1):
         weights = torch.frombuffer(bytearray(40_000), dtype=dtype, count=9000, offset=offset)
         run = by_hand(weights.copy_(torch.full_like(weights, rank)))
@@ -122,6 +129,7 @@ def test_weights_may_begin_at_any_byte_of_a_file(rank, dtype):
             nudge(run, step)
             run.sync.step()
         results.append(run.result())
+        assert weights.data_ptr() in addresses  # not a copy
     assert torch.equal(*results)
 
 
