@@ -99,10 +99,14 @@ class Runs:
         new = case | measure()
         print(new, flush=True)
         new["provenance"] = provenance(ranks)
-        self.runs = [*(other for other in self.runs if other is not run), new]
-        if self._path is not None:
-            _store(self._path, {"runs": self.runs})
+        self.keep_only([*(other for other in self.runs if other is not run), new])
         return new
+
+    def keep_only(self, runs: list[Result]) -> None:
+        """Store these runs, and forget all others."""
+        self.runs = runs
+        if self._path is not None:
+            _store(self._path, {"runs": runs})
 
 
 def _store(path: Path, result: Result) -> None:

@@ -26,11 +26,10 @@ STEPS = 960
 RATES = {"AdamW": 6e-3, "Muon": 1.8e-2}
 #: Ranks, optimizer, arguments of PeriodicSync, and seeds.
 CASES = [
-    (4, "AdamW", {"density": 0.058}, 3),
     (4, "AdamW", {"density": 0.058, "outer_lr": 1.4}, 3),
     (16, "AdamW", {}, 1),
     (16, "AdamW", {"outer_lr": 1}, 1),
-    (4, "Muon", {"density": 0.07, "values": "sign"}, 3),
+    (4, "Muon", {"density": 0.07, "values": "sign", "outer_lr": 1.4}, 3),
 ]
 
 
@@ -54,10 +53,14 @@ def main() -> None:
     """Train what the file does not have yet."""
     options = runs_parser(__doc__).parse_args()
     runs = Runs(options.json, again=options.again)
-    for ranks, optimizer, settings, seeds in CASES:
-        for seed in range(seeds):
-            case = {"ranks": ranks, "optimizer": optimizer, "settings": settings, "seed": seed}
-            runs.get(case, ranks, partial(launch, train, **case))
+    cases = [
+        {"ranks": ranks, "optimizer": optimizer, "settings": settings, "seed": seed}
+        for ranks, optimizer, settings, seeds in CASES
+        for seed in range(seeds)
+    ]
+    runs.keep_only(
+        [runs.get(case, case["ranks"], partial(launch, train, **case)) for case in cases]
+    )
 
 
 if __name__ == "__main__":
