@@ -7,6 +7,7 @@ import os
 import shlex
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -86,7 +87,7 @@ class Runs:
     """
 
     def __init__(self, path: Path | None, *, again: bool = False) -> None:
-        self._path, self._again = path, again
+        self._path, self._again, self._storing = path, again, threading.Lock()
         self.runs: list[Result] = []
         if path is not None and path.exists():
             self.runs = json.loads(path.read_text("utf-8"))["runs"]
@@ -99,7 +100,8 @@ class Runs:
         new = case | measure()
         print(new, flush=True)
         new["provenance"] = provenance(ranks)
-        self.keep_only([*(other for other in self.runs if other is not run), new])
+        with self._storing:  # threads may measure side by side
+            self.keep_only([*(other for other in self.runs if other is not run), new])
         return new
 
     def keep_only(self, runs: list[Result]) -> None:

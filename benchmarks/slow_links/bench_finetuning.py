@@ -8,8 +8,9 @@ standard library; a rank reads one window in a step. The learning rate of each m
 doubled until both neighbours are worse, on another part of the text than the reported one.
 
 Losses do not depend on the link, and DDP would take hours over it, so the trainings run without
-it. Steps are then timed between two hosts at 100 Mbit/s, in turns. The default takes less than two
-hours on two cores. Each run is saved at once, and the next call skips it.
+it; one rank that reads the windows of both computes DDP's gradients. Steps are then timed between
+two hosts at 100 Mbit/s, in turns. The default takes less than two hours on two cores. Each run is
+saved at once, and the next call skips it.
 """
 
 import math
@@ -17,6 +18,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -92,16 +94,21 @@ class Tuning:
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr, fused=True)
         self.rates = LambdaLR(self.optimizer, lambda step: schedule(step, steps))
         self.sync = PeriodicSync(self.model, self.optimizer) if method == "PeriodicSync" else None
-        if method == "DDP":
+        readers = [dist.get_rank()]
+        if method == "DDP" and dist.get_world_size() == 1:
+            readers = [0, 1]
+        elif method == "DDP":
             self.forward = DistributedDataParallel(
                 self.model, init_sync=False, gradient_as_bucket_view=True
             )
-        self.text, self.draws = text, torch.Generator().manual_seed(dist.get_rank())
+        self.text, self.draws = text, [torch.Generator().manual_seed(rank) for rank in readers]
 
     def run(self, steps: int) -> None:
         """Train for some steps."""
-        for start in torch.randint(len(self.text) - LENGTH, (steps, 1), generator=self.draws):
-            loss_of(self.forward, batch(self.text, start)).backward()
+        for _ in range(steps):
+            last = len(self.text) - LENGTH
+            starts = torch.cat([torch.randint(last, (1,), generator=one) for one in self.draws])
+            loss_of(self.forward, batch(self.text, starts)).backward()
             self.optimizer.step()
             self.optimizer.zero_grad()
             self.rates.step()
@@ -171,11 +178,15 @@ def main() -> None:
         parser.error(f"{options.json} has runs of another model or length; name another file")
 
     def trained(method: str, lr: float) -> Result:
-        ranks, case = 1 if method == ALONE else 2, sizes | {"method": method, "lr": lr}
+        ranks, case = 2 if method == "PeriodicSync" else 1, sizes | {"method": method, "lr": lr}
         return runs.get(case, ranks, partial(launch, train, ranks, **case))
 
-    for method, rate in RATES.items():
-        search_rate(partial(trained, method), rate)
+    def search(method: str) -> None:
+        search_rate(partial(trained, method), RATES[method])
+
+    search("PeriodicSync")
+    with ThreadPoolExecutor() as pool:  # each takes one core
+        list(pool.map(search, ["DDP", ALONE]))
     if options.turns:
         case = sizes | {"turns": options.turns}
         runs.get(case, 2, partial(launch, time_steps, 2, LINK, **case))

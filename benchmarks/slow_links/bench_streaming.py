@@ -4,7 +4,8 @@
 
 Text, seeds, learning rates and the batch of all ranks together are those of that benchmark, whose
 results have the losses of DDP and of Top-k over the whole model. On 4 ranks the densities give as
-many bytes as the latter sends. Each run is saved at once, and the next call does not repeat it.
+many bytes as the latter sends, and the outer rate is the default. Each run is saved at once, and
+the next call does not repeat it.
 """
 
 import sys
