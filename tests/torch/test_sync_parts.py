@@ -45,6 +45,12 @@ def test_many_ranks_send_less_than_twice_the_bytes_of_four(peers):
     assert most_bytes(peers) < 2 * most_bytes(4)
 
 
+@pytest.mark.parametrize(("peers", "rate"), [(2, 1), (3, 1), (4, 1.4), (5, 1.5), (64, 1.5)])
+def test_the_default_outer_rate_follows_the_ranks(peers, rate):
+    assert DEFAULT.completed(4096, peers).outer_lr == rate
+    assert DEFAULT.completed(4095, peers).outer_lr == 1
+
+
 def test_the_state_takes_nine_bytes_for_each_entry():
     rule = rule_of([torch.zeros(16, 4096)], 2)
     assert sum(vector.nbytes for vector in rule.vectors.values()) == 9 * 16 * 4096

@@ -61,7 +61,7 @@ class PeriodicSync:
         whole model, on the host, while training waits.
     outer_momentum, outer_lr : float
         Of the common parameters; with 0 and 1 they move by the mean change of the ranks. The
-        default rate is 1. For streaming without momentum it grows from 4 ranks on, to 1.5 at 9.
+        default rate is 1. For streaming without momentum it is 1.4 on 4 ranks, and 1.5 on more.
     total_steps : int, optional
         Steps of the whole run. With it rank 0 warns at the start if changes are sent too late for a
         run of this length.

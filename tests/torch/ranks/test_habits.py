@@ -96,12 +96,12 @@ def test_weights_loaded_after_divergence_train_again(options, rank):
 
 
 def test_changes_by_hand_count_as_training(options, rank, size):
-    run = Run(**options).train(6)
+    run = Run(outer_lr=1, **options).train(6)
     for _ in range(12):
         for param in run.model.parameters():
             param.data += 0.001 * rank
         stand_still(run, 1)
-    expected = Run(**options).train(6).result() + 0.006 * (size - 1)
+    expected = Run(outer_lr=1, **options).train(6).result() + 0.006 * (size - 1)
     assert run.sync.bytes_sent < 2.5 * expected.nbytes  # whole only once
     torch.testing.assert_close(run.result(), expected, atol=5e-4, rtol=0)
 
@@ -175,7 +175,7 @@ def test_a_moving_average_and_a_parameter_of_the_loss_end_equal(options):
 
 @pytest.mark.parametrize(("fewest", "more"), [(8, 1), (0, 5), (3, 7)])
 def test_uneven_batches_all_count(options, rank, fewest, more):
-    run, total = Run(**options), vector(network())
+    run, total = Run(outer_lr=1, **options), vector(network())
     for _ in range(2):
         for step in range(fewest + more * (rank == 1)):
             total -= vector(run.model)

@@ -130,7 +130,7 @@ def test_the_outer_step_is_nesterov_momentum(rank):
 
 
 def test_unsent_changes_stay_in_the_residual(rank):
-    model, optimizer, sync = start(local_steps=2)
+    model, optimizer, sync = start(local_steps=2, outer_lr=1)
     for number in range(2):
         step(model, optimizer, number, rank)
     expected = mean(trained(model))

@@ -26,6 +26,10 @@ def route(request, monkeypatch):
         monkeypatch.setattr(settings, "_MAX_DIRECT", 1)
 
 
+def default_rate(size):
+    return 1 if size < 4 else 1.4 if size == 4 else 1.5
+
+
 def by_hand(*tensors, **options):
     return Run(nn.ParameterList(tensors), **options)
 
@@ -40,7 +44,7 @@ def nudge(run, seed):
 
 def test_a_part_arrives_one_step_later_and_that_step_is_kept(size):
     run = by_hand(torch.zeros(4, 4096), values="float32")
-    weights = run.model[0].detach()
+    weights, rate = run.model[0].detach(), default_rate(size)
     common, residual, start = torch.zeros(3, 4, 4096)
     under_way = None
     for step in range(10):
@@ -48,8 +52,8 @@ def test_a_part_arrives_one_step_later_and_that_step_is_kept(size):
         expected = weights.clone()
         if under_way:
             part, mean = under_way
-            common[part] -= mean
-            anchor = common[part] - residual[part] / size
+            common[part] -= rate * mean
+            anchor = common[part] - rate * residual[part] / size
             expected[part] += anchor - start[part]
             start[part] = anchor
         part = step % 4
@@ -81,7 +85,7 @@ def test_results_do_not_depend_on_timing(route, rank, size):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_every_change_arrives(route, dtype):
+def test_every_change_arrives(route, dtype, size):
     run = by_hand(*(torch.zeros(shape, dtype=dtype) for shape in [(9000,), (), (0, 3), (70, 71)]))
     total = 0
     for step in range(11):
@@ -92,7 +96,7 @@ def test_every_change_arrives(route, dtype):
         run.sync.step()
     assert equal_on_all_ranks(run.result())
     torch.testing.assert_close(
-        run.result(flush=True), of_all_ranks(total).mean(0), atol=2e-4, rtol=0
+        run.result(flush=True), default_rate(size) * of_all_ranks(total).mean(0), atol=2e-4, rtol=0
     )
 
 
@@ -147,7 +151,8 @@ def test_the_memory_format_does_not_matter():
 @pytest.mark.parametrize("options", [{}, {"exchange": Dense}])
 @pytest.mark.parametrize("dtype", DTYPES[1:])
 def test_changes_below_one_step_of_the_dtype_add_up(rank, size, dtype, options):
-    run, unit = by_hand(torch.ones(5000, dtype=dtype), **options), torch.finfo(dtype).eps
+    run = by_hand(torch.ones(5000, dtype=dtype), outer_lr=1, **options)
+    unit = torch.finfo(dtype).eps
     for step in range(4 * 5 * size):
         if rank == 0 and step % 4 == 0:  # the mean is at most half a step, and would round to 0
             run.model[0].detach().add_(unit)

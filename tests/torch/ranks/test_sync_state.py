@@ -82,7 +82,7 @@ def test_the_state_of_one_rank_is_refused_on_fewer(rank, size, folder):
 @pytest.mark.parametrize("before", WAYS)
 @pytest.mark.parametrize("after", [*WAYS, {"local_steps": 3}, {"density": 0.2, "values": "sign"}])
 def test_other_settings_lose_nothing(before, after):
-    run, resumed = Run(**before).train(6), Run(network(1), **after)
+    run, resumed = Run(outer_lr=1, **before).train(6), Run(network(1), outer_lr=1, **after)
     resumed.sync.load_state_dict(run.sync.state_dict())
     resumed.sync.step()
     assert_near(drained(resumed), drained(run))
