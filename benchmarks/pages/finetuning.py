@@ -1,6 +1,7 @@
 """Fine-tuning of a pretrained model."""
 
 import math
+import sys
 from statistics import median
 
 from harness.layout import hardware, span, table, wrapped
@@ -12,9 +13,9 @@ def best_runs(runs: list[Result], methods: list[str]) -> dict[str, Result]:
     """Return the run of each method at its best learning rate, with that rate as text."""
     found = {}
     for method in methods:
-        tried = [run for run in runs if run.get("method") == method]
+        tried = [run for run in runs if run.get("method") == method.removesuffix(", float16")]
         best = next(run for run in tried if run["lr"] == best_rate(tried))
-        found[method] = best | {"rate": rate_text(best["lr"], tried)}
+        found[method] = best | {"method": method, "rate": rate_text(best["lr"], tried)}
     return found
 
 
@@ -27,7 +28,9 @@ def seconds_to(goal: float, run: Result, timed: Result) -> float:
 def texts() -> dict[str, str]:
     """Return a paragraph and a table."""
     runs = read("finetuning")["runs"]
-    *_, timed = (run for run in runs if "step_s" in run)
+    timed = next((run for run in reversed(runs) if "step_s" in run), None)
+    if timed is None:
+        sys.exit("finetuning.json has no times yet; run bench_finetuning.py with --turns above 0")
     best, steps, rows = best_runs(runs, list(timed["step_s"])), timed["steps"], []
     goal = math.ceil(100 * max(run["curve"][-1][1] for run in best.values())) / 100
     for method, run in best.items():
@@ -43,7 +46,8 @@ def texts() -> dict[str, str]:
         f"{hardware(timed)}. Each rank has one core and reads 128 tokens in a step, so one alone "
         f"reads half as many. Times are steps times the median of {timed['turns']} timings, plus "
         f"{timed['finish_s']['PeriodicSync']:.0f} s for `synchronize()`; the steps to a loss are "
-        f"interpolated between {len(run['curve'])} evaluations."
+        f"interpolated between {len(run['curve'])} evaluations. DDP uses the backend "
+        "`paropt`; with gradients in float16 it is only timed, and given the losses of float32."
     )
     heads = ("method", "rate", "s/step", f"to loss {goal:.2f}", f"all {steps} steps", "final loss")
     return {"finetuning": wrapped(text), "finetuning table": table(heads, rows)}

@@ -9,8 +9,8 @@ doubled until both neighbours are worse, on another part of the text than the re
 
 Losses do not depend on the link, and DDP would take hours over it, so the trainings run without
 it; one rank that reads the windows of both computes DDP's gradients. Steps are then timed between
-two hosts at 100 Mbit/s, in turns. The default takes less than two hours on two cores. Each run is
-saved at once, and the next call skips it.
+two hosts at 100 Mbit/s, in turns, also those of DDP with gradients in float16. The default takes
+less than two hours on two cores. Each run is saved at once, and the next call skips it.
 """
 
 import math
@@ -34,6 +34,7 @@ from harness.results import Result, Runs, runs_parser
 from slow_links.curves import search_rate
 from slow_links.language_model import LENGTH, batch, library
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.lr_scheduler import LambdaLR
@@ -45,9 +46,9 @@ NAME = "distilbert/distilgpt2"
 LINK = 1e8, 0.0
 WINDOWS = 32  # of each of the two parts of the text that measure the loss
 POINTS = 4  # of a curve
-ALONE = "one rank alone"
+ALONE, HALF = "one rank alone", "DDP, float16"
 RATES = {"PeriodicSync": 4e-4, "DDP": 2e-4, ALONE: 2e-4}  # where the search begins
-TIMED = {"PeriodicSync": 8, "DDP": 1, ALONE: 8}  # steps in a turn; 8 are two rounds
+TIMED = {"PeriodicSync": 8, "DDP": 1, HALF: 1, ALONE: 8}  # steps in a turn; 8 are two rounds
 # By default glibc returns the memory of the gradients in each step, which takes a third of it.
 ALLOCATOR = {
     "MALLOC_MMAP_MAX_": "0",
@@ -97,10 +98,12 @@ class Tuning:
         readers = [dist.get_rank()]
         if method == "DDP" and dist.get_world_size() == 1:
             readers = [0, 1]
-        elif method == "DDP":
+        elif method in ("DDP", HALF):
             self.forward = DistributedDataParallel(
                 self.model, init_sync=False, gradient_as_bucket_view=True
             )
+        if method == HALF:
+            self.forward.register_comm_hook(None, fp16_compress_hook)
         self.text, self.draws = text, [torch.Generator().manual_seed(rank) for rank in readers]
 
     def run(self, steps: int) -> None:
@@ -144,16 +147,21 @@ def seconds_of(call: Callable[[], object]) -> float:
 def time_steps(name: str, steps: int, turns: int) -> Result:
     """Return the seconds of a step in every turn and of the end, by method, and the first loss."""
     text, _, report = read(name)
-    tunings = {method: Tuning(method, name, lr, steps, text) for method, lr in RATES.items()}
+    tunings = {method: Tuning(method, name, RATES["DDP"], steps, text) for method in TIMED}
     first = measured(tunings[ALONE].model, report)
-    times: dict[str, list[float]] = {method: [] for method in tunings}
-    for _ in range(turns + 1):  # in the first, the optimizers make their state
-        for method, tuning in tunings.items():
-            own = 0 if method == ALONE and dist.get_rank() else TIMED[method]
-            times[method].append(seconds_of(partial(tuning.run, own)) / TIMED[method])
+
+    def step_seconds(method: str, count: int) -> float:
+        own = 0 if method == ALONE and dist.get_rank() else count
+        return seconds_of(partial(tunings[method].run, own)) / count
+
+    for method in TIMED:  # the optimizers make their state, and DDP its buckets
+        step_seconds(method, 2)
+    times = [
+        {method: step_seconds(method, TIMED[method]) for method in TIMED} for _ in range(turns)
+    ]
     return {
         "first_loss": first,
-        "step_s": {method: seconds[1:] for method, seconds in times.items()},
+        "step_s": {method: [turn[method] for turn in times] for method in TIMED},
         "finish_s": {method: seconds_of(tuning.finish) for method, tuning in tunings.items()},
     }
 

@@ -229,7 +229,7 @@ class Rule:
     ) -> Iterator[tuple[Segment, Arrays]]:
         """Yield the arrays of each segment.
 
-        Parameters are copied only if they are not contiguous and on the state's device.
+        Parameters are copied only if they are not contiguous, or not on the state's device.
         """
         device = self.vectors["common"].device
         for number, own in itertools.groupby(segments, lambda segment: segment.tensor):

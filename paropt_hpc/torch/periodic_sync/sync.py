@@ -61,7 +61,8 @@ class PeriodicSync:
         whole model, on the host, while training waits.
     outer_momentum, outer_lr : float
         Of the common parameters; with 0 and 1 they move by the mean change of the ranks. The
-        default rate is 1. For streaming without momentum it is 1.4 on 4 ranks, and 1.5 on more.
+        default rate is 1. For streaming without momentum it is 1.4 on 4 ranks and 1.5 on more,
+        unless the model is sent whole.
     total_steps : int, optional
         Steps of the whole run. With it rank 0 warns at the start if changes are sent too late for a
         run of this length.
