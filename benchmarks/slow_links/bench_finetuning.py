@@ -19,7 +19,7 @@ import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -48,7 +48,7 @@ WINDOWS = 32  # of each of the two parts of the text that measure the loss
 POINTS = 4  # of a curve
 ALONE, HALF = "one rank alone", "DDP, float16"
 RATES = {"PeriodicSync": 4e-4, "DDP": 2e-4, ALONE: 2e-4}  # where the search begins
-TIMED = {"PeriodicSync": 8, "DDP": 1, HALF: 1, ALONE: 8}  # steps in a turn; 8 are two rounds
+TIMED = {"PeriodicSync": 8, ALONE: 8, "DDP": 1, HALF: 1}  # steps in a turn; 8 are two rounds
 # By default glibc returns the memory of the gradients in each step, which takes a third of it.
 ALLOCATOR = {
     "MALLOC_MMAP_MAX_": "0",
@@ -87,6 +87,12 @@ def schedule(step: int, steps: int) -> float:
     return min(1, 8 * (step + 1) / steps) * (0.55 + 0.45 * math.cos(math.pi * step / steps))
 
 
+@cache
+def gloo() -> dist.ProcessGroup:
+    """Return all ranks as a group of the baselines' backend; collective."""
+    return dist.new_group(backend="gloo")
+
+
 class Tuning:
     """One rank's part of a fine-tuning."""
 
@@ -100,10 +106,10 @@ class Tuning:
             readers = [0, 1]
         elif method in ("DDP", HALF):
             self.forward = DistributedDataParallel(
-                self.model, init_sync=False, gradient_as_bucket_view=True
+                self.model, process_group=gloo(), init_sync=False, gradient_as_bucket_view=True
             )
         if method == HALF:
-            self.forward.register_comm_hook(None, fp16_compress_hook)
+            self.forward.register_comm_hook(gloo(), fp16_compress_hook)
         self.text, self.draws = text, [torch.Generator().manual_seed(rank) for rank in readers]
 
     def run(self, steps: int) -> None:
@@ -141,6 +147,7 @@ def seconds_of(call: Callable[[], object]) -> float:
     dist.barrier()
     began = time.perf_counter()
     call()
+    dist.barrier(gloo())  # in MPI a rank that waits would keep its core busy
     return slowest(time.perf_counter() - began)
 
 
