@@ -46,8 +46,9 @@ def texts() -> dict[str, str]:
         f"{hardware(timed)}. Each rank has one core and reads 128 tokens in a step, so one alone "
         f"reads half as many. Times are steps times the median of {timed['turns']} timings, plus "
         f"{timed['finish_s']['PeriodicSync']:.0f} s for `synchronize()`; the steps to a loss are "
-        f"interpolated between {len(run['curve'])} evaluations. DDP uses gloo; "
-        "with gradients in float16 it is only timed, and given the losses of float32."
+        f"interpolated between {len(run['curve'])} evaluations. DDP is timed with gloo, and its "
+        "losses come from one rank that reads the tokens of both. "
+        "With gradients in float16 it is only timed, and given the losses of float32."
     )
     heads = ("method", "rate", "s/step", f"to loss {goal:.2f}", f"all {steps} steps", "final loss")
     return {"finetuning": wrapped(text), "finetuning table": table(heads, rows)}
