@@ -224,7 +224,8 @@ class BuildExt(build_ext):
         target = Path(self.build_temp, digest, f"{source}.o")
         if is_current(target):
             return str(target)
-        print(f"compiling {source} for {ext.name}", flush=True)
+        # With its newline in one write, or the lines of two threads could mix.
+        print(f"compiling {source} for {ext.name}\n", end="", flush=True)
         target.parent.mkdir(parents=True, exist_ok=True)
         command += [*headers, "-MMD", "-MF", f"{target}.d", "-c", source, "-o", str(target)]
         done = subprocess.run(command, stderr=subprocess.PIPE, text=True, check=False)
