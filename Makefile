@@ -59,7 +59,7 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
-        clean tools develop test-tools test-finetune test-torch-versions
+        clean tools fuzz-tools develop test-tools test-finetune test-torch-versions
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -154,12 +154,17 @@ fuzz: $(VENV)/fuzz/fuzz_decoders  ## feed hostile bytes to the decoders for FUZZ
 	@cd $(VENV)/fuzz && ./fuzz_decoders -max_total_time=$(FUZZ_SECONDS) -max_len=8192 \
 	  -verbosity=0 -print_final_stats=1 corpus $(CURDIR)/tests/fuzz/corpus
 
-$(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(KERNELS) $(wildcard csrc/*/*.hpp)
-	@command -v clang++ >/dev/null || { \
-	  echo "libFuzzer needs clang: apt-get install clang libclang-rt-14-dev"; exit 1; }
+# By linking, since clang can be installed without its runtime libraries.
+fuzz-tools:
+	@echo 'extern "C" int LLVMFuzzerTestOneInput() { return 0; }' \
+	  | clang++ -fsanitize=fuzzer,address,undefined -xc++ - -o /dev/null || { \
+	  echo "libFuzzer needs clang and its runtime: apt-get install clang libclang-rt-dev"; exit 1; }
+
+DECODERS := $(filter-out %/topk.cpp %/sgd.cpp,$(KERNELS))
+$(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp) | fuzz-tools
 	@mkdir -p $(@D)
 	clang++ -std=c++17 -O1 -g1 -ffp-contract=off -Icsrc -fno-sanitize-recover=undefined \
-	  -fsanitize=fuzzer,address,undefined $< $(KERNELS) -o $@
+	  -fsanitize=fuzzer,address,undefined $< $(DECODERS) -o $@
 
 include benchmarks/Makefile.inc
 

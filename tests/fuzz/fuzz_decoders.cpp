@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "kernels/block_sync.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -244,15 +245,45 @@ void fuzz_choice(const std::uint8_t* data, std::size_t size) {
   });
 }
 
+// The records of up to three blocks: what is added is what is unpacked.
+void fuzz_blocks(const std::uint8_t* data, std::size_t size) {
+  using paropt::kSyncBlock;
+  if (size < 5) return;
+  const paropt::BlockCode code = {paropt::load<std::uint16_t>(data + 1) % (kSyncBlock + 1),
+                                  static_cast<ValueType>(1 + data[0] % paropt::kValueTypes)};
+  if (code.type == ValueType::float64) return;
+  const std::size_t n = paropt::load<std::uint16_t>(data + 3) % (3 * kSyncBlock + 1);
+  std::vector<std::uint8_t> bytes(code.bytes(n));
+  std::copy_n(data + 5, std::min(size - 5, bytes.size()), bytes.begin());
+  const std::string unpacked = by_each_isa([&] {
+    std::vector<std::uint16_t> positions(code.entries(n));
+    std::vector<float> values(positions.size()), dense(n);
+    paropt::block_unpack(bytes.data(), n, code, positions.data(), values.data());
+    for (std::size_t i = 0; i < positions.size(); ++i) {
+      const std::size_t at = i / code.kept * kSyncBlock + positions[i];
+      demand(positions[i] < kSyncBlock && at < n, "a position is outside its block");
+      dense[at] += values[i];
+    }
+    return text(dense);
+  });
+  const std::string added = by_each_isa([&] {
+    std::vector<float> dense(n);
+    paropt::block_add(dense.data(), n, {bytes.data()}, code);
+    return text(dense);
+  });
+  demand(added == unpacked, "unpacking and adding blocks disagree");
+}
+
 }  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size == 0) return 0;
-  const unsigned kind = data[0] % 6;
+  const unsigned kind = data[0] % 7;
   if (kind == 0) fuzz_codec(data + 1, size - 1);
   if (kind == 1) fuzz_values(data + 1, size - 1);
   if (kind == 4) fuzz_quantize(data + 1, size - 1);
   if (kind == 5) fuzz_choice(data + 1, size - 1);
+  if (kind == 6) fuzz_blocks(data + 1, size - 1);
   if (kind != 2 && kind != 3) return 0;
   std::vector<std::uint8_t> bytes(data + 1, data + size);
   if (kind == 3 && bytes.size() >= paropt::kHeaderBytes) {

@@ -5,16 +5,29 @@ from pathlib import Path
 
 import numpy as np
 
-from paropt_hpc.kernels import index_codec, message, quantize
+from paropt_hpc.kernels import block_sync, index_codec, message, quantize
 from paropt_hpc.kernels.index_codec import Codec
 from paropt_hpc.kernels.quantize import ValueType
 
 CORPUS = Path(__file__).parent / "corpus"
 
 
+def write_blocks() -> None:
+    """Write the records of a whole block and a short one, at several densities."""
+    rng, n = np.random.default_rng(1), 4096 + 700
+    kinds = {7: ValueType.FLOAT32, 256: ValueType.QSGD4, 1100: ValueType.INT8, 4096: ValueType.SIGN}
+    for kept, kind in kinds.items():
+        code = block_sync.Code(kept, kind)
+        out = np.empty(code.nbytes(n), np.uint8)
+        block_sync.reselect(rng.standard_normal(n, np.float32), [], code, code, out)
+        head = struct.pack("<BBHH", 6, kind - 1, kept, n)
+        (CORPUS / f"blocks-{kind.name.lower()}-{n}-{kept}").write_bytes(head + out.tobytes())
+
+
 def main() -> None:
     """Write one input per decoder and encoding."""
     CORPUS.mkdir(exist_ok=True)
+    write_blocks()
     rng = np.random.default_rng(0)
     # Two Elias-Fano indices of 40 low bits, of which the first one is beyond 32 bits.
     head = struct.pack("<BBQIBBB", 0, Codec.ELIAS_FANO - 1, 100, 2, 0, 0, 0)
