@@ -5,6 +5,7 @@
 // safety: every instruction set, and indices of 32 and 64 bits, give the same result; validation
 // agrees with decoding; a part decodes as it does in the whole; accepted input survives a round
 // trip.
+#include <algorithm>
 #include <cstdio>
 #include <cstdlib>
 #include <limits>
