@@ -53,7 +53,7 @@ export PAROPT_MPIEXEC = $(MPIEXEC)
 
 SOURCES := setup.py pyproject.toml README.md LICENSE \
            _paropt_torch.py $(shell find csrc paropt_hpc -name '*.?pp' -o -name '*.cu' -o -name '*.cuh' \
-                   -o -name '*.py' -o -name '*.pyi' -o -name '*.j2' -o -name py.typed)
+                   -o -name '*.py' -o -name '*.pyi' -o -name '*.j2' -o -name '*.txt' -o -name py.typed)
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
@@ -279,10 +279,10 @@ $(VENV)/.dependencies: $(VENV)/.build-tools
 	@$(INSTALL) $(MPI4PY) -r $@.txt
 	@touch $@
 
-# Rewritten when a variable that setup.py reads has changed, so that the package is rebuilt.
+# Rewritten when the commit or a variable that setup.py reads has changed, which rebuilds the package.
 SETTINGS := '^(PAROPT_BUILD_.*|PAROPT_CUDA_ARCH|CUDA_HOME|CUDA_PATH|CXX|CXXFLAGS|CPPFLAGS|LDFLAGS)='
 $(VENV)/.settings: $(VENV)/.build-tools FORCE
-	@{ command -v $(MPICXX); env | sort | grep -E $(SETTINGS); } > $@.new || true
+	@{ command -v $(MPICXX); git rev-parse HEAD 2>/dev/null; env | sort | grep -E $(SETTINGS); } > $@.new || true
 	@cmp -s $@.new $@ || cp $@.new $@
 FORCE:
 

@@ -11,6 +11,9 @@ from typing import Any, NoReturn
 def load() -> None:
     """Register the backend ``"paropt"`` with ``torch.distributed``; never raises."""
     try:
+        from paropt_hpc.torch import tested
+
+        tested.explain_failed_starts()  # first: what follows depends on the version of PyTorch
         from paropt_hpc.torch import autoload
 
         autoload.register()

@@ -20,6 +20,7 @@ PAROPT_BUILD_BINDING_FLAGS : extra compiler flags for csrc/bindings; ``-O0`` sho
 import hashlib
 import os
 import re
+import runpy
 import shlex
 import shutil
 import subprocess
@@ -34,6 +35,7 @@ import pybind11
 from setuptools import Extension, setup
 from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
+from setuptools.command.sdist import sdist
 from setuptools.errors import CompileError
 
 SOURCES = {
@@ -172,12 +174,28 @@ def is_current(target: Path) -> bool:
         return False
 
 
+def record_commit(tree: str) -> None:
+    """Write the commit into a copy of the package, which no longer is in a clone."""
+    if (file := Path(tree, "paropt_hpc", "_commit.txt")).exists():
+        file.unlink()  # it may be a hard link to the source
+        file.write_text(runpy.run_path("paropt_hpc/_commit.py")["commit"]() + "\n")
+
+
+class Sdist(sdist):
+    """Keep the commit for the builds from this archive."""
+
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, files)
+        record_commit(base_dir)
+
+
 class Build(build):
     """Start from an empty folder, so that no files of earlier builds get into the package."""
 
     def run(self) -> None:
         shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
+        record_commit(self.build_lib)
 
 
 class BuildExt(build_ext):
@@ -242,5 +260,5 @@ setup(
         Extension(f"paropt_hpc.{name}", expanded(patterns), language="c++")
         for name, patterns in SOURCES.items()
     ],
-    cmdclass={"build": Build, "build_ext": BuildExt},
+    cmdclass={"build": Build, "build_ext": BuildExt, "sdist": Sdist},
 )

@@ -10,7 +10,7 @@ from importlib import import_module
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
-from paropt_hpc import _deprecation
+from paropt_hpc import _deprecation, _mpi_import
 
 __all__ = ["CORES", "__version__", "minimize"]
 
@@ -21,7 +21,7 @@ CORES = frozenset(
 
 __version__ = version("paropt-hpc")
 
-sys.meta_path.insert(0, _deprecation.Finder())
+sys.meta_path[:0] = [_deprecation.Finder(), _mpi_import.Finder()]
 
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import minimize

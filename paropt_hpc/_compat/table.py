@@ -25,6 +25,8 @@ _SWEEP = "Sweep and load_sweep of paropt_hpc.experiments"
 _TORCH = "a PyTorch model in model.factory"
 
 OLD: dict[str, str | tuple[str, str]] = {
+    # PyTorch
+    "torch.missing_mpi": "_mpi_import",
     # Search
     "metaheuristics.evaluation": "metaheuristics.objectives.evaluation",
     "metaheuristics.compiled": "metaheuristics.objectives.compiled",

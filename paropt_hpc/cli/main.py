@@ -17,7 +17,6 @@ from typing import Annotated, TextIO
 import typer
 from typer.main import get_command
 
-from paropt_hpc import __version__
 from paropt_hpc._deprecation import compat
 from paropt_hpc.cli import console
 from paropt_hpc.cli.advise import advise_command
@@ -52,6 +51,7 @@ from paropt_hpc.experiments import (
 )
 from paropt_hpc.metaheuristics.config import SearchConfig, load_search
 from paropt_hpc.runs import read_metrics, write_atomically
+from paropt_hpc.runs.versions import version_text
 from paropt_hpc.train import read_summary
 
 __all__ = ["main"]
@@ -171,10 +171,10 @@ RunFolders = Annotated[
 
 @app.callback(invoke_without_command=True)
 def _version(
-    version: Annotated[bool, typer.Option("--version", help="Print the version.")] = False,
+    version: Annotated[bool, typer.Option("--version", help="Print version and commit.")] = False,
 ) -> None:
     if version:
-        console.line(f"paropt-hpc {__version__}")
+        console.line(f"paropt-hpc {version_text()}")
         raise typer.Exit
 
 

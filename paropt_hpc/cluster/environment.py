@@ -7,11 +7,13 @@ from importlib.metadata import PackageNotFoundError, version
 from types import ModuleType
 from typing import NamedTuple
 
-from paropt_hpc import CORES, __version__
+from paropt_hpc import CORES
+from paropt_hpc._mpi_import import BrokenLibraryError
 from paropt_hpc.comm import Communicator, gpu_mpi, native
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.backend import import_extension
+from paropt_hpc.runs.versions import version_text
 
 __all__ = ["Fact", "describe"]
 
@@ -39,7 +41,7 @@ def describe(comm: Communicator) -> list[Fact]:
     """Return what is installed and where the ranks are; collective, complete on rank 0."""
     hosts = comm.gather_texts(platform.node())
     return [
-        Fact("paropt-hpc", f"{__version__}, Python {platform.python_version()}"),
+        Fact("paropt-hpc", f"{version_text()}, Python {platform.python_version()}"),
         _ranks(comm, hosts),
         *([Fact("network", comm.network)] if comm.network else []),
         _cores(comm),
@@ -93,6 +95,14 @@ def _native() -> Fact:
 def _mpi_library() -> Fact:
     try:
         import mpi4py.MPI  # noqa: F401
+    except BrokenLibraryError as error:
+        return Fact(
+            "MPI library",
+            f"{error}; a single process runs without it",
+            False,
+            "install the rest of that library (Debian's libopenmpi3 needs: apt-get install "
+            f"openmpi-bin), or another one: {install_hint('mpich')}",
+        )
     except (ImportError, RuntimeError) as error:
         reason = str(error).splitlines()[0]
         return Fact(

@@ -13,10 +13,12 @@ from uuid import uuid4
 import numpy as np
 
 from paropt_hpc import CORES, __version__
+from paropt_hpc._commit import commit
 from paropt_hpc.cluster.environment import Fact
 from paropt_hpc.comm import Communicator, native
 from paropt_hpc.comm.launcher import launched_size, local_device, srun_plugin
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.runs.versions import commits_differ
 
 __all__ = ["in_job", "inspect", "local_device", "preflight", "visible_devices"]
 
@@ -57,6 +59,7 @@ def inspect(comm: Communicator, folder: Path | None = None) -> list[Fact]:
     own = {
         "host": platform.node(),
         "versions": _versions(comm),
+        "commit": commit(),
         "threads": _threads(os.environ),
         "cores": sorted(CORES),
         "device": devices[local_device(comm, len(devices))] if devices else None,
@@ -88,7 +91,9 @@ def _world(comm: Communicator) -> Fact:
 
 
 def _same_versions(ranks: list[dict[str, Any]]) -> Fact:
-    texts = [rank["versions"] for rank in ranks]
+    texts, commits = ([rank[key] for rank in ranks] for key in ("versions", "commit"))
+    if all(commits) or commits_differ(commits):
+        texts = [f"{rank['versions']}, commit {rank['commit'] or 'unknown'}" for rank in ranks]
     different = [number for number, text in enumerate(texts) if text != texts[0]]
     if not different:
         return Fact("versions", texts[0])

@@ -38,8 +38,8 @@ _PLUGINS = {
 def world() -> Communicator:
     """Return a new communicator of all ranks; starts MPI.
 
-    Collective over all ranks. Without an MPI library the result is a :class:`SerialCommunicator`,
-    unless a launcher has started several processes.
+    Collective over all ranks. Without an MPI library, or with one that cannot start, the result is
+    a :class:`SerialCommunicator`, unless a launcher has started several processes.
 
     Raises
     ------
@@ -54,7 +54,7 @@ def world() -> Communicator:
         from mpi4py import MPI
     except (ImportError, RuntimeError) as error:
         # The wheels of mpi4py raise RuntimeError if there is no libmpi.
-        if isinstance(error, RuntimeError) and "cannot load MPI library" not in str(error):
+        if not isinstance(error, ImportError) and "cannot load MPI library" not in str(error):
             raise
         if size > 1:
             reason = (str(error).splitlines() or [type(error).__name__])[0]

@@ -6,10 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 from paropt_hpc import __version__
+from paropt_hpc._commit import commit
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.layout import ranks_text
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs.checkpoint import flatten
+from paropt_hpc.runs.versions import COMMIT, commits_differ
 
 __all__ = ["check_agreement"]
 
@@ -24,20 +26,24 @@ def check_agreement(comm: Communicator, facts: Mapping[str, Any]) -> None:
     ----------
     facts : mapping
         Settings, in tables or not, and figures of the data: names and JSON values. The version of
-        the package is compared as well.
+        the package is compared as well, and its commit where that is known.
 
     Raises
     ------
     ConfigError
         On every rank, with the first fact that differs, its values and the ranks that have them.
     """
-    own = {"paropt-hpc": __version__} | flatten(dict(facts))
+    own = {"paropt-hpc": __version__, COMMIT: commit()} | flatten(dict(facts))
     text = json.dumps(own, sort_keys=True, default=str)
     if len({*comm.gather_scalars(zlib.crc32(text.encode()))}) == 1:
         return
     ranks = [json.loads(other) for other in comm.gather_texts(text)]
     names = [name for name in own if any(other.get(name) != own[name] for other in ranks)]
     names += [name for other in ranks for name in other if name not in own]
+    if COMMIT in names and not commits_differ([other.get(COMMIT, "") for other in ranks]):
+        names.remove(COMMIT)
+    if not names:
+        return
     name = names[0].replace("/", ".")
     values: dict[str, list[int]] = {}
     for rank, other in enumerate(ranks):

@@ -10,7 +10,6 @@ later damage.
 import json
 import logging
 import os
-import platform
 import shutil
 import warnings
 import zipfile
@@ -21,12 +20,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc import __version__
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.files import write_atomically
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.runs.resuming import how_to_resume
+from paropt_hpc.runs.versions import installed_versions
 
 __all__ = ["Checkpoint", "Checkpoints", "rank_part"]
 
@@ -52,7 +51,7 @@ class Checkpoint(NamedTuple):
     @property
     def updated(self) -> str:
         """The packages whose versions have changed since, as text; empty if there are none."""
-        now = _versions()
+        now = installed_versions()
         changed = [name for name, then in self.versions.items() if now.get(name, then) != then]
         return ", ".join(f"{name} was {self.versions[name]} and is {now[name]}" for name in changed)
 
@@ -261,11 +260,6 @@ def _nbytes(state: State) -> int:
     return sum(getattr(leaf, "nbytes", 0) for leaf in flatten(state).values())
 
 
-def _versions() -> dict[str, str]:
-    own = {"paropt-hpc": __version__, "numpy": np.__version__}
-    return own | {"python": platform.python_version()}
-
-
 def _folder_bytes(folder: Path) -> int:
     return sum(path.stat().st_size for path in folder.glob("*.npz"))
 
@@ -321,7 +315,7 @@ def _write_manifest(folder: Path, step: int, position: dict[str, Any], gathered:
         for part, checksum in sorted(checksums.items())
     }
     manifest = {"version": VERSION, "step": step, "position": position, "files": files}
-    manifest["versions"] = _versions()
+    manifest["versions"] = installed_versions()
     write_atomically(folder / "manifest.json", json.dumps(manifest, indent=1))
 
 

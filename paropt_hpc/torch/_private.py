@@ -191,6 +191,15 @@ def unlisted_group(
     return group
 
 
+def shut_down_unlisted(group: dist.ProcessGroup, *, abort: bool = False) -> None:
+    """End a result of `unlisted_group`, and its flight recorder, as torch ends its own groups."""
+    group.abort() if abort else group.shutdown()
+    if remove := getattr(dist.distributed_c10d, "_remove_flight_recorder_hook", None):
+        remove(group)
+    else:
+        getattr(dist.distributed_c10d._world, "pg_flight_recorder_hooks", {}).pop(group, None)
+
+
 def backend_of(group: dist.ProcessGroup, device: torch.device) -> Any:
     """Return the backend to which a group passes the tensors of a device."""
     return group._get_backend(device)
@@ -231,7 +240,9 @@ class GroupMethods:
 
     @property
     def _device_types(self) -> list[torch.device]:
-        return [torch.device("cpu")]
+        # While torch creates a group, it takes a device for a C++ backend, to which its flight
+        # recorder attaches (from 2.15 on). Ours has none; the groups for other devices have theirs.
+        return [torch.device("cpu")] if self in dist.distributed_c10d._world.pg_map else []
 
     def _get_backend(self: Any, device: torch.device) -> Any:
         return self.get_backend(device)

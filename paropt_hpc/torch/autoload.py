@@ -17,7 +17,7 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 
 from paropt_hpc import launchers
-from paropt_hpc.torch import _private, ending, launcher, missing_mpi
+from paropt_hpc.torch import _private, ending, launcher
 
 __all__ = ["register"]
 
@@ -36,7 +36,6 @@ def register() -> None:
         atexit.register(ending.end_all_after_failed_start)
     for name, value in ranks.items():
         os.environ.setdefault(name, value)
-    sys.meta_path.insert(0, missing_mpi.Finder())
     _private.register(_create)
     handlers = _private.rendezvous_handlers()
     for scheme in ("env", "tcp", "file"):

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import _private, work
+from paropt_hpc.torch import _private, tested, work
 from paropt_hpc.torch.arrays import as_array, as_bytes, in_place
 from paropt_hpc.torch.other_devices import OtherDevices
 
@@ -415,12 +415,12 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         """
         self._release()
         for group in self.others.groups.values():
-            group.shutdown()
+            _private.shut_down_unlisted(group)
 
     def abort(self) -> None:
         """Do the same as `shutdown`, but abort the groups of other devices."""
         for group in self.others.groups.values():
-            group.abort()
+            _private.shut_down_unlisted(group, abort=True)
         self._release()
 
     def _release(self) -> None:
@@ -450,7 +450,8 @@ def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
     if group not in _beside:
         timeout = _private.timeout_of(group)
         chosen = None if timeout == dist.constants.default_pg_nccl_timeout else timeout
-        _beside[group] = dist.new_group(dist.get_process_group_ranks(group), chosen, "paropt")
+        with tested.explained():
+            _beside[group] = dist.new_group(dist.get_process_group_ranks(group), chosen, "paropt")
     return _beside[group]
 
 

@@ -87,8 +87,8 @@ def clone(tmp_path):
     (folder / "csrc/bindings/mpi.cpp").write_text(MODULE)
     (folder / "paropt_hpc").mkdir()
     (folder / "paropt_hpc/__init__.py").touch()
-    for name in PACKED:
-        shutil.copy(ROOT / name, folder)
+    for name in (*PACKED, "paropt_hpc/_commit.py", "paropt_hpc/_commit.txt"):
+        shutil.copy(ROOT / name, folder / name)
     return folder
 
 
@@ -241,3 +241,23 @@ def test_the_sdist_builds_with_mpi_and_cuda(sdist):
     code = f"from mpi4py import MPI; from paropt_hpc import {', '.join(names)} as last; print(last)"
     done = run(sys.executable, "-c", code, cwd="/", PYTHONPATH=str(sdist / "installed"))
     assert f"{sdist}/installed/paropt_hpc/{names[-1]}." in done.stdout
+
+
+def test_the_commit_reaches_builds_from_a_clone_and_from_its_sdist(clone, tmp_path):
+    def built_commit(folder):
+        done = build(folder, PAROPT_BUILD_ONLY="none")
+        assert done.returncode == 0, done.stdout
+        (file,) = folder.glob("build/lib*/paropt_hpc/_commit.txt")
+        return file.read_text().strip()
+
+    assert built_commit(clone) == ""
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@localhost"]
+    for words in "init", "add paropt_hpc csrc setup.py pyproject.toml", "commit -m first":
+        assert run(*git, *words.split(), cwd=clone).returncode == 0
+    head = run(*git, "rev-parse", "HEAD", cwd=clone).stdout[:7]
+    assert built_commit(clone) == head
+    assert run(sys.executable, "setup.py", "-q", "sdist", cwd=clone).returncode == 0
+    subprocess.run(["tar", "xf", *clone.glob("dist/*.tar.gz")], cwd=tmp_path, check=True)
+    assert built_commit(next(tmp_path.glob("paropt_hpc-*"))) == head
+    (clone / "paropt_hpc/__init__.py").write_text("changed = True\n")
+    assert built_commit(clone) == f"{head}+changes"

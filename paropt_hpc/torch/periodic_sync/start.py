@@ -6,6 +6,7 @@ import torch
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.runs import check_agreement
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.rule import Rule
@@ -29,6 +30,7 @@ def start(
     device: str | torch.device | None,
 ) -> tuple[Team, Rounds | None]:
     """Return the team of this rank, and its rounds if it exchanges with others; collective."""
+    check_agreement(everybody, {})
     entries = sum(extent.whole for extent in replica.extents)
     own = arguments.local_steps, arguments.completed(entries, everybody.size), replica.description()
     if len(set(everybody.gather_scalars(digest(own)))) > 1:

@@ -92,8 +92,18 @@ def test_a_script_that_names_nccl_runs_without_a_gpu(size):
     group, total = dist.new_group(backend="cpu:paropt,cuda:nccl"), torch.ones(1)
     dist.all_reduce(total, group=group)
     assert total == size
-    with pytest.raises((RuntimeError, ValueError), match="NCCL"):
+    with pytest.raises((RuntimeError, ValueError), match=r"(?i)nccl"):
         group.elsewhere(GPU)
+
+
+def test_the_flight_recorder_still_records_other_backends():
+    hooks = getattr(dist.distributed_c10d._world, "pg_flight_recorder_hooks", None)
+    mixed, gloo = (dist.new_group(backend=name) for name in ("cpu:paropt,cuda:gloo", "gloo"))
+    inner = mixed.elsewhere(GPU)
+    assert hooks is None or {inner, gloo} <= hooks.keys()  # they exist from PyTorch 2.15 on
+    assert mixed._device_types == [torch.device("cpu")]
+    dist.destroy_process_group(mixed)
+    assert inner not in (hooks or {})
 
 
 def test_another_backend_gets_one_group_beside_it():

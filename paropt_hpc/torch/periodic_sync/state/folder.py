@@ -23,6 +23,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs.files import replacing, write_atomically
+from paropt_hpc.runs.versions import installed_versions
 from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Record
@@ -63,7 +64,8 @@ def write(comm: Communicator, folder: Path, record: Record) -> None:
     for writes in (comm.rank == 0, comm.rank != 0):
         with comm.raise_on_all_ranks():
             if writes and _manifest(folder) != manifest:
-                write_atomically(folder / _MANIFEST, json.dumps(FORMAT.stamped(manifest)) + "\n")
+                stamped = FORMAT.stamped(manifest | {"versions": installed_versions()})
+                write_atomically(folder / _MANIFEST, json.dumps(stamped) + "\n")
     for other in folder.iterdir():
         if other.name != name and _SUBFOLDER.fullmatch(other.name):
             shutil.rmtree(other, ignore_errors=True)
