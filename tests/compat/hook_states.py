@@ -14,6 +14,12 @@ HOOKS = {
     "topk": (lambda: TopKState(0.05, warmup_steps=6), topk_hook),
     "quantize": (lambda: QuantizeState("qsgd4"), quantize_hook),
 }
+# From 2e68fe8 on.
+HOOKS |= {
+    "momentum": (lambda: TopKState(0.05, momentum=0.5), topk_hook),
+    "int8": (lambda: QuantizeState("int8"), quantize_hook),
+    "two_bit": (lambda: QuantizeState("two_bit"), quantize_hook),
+}
 
 
 def fresh(name):
@@ -53,7 +59,8 @@ def check(name, file):
 
 if __name__ == "__main__":
     dist.init_process_group("paropt")
-    for name in HOOKS:
+    stored = sorted(folder.name for folder in Path().glob("hooks/*"))
+    for name in HOOKS if sys.argv[1] == "write" else stored:
         {"write": write, "check": check}[sys.argv[1]](
             name, Path("hooks", name, f"{dist.get_rank()}.pt")
         )

@@ -6,6 +6,7 @@ With the release's source tree built in place:
 
 The archive has, for each training, the user's ``NAME.toml``, ``stopped/NAME`` from a run that a
 signal ended inside an epoch, and ``finished/NAME`` from one that was not disturbed.
+Releases that have them add ``tables/``, ``hooks/`` and ``sync/``.
 """
 
 import os
@@ -16,6 +17,7 @@ import sys
 import tarfile
 import tempfile
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 from paropt_hpc.comm import world
@@ -50,6 +52,19 @@ target.value = 0.3
 axes.ranks = [2]
 """
 HAS_EXCHANGE = "exchange" in Config.model_fields
+HAS_TABLES = find_spec("paropt_hpc.train.data.tables") is not None
+HOUSES = "id,area,town,built,price,kind\n" + "".join(
+    f"{i},{'' if i % 41 == 0 else i % 97 + 0.5},{('Ulm', 'Köln', 'Graz')[i % 3]},"
+    f"{1950 + i % 70}-03-{13 + i % 15},{1000 * (i % 97) + 50_000 * (i % 3)},"
+    f"{('flat', 'große Villa')[i % 97 > 40]}\n"
+    for i in range(300)
+)
+SPARSE = "".join(f"{2 * (i % 2) - 1} {1 + i % 2}:1 {3 + i % 7}:0.{i}\n" for i in range(300))
+TABLES = {
+    "classes": ["houses.csv", "--label=kind"],
+    "regression": ["houses.csv", "--label=price"],
+    "libsvm": ["sparse.libsvm"],
+}
 
 
 def write_settings():
@@ -74,13 +89,26 @@ def write_trainings():
                 train(config, comm, stop_in_second_epoch)
 
 
+def write_tables(folder):
+    """Train on tables, and keep what each model predicts for its own data."""
+    folder.mkdir()
+    (folder / "houses.csv").write_text(HOUSES, "utf-8")
+    (folder / "sparse.libsvm").write_text(SPARSE)
+    for name, given in TABLES.items():
+        settings = [f"--set=run.dir={name}", "--set=train.epochs=4", "--set=model.hidden=[8]"]
+        for command in ["train", *given, *settings], ["predict", name, given[0], f"-o{name}.csv"]:
+            subprocess.run([sys.executable, "-m", "paropt_hpc", *command], cwd=folder, check=True)
+
+
 def anonymous(member):
     """Leave out the names of user and host, and what no test reads."""
     if Path(member.name).name in (".lock", "log.txt") or member.name.endswith(
         (".png", ".html", ".svg")
     ):
         return None
-    return member.replace(uid=0, gid=0, uname="", gname="", mtime=0, deep=False)
+    member.uid = member.gid = member.mtime = 0
+    member.uname = member.gname = ""
+    return member
 
 
 def main(target):
@@ -96,6 +124,9 @@ def main(target):
         subprocess.run([sys.executable, "-m", "paropt_hpc", "experiment", "sweep.toml"], check=True)
         if HAS_EXCHANGE:
             subprocess.run([*two_ranks, here.with_name("hook_states.py"), "write"], check=True)
+        if HAS_TABLES:
+            write_tables(Path("tables"))
+            subprocess.run([*two_ranks, here.with_name("sync_folders.py"), "write"], check=True)
         with tarfile.open(target / "training.tar.xz", "w:xz") as archive:
             archive.add(".", filter=anonymous)
 

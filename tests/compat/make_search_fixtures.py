@@ -109,6 +109,12 @@ ONLY = {
         "tune-asha": tuning('pruner = "asha"', 'figure = "final_loss"'),
     },
 }
+ONLY["2e68fe8"] = ONLY["9670a7c"] | {
+    "maximize": population("de", None, "objective.maximize = true"),
+}
+ASYNCHRONOUS = population(
+    "de", RASTRIGIN, "islands = {count = 2, interval = 2, asynchronous = true}", evaluations=320
+)
 
 
 def run(name, *arguments):
@@ -138,6 +144,9 @@ def main(commit):
         Path("training.toml").write_text(TRAINING)
         for name, (settings, first) in (BOTH | ONLY[commit]).items():
             write(name, settings, first)
+        if commit not in ("2dad7c3", "9670a7c"):  # a finished run, for its migration log
+            Path("asynchronous.toml").write_text(ASYNCHRONOUS[0])
+            assert run("asynchronous") == 0
         with tarfile.open(target, "w:xz") as archive:
             archive.add(".")
 

@@ -15,6 +15,7 @@ import pytest
 
 from paropt_hpc import comm
 from paropt_hpc.experiments import plot_convergence, plot_evaluations
+from paropt_hpc.metaheuristics import MigrationLog
 from paropt_hpc.metaheuristics.folder import read_evaluations
 
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:DeprecationWarning")
@@ -103,6 +104,17 @@ def test_stored_searches_are_compared_plotted_and_loaded(commit, capsys):
         assert len(records) == 40
         assert min(record.values[0] for record in records) == summary(folder)["best_f"]
         assert plot_evaluations(folder, columns, records, {}).read_bytes().startswith(b"\x89PNG")
+
+
+def test_a_stored_migration_log_loads_whole():
+    unpack("2e68fe8", "asynchronous")
+    folder = Path("runs/asynchronous")
+    log = MigrationLog.load(folder / "migration.jsonl")
+    lines = (folder / "migration.jsonl").read_text().splitlines()
+    assert len(log.arrivals) == len(lines) - 1 > 0
+    assert log.generations == json.loads(lines[0])["generations"]
+    log.save(Path("again.jsonl"))
+    assert MigrationLog.load(Path("again.jsonl")) == log
 
 
 def trials(folder):

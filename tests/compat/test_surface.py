@@ -42,6 +42,7 @@ CHANGED = {
         "train strategy.period",
     },
     "9670a7c": {*CORRECTED, "PeriodicSync(exchange)", "PeriodicSync(outer_lr)"},
+    "2e68fe8": set(),
 }
 
 

@@ -27,7 +27,8 @@ RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 EXAMPLES = RELEASES / "2dad7c3" / "examples"
 MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
 first_only = pytest.mark.parametrize("names", ["2dad7c3"], indirect=True)
-second_only = pytest.mark.parametrize("names", ["9670a7c"], indirect=True)
+from_second = pytest.mark.parametrize("names", ["9670a7c", "2e68fe8"], indirect=True)
+from_third = pytest.mark.parametrize("names", ["2e68fe8"], indirect=True)
 # Stopped once more, so that the second start reads what the migration has left.
 REQUEUE = """
 import sys
@@ -46,7 +47,7 @@ with world() as comm:
 """
 
 
-@pytest.fixture(params=["2dad7c3", "9670a7c"])
+@pytest.fixture(params=["2dad7c3", "9670a7c", "2e68fe8"])
 def names(request, tmp_path, monkeypatch):
     """Unpack the folders of a release into the working folder; return its trainings."""
     with tarfile.open(RELEASES / request.param / "training.tar.xz") as archive:
@@ -145,7 +146,7 @@ def test_the_command_of_an_old_job_array(names):
     assert read_summary(folder)["final_loss"] == pytest.approx(then["final_loss"], rel=1e-4)
 
 
-@second_only
+@from_second
 def test_models_load(names):
     x, y = read_digits()
     for folder in Path("finished").iterdir():
@@ -155,12 +156,47 @@ def test_models_load(names):
 
 @pytest.mark.slow
 @pytest.mark.torch
-@second_only
+@from_second
 def test_the_states_of_the_hooks_load(names):
     python(Path(__file__).with_name("hook_states.py"), "check")
 
 
-@second_only
+@pytest.mark.slow
+@pytest.mark.torch
+@from_third
+def test_the_checkpoints_of_periodic_sync_continue_to_the_bit(names):
+    python(Path(__file__).with_name("sync_folders.py"), "check")
+
+
+@from_third
+@pytest.mark.parametrize(
+    ("name", "data"),
+    [("classes", "houses.csv"), ("regression", "houses.csv"), ("libsvm", "sparse.libsvm")],
+)
+def test_models_of_tables_predict_as_then(names, name, data):
+    paropt("predict", f"tables/{name}", f"tables/{data}", "-onow.csv")
+    now, then = (
+        [line.rpartition(",")[2] for line in Path(file).read_text("utf-8").splitlines()[1:]]
+        for file in ("now.csv", f"tables/{name}.csv")
+    )
+    assert len(now) == 300
+    if name == "regression":
+        now, then = list(map(float, now)), pytest.approx(list(map(float, then)), rel=1e-4, abs=1)
+    assert now == then
+
+
+@from_third
+def test_a_training_on_a_table_resumes_with_its_stored_defaults(names, monkeypatch):
+    monkeypatch.chdir("tables")
+    before = read_metrics(Path("regression"))
+    defaults = json.loads(Path("regression/defaults.json").read_text())
+    paropt("train", "regression/config.toml", "--resume", "--set=train.epochs=6")
+    assert read_metrics(Path("regression"))[: len(before)] == before
+    assert len(read_metrics(Path("regression"))) == 6
+    assert json.loads(Path("regression/defaults.json").read_text()) == defaults
+
+
+@from_second
 @pytest.mark.parametrize("file", ["config.toml", "summary.json", "manifest.json"])
 def test_a_later_version_is_refused_by_name_and_left_alone(names, file):
     resume("gossip")
