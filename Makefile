@@ -59,7 +59,8 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
-        clean tools fuzz-tools develop test-tools test-finetune test-torch-versions
+        clean tools fuzz-tools develop test-tools test-finetune test-torch-versions test-gate \
+        gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda lint-workflow
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -68,67 +69,121 @@ help:  ## list the targets
 demo: build  ## train over an emulated slow link in three ways, and draw which one learns fastest
 	@$(BIN)/python examples/demo.py --mpiexec $(MPIEXEC)
 
-test: build $(VENV)/.finetune-tools  ## the quick tests of every package, with PyTorch, on 2 ranks or on NP="2 3"
+test: build $(VENV)/.torch  ## the quick tests of every package, with PyTorch, on 2 ranks or on NP="2 3"
 	@$(MAKE) -k test-unit test-mpi test-torch MARKS="not slow" NP="$(or $(NP),2)"
 
-test-all: test-tools  ## the slow tests too, on 1 to 4 ranks
-	@$(MAKE) -k test-unit test-mpi test-torch TORCH_NP="2 3 4"
-
-test-lowest:  ## test with the lowest versions that pyproject.toml admits, PyTorch aside
-	@status=0; lowest="$(MAKE) VERSIONS=lowest"; \
-	$$lowest test-unit MARKS="not slow" || status=1; \
-	$$lowest -k test-mpi test-finetune NP="$(or $(NP),2)" || status=1; \
+# One of SHARES shares of the slow tests and of other numbers of ranks; the commit chooses it.
+SHARES := 24
+DRAW    = $$((0x$$(git rev-parse --short=7 HEAD 2>/dev/null || echo 0)))
+test-gate: build $(VENV)/.torch  ## the slow tests that .ci/run adds: earlier releases, a few named ones, and a share of all
+	@draw=$(DRAW); share=$(or $(SHARE),$$((draw % $(SHARES) + 1))/$(SHARES)); status=0; \
+	echo "== share $$share"; part="$(MAKE) -k -o build LEAN=1 SHARE=$$share"; \
+	$$part test-scripts MARKS="slow and not (full or frameworks)" NP=2 || status=1; \
+	$$part test-mpi NP="3 $$((draw / $(SHARES) % 2 ? 1 : 4))" || status=1; \
+	$$part test-torch-ranks NP=3 || status=1; \
 	exit $$status
 
-# The parts. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2 among the cases of
-# each test, and K by name.
-PYTEST = -m pytest -q --no-header --durations=10 --durations-min=1 $(SHARE:%=--share=%) $(if $(K),-k "$(K)")
+FULL_PARTS := test-slow test-ranks test-openmpi test-lowest test-newest sanitize portable fuzz \
+              test-cuda test-slurm lint-workflow
+test-all:  ## every check but those of `make test`, `lint` and `docs`: the targets below, or PARTS="..."
+	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
+	  echo "==== $$part"; $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
+	done; test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
+
+test-slow:  ## the slow tests; those that start PyTorch scripts take 3 ranks
+	@status=0; \
+	$(MAKE) test-scripts MARKS=slow NP=3 || status=1; \
+	$(MAKE) -k test-mpi test-torch-ranks MARKS=slow NP=2 || status=1; \
+	exit $$status
+
+test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks
+	@status=0; \
+	$(MAKE) test-mpi NP="1 3 4" || status=1; \
+	$(MAKE) test-torch-ranks NP="3 4" || status=1; \
+	exit $$status
+
+test-openmpi:  ## with Open MPI: the tests on 1 to 4 ranks, and those of launchers and communication
+	@status=0; other="$(MAKE) -k MPI=openmpi"; \
+	$$other test-unit UNIT="tests/unit/comm tests/unit/cli/test_cli.py" || status=1; \
+	$$other test-mpi || status=1; \
+	$$other test-torch-ranks NP=2 || status=1; \
+	exit $$status
+
+test-lowest:  ## with the lowest versions that pyproject.toml admits, PyTorch's too
+	@status=0; lowest="$(MAKE) -k VERSIONS=lowest TORCH=2.8.0"; \
+	$$lowest test-unit MARKS="not slow" || status=1; \
+	$$lowest test-mpi test-torch NP="$(or $(NP),2)" || status=1; \
+	exit $$status
+
+test-newest: tools  ## install as the README says, with the newest PyTorch and frameworks, and run them
+	@$(PYTHON) tests/newest
+
+# The oldest and the newest GPU architecture; each further one takes as long to compile.
+test-cuda:  ## compile the CUDA kernels with nvcc, and run them emulated and on a GPU if there is one
+	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$(or $(PAROPT_CUDA_ARCH),75,90) $(MAKE) test-unit LEAN=1 \
+	  NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
+
+# What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
+# a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
+PYTEST = -m pytest -q --no-header --durations=10 --durations-min=1 $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
+  $(if $(STRICT),--strict-skips)
 # Test processes: one per core, since most tests wait for the ranks that they start.
 WORKERS ?= auto
 # $(call in_workers,MARKER,MOST WORKERS)
 in_workers = $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=$(2) --dist worksteal \
-  -m "$(1)$(if $(MARKS), and ($(MARKS)))"
+  -m "($(1))$(if $(NVCC),, and not nvcc)$(if $(MARKS), and ($(MARKS)))"
 # $(call on_ranks,NUMBERS,FOLDER). Every rank must run the same tests in the same order: no cache.
 # A rank that waits inside MPI runs no signal handler, so the timeout needs a thread.
-on_ranks = status=0; for n in $(1); do \
+on_ranks = status=0 && for n in $(1); do \
     echo "== $(2), $(MPI), $$n rank(s)"; \
     $(MPIEXEC) -n $$n $(BIN)/python -m mpi4py $(PYTEST) --color=no -m "$(MARKS)" \
       --with-mpi --timeout-method=thread -p no:cacheprovider $(2) || status=1; \
   done; exit $$status
 
 # More ranks than cores: a waiting rank yields its core. Not for benchmarks.
-YIELDING := test-unit test-mpi test-torch-scripts test-torch-ranks chaos
+YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks chaos
 $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
 
-# Slow tests check that an _mpi built for the other MPI wheel is refused; MPI=system has no other.
+# Only some slow tests need the frameworks, or an _mpi built for the other MPI wheel; MPI=system has
+# no other. Slow tests also have the most ranks for each core, see tests/sleeping_yield.c.
 ifneq ($(MARKS),not slow)
-  OTHER_MPI := $(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI)))
+  ifndef LEAN
+    OTHER_MPI  := $(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI)))
+    FRAMEWORKS := $(VENV)/.finetune-tools
+  endif
+  # In a temporary folder: the path of the checkout may have a space, or be closed to another user.
+  CROWDED = folder=$$(mktemp -d) && trap 'rm -r "$$folder"' EXIT && chmod a+rx "$$folder" && \
+    $(COMPILER) -shared -fPIC -xc tests/sleeping_yield.c -o "$$folder/yield.so" && \
+    export LD_PRELOAD="$$folder/yield.so" &&
 endif
 
 # The long tests first, so that no process has many of them left at the end.
 UNIT ?= tests/chaos tests/cuda tests/compat tests/guide tests/unit
 test-unit: build $(VENV)/.test-tools $(OTHER_MPI)
-	@$(call in_workers,not torch,8) $(UNIT)
+	@$(CROWDED) $(call in_workers,not torch,8) $(UNIT)
+
+# Those of test-unit and test-torch-scripts at once, so that no core waits between them.
+test-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(OTHER_MPI)
+	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch or not torch,3) \
+	  --ignore tests/torch/ranks tests/torch $(UNIT)
 
 test-mpi: build $(VENV)/.test-tools
-	@$(call on_ranks,$(or $(NP),1 2 3 4),tests/mpi)
+	@$(CROWDED) $(call on_ranks,$(or $(NP),1 2 3 4),tests/mpi)
 
 TORCH_NP := 4
 test-torch: test-torch-scripts test-torch-ranks  ## the tests that need PyTorch, on 4 ranks or on NP="2 3"
 
-test-torch-versions:  ## the same with the oldest and the newest supported PyTorch, on 2 ranks
-	@status=0; for version in 2.8.0 2.14.1; do \
-	  $(MAKE) -k test-torch TORCH=$$version NP=2 || status=1; \
-	done; exit $$status
+test-torch-versions:
+	@$(MAKE) test-all PARTS="test-lowest test-newest"
 
-test-torch-scripts: build $(VENV)/.finetune-tools
-	@NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) --ignore tests/torch/ranks tests/torch \
+test-torch-scripts: build $(VENV)/.torch $(FRAMEWORKS)
+	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) --ignore tests/torch/ranks tests/torch \
 	  $$(grep -rl --include='test_*.py' mark.torch $(UNIT))
 
-test-torch-ranks: build $(VENV)/.finetune-tools
-	@$(call on_ranks,$(or $(NP),$(TORCH_NP)),tests/torch/ranks)
+test-torch-ranks: build $(VENV)/.torch
+	@$(CROWDED) $(call on_ranks,$(or $(NP),$(TORCH_NP)),tests/torch/ranks)
 
 # Of the PyTorch tests, those that depend on the versions of transformers and peft.
 test-finetune: build $(VENV)/.finetune-tools
@@ -142,8 +197,8 @@ FUZZ_SECONDS ?= 60
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1 \
             -U_FORTIFY_SOURCE
 
-test-slurm: build $(VENV)/.test-tools  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
-	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python -m pytest -q -rs tests/slurm
+test-slurm: build $(VENV)/.torch  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
+	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python $(PYTEST) tests/slurm
 
 CHAOS_SECONDS ?= 3600
 chaos: build  ## inject faults into real runs for CHAOS_SECONDS (3600), list which they survive
@@ -168,9 +223,10 @@ $(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard 
 
 include benchmarks/Makefile.inc
 
+PINNED_TORCH := torch==$(or $(TORCH),2.13.0) expecttest
 $(VENV)/.torch: $(VENV)/.test-tools
 	@echo "installing PyTorch"
-	@$(INSTALL) torch==$(or $(TORCH),2.13.0) expecttest
+	@$(INSTALL) $(PINNED_TORCH)
 	@touch $@
 
 # After the pinned PyTorch, or peft would bring the newest one.
@@ -208,7 +264,21 @@ build:  ## create a virtual environment, compile the kernels, install the packag
 
 develop: test-tools $(VENV)/.lint-tools $(VENV)/.docs-tools  ## install all that tests, lint and docs need
 
-lint: $(VENV)/.lint-tools $(VENV)/.finetune-tools build  ## check with ruff, mypy, stubtest, clang-format, import-linter and codespell
+# All requirements in one call of pip, which runs while the kernels compile.
+gate-tools: $(VENV)/.installed $(VENV)/.gate-tools
+$(VENV)/.gate-tools: $(VENV)/.dependencies
+	@$(call requirements,extra["test"] + extra["lint"] + extra["docs"]) > $@.txt
+	@$(INSTALL) $(PINNED_TORCH) -r $@.txt
+	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch gate-tools)
+$(VENV)/.installed: | $(if $(filter gate-tools,$(MAKECMDGOALS)),$(VENV)/.gate-tools)
+
+ACTIONLINT = $(or $(shell command -v actionlint),$(VENV)/actionlint/bin/actionlint)
+lint-workflow:  ## check the GitHub workflow with actionlint, and the scripts of .ci with shellcheck
+	@test -x $(ACTIONLINT) || micromamba create -qy -p $(CURDIR)/$(VENV)/actionlint -c conda-forge actionlint \
+	  || { echo "actionlint is missing: put it or micromamba on PATH"; exit 1; }
+	@$(ACTIONLINT) .github/workflows/*.yml && shellcheck .ci/*
+
+lint: $(VENV)/.lint-tools $(VENV)/.torch build  ## check with ruff, mypy, stubtest, clang-format, import-linter and codespell
 	@status=0; check() { $(CURDIR)/$(BIN)/"$$@" || { echo "FAILED $$1"; status=1; }; }; \
 	check ruff check .; \
 	check ruff format --check .; \
@@ -298,22 +368,16 @@ $(VENV)/.installed: $(VENV)/.dependencies $(VENV)/.wheel
 	@$(INSTALL) --compile --no-deps --force-reinstall $(VENV)/dist/*.whl
 	@touch $@
 
-# The other MPI wheel, and _mpi built against it, in a separate folder; or links to OTHER_VENV, an
-# environment that has both.
+# The other MPI wheel, and _mpi built against it, in a separate folder.
 $(VENV)/.other-mpi: PREFIX := $(CURDIR)/$(VENV)/other-mpi
 $(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/collectives/* csrc/bindings/mpi.cpp)
 	@rm -rf $(VENV)/other-mpi && mkdir $(VENV)/other-mpi
-ifdef OTHER_VENV
-	@ln -s $(abspath $(OTHER_VENV))/bin $(PREFIX)/bin
-	@ln -s $(abspath $(OTHER_VENV))/$$(cd $(VENV) && echo lib/python*)/site-packages $(PREFIX)/built
-else
 	@echo "building _mpi against the other MPI"
 	@$(INSTALL) --no-deps --ignore-installed --no-warn-script-location --prefix $(PREFIX) \
 	  $(if $(filter mpich,$(MPI)),openmpi,mpich)
 	@PAROPT_BUILD_ONLY=_mpi PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(PREFIX)/bin/mpicxx \
 	  PAROPT_BUILD_FLAGS=-O0 \
 	  $(BIN)/python setup.py -q build_ext --build-lib $(PREFIX)/built --build-temp $(PREFIX)/build
-endif
 	@touch $@
 
 $(VENV)/.%-tools: $(VENV)/.dependencies pyproject.toml

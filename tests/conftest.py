@@ -3,13 +3,26 @@
 import argparse
 import gc
 import os
-import random
-from collections import defaultdict
+import re
+import zlib
 from pathlib import Path
 
 import pytest
 
 collect_ignore = ["fixture"]
+
+
+# Skips that no installation can avoid. With --strict-skips any other fails: a tool or a library is
+# missing, and the run would pass without having checked.
+EXPECTED_SKIPS = [
+    r"no GPU can be used here|(a GPU is here|there is a GPU)$|with an NVIDIA device",
+    r"this processor has no |have a core for every thread here",
+    r"Test requires \d+ MPI processes|needs (two|several) ranks|the example has 4 ranks",
+    r"one rank (reduces nothing|may use any number)|with more (workers|ranks)|only for one worker",
+    r"new in PyTorch|PyTorch [\d.]+ has no |this version of PyTorch lacks",
+    r"Open MPI('s mpiexec)? does not ",
+    *([] if os.geteuid() == 0 else [r"needs root"]),
+]
 
 
 def share(text):
@@ -25,30 +38,42 @@ def pytest_addoption(parser):
         type=share,
         default="1/1",
         metavar="K/N",
-        help="run the K-th of N shares of the cases of each test, and at least one case",
+        help="run the K-th of N shares of the cases, and those marked gate",
     )
-
-
-def runs_anywhere(item):
-    """Return whether a case can be left to another run, which may have fewer ranks."""
-    ranks = max((mark.kwargs.get("min_size", 1) for mark in item.iter_markers("mpi")), default=1)
-    return ranks <= 2 and not item.get_closest_marker("skipif")
+    parser.addoption(
+        "--strict-skips", action="store_true", help="fail a test that skips for a missing tool"
+    )
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Keep the cases of --share, the same in every process."""
+    """Keep the cases of --share. Their names decide, so all ranks and all machines agree."""
     index, count = config.getoption("share")
-    if count == 1:
-        return
-    tests, others = defaultdict(list), set()
-    for item in filter(runs_anywhere, items):
-        tests[item.nodeid.partition("[")[0]].append(item)
-    for name, cases in tests.items():
-        random.Random(name).shuffle(cases)  # or a share could get one value of a parameter only
-        others |= set(cases) - set(cases[index % len(cases) :: count])
+    others = {
+        item
+        for item in items
+        if zlib.crc32(item.nodeid.encode()) % count != index and not item.get_closest_marker("gate")
+    }
     config.hook.pytest_deselected(items=list(others))
     items[:] = [item for item in items if item not in others]
+
+
+def fail_unexpected_skip(report, config):
+    if config.getoption("strict_skips") and report.skipped and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if not any(re.search(pattern, reason) for pattern in EXPECTED_SKIPS):
+            report.outcome, report.longrepr = "failed", f"unexpected skip: {reason}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    return fail_unexpected_skip((yield), item.config)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report(collector):
+    return fail_unexpected_skip((yield), collector.config)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -239,7 +239,7 @@ class GroupMethods:
     """The private methods that torch calls on a `ParoptProcessGroup`, by its public ones."""
 
     @property
-    def _device_types(self) -> list[torch.device]:
+    def _device_types(self: Any) -> list[torch.device]:
         # While torch creates a group, it takes a device for a C++ backend, to which its flight
         # recorder attaches (from 2.15 on). Ours has none; the groups for other devices have theirs.
         return [torch.device("cpu")] if self in dist.distributed_c10d._world.pg_map else []

@@ -41,7 +41,13 @@ def inject(lab, fault):
         pytest.skip(str(reason))
 
 
-@representatives("kill -9")
+@representatives("kill -9 of a rank")
+@pytest.mark.gate
+def test_a_run_that_loses_a_rank_resumes_to_the_same_bits(lab, fault):
+    inject(lab, fault)
+
+
+@representatives("kill -9 of the job", "kill -9 during")
 def test_a_killed_run_ends_with_the_same_bits(lab, fault):
     inject(lab, fault)
 
@@ -67,6 +73,7 @@ def test_a_second_job_in_a_run_folder_is_refused(lab, fault):
 
 
 @representatives("model larger", "200 trials")
+@pytest.mark.full
 def test_a_small_dev_shm_is_replaced_by_private_memory(lab, fault):
     inject(lab, fault)
 

@@ -15,6 +15,7 @@ EMULATED = [pytest.param(sizes, marks=pytest.mark.slow) for sizes in [(256, 1), 
 def pytest_itemcollected(item):
     """Allow for the build of the emulation, which any test may be the first to need."""
     item.add_marker(pytest.mark.timeout(900))
+    item.add_marker(pytest.mark.full)
 
 
 @pytest.fixture(scope="session", params=["gpu", *EMULATED], ids=str)

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.nvcc
+
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(path.name for path in (ROOT / "csrc/cuda").glob("*.cu"))
 

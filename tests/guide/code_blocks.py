@@ -1,7 +1,8 @@
 """The blocks of code in the README and the guide.
 
 As a program, ``python code_blocks.py PAGE`` runs the Python blocks of a page in one namespace,
-after ``preludes/<stem of the page>.py``, which defines what the page leaves to its reader.
+after ``preludes/<stem of the page>.py``, which defines what the page leaves to its reader. If it
+defines ``after_block``, that function gets the text of each block that has run.
 """
 
 import re
@@ -45,7 +46,7 @@ def python_blocks(page):
 def run_as_script(page):
     script = sys.modules["__main__"] = ModuleType("__main__")
     sys.argv = [str(page)]
-    sys.path.insert(0, "")
+    sys.path[:0] = ["", str(PRELUDES)]
     # The guide shows today's way; what libraries deprecate among themselves is not its fault.
     warnings.filterwarnings("error", category=DeprecationWarning, module=r"__main__|paropt_hpc")
     prelude = PRELUDES / f"{page.stem}.py"
@@ -54,6 +55,7 @@ def run_as_script(page):
     for block in python_blocks(page):
         # With the empty lines, a traceback shows the line of the page.
         exec(compile("\n" * block.line + block.text, page, "exec"), vars(script))
+        vars(script).get("after_block", lambda text: None)(block.text)
 
 
 if __name__ == "__main__":

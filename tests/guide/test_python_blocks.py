@@ -1,4 +1,7 @@
-"""The Python blocks of the README and the guide run as they are printed."""
+"""The Python blocks of the README and the guide run as they are printed.
+
+Those of distributed training run on two ranks. An emulated link makes each rank a node.
+"""
 
 import os
 import shutil
@@ -11,19 +14,29 @@ import pytest
 from code_blocks import PAGES, ROOT, python_blocks
 
 
+def uses(page, *words):
+    return any(word in block.text for block in python_blocks(page) for word in words)
+
+
 def run(page, folder):
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    launcher, environ = [], os.environ | {"PATH": path}
+    if uses(page, "torch", "allreduce"):
+        launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "2"]
+        environ["PAROPT_LINK"] = "10Gbit"
     return subprocess.run(
-        [sys.executable, code_blocks.__file__, page],
-        cwd=folder, env=os.environ | {"PATH": path},
+        [*launcher, sys.executable, code_blocks.__file__, page],
+        cwd=folder, env=environ,
         capture_output=True, text=True, timeout=240, check=False,
     )  # fmt: skip
 
 
 def case(page):
     marks = [] if page.parent == ROOT else [pytest.mark.slow]
-    if any("torch" in block.text for block in python_blocks(page)):
+    if uses(page, "torch"):
         marks.append(pytest.mark.torch)
+    if uses(page, "integrations"):
+        marks.append(pytest.mark.frameworks)
     return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
 
 

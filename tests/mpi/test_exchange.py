@@ -10,7 +10,7 @@ from paropt_hpc.errors import ConfigError, DivergenceError
 from paropt_hpc.exchange import Dense, LossScale, Sparse
 from paropt_hpc.train import MLP, SGD, AllReduce, Batch, Config, train
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 MODEL = MLP(12, [16, 9], 3)
 N = MODEL.size

@@ -31,6 +31,7 @@ def write_model(folder):
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of transformers and peft
 @pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.frameworks
 def test_a_model_learns_to_count(tmp_path, lora):
     from transformers import AutoModelForCausalLM
 

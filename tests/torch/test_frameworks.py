@@ -14,6 +14,7 @@ LIBRARIES = ("transformers", "peft", "accelerate", "lightning")
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not all(map(importlib.util.find_spec, LIBRARIES)), reason=f"needs {LIBRARIES}")
+@pytest.mark.frameworks
 def test_frameworks_send_little_under_mpi_and_resume_to_the_bit_under_torchrun(
     start, tmp_path, monkeypatch
 ):

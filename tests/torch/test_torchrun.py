@@ -24,6 +24,7 @@ def site(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_the_same_bits_as_over_mpi(site, start, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(site))

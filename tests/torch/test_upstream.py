@@ -41,6 +41,7 @@ def run(ranks, folder):
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("ranks", os.environ.get("NP", "4").split())
+@pytest.mark.full
 def test_paropt_passes_what_gloo_passes(ranks, tmp_path):
     ended = run(ranks, tmp_path)
     ours = {test.split()[1]: end for test, end in ended.items() if test.startswith("paropt")}

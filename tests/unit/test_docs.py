@@ -195,6 +195,7 @@ def dense_accuracy(folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
+@pytest.mark.full
 def test_every_command_works_and_learns(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     commands = {}  # the same one on two pages runs once

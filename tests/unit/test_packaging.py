@@ -216,6 +216,7 @@ def test_the_sdist_has_all_files_of_a_clone(sdist):
 
 
 @pytest.mark.timeout(1200)
+@pytest.mark.full
 def test_the_sdist_builds_with_mpi_and_cuda(sdist):
     """Object files of this environment are reused if the sdist has all their sources."""
     wrapper = shutil.which("mpicxx", path=sysconfig.get_path("scripts")) or shutil.which("mpicxx")

@@ -43,12 +43,14 @@ def assert_refused(done):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 @needs_other_mpi
 def test_built_for_another_mpi(run_python):
     assert_refused(run_python(with_module_from(OTHER) + RING))
 
 
 @pytest.mark.slow
+@pytest.mark.full
 @needs_other_mpi
 def test_built_for_another_mpi_on_two_ranks(run_ranks):
     done = run_ranks(2, with_module_from(OTHER) + RING)
@@ -57,6 +59,7 @@ def test_built_for_another_mpi_on_two_ranks(run_ranks):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 @needs_other_mpi
 def test_built_for_another_mpi_the_reference_works(run_python):
     done = run_python(with_module_from(OTHER) + RING, PAROPT_BACKEND="reference")

@@ -169,6 +169,8 @@ def test_the_report_is_one_file_that_needs_no_network(experiment):
 
 
 @pytest.mark.parametrize(("scheme", "paper"), [("light", 255), ("dark", 24)])
+@pytest.mark.slow
+@pytest.mark.full
 def test_a_browser_shows_the_report(experiment, tmp_path, scheme, paper):
     """Headless Chromium draws every plot, in the reader's colours, and asks no other host."""
     image = pytest.importorskip("matplotlib.image")

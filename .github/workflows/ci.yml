@@ -1,0 +1,43 @@
+name: CI
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+  schedule:
+    - cron: "17 3 * * 1" # weekly, since the newest libraries change without a commit of ours
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  gate:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run
+
+  full:
+    if: github.event_name != 'pull_request'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        # FULL_PARTS of the Makefile; a test compares the lists.
+        part: [test-slow, test-ranks, test-openmpi, test-lowest, test-newest, sanitize, portable, fuzz, test-cuda, test-slurm, lint-workflow]
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/packages ${{ matrix.part }}
+      - if: matrix.part == 'lint-workflow'
+        run: |
+          go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.7
+          echo "$HOME/go/bin" >> "$GITHUB_PATH"
+      # Slurm's daemons, and the tests of namespaces and other users, need root.
+      - run: sudo env "PATH=$PATH" make test-all PARTS=${{ matrix.part }}

@@ -1,0 +1,33 @@
+"""The workflow, the pre-commit hooks and CONTRIBUTING.md follow the Makefile and pyproject.toml."""
+
+import re
+import tomllib
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+
+def text(name):
+    return (ROOT / name).read_text(encoding="utf-8")
+
+
+PARTS = re.search(r"FULL_PARTS := (.*)", text("Makefile").replace("\\\n", ""))[1].split()
+
+
+def test_the_workflow_runs_the_gate_and_every_part():
+    workflow = text(".github/workflows/ci.yml")
+    assert "run: .ci/run" in workflow
+    assert re.search(r"part: \[(.*)\]", workflow)[1].split(", ") == PARTS
+
+
+def test_the_guide_for_contributors_names_every_part_and_folder():
+    folders = [path for path in (ROOT / "paropt_hpc").iterdir() if (path / "__init__.py").exists()]
+    names = [*PARTS, *(f"{path.name}/" for path in folders)]
+    assert [name for name in names if f"`{name}`" not in text("CONTRIBUTING.md")] == []
+
+
+def test_the_hooks_have_the_versions_of_make_lint():
+    lint = tomllib.loads(text("pyproject.toml"))["project"]["optional-dependencies"]["lint"]
+    hooks = re.findall(r'additional_dependencies: \["(.*)"\]', text(".pre-commit-config.yaml"))
+    assert hooks
+    assert set(hooks) <= set(lint)

@@ -1,0 +1,56 @@
+"""The options of tests/conftest.py: --share loses no case, and --strict-skips hides no check."""
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+TESTS = """
+import pytest
+
+@pytest.mark.parametrize("number", range(30))
+def test_case(number): pass
+
+@pytest.mark.gate
+def test_named(): pass
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    shutil.copy(Path(__file__).parents[1] / "conftest.py", tmp_path)
+
+    def started(source, *options):
+        (tmp_path / "test_some.py").write_text(source)
+        command = [sys.executable, "-m", "pytest", "-rA", *options]
+        alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        return subprocess.run(
+            command, cwd=tmp_path, env=alone, capture_output=True, text=True, check=False
+        )
+
+    return started
+
+
+def test_shares_have_each_case_once_and_the_named_ones_always(run):
+    outputs = (run(TESTS, f"--share={number}/2").stdout for number in (1, 2))
+    first, second = (set(re.findall(r"PASSED \S+::(\S+)", output)) for output in outputs)
+    assert first & second == {"test_named"}
+    assert len(first | second) == 31
+    assert min(len(first), len(second)) > 5
+
+
+@pytest.mark.parametrize(
+    ("source", "fails"),
+    [
+        ("def test(): pytest.skip('no GPU can be used here')", False),
+        ("def test(): pytest.skip('needs ngspice')", True),
+        ("@pytest.mark.skipif(True, reason='no compiler')\ndef test(): pass", True),
+        ("pytest.importorskip('missing_library')", True),
+    ],
+)
+def test_only_expected_skips_pass(run, source, fails):
+    done = run(f"import pytest\n{source}\ndef test_other(): pass", "--strict-skips")
+    assert (done.returncode != 0) == ("unexpected skip" in done.stdout) == fails
