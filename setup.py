@@ -44,6 +44,7 @@ SOURCES = {
         "bindings/native.cpp",
         "bindings/population.cpp",
         "bindings/block_sync.cpp",
+        "bindings/few_bits.cpp",
         "base/*.cpp",
         "kernels/*.cpp",
         "search/*.cpp",

@@ -128,3 +128,37 @@ def quantize(
 def dequantize(data: int, value_type: int, count: int, out: int, stream: int) -> None: ...
 def validate_values(data: int, value_type: int, count: int, stream: int) -> None: ...
 def crc32(data: int, size: int, hole: int, crc: int, stream: int) -> None: ...
+def few_bits_encode(
+    type: str,
+    gradient: int,
+    n: int,
+    residual: int,
+    square: int,
+    bits: int,
+    out: int,
+    stream: int,
+    /,
+) -> None: ...
+def few_bits_combine(
+    messages: int,
+    count: int,
+    residual: int,
+    square: int,
+    rows: int,
+    bits: int,
+    out: int,
+    stream: int,
+    /,
+) -> None: ...
+def few_bits_decode(
+    messages: int,
+    count: int,
+    square: int,
+    bits: int,
+    rate: float,
+    type: str,
+    gradient: int,
+    n: int,
+    stream: int,
+    /,
+) -> None: ...

@@ -216,3 +216,22 @@ def block_pack(
 def block_unpack(
     message: _Bytes, n: int, code: tuple[int, int], positions: _I, values: _T, /
 ) -> None: ...
+def few_bits_encode(
+    pieces: list[_T],
+    residual: NDArray[np.uint16],
+    square: NDArray[np.uint16],
+    bits: int,
+    out: _Bytes,
+    /,
+) -> None: ...
+def few_bits_combine(
+    messages: _Bytes,
+    residual: NDArray[np.uint16],
+    square: NDArray[np.uint16],
+    bits: int,
+    out: _Bytes,
+    /,
+) -> None: ...
+def few_bits_decode(
+    messages: _Bytes, square: NDArray[np.uint16], bits: int, rate: float, pieces: list[_T], /
+) -> None: ...

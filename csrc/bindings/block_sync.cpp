@@ -6,8 +6,8 @@
 #include <pybind11/stl.h>
 
 #include <optional>
-#include <type_traits>
 
+#include "arrays.hpp"
 #include "kernels/block_sync.hpp"
 
 namespace py = pybind11;
@@ -16,19 +16,6 @@ namespace {
 
 using Optional = std::optional<py::array>;
 using Code = std::pair<std::size_t, int>;
-
-// The n entries of an array, which must be writable unless T is const; null for None.
-template <class T>
-T* entries(Optional array, std::size_t n) {
-  if (!array) return nullptr;
-  if (array->itemsize() != sizeof(T) || static_cast<std::size_t>(array->size()) != n ||
-      (array->flags() & py::array::c_style) == 0 ||
-      reinterpret_cast<std::uintptr_t>(array->data()) % alignof(T) != 0) {
-    throw py::value_error("arrays must be contiguous, aligned, and of the right type and length");
-  }
-  if constexpr (std::is_const_v<T>) return static_cast<T*>(array->data());
-  return static_cast<T*>(array->mutable_data());
-}
 
 paropt::BlockCode code_of(Code code) {
   const auto [kept, number] = code;

@@ -16,6 +16,7 @@
 
 #include "base/common.hpp"
 #include "cuda/device.hpp"
+#include "cuda/few_bits.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/message.cuh"
 #include "cuda/quantize.cuh"
@@ -89,6 +90,41 @@ auto with_value(char letter, F f) {
 
 template <class T>
 using Pointee = std::remove_pointer_t<T>;
+
+template <class F>
+void with_gradient(char letter, F f) {
+  if (letter == 'f') return f(static_cast<float*>(nullptr));
+  letter == 'e' ? f(static_cast<paropt::Float16*>(nullptr))
+                : f(static_cast<paropt::BFloat16*>(nullptr));
+}
+
+void few_bits_encode(char type, Address gradient, std::size_t n, Address residual, Address square,
+                     int bits, Address out, Address stream) {
+  const OnDevice device(square);
+  with_gradient(type, [=](auto* t) {
+    paropt::cuda::few_bits_encode(at<const Pointee<decltype(t)>>(gradient), n,
+                                  at<std::uint16_t>(residual), at<const std::uint16_t>(square),
+                                  bits, at<std::uint8_t>(out), at<CUstream_st>(stream));
+  });
+}
+
+void few_bits_combine(Address messages, std::size_t count, Address residual, Address square,
+                      std::size_t rows, int bits, Address out, Address stream) {
+  const OnDevice device(square);
+  paropt::cuda::few_bits_combine({at<const std::uint8_t>(messages), count},
+                                 at<std::uint16_t>(residual), at<const std::uint16_t>(square), rows,
+                                 bits, at<std::uint8_t>(out), at<CUstream_st>(stream));
+}
+
+void few_bits_decode(Address messages, std::size_t count, Address square, int bits, float rate,
+                     char type, Address gradient, std::size_t n, Address stream) {
+  const OnDevice device(square);
+  with_gradient(type, [=](auto* t) {
+    paropt::cuda::few_bits_decode({at<const std::uint8_t>(messages), count},
+                                  at<std::uint16_t>(square), bits, rate,
+                                  at<Pointee<decltype(t)>>(gradient), n, at<CUstream_st>(stream));
+  });
+}
 
 std::size_t topk_workspace(char type, bool wide, std::size_t n, std::size_t k) {
   return with_float(type, [=](auto* t) {
@@ -417,6 +453,9 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("count_at_least", &count_at_least);
   m.def("take_at_least", &take_at_least);
   m.def("add", &add);
+  m.def("few_bits_encode", &few_bits_encode);
+  m.def("few_bits_combine", &few_bits_combine);
+  m.def("few_bits_decode", &few_bits_decode);
   m.attr("SCATTER_WORKSPACE") = paropt::cuda::kScatterWorkspace;
   m.def("scatter_add", &scatter_add);
   m.def("scatter_sum", &scatter_sum);

@@ -12,6 +12,7 @@
 
 #include "base/common.hpp"
 #include "block_sync.hpp"
+#include "few_bits.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -559,6 +560,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
         py::arg("k"), py::arg("codec"));
   m.def("read_header", &read_header, py::arg("data").noconvert());
   define_block_sync(m);
+  define_few_bits(m);
   define_population(m);
   m.def("crc32", &crc32, py::arg("data").noconvert());
 }

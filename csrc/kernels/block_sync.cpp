@@ -11,14 +11,6 @@ namespace paropt {
 // Arrays for a block have room for a vector that is stored at their last entry.
 constexpr std::size_t kPaddedBlock = kSyncBlock + 64;
 
-// The type of the number that an entry of an array holds.
-template <class T>
-T value_of(T);
-template <class T>
-T value_of(Unaligned<T>);
-template <class Stored>
-using ValueOf = decltype(value_of(Stored{}));
-
 // The layout of the record of a block of n entries.
 struct BlockRecord {
   std::size_t n, k;
@@ -52,6 +44,9 @@ struct BlockRecord {
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/block_prefetch_loops.hpp"
+#include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
+#define PAROPT_LOOPS "kernels/vector_loops.hpp"
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/block_sync_loops.hpp"

@@ -25,6 +25,7 @@ struct BlockCode {
 // A T at any address: weights that are mapped from a file may begin at any byte.
 template <class T>
 struct Unaligned {
+  using Value = T;
   std::uint8_t bytes[sizeof(T)];
 };
 

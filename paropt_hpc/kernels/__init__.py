@@ -2,6 +2,7 @@
 
 from paropt_hpc.kernels import (
     backend,
+    few_bits,
     index_codec,
     message,
     quantize,
@@ -13,6 +14,7 @@ from paropt_hpc.kernels import (
 
 __all__ = [
     "backend",
+    "few_bits",
     "index_codec",
     "message",
     "quantize",

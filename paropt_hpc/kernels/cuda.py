@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import device, reference
+from paropt_hpc.kernels import device, reference, reference_few_bits
 from paropt_hpc.kernels.device import View, view
 
 __all__ = [
@@ -23,6 +23,9 @@ __all__ = [
     "encode_full_message",
     "encode_indices",
     "encode_message",
+    "few_bits_combine",
+    "few_bits_decode",
+    "few_bits_encode",
     "max_chosen_bytes",
     "max_encoded_bytes",
     "quantize",
@@ -76,6 +79,42 @@ def add(out: Any, array: Any) -> None:
     o, a = view(out), view(array)
     stream = device.stream_of(o, a)
     device.required().add(o.dtype.char, o.pointer, a.pointer, o.size, stream)
+
+
+def few_bits_encode(pieces: list[Any], residual: Any, square: Any, bits: int, out: Any) -> None:
+    """Quantise gradient plus residual."""
+    g, r, s, o = view(_only(pieces)), view(residual), view(square), _records(out)
+    args = (g.dtype.char, g.pointer, g.size, r.pointer, s.pointer, bits, o.pointer)
+    device.required().few_bits_encode(*args, device.stream_of(g, r, s, o))
+
+
+def few_bits_combine(messages: Any, residual: Any, square: Any, bits: int, out: Any) -> None:
+    """Quantise the mean of the messages plus the residual."""
+    m, r, s, o = _records(messages), view(residual), view(square), _records(out)
+    rows = s.size // reference_few_bits.ROW
+    args = (m.pointer, m.size // o.size, r.pointer, s.pointer, rows, bits, o.pointer)
+    device.required().few_bits_combine(*args, device.stream_of(m, r, s, o))
+
+
+def few_bits_decode(messages: Any, square: Any, bits: int, rate: float, pieces: list[Any]) -> None:
+    """Write the mean of the messages, and update the running square."""
+    m, s, g = _records(messages), view(square), view(_only(pieces))
+    count = m.size // (s.size // reference_few_bits.ROW * reference_few_bits.record_bytes(bits))
+    args = (m.pointer, count, s.pointer, bits, rate, g.dtype.char, g.pointer, g.size)
+    device.required().few_bits_decode(*args, device.stream_of(m, s, g))
+
+
+def _only(pieces: list[Any]) -> Any:
+    if len(pieces) != 1:
+        raise ValueError(f"a gradient on a GPU must be one array, got {len(pieces)}; join them")
+    return pieces[0]
+
+
+def _records(array: Any) -> View:
+    found = view(array)
+    if found.pointer % 4:
+        raise ValueError("a message on a GPU must be aligned to 4 bytes; pass a copy")
+    return found
 
 
 def scatter_add(dense: Any, indices: Any, values: Any, scale: float) -> None:

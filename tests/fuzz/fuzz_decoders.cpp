@@ -6,6 +6,7 @@
 // agrees with decoding; a part decodes as it does in the whole; accepted input survives a round
 // trip.
 #include <algorithm>
+#include <array>
 #include <cstdio>
 #include <cstdlib>
 #include <limits>
@@ -14,6 +15,7 @@
 
 #include "base/common.hpp"
 #include "kernels/block_sync.hpp"
+#include "kernels/few_bits.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -275,16 +277,44 @@ void fuzz_blocks(const std::uint8_t* data, std::size_t size) {
   demand(added == unpacked, "unpacking and adding blocks disagree");
 }
 
+// Any bytes are messages of few bits, and none of them can spoil the state.
+void fuzz_few_bits(const std::uint8_t* data, std::size_t size) {
+  namespace few = paropt::few_bits;
+  if (size < 4) return;
+  const int bits = std::array{2, 3, 4, 8}[data[0] % 4];
+  const std::size_t count = 1 + data[0] / 4 % 3, n = 1 + paropt::load<std::uint16_t>(data + 1) % 700;
+  const std::size_t rows = paropt::ceil_div(n, few::kRow), cut = data[3] * n / 256;
+  std::vector<std::uint8_t> bytes(count * rows * few::record_bytes(bits));
+  std::copy_n(data + 4, std::min(size - 4, bytes.size()), bytes.begin());
+  by_each_isa([&] {
+    std::vector<std::uint16_t> square(rows * few::kRow), residual(square);
+    std::vector<std::uint8_t> out(bytes.size() / count), again(out);
+    std::vector<float> first(cut), second(n - cut);
+    for (const float rate : {1.0f, 0.02f}) {
+      few::decode<float>({bytes.data(), count}, square.data(), bits, rate,
+                         {{first.data(), cut}, {second.data(), n - cut}});
+      few::combine({bytes.data(), count}, residual.data(), square.data(), rows, bits, out.data());
+      few::encode<float>({{first.data(), cut}, {second.data(), n - cut}}, residual.data(),
+                         square.data(), bits, again.data());
+    }
+    for (std::size_t i = 0; i < square.size(); ++i) {
+      demand(square[i] < 0x7f80 && (residual[i] & 0x7fff) < 0x7f80, "the state is not finite");
+    }
+    return text(first) + text(second) + text(square) + text(residual) + text(out) + text(again);
+  });
+}
+
 }  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size == 0) return 0;
-  const unsigned kind = data[0] % 7;
+  const unsigned kind = data[0] == 255 ? 7 : data[0] % 7;  // the corpus keeps its meaning
   if (kind == 0) fuzz_codec(data + 1, size - 1);
   if (kind == 1) fuzz_values(data + 1, size - 1);
   if (kind == 4) fuzz_quantize(data + 1, size - 1);
   if (kind == 5) fuzz_choice(data + 1, size - 1);
   if (kind == 6) fuzz_blocks(data + 1, size - 1);
+  if (kind == 7) fuzz_few_bits(data + 1, size - 1);
   if (kind != 2 && kind != 3) return 0;
   std::vector<std::uint8_t> bytes(data + 1, data + size);
   if (kind == 3 && bytes.size() >= paropt::kHeaderBytes) {

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paropt_hpc.kernels import block_sync, index_codec, message, quantize
+from paropt_hpc.kernels import block_sync, few_bits, index_codec, message, quantize
 from paropt_hpc.kernels.index_codec import Codec
 from paropt_hpc.kernels.quantize import ValueType
 
@@ -64,6 +64,12 @@ def main() -> None:
         (CORPUS / f"indices-full-{k}").write_bytes(head)
         gaps = np.minimum(np.diff(indices), 255).astype(np.uint8).tobytes()
         (CORPUS / f"choice-{n}-{k}").write_bytes(b"\5\3" + gaps)
+    gradient = np.random.default_rng(0).standard_normal(300, np.float32)
+    for number, bits in enumerate(few_bits.BITS):
+        out = np.empty(few_bits.nbytes(300, bits), np.uint8)
+        few_bits.encode(gradient, *np.zeros((2, few_bits.padded(300)), np.uint16), bits, out)
+        head = struct.pack("<BBHB", 255, number, 299, 100)
+        (CORPUS / f"few-bits-{bits}").write_bytes(head + out.tobytes())
 
 
 if __name__ == "__main__":

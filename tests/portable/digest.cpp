@@ -6,6 +6,7 @@
 
 #include "base/common.hpp"
 #include "kernels/block_sync.hpp"
+#include "kernels/few_bits.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -108,6 +109,26 @@ void check_block_sync(std::vector<float> common) {
   take(bytes), take(params), take(common), take(residual);
 }
 
+template <class T>
+void check_few_bits(const std::vector<float>& values, int bits) {
+  namespace few = paropt::few_bits;
+  const std::size_t rows = paropt::ceil_div(kMax, few::kRow);
+  std::vector<std::uint16_t> residual(rows * few::kRow), owned(residual), square(residual);
+  std::vector<std::uint8_t> sent(rows * few::record_bytes(bits)), back(sent);
+  std::vector<T> gradient(kMax);
+  for (std::size_t step = 0; step < 3; ++step) {
+    for (std::size_t i = 0; i < kMax; ++i) {
+      const float x = values[(i + step) % kMax];
+      if constexpr (std::is_same_v<T, float>) gradient[i] = x;
+      if constexpr (!std::is_same_v<T, float>) gradient[i] = paropt::rounded<T>(x);
+    }
+    few::encode<T>({{gradient.data(), kMax}}, residual.data(), square.data(), bits, sent.data());
+    few::combine({sent.data(), 1}, owned.data(), square.data(), rows, bits, back.data());
+    few::decode<T>({back.data(), 1}, square.data(), bits, 0.5f, {{gradient.data(), kMax}});
+    take(sent), take(back), take(gradient), take(residual), take(owned), take(square);
+  }
+}
+
 }  // namespace
 
 int main() {
@@ -122,5 +143,10 @@ int main() {
   check_block_sync<float>(values);
   check_block_sync<paropt::Float16>(values);
   check_block_sync<paropt::BFloat16>(values);
+  for (const int bits : {2, 3, 4, 8}) {
+    check_few_bits<float>(values, bits);
+    check_few_bits<paropt::Float16>(values, bits);
+    check_few_bits<paropt::BFloat16>(values, bits);
+  }
   std::printf("%08x\n", static_cast<unsigned>(digest));
 }

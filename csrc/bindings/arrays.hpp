@@ -1,0 +1,22 @@
+// Checked access to NumPy arrays, for the bindings.
+#pragma once
+
+#include <pybind11/numpy.h>
+
+#include <cstdint>
+#include <optional>
+#include <type_traits>
+
+// The n entries of an array, which must be writable unless T is const; null for None.
+template <class T>
+T* entries(std::optional<pybind11::array> array, std::size_t n) {
+  if (!array) return nullptr;
+  if (array->itemsize() != sizeof(T) || static_cast<std::size_t>(array->size()) != n ||
+      (array->flags() & pybind11::array::c_style) == 0 ||
+      reinterpret_cast<std::uintptr_t>(array->data()) % alignof(T) != 0) {
+    throw pybind11::value_error(
+        "arrays must be contiguous, aligned, and of the right type and length");
+  }
+  if constexpr (std::is_const_v<T>) return static_cast<T*>(array->data());
+  return static_cast<T*>(array->mutable_data());
+}

@@ -1,0 +1,91 @@
+// As in native.cpp, these bindings release the GIL and check only what could crash a kernel.
+
+#include "few_bits.hpp"
+
+#include <pybind11/stl.h>
+
+#include "arrays.hpp"
+#include "kernels/few_bits.hpp"
+
+namespace py = pybind11;
+namespace few_bits = paropt::few_bits;
+
+namespace {
+
+using Arrays = std::vector<py::array>;
+
+std::size_t rows_of(const py::array& square) { return square.size() / few_bits::kRow; }
+
+template <class T>
+T* state_of(const py::array& array, std::size_t rows) {
+  return entries<T>(array, rows * few_bits::kRow);
+}
+
+few_bits::Messages messages_of(const py::array& array, std::size_t rows, int bits) {
+  const std::size_t each = rows * few_bits::record_bytes(bits);
+  const std::size_t count = each == 0 ? 0 : array.size() / each;
+  return {entries<const std::uint8_t>(array, count * each), count};
+}
+
+template <class T>
+std::vector<few_bits::Piece<T>> pieces_of(const Arrays& arrays, std::size_t rows) {
+  std::vector<few_bits::Piece<T>> pieces;
+  std::size_t n = 0;
+  for (const auto& array : arrays) {
+    const auto size = static_cast<std::size_t>(array.size());
+    pieces.push_back({entries<T>(array, size), size});
+    n += size;
+  }
+  if (paropt::ceil_div(n, few_bits::kRow) != rows) {
+    throw py::value_error("the gradient must have as many rows as the state");
+  }
+  return pieces;
+}
+
+// Call f with a number of the type of the gradient.
+template <class F>
+void with_type(const Arrays& gradient, F f) {
+  if (gradient.empty() || gradient[0].itemsize() == sizeof(float)) return f(float{});
+  gradient[0].dtype().char_() == 'e' ? f(paropt::Float16{}) : f(paropt::BFloat16{});
+}
+
+void encode(const Arrays& gradient, py::array residual, py::array square, int bits, py::array out) {
+  const std::size_t rows = rows_of(square);
+  auto* errors = state_of<std::uint16_t>(residual, rows);
+  const auto* squares = state_of<const std::uint16_t>(square, rows);
+  auto* bytes = entries<std::uint8_t>(out, rows * few_bits::record_bytes(bits));
+  with_type(gradient, [&](auto zero) {
+    const auto pieces = pieces_of<const decltype(zero)>(gradient, rows);
+    const py::gil_scoped_release release;
+    few_bits::encode(pieces, errors, squares, bits, bytes);
+  });
+}
+
+void combine(py::array arrived, py::array residual, py::array square, int bits, py::array out) {
+  const std::size_t rows = rows_of(square);
+  const auto messages = messages_of(arrived, rows, bits);
+  auto* errors = state_of<std::uint16_t>(residual, rows);
+  const auto* squares = state_of<const std::uint16_t>(square, rows);
+  auto* bytes = entries<std::uint8_t>(out, rows * few_bits::record_bytes(bits));
+  const py::gil_scoped_release release;
+  few_bits::combine(messages, errors, squares, rows, bits, bytes);
+}
+
+void decode(py::array arrived, py::array square, int bits, float rate, const Arrays& gradient) {
+  const std::size_t rows = rows_of(square);
+  const auto messages = messages_of(arrived, rows, bits);
+  auto* squares = state_of<std::uint16_t>(square, rows);
+  with_type(gradient, [&](auto zero) {
+    const auto pieces = pieces_of<decltype(zero)>(gradient, rows);
+    const py::gil_scoped_release release;
+    few_bits::decode(messages, squares, bits, rate, pieces);
+  });
+}
+
+}  // namespace
+
+void define_few_bits(py::module_& m) {
+  m.def("few_bits_encode", &encode);
+  m.def("few_bits_combine", &combine);
+  m.def("few_bits_decode", &decode);
+}

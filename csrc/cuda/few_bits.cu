@@ -1,0 +1,274 @@
+// A warp takes a row at a time. Lane l keeps the entries l, l + 32 and so on in registers, so all
+// accesses coalesce, and no warp waits for another.
+#include "cuda_common.cuh"
+#include "few_bits.cuh"
+
+namespace paropt::cuda {
+namespace {
+
+using few_bits::kRow;
+using few_bits::Layout;
+using few_bits::Messages;
+using few_bits::narrow;
+using few_bits::widen;
+
+constexpr unsigned kEach = kRow / kWarp;  // entries of a lane
+
+__device__ __forceinline__ std::size_t entry_of(std::size_t row, unsigned k) {
+  return row * kRow + k * kWarp + lane_number();
+}
+
+__device__ __forceinline__ unsigned warp_largest(unsigned x) {
+  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
+    const unsigned other = __shfl_xor_sync(kAllLanes, x, by);
+    x = other > x ? other : x;
+  }
+  return x;
+}
+
+__device__ __forceinline__ float value_of(float x) { return x; }
+template <class T>
+__device__ __forceinline__ float value_of(T x) {
+  return to_float(x);
+}
+
+// The running squares of a lane's entries, and their roots as powers of two.
+struct Sizes {
+  unsigned square[kEach];
+  float of[kEach];
+  bool known;
+
+  __device__ __forceinline__ Sizes(const std::uint16_t* squares, std::size_t row) {
+    unsigned largest = 0;
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      square[k] = squares[entry_of(row, k)];
+      largest = square[k] > largest ? square[k] : largest;
+    }
+    largest = warp_largest(largest);
+    const int floor = few_bits::floor_of(static_cast<int>(largest));
+    known = largest > 0;
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      const unsigned counted = static_cast<int>(square[k]) > floor ? square[k] : floor;
+      of[k] = float_of(((counted >> 7) + 128) >> 1 << 23);
+    }
+  }
+
+  __device__ __forceinline__ float inverse(unsigned k) const {
+    return float_of(0x7f000000 - bits_of(of[k]));
+  }
+};
+
+// Word j of a plane of kWords has the entries j, j + kWords and so on, in kWidth bits each.
+template <class Word, unsigned kWidth>
+struct Plane {
+  static constexpr unsigned kWords = kRow * kWidth / (8 * sizeof(Word));
+  static constexpr unsigned kPerLane = kWords > kWarp ? kWords / kWarp : 1,
+                            kMask = (1u << kWidth) - 1;
+
+  __device__ __forceinline__ static unsigned shift(unsigned k) {
+    return (k * kWarp + lane_number()) / kWords * kWidth;
+  }
+
+  __device__ __forceinline__ static void write(const unsigned* levels, unsigned low,
+                                               std::uint8_t* bytes) {
+    unsigned words[kPerLane] = {};
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k)
+      words[k % kPerLane] |= (levels[k] >> low & kMask) << shift(k);
+    if (kWords < kWarp) words[0] |= __shfl_xor_sync(kAllLanes, words[0], kWords % kWarp);
+#pragma unroll
+    for (unsigned k = 0; k < kPerLane; ++k) {
+      const unsigned at = k * kWarp + lane_number();
+      if (at < kWords) reinterpret_cast<Word*>(bytes)[at] = static_cast<Word>(words[k]);
+    }
+  }
+
+  __device__ __forceinline__ static unsigned read(const std::uint8_t* bytes, unsigned k) {
+    return reinterpret_cast<const Word*>(bytes)[(k * kWarp + lane_number()) % kWords] >> shift(k) &
+           kMask;
+  }
+};
+
+// Write the codes of a lane's entries of a block, and return its scale.
+template <int kBits, unsigned kCount>
+__device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Peak peak,
+                                                    float* codes) {
+  float grid[kCount], energy = 0, dot = 0;
+#pragma unroll
+  for (unsigned k = 0; k < kCount; ++k) {
+    grid[k] = rintf((peak.usable ? x[k] : 0.0f) * peak.to_grid());
+    energy += grid[k] * grid[k];
+  }
+  energy = warp_sum(energy);
+#pragma unroll
+  for (unsigned k = 0; k < kCount; ++k) {
+    const float entry = peak.usable ? x[k] : 0.0f;
+    codes[k] = kBits == 2 ? copysignf(grid[k] * grid[k] * 64 > energy ? 3.0f : 1.0f, entry)
+                          : rintf(entry * (Layout<kBits>::kReach / peak.value));
+    dot += grid[k] * codes[k];
+  }
+  return peak.scale(energy, warp_sum(dot));
+}
+
+// Write the record of x, which is in units of the sizes, and keep its error in `residual`.
+template <int kBits>
+__device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes, std::size_t row,
+                                             std::uint16_t* residual, std::uint8_t* out) {
+  using L = Layout<kBits>;
+  constexpr unsigned kCount = L::kBlock / kWarp;
+  std::uint8_t* record = out + row * L::kBytes;
+  unsigned levels[kEach];
+#pragma unroll
+  for (unsigned first = 0; first < kEach; first += kCount) {
+    unsigned largest = 0;
+#pragma unroll
+    for (unsigned k = first; k < first + kCount; ++k) {
+      largest = key_of(x[k]) > largest ? key_of(x[k]) : largest;
+    }
+    const few_bits::Peak peak(float_of(warp_largest(largest)));
+    float codes[kCount];
+    const std::uint16_t scale = code_block<kBits, kCount>(x + first, peak, codes);
+    if (lane_number() == 0) reinterpret_cast<std::uint16_t*>(record)[first / kCount] = scale;
+    const bool kept = sizes.known && peak.feeds_back(widen(scale));
+#pragma unroll
+    for (unsigned k = first; k < first + kCount; ++k) {
+      const float error = (x[k] - codes[k - first] * widen(scale)) * sizes.of[k];
+      residual[entry_of(row, k)] = kept && fabsf(error) >= few_bits::kTiny ? narrow(error) : 0;
+      const int code = static_cast<int>(codes[k - first]);
+      levels[k] = kBits == 2 ? (code + 3) / 2 : code + L::kZero;
+    }
+  }
+  Plane<std::uint32_t, L::kWidth>::write(levels, 0, record + L::kLowAt);
+  if (kBits == 3) Plane<std::uint16_t, 1>::write(levels, 2, record + L::kHighAt);
+}
+
+// The mean of the messages for a lane's entries, in units of the sizes.
+template <int kBits>
+__device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std::size_t rows,
+                                        float* mean) {
+  using L = Layout<kBits>;
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) mean[k] = 0;
+  for (std::size_t message = 0; message < messages.count; ++message) {
+    const std::uint8_t* record = messages.bytes + (message * rows + row) * L::kBytes;
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      int level = Plane<std::uint32_t, L::kWidth>::read(record + L::kLowAt, k);
+      if (kBits == 3) level |= Plane<std::uint16_t, 1>::read(record + L::kHighAt, k) << 2;
+      const float scale =
+          widen(reinterpret_cast<const std::uint16_t*>(record)[k * kWarp / L::kBlock]);
+      mean[k] += static_cast<float>(kBits == 2 ? 2 * level - 3 : level - L::kZero) * scale;
+    }
+  }
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) mean[k] *= 1.0f / static_cast<float>(messages.count);
+}
+
+__device__ __forceinline__ std::size_t first_row() { return grid_thread() / kWarp; }
+__device__ __forceinline__ std::size_t row_step() { return grid_threads() / kWarp; }
+
+template <int kBits, class T>
+__global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* residual,
+                              const std::uint16_t* square, std::uint8_t* out) {
+  for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
+    const Sizes sizes(square, row);
+    float x[kEach];
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      const std::size_t at = entry_of(row, k);
+      x[k] = ((at < n ? value_of(gradient[at]) : 0.0f) + widen(residual[at])) * sizes.inverse(k);
+    }
+    quantize_row<kBits>(x, sizes, row, residual, out);
+  }
+}
+
+template <int kBits>
+__global__ void combine_kernel(Messages messages, std::uint16_t* residual,
+                               const std::uint16_t* square, std::size_t rows, std::uint8_t* out) {
+  for (std::size_t row = first_row(); row < rows; row += row_step()) {
+    const Sizes sizes(square, row);
+    float x[kEach];
+    mean_of<kBits>(messages, row, rows, x);
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k)
+      x[k] += widen(residual[entry_of(row, k)]) * sizes.inverse(k);
+    quantize_row<kBits>(x, sizes, row, residual, out);
+  }
+}
+
+template <class T>
+__device__ __forceinline__ T as_gradient(float mean) {
+  if (mean != mean) mean = widen(few_bits::kNan);
+  if constexpr (std::is_same_v<T, float>) {
+    return mean;
+  } else {
+    const bool saturates = std::is_same_v<T, Float16> && fabsf(mean) > few_bits::kMaxFloat16;
+    return rounded<T>(saturates ? copysignf(few_bits::kMaxFloat16, mean) : mean);
+  }
+}
+
+template <int kBits, class T>
+__global__ void decode_kernel(Messages messages, std::uint16_t* square, float rate, T* gradient,
+                              std::size_t n) {
+  const std::size_t rows = ceil_div(n, kRow);
+  for (std::size_t row = first_row(); row < rows; row += row_step()) {
+    const Sizes sizes(square, row);
+    const float deviation = sizes.known ? few_bits::kMaxDeviation : few_bits::kLargestEntry;
+    float x[kEach];
+    mean_of<kBits>(messages, row, rows, x);
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      const std::size_t at = entry_of(row, k);
+      const float mean = x[k] * sizes.of[k], old = widen(sizes.square[k]);
+      if (at < n) gradient[at] = as_gradient<T>(mean);
+      const float entry =
+          fminf(fabsf(mean), fminf(sizes.of[k] * deviation, few_bits::kLargestEntry));
+      const float moved = old + rate * (entry * entry - old);
+      if (mean == mean) square[at] = moved >= few_bits::kTiny ? narrow(moved) : 0;
+    }
+  }
+}
+
+unsigned grid_of(std::size_t n) { return grid_for(ceil_div(n, kRow * kWarps)); }
+
+}  // namespace
+
+template <class T>
+void few_bits_encode(const T* gradient, std::size_t n, std::uint16_t* residual,
+                     const std::uint16_t* square, int bits, std::uint8_t* out,
+                     cudaStream_t stream) {
+  few_bits::with_bits(bits, [&](auto constant) {
+    launch(encode_kernel<decltype(constant)::value, T>, grid_of(n), stream, gradient, n, residual,
+           square, out);
+  });
+}
+
+void few_bits_combine(Messages messages, std::uint16_t* residual, const std::uint16_t* square,
+                      std::size_t rows, int bits, std::uint8_t* out, cudaStream_t stream) {
+  few_bits::with_bits(bits, [&](auto constant) {
+    launch(combine_kernel<decltype(constant)::value>, grid_of(rows * kRow), stream, messages,
+           residual, square, rows, out);
+  });
+}
+
+template <class T>
+void few_bits_decode(Messages messages, std::uint16_t* square, int bits, float rate, T* gradient,
+                     std::size_t n, cudaStream_t stream) {
+  few_bits::with_bits(bits, [&](auto constant) {
+    launch(decode_kernel<decltype(constant)::value, T>, grid_of(n), stream, messages, square, rate,
+           gradient, n);
+  });
+}
+
+#define PAROPT_CUDA_FEW_BITS(T)                                                                   \
+  template void few_bits_encode(const T*, std::size_t, std::uint16_t*, const std::uint16_t*, int, \
+                                std::uint8_t*, cudaStream_t);                                     \
+  template void few_bits_decode(Messages, std::uint16_t*, int, float, T*, std::size_t,            \
+                                cudaStream_t);
+PAROPT_CUDA_FEW_BITS(float)
+PAROPT_CUDA_FEW_BITS(Float16)
+PAROPT_CUDA_FEW_BITS(BFloat16)
+
+}  // namespace paropt::cuda

@@ -1,0 +1,23 @@
+// kernels/few_bits.hpp for arrays on the GPU: the same results, bit for bit, in order on `stream`.
+// The gradient is one array of n entries, and messages are aligned to 4 bytes.
+#pragma once
+
+#include <cuda_runtime.h>
+
+#include "kernels/few_bits.hpp"
+
+namespace paropt::cuda {
+
+template <class T>
+void few_bits_encode(const T* gradient, std::size_t n, std::uint16_t* residual,
+                     const std::uint16_t* square, int bits, std::uint8_t* out, cudaStream_t stream);
+
+void few_bits_combine(few_bits::Messages messages, std::uint16_t* residual,
+                      const std::uint16_t* square, std::size_t rows, int bits, std::uint8_t* out,
+                      cudaStream_t stream);
+
+template <class T>
+void few_bits_decode(few_bits::Messages messages, std::uint16_t* square, int bits, float rate,
+                     T* gradient, std::size_t n, cudaStream_t stream);
+
+}  // namespace paropt::cuda

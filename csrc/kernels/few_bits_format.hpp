@@ -1,0 +1,77 @@
+// The constants of gradients in few bits, and the rules for a row and a block, for CPU and GPU.
+//
+// paropt_hpc/kernels/few_bits.py has the method, reference_few_bits.py the meaning of the
+// constants, and docs/message-format.md the bytes.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <stdexcept>
+#include <type_traits>
+
+#include "base/common.hpp"
+
+namespace paropt::few_bits {
+
+constexpr std::size_t kRow = 256;
+constexpr float kSmallestPeak = 0x1p-100f, kLargestPeak = 0x1p120f, kGrid = 255;
+constexpr float kMaxFedBack = 16, kMaxDeviation = 32, kLargestEntry = 0x1p60f, kTiny = 0x1p-120f;
+constexpr float kMaxFloat16 = 65504;
+constexpr std::int32_t kFloorExponent = 10;
+constexpr std::uint16_t kNan = 0x7fc0;
+
+template <int kBits>
+struct Layout {
+  static constexpr std::size_t kBlock = kBits == 2 ? 64 : 128, kBlocks = kRow / kBlock;
+  // The first plane has kWidth bits of each code in words of 32 bits. At 3 bits a second plane has
+  // the highest bit, in 16 words of 16 bits.
+  static constexpr unsigned kWidth = kBits == 3 ? 2 : kBits;
+  static constexpr std::size_t kWords = kRow * kWidth / 32, kHighWords = 16;
+  static constexpr std::size_t kLowAt = 2 * kBlocks, kHighAt = kLowAt + 4 * kWords;
+  static constexpr std::size_t kBytes = kLowAt + kRow * kBits / 8;
+  static constexpr std::int32_t kZero = 1 << (kBits - 1);  // the level of the code 0
+  static constexpr float kReach = kZero - 0.5078125f;
+};
+
+// Call f with the bits as an integral_constant.
+template <class F>
+auto with_bits(int bits, F f) {
+  if (bits == 2) return f(std::integral_constant<int, 2>{});
+  if (bits == 3) return f(std::integral_constant<int, 3>{});
+  if (bits == 4) return f(std::integral_constant<int, 4>{});
+  if (bits == 8) return f(std::integral_constant<int, 8>{});
+  throw std::invalid_argument("bits must be 2, 3, 4 or 8");
+}
+
+inline std::size_t record_bytes(int bits) {
+  return with_bits(bits, [](auto constant) { return Layout<constant()>::kBytes; });
+}
+
+PAROPT_HOST_DEVICE inline float widen(std::uint32_t half) { return float_of(half << 16); }
+PAROPT_HOST_DEVICE inline std::uint16_t narrow(float x) {
+  return static_cast<std::uint16_t>((bits_of(x) + 0x8000) >> 16);
+}
+
+// The least square that counts in a row with this largest one; 1 in a row without any.
+PAROPT_HOST_DEVICE inline std::int32_t floor_of(std::int32_t largest) {
+  return largest > 0 ? largest - (kFloorExponent << 7) : 127 << 7;
+}
+
+// What the largest magnitude of a block decides.
+struct Peak {
+  bool overflows, usable;
+  float value;
+
+  PAROPT_HOST_DEVICE explicit Peak(float peak)
+      : overflows(!(peak < kLargestPeak)),
+        usable(!overflows && peak >= kSmallestPeak),
+        value(usable ? peak : 1.0f) {}
+
+  PAROPT_HOST_DEVICE float to_grid() const { return kGrid / value; }
+  PAROPT_HOST_DEVICE std::uint16_t scale(float energy, float dot) const {
+    return usable ? narrow(energy / dot / to_grid()) : overflows ? kNan : std::uint16_t{0};
+  }
+  PAROPT_HOST_DEVICE bool feeds_back(float scale) const { return usable && scale <= kMaxFedBack; }
+};
+
+}  // namespace paropt::few_bits

@@ -1,0 +1,148 @@
+"""Gradients in 2 to 8 bits that keep the convergence of whole ones: three fused passes.
+
+Every rank has a *residual*, the error of its last message, and the running *square* of the mean
+gradient, which is equal on all ranks. The *size* of an entry is the root of its square, rounded to
+a power of two. With ``Q`` for the quantiser::
+
+    encode:   x = (gradient + residual) / size;       out = Q(x);  residual = (x - out) * size
+    combine:  x = mean(messages) + residual / size;   out = Q(x);  residual = (x - out) * size
+    decode:   gradient = mean(messages) * size;       square += rate * (gradient**2 - square)
+
+Dividing by the size spreads the error as Adam spreads its steps; an equal error everywhere would
+drown the small entries. ``Q`` rounds a block of 128 entries (64 at two bits) to whole numbers ``c``
+times the scale ``<x, x> / <x, c>``, that of DRIVE [1]_. Unlike the scale of least squares it does
+not shrink the block, so that error feedback [2]_ delays no part of a gradient.
+
+An outlier or a NaN leaves no lasting trace: its block keeps no residual, and the square grows by a
+bounded factor, or not at all. A block with an entry that is not finite decodes to NaN.
+
+Residual and square are uint16 arrays with the bits of bfloat16 numbers. They start as zeros, and
+have `padded` entries. All functions raise TypeError or ValueError for an array of the wrong dtype,
+length or layout. docs/message-format.md describes the bytes.
+
+References
+----------
+.. [1] S. Vargaftik et al., "DRIVE: one-bit distributed mean estimation", NeurIPS 2021.
+.. [2] S. P. Karimireddy et al., "Error feedback fixes SignSGD and other gradient compression
+   schemes", ICML 2019.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import ml_dtypes
+import numpy as np
+
+from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels import reference, reference_few_bits
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.memory import Memory, memory_of
+from paropt_hpc.kernels.reference_few_bits import BITS, ROW, record_bytes
+
+__all__ = ["BITS", "ROW", "combine", "decode", "encode", "nbytes", "padded"]
+
+_GRADIENTS: tuple[np.dtype[Any], ...] = tuple(map(np.dtype, ("f4", "f2", ml_dtypes.bfloat16)))
+_HALVES, _BYTES = (np.dtype(np.uint16),), (np.dtype(np.uint8),)
+
+
+def padded(n: int) -> int:
+    """Return the length of the state for n entries: whole rows of `ROW` entries."""
+    return -(-n // ROW) * ROW
+
+
+def nbytes(n: int, bits: int) -> int:
+    """Return the size of the message for n entries; that of some rows is a slice of it."""
+    if bits not in BITS:
+        raise ValueError(f"bits must be 2, 3, 4 or 8, got {bits!r}")
+    return padded(n) // ROW * record_bytes(bits)
+
+
+def encode(
+    gradient: Array | Sequence[Array], residual: Array, square: Array, bits: int, out: Array
+) -> None:
+    """Write the message of a gradient, and update the residual.
+
+    Parameters
+    ----------
+    gradient : ndarray, shape (n,), float32, float16 or bfloat16
+        On the host also a list of such pieces, which count as one vector.
+    residual, square : ndarray, shape (padded(n),), uint16
+    bits : {2, 3, 4, 8}
+    out : ndarray, shape (nbytes(n, bits),), uint8
+    """
+    memory, pieces = _checked_pieces(gradient, square, writable=False)
+    _check_outputs(memory, residual, square, bits, out)
+    for piece in pieces:
+        memory.check_separate("gradient", piece, "out", out)
+    if square.size:
+        _kernels(memory).few_bits_encode(pieces, residual, square, bits, out)
+
+
+def combine(messages: Array, residual: Array, square: Array, bits: int, out: Array) -> None:
+    """Write the message of the mean of several, and update the residual of their owner.
+
+    `messages` holds one or more messages of the size of `out`, one after the other.
+
+    Raises
+    ------
+    MessageError
+        `messages` has another length.
+    """
+    memory = memory_of(square)
+    memory.check_array("square", square, _HALVES, length=padded(square.size))
+    _check_outputs(memory, residual, square, bits, out)
+    _check_messages(memory, messages, out.size)
+    memory.check_separate("messages", messages, "out", out)
+    if square.size:
+        _kernels(memory).few_bits_combine(messages, residual, square, bits, out)
+
+
+def decode(
+    messages: Array, square: Array, bits: int, rate: float, gradient: Array | Sequence[Array]
+) -> None:
+    """Overwrite `gradient` with the mean of the messages, and update the square.
+
+    Any bytes of the right length decode. `rate` is the weight of this step in the square, from 0
+    to 1. A gradient in float16 saturates at 65504.
+
+    Raises
+    ------
+    MessageError
+        `messages` is not one or more messages for this gradient.
+    """
+    memory, pieces = _checked_pieces(gradient, square, writable=True)
+    _check_messages(memory, messages, nbytes(square.size, bits))
+    if not 0 <= rate <= 1:
+        raise ValueError(f"rate must be in [0, 1], got {rate}")
+    for piece in pieces:
+        memory.check_separate("gradient", piece, "messages", messages)
+    if square.size:
+        _kernels(memory).few_bits_decode(messages, square, bits, rate, pieces)
+
+
+def _kernels(memory: Memory) -> Any:
+    module = memory.kernels()
+    return reference_few_bits if module is reference else module
+
+
+def _checked_pieces(gradient: Any, square: Array, *, writable: bool) -> tuple[Memory, list[Any]]:
+    memory = memory_of(square)
+    pieces = list(gradient) if isinstance(gradient, list | tuple) else [gradient]
+    dtypes, n = _GRADIENTS, 0
+    for piece in pieces:
+        view = memory.check_array("gradient", piece, dtypes, writable=writable)
+        dtypes, n = (view.dtype,), n + view.size
+    memory.check_array("square", square, _HALVES, writable=writable, length=padded(n))
+    return memory, pieces
+
+
+def _check_outputs(memory: Memory, residual: Array, square: Array, bits: int, out: Array) -> None:
+    memory.check_array("residual", residual, _HALVES, writable=True, length=square.size)
+    memory.check_array("out", out, _BYTES, writable=True, length=nbytes(square.size, bits))
+    memory.check_separate("residual", residual, "square", square)
+
+
+def _check_messages(memory: Memory, messages: Array, each: int) -> None:
+    size = memory.check_array("messages", messages, _BYTES).size
+    if (size % each or not size) if each else size:
+        raise MessageError(f"messages must have {each} bytes each, got {size} in all")

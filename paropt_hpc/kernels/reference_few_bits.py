@@ -1,0 +1,167 @@
+"""The reference implementation of `paropt_hpc.kernels.few_bits`, whose results are binding.
+
+All sums over a block are of whole numbers below 2**24, so float32 gives them exactly in any order.
+Arrays have one row of `ROW` entries in each line.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats = NDArray[np.float32]
+Halves = NDArray[np.uint16]  # the bits of bfloat16 numbers
+Bytes = NDArray[np.uint8]
+
+ROW = 256
+BITS = (2, 3, 4, 8)
+SMALLEST_PEAK, LARGEST_PEAK = 2.0**-100, 2.0**120  # a block below is zero, one above overflows
+GRID = 255.0  # the scale of a block is estimated from entries that are rounded to this many steps
+MAX_FED_BACK = 16.0  # a block with a larger scale is an outlier, and leaves no residual
+MAX_DEVIATION = 32.0  # in sizes; a larger entry counts as this large in the running square
+LARGEST_ENTRY = 2.0**60  # likewise, so that its square is finite
+TINY = 2.0**-120  # state below it becomes zero, so that no subnormal number is kept
+FLOOR_EXPONENT = 10  # no running square counts as less than 2**-10 of the largest in its row
+NAN = 0x7FC0
+
+
+def block_of(bits: int) -> int:
+    """Return the number of entries that share a scale."""
+    return 64 if bits == 2 else 128
+
+
+def planes_of(bits: int) -> tuple[tuple[int, int], ...]:
+    """Return, for each plane of a record, its bits of a code and the bits of its words."""
+    return ((2, 32), (1, 16)) if bits == 3 else ((bits, 32),)
+
+
+def record_bytes(bits: int) -> int:
+    """Return the bytes of the record of a row."""
+    return 2 * ROW // block_of(bits) + ROW * bits // 8
+
+
+def reach(bits: int) -> float:
+    """Return the code that the largest entry of a block has before it is rounded."""
+    return 2 ** (bits - 1) - 0.5078125
+
+
+@np.errstate(all="ignore")
+def few_bits_encode(
+    pieces: Sequence[NDArray[Any]], residual: Halves, square: Halves, bits: int, out: Bytes
+) -> None:
+    """Quantise gradient plus residual."""
+    gradient = np.zeros(square.size, np.float32)
+    gradient[: sum(map(len, pieces))] = np.concatenate(pieces)
+    sizes, known = _sizes(square)
+    x = (gradient + _widen(residual)).reshape(-1, ROW) / sizes
+    _quantize(x, sizes, known, bits, residual, out)
+
+
+@np.errstate(all="ignore")
+def few_bits_combine(
+    messages: Bytes, residual: Halves, square: Halves, bits: int, out: Bytes
+) -> None:
+    """Quantise the mean of the messages plus the residual."""
+    sizes, known = _sizes(square)
+    x = _mean(messages, len(sizes), bits) + _widen(residual).reshape(-1, ROW) / sizes
+    _quantize(x, sizes, known, bits, residual, out)
+
+
+@np.errstate(all="ignore")
+def few_bits_decode(
+    messages: Bytes, square: Halves, bits: int, rate: float, pieces: Sequence[NDArray[Any]]
+) -> None:
+    """Write the mean of the messages, and move the running square towards its square."""
+    sizes, known = _sizes(square)
+    mean = _mean(messages, len(sizes), bits) * sizes
+    limit = np.minimum(np.where(known, sizes * np.float32(MAX_DEVIATION), np.inf), LARGEST_ENTRY)
+    entry, old = np.minimum(abs(mean), limit).ravel(), _widen(square)
+    new = old + np.float32(rate) * (entry * entry - old)
+    lost = np.isnan(mean).ravel()
+    square[:] = np.where(lost, square, _narrow(np.where(new >= TINY, new, 0)))
+    gradient = np.where(lost, np.float32(np.nan), mean.ravel())
+    if pieces[0].dtype == np.float16:  # an error of rounding must not look like an overflow
+        gradient = gradient.clip(-65504, 65504)
+    ends = np.cumsum([len(piece) for piece in pieces])
+    for piece, entries in zip(pieces, np.split(gradient, ends), strict=False):
+        piece[:] = entries
+
+
+def _widen(halves: Halves) -> Floats:
+    return (halves.astype(np.uint32) << 16).view(np.float32)
+
+
+def _narrow(x: Floats) -> Halves:
+    """Round to bfloat16; ties go away from zero."""
+    return ((x.view(np.uint32) + 0x8000) >> 16).astype(np.uint16)
+
+
+def _sizes(square: Halves) -> tuple[Floats, NDArray[np.bool_]]:
+    """Return the roots of the squares as powers of two, and which rows have any; others get 1."""
+    squares = square.reshape(-1, ROW).astype(np.int32)
+    largest = squares.max(axis=1, keepdims=True, initial=0)
+    floor = np.where(largest > 0, largest - (FLOOR_EXPONENT << 7), 127 << 7)
+    exponents = ((np.maximum(squares, floor) >> 7) + 128) >> 1
+    return (exponents << 23).astype(np.int32).view(np.float32), largest > 0
+
+
+def _quantize(
+    x: Floats, sizes: Floats, known: NDArray[np.bool_], bits: int, residual: Halves, out: Bytes
+) -> None:
+    """Write the records of `x`, which is in units of `sizes`, and keep their error."""
+    blocks = x.reshape(len(x), ROW // block_of(bits), block_of(bits))
+    peak = abs(blocks).max(axis=2, keepdims=True)
+    overflows = ~(peak < LARGEST_PEAK)
+    usable = (peak >= SMALLEST_PEAK) & ~overflows
+    blocks, peak = np.where(usable, blocks, 0), np.where(usable, peak, 1)
+    to_grid = np.float32(GRID) / peak
+    grid = np.rint(blocks * to_grid)
+    energy = (grid * grid).sum(axis=2, keepdims=True)
+    if bits == 2:  # -3, -1, 1 and 3, divided at the root mean square
+        codes = np.copysign(np.where(grid * grid * 64 > energy, 3, 1).astype(np.float32), blocks)
+    else:
+        codes = np.rint(blocks * (np.float32(reach(bits)) / peak))
+    # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
+    scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
+    errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)
+    kept = usable & known[:, :, None] & (_widen(scales) <= MAX_FED_BACK) & (abs(errors) >= TINY)
+    residual[:] = _narrow(np.where(kept, errors, 0)).ravel()
+    levels = (codes + 3) // 2 if bits == 2 else codes + 2 ** (bits - 1)
+    fields = [np.where(overflows, np.uint16(NAN), scales)[:, :, 0].view(np.uint8)]
+    fields += _packed(levels.reshape(-1, ROW).astype(np.uint32), bits)
+    out[:] = np.hstack(fields).ravel()
+
+
+def _packed(levels: NDArray[np.uint32], bits: int) -> list[Bytes]:
+    """Return the planes; word j of n has the entries j, j + n, and so on, lowest bits first."""
+    planes = []
+    for width, word in planes_of(bits):
+        shifts = np.arange(0, word, width, dtype=np.uint32)[:, None]
+        fields = levels.reshape(-1, len(shifts), ROW // len(shifts)) & (2**width - 1)
+        planes.append((fields << shifts).sum(axis=1).astype(f"<u{word // 8}").view(np.uint8))
+        levels = levels >> np.uint32(width)
+    return planes
+
+
+def _mean(messages: Bytes, rows: int, bits: int) -> Floats:
+    """Return the mean of the messages in units of the sizes, added in their order."""
+    total = np.zeros((rows, ROW), np.float32)
+    each = np.split(messages, messages.size // (rows * record_bytes(bits)))
+    for message in each:
+        total += _values(message.reshape(rows, -1), bits)
+    return total * (np.float32(1) / np.float32(len(each)))
+
+
+def _values(records: Bytes, bits: int) -> Floats:
+    at = 2 * ROW // block_of(bits)
+    scales = _widen(records[:, :at].copy().view("<u2"))
+    levels, low = np.zeros((len(records), ROW), np.uint32), 0
+    for width, word in planes_of(bits):
+        words = records[:, at : at + ROW * width // 8].copy().view(f"<u{word // 8}")
+        shifts = np.arange(0, word, width, dtype=np.uint32)[:, None]
+        levels |= (words[:, None] >> shifts & (2**width - 1)).reshape(-1, ROW) << low
+        at, low = at + ROW * width // 8, low + width
+    codes = levels.astype(np.float32)
+    codes = 2 * codes - 3 if bits == 2 else codes - 2 ** (bits - 1)
+    return codes * scales.repeat(block_of(bits), axis=1)

@@ -1,0 +1,126 @@
+"""Gradients in few bits: every path equals the reference, and the rule keeps its promises."""
+
+import ml_dtypes
+import numpy as np
+import pytest
+from few_bits_cases import DTYPES, LENGTHS, SPOILT, Ranks, gradients, outcome
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels import few_bits, reference_few_bits
+from paropt_hpc.kernels.few_bits import BITS
+
+each_bits = pytest.mark.parametrize("bits", BITS)
+
+
+@each_bits
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_all_passes_equal_the_reference(path, bits, dtype):
+    for n in LENGTHS if path != "reference" else [300]:
+        assert outcome(n, bits, dtype) == outcome(n, bits, dtype, kernels=None), n
+
+
+@each_bits
+@given(seed=st.integers(0, 2**32), cuts=st.lists(st.integers(0, 900), max_size=5))
+def test_pieces_count_as_one_vector(bits, seed, cuts):
+    (gradient,) = gradients(900, 1, np.float32, seed)
+    whole, split = Ranks(900, bits, 1), Ranks(900, bits, 1)
+    pieces = [piece.copy() for piece in np.split(gradient, sorted(cuts))]
+    few_bits.encode(pieces, split.residuals[0], split.square, bits, split.sent)
+    few_bits.decode(split.sent, split.square, bits, 1.0, pieces)
+    expected = whole.step([gradient], owner=False)
+    assert np.concatenate(pieces).tobytes() == expected.tobytes()
+    assert split.state() == whole.state()
+
+
+@each_bits
+def test_any_bytes_decode_as_by_the_reference_and_leave_a_finite_state(path, bits):
+    messages = np.random.default_rng(bits).integers(0, 256, 2 * few_bits.nbytes(5000, bits), "u1")
+    found = []
+    for decode in few_bits.decode, reference_few_bits.few_bits_decode:
+        square, mean = np.zeros(few_bits.padded(5000), np.uint16), np.empty(5000, np.float32)
+        for rate in 1.0, 0.02:
+            decode(messages, square, bits, rate, [mean])
+        assert square.max() < 0x7F80
+        found.append(mean.tobytes() + square.tobytes())
+    assert found[0] == found[1]
+
+
+@pytest.mark.parametrize(("bits", "error"), [(2, 0.8), (3, 0.45), (4, 0.2), (8, 0.015)])
+def test_small_entries_are_as_exact_as_large_ones(bits, error):
+    rng, ranks = np.random.default_rng(0), Ranks(2048, bits, 1)
+    sizes = np.float32([1, 0.05])[np.arange(2048) % 2]
+    for _ in range(600):
+        gradient = sizes * rng.standard_normal(2048, np.float32)
+        mean = ranks.step([gradient], owner=False)
+    for part in slice(0, None, 2), slice(1, None, 2):
+        assert np.linalg.norm((mean - gradient)[part]) < error * np.linalg.norm(gradient[part])
+    assert mean @ gradient == pytest.approx(gradient @ gradient, rel=0.06), "it is not shrunk"
+
+
+@each_bits
+def test_errors_do_not_add_up(bits):
+    rng, ranks, behind = np.random.default_rng(0), Ranks(1024, bits, 3), 0
+    for _ in range(200):
+        own = list(0.3 + rng.standard_normal((3, 1024), np.float32))
+        behind += np.mean(own, axis=0) - ranks.step(own)
+    assert behind.std() < 2 * 2.0 ** (2 - bits)  # the error of about one step, not of 200
+
+
+@pytest.mark.parametrize("bits", [3, 4, 8])
+def test_zeros_stay_zeros(bits):
+    rng, ranks, used = np.random.default_rng(0), Ranks(1000, bits, 3), np.arange(1000) % 7 > 1
+    for _ in range(20):
+        assert not ranks.step(list(used * rng.standard_normal((3, 1000), np.float32)))[~used].any()
+
+
+@each_bits
+@pytest.mark.parametrize("value", [*SPOILT, 1e30])
+def test_an_outlier_arrives_and_leaves_no_trace(bits, value):
+    errors = []
+    for outlier in value, 0:
+        rng, ranks = np.random.default_rng(0), Ranks(512, bits, 3)
+        for step in range(12):
+            own = list(rng.standard_normal((3, 512), np.float32))
+            own[1][7] = outlier if step == 10 else 0
+            mean = ranks.step(own)
+            assert (not abs(mean[7]) < 1e27) == (step == 10 and outlier != 0)
+        errors.append(np.linalg.norm(mean - np.mean(own, axis=0)))
+    assert errors[0] < 2 * errors[1]
+
+
+@each_bits
+def test_a_loss_scale_changes_no_bit(bits):
+    plain, scaled = Ranks(700, bits, 2), Ranks(700, bits, 2)
+    for own in np.random.default_rng(0).standard_normal((5, 2, 700), np.float32):
+        np.testing.assert_array_equal(1024 * plain.step(list(own)), scaled.step(list(1024 * own)))
+
+
+def test_float16_does_not_overflow_by_rounding():
+    gradient = np.full(256, 30000, np.float16)
+    gradient[0] = 65504
+    assert np.isfinite(Ranks(256, 2, 1).step([gradient])).all()
+
+
+@each_bits
+def test_a_message_has_at_most_a_quarter_bit_more_for_each_entry(bits):
+    assert 8 * few_bits.nbytes(2560, bits) / 2560 == bits + (0.25 if bits == 2 else 0.125)
+
+
+def test_wrong_arguments_are_refused():
+    ranks, gradient = Ranks(300, 4, 1), np.ones(300, np.float32)
+    state = ranks.residuals[0], ranks.square
+    with pytest.raises(ValueError, match="bits must be 2, 3, 4 or 8, got 5"):
+        few_bits.encode(gradient, *state, 5, ranks.sent)
+    with pytest.raises(TypeError, match="gradient must be float32 or"):
+        few_bits.encode(gradient.astype(float), *state, 4, ranks.sent)
+    with pytest.raises(TypeError, match="must be float32, got bfloat16"):
+        few_bits.encode([gradient, np.ones(1, ml_dtypes.bfloat16)], *state, 4, ranks.sent)
+    with pytest.raises(ValueError, match="square must have 256 entries"):
+        few_bits.encode(gradient[:200], *state, 4, ranks.sent)
+    with pytest.raises(ValueError, match="must not overlap"):
+        few_bits.encode(gradient, ranks.square, ranks.square, 4, ranks.sent)
+    for damaged in ranks.sent[:-1], ranks.sent[:0]:
+        with pytest.raises(MessageError, match="264 bytes each"):
+            few_bits.decode(damaged, ranks.square, 4, 0.5, gradient)
