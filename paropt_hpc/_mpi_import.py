@@ -45,14 +45,13 @@ class BrokenLibraryError(NoLibraryError):
 class Finder:
     """Stands in ``sys.meta_path`` before the finders of ``mpi4py.MPI``."""
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        """Find ``mpi4py.MPI``; leave all other modules to other finders."""
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> None:
+        """Raise if ``mpi4py.MPI`` cannot be used; else leave it to the other finders."""
         if name != "mpi4py.MPI":
-            return None
-        spec = _spec_of_wheel(name, path, target)
-        if (spec or PathFinder.find_spec(name, path)) and _starts_alone() and (why := _defect()):
+            return
+        spec = _spec_of_wheel(name, path, target) or PathFinder.find_spec(name, path)
+        if spec is not None and _starts_alone() and (why := _defect()):
             raise BrokenLibraryError(f"the MPI library cannot start: {why}")
-        return spec
 
 
 def _spec_of_wheel(name: str, path: Any, target: Any) -> ModuleSpec | None:

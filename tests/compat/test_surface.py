@@ -4,6 +4,7 @@ import functools
 import inspect
 import json
 import pkgutil
+import re
 import runpy
 import subprocess
 import sys
@@ -67,6 +68,12 @@ def broken_arguments(then, now):
     return sorted({*broken})
 
 
+def needed_by(name):
+    if re.search(r"integrations\.(accelerate|lightning|transformers)", name):
+        return "frameworks"
+    return "torch" if name.startswith("paropt_hpc.torch") else "nothing"
+
+
 def faults(name, then):
     """Return how a name fails the programs that have used it with the arguments `then`."""
     module, _, path = name.partition(":")
@@ -83,10 +90,19 @@ def faults(name, then):
 
 
 @pytest.mark.parametrize("release", CHANGED)
-@pytest.mark.parametrize("torch", [False, pytest.param(True, marks=pytest.mark.torch)])
-def test_names_arguments_and_defaults(release, torch):
+@pytest.mark.parametrize(
+    "needs",
+    [
+        "nothing",
+        pytest.param("torch", marks=pytest.mark.torch),
+        pytest.param(
+            "frameworks", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.frameworks]
+        ),
+    ],
+)
+def test_names_arguments_and_defaults(release, needs):
     names = RELEASES[release]["names"]
-    chosen = (name for name in names if name.startswith("paropt_hpc.torch") == torch)
+    chosen = (name for name in names if needed_by(name) == needs)
     found = {fault for name in chosen for fault in faults(name, names[name])}
     assert sorted(found - CHANGED[release]) == []
 

@@ -190,7 +190,8 @@ def test_a_training_on_a_table_resumes_with_its_stored_defaults(names, monkeypat
     monkeypatch.chdir("tables")
     before = read_metrics(Path("regression"))
     defaults = json.loads(Path("regression/defaults.json").read_text())
-    paropt("train", "regression/config.toml", "--resume", "--set=train.epochs=6")
+    again = ["train", "regression/config.toml", "--resume", "--set=train.epochs=6"]
+    python("-m", "paropt_hpc", *again, launcher=())
     assert read_metrics(Path("regression"))[: len(before)] == before
     assert len(read_metrics(Path("regression"))) == 6
     assert json.loads(Path("regression/defaults.json").read_text()) == defaults

@@ -313,5 +313,5 @@ def real_or_fake(kind, monkeypatch):
     if kind == "fake":
         return install(monkeypatch)
     if device.count() == 0:
-        pytest.skip(device.why_none())
+        pytest.skip(f"no GPU can be used here: {device.why_none()}")
     return pytest.importorskip("cupy", reason="CuPy is not installed")
