@@ -32,7 +32,7 @@ __device__ __forceinline__ float value_of(T x) {
   return to_float(x);
 }
 
-// The running squares of a lane's entries, and their roots as powers of two.
+// The running squares of a lane's entries, and about their roots.
 struct Sizes {
   unsigned square[kEach];
   float of[kEach];
@@ -51,12 +51,8 @@ struct Sizes {
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const unsigned counted = static_cast<int>(square[k]) > floor ? square[k] : floor;
-      of[k] = float_of(((counted >> 7) + 128) >> 1 << 23);
+      of[k] = float_of(PAROPT_SIZE_BITS(counted));
     }
-  }
-
-  __device__ __forceinline__ float inverse(unsigned k) const {
-    return float_of(0x7f000000 - bits_of(of[k]));
   }
 };
 
@@ -105,8 +101,9 @@ __device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Pe
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) {
     const float entry = peak.usable ? x[k] : 0.0f;
-    codes[k] = kBits == 2 ? copysignf(grid[k] * grid[k] * 64 > energy ? 3.0f : 1.0f, entry)
-                          : rintf(entry * (Layout<kBits>::kReach / peak.value));
+    codes[k] = kBits == 2
+                   ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
+                   : rintf(entry * (Layout<kBits>::kReach / peak.value));
     dot += grid[k] * codes[k];
   }
   return peak.scale(energy, warp_sum(dot));
@@ -136,8 +133,8 @@ __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes,
     for (unsigned k = first; k < first + kCount; ++k) {
       const float error = (x[k] - codes[k - first] * widen(scale)) * sizes.of[k];
       residual[entry_of(row, k)] = kept && fabsf(error) >= few_bits::kTiny ? narrow(error) : 0;
-      const int code = static_cast<int>(codes[k - first]);
-      levels[k] = kBits == 2 ? (code + 3) / 2 : code + L::kZero;
+      const float code = codes[k - first];
+      levels[k] = kBits == 2 ? bits_of(code) >> 30 : static_cast<int>(code) + L::kZero;
     }
   }
   Plane<std::uint32_t, L::kWidth>::write(levels, 0, record + L::kLowAt);
@@ -155,11 +152,13 @@ __device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std:
     const std::uint8_t* record = messages.bytes + (message * rows + row) * L::kBytes;
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      int level = Plane<std::uint32_t, L::kWidth>::read(record + L::kLowAt, k);
+      unsigned level = Plane<std::uint32_t, L::kWidth>::read(record + L::kLowAt, k);
       if (kBits == 3) level |= Plane<std::uint16_t, 1>::read(record + L::kHighAt, k) << 2;
       const float scale =
           widen(reinterpret_cast<const std::uint16_t*>(record)[k * kWarp / L::kBlock]);
-      mean[k] += static_cast<float>(kBits == 2 ? 2 * level - 3 : level - L::kZero) * scale;
+      mean[k] += (kBits == 2 ? float_of(PAROPT_TWO_BIT_CODE(level))
+                             : static_cast<float>(level) - L::kZero) *
+                 scale;
     }
   }
 #pragma unroll
@@ -178,7 +177,7 @@ __global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* r
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const std::size_t at = entry_of(row, k);
-      x[k] = ((at < n ? value_of(gradient[at]) : 0.0f) + widen(residual[at])) * sizes.inverse(k);
+      x[k] = ((at < n ? value_of(gradient[at]) : 0.0f) + widen(residual[at])) / sizes.of[k];
     }
     quantize_row<kBits>(x, sizes, row, residual, out);
   }
@@ -192,8 +191,7 @@ __global__ void combine_kernel(Messages messages, std::uint16_t* residual,
     float x[kEach];
     mean_of<kBits>(messages, row, rows, x);
 #pragma unroll
-    for (unsigned k = 0; k < kEach; ++k)
-      x[k] += widen(residual[entry_of(row, k)]) * sizes.inverse(k);
+    for (unsigned k = 0; k < kEach; ++k) x[k] += widen(residual[entry_of(row, k)]) / sizes.of[k];
     quantize_row<kBits>(x, sizes, row, residual, out);
   }
 }
@@ -215,19 +213,23 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, float ra
   const std::size_t rows = ceil_div(n, kRow);
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
     const Sizes sizes(square, row);
-    const float deviation = sizes.known ? few_bits::kMaxDeviation : few_bits::kLargestEntry;
     float x[kEach];
+    unsigned largest = 0;
     mean_of<kBits>(messages, row, rows, x);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const std::size_t at = entry_of(row, k);
       const float mean = x[k] * sizes.of[k], old = widen(sizes.square[k]);
       if (at < n) gradient[at] = as_gradient<T>(mean);
-      const float entry =
-          fminf(fabsf(mean), fminf(sizes.of[k] * deviation, few_bits::kLargestEntry));
-      const float moved = old + rate * (entry * entry - old);
-      if (mean == mean) square[at] = moved >= few_bits::kTiny ? narrow(moved) : 0;
+      const float limit = fminf(sizes.of[k] * few_bits::kMaxDeviation, few_bits::kLargestEntry);
+      const float entry = fminf(fabsf(mean), limit), moved = old + rate * (entry * entry - old);
+      if (sizes.known && mean == mean) square[at] = moved >= few_bits::kTiny ? narrow(moved) : 0;
+      largest = key_of(mean) > largest ? key_of(mean) : largest;
     }
+    if (sizes.known) continue;
+    const std::uint16_t first = few_bits::first_square(warp_largest(largest));
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) square[entry_of(row, k)] = first;
   }
 }
 

@@ -16,7 +16,7 @@ namespace paropt::few_bits {
 constexpr std::size_t kRow = 256;
 constexpr float kSmallestPeak = 0x1p-100f, kLargestPeak = 0x1p120f, kGrid = 255;
 constexpr float kMaxFedBack = 16, kMaxDeviation = 32, kLargestEntry = 0x1p60f, kTiny = 0x1p-120f;
-constexpr float kMaxFloat16 = 65504;
+constexpr float kPrior = 0.0625f, kLargeCode = 4, kMaxFloat16 = 65504;
 constexpr std::int32_t kFloorExponent = 10;
 constexpr std::uint16_t kNan = 0x7fc0;
 
@@ -56,6 +56,18 @@ PAROPT_HOST_DEVICE inline std::uint16_t narrow(float x) {
 PAROPT_HOST_DEVICE inline std::int32_t floor_of(std::int32_t largest) {
   return largest > 0 ? largest - (kFloorExponent << 7) : 127 << 7;
 }
+
+// The first square of a row, from the key of its largest entry; 0 if that is NaN.
+PAROPT_HOST_DEVICE inline std::uint16_t first_square(std::uint32_t largest) {
+  const float entry = float_of(largest) < kLargestEntry ? float_of(largest) : kLargestEntry;
+  const float square = entry * entry * kPrior;
+  return largest <= FloatBits<float>::kInfinity && square >= kTiny ? narrow(square) : 0;
+}
+
+// Macros, since they serve words and vectors of any instruction set. The size of an entry is about
+// the root of its square. At two bits, a level is the two highest bits of its code, -4, -1, 1 or 4.
+#define PAROPT_SIZE_BITS(square) (((square) << 15) + (127u << 22))
+#define PAROPT_TWO_BIT_CODE(level) (0x3f800000 + (((level) & 1) << 24) + (((level) & 2) << 30))
 
 // What the largest magnitude of a block decides.
 struct Peak {

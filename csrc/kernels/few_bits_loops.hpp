@@ -85,7 +85,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Words narrowed(Floats x) {
   return (reinterpret_cast<Words>(x) + 0x8000) >> 16;
 }
 
-// The sizes of the entries of a row: the roots of their squares, as powers of two.
+// The sizes of the entries of a row: about the roots of their squares.
 struct Sizes {
   Keys floor;
   bool known;
@@ -103,13 +103,9 @@ struct Sizes {
 
   PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats of(Words squares) const {
     const auto counted = reinterpret_cast<Words>(larger(reinterpret_cast<Keys>(squares), floor));
-    return reinterpret_cast<Floats>(((counted << 15) + (128u << 22)) & 0xff800000);
+    return reinterpret_cast<Floats>(PAROPT_SIZE_BITS(counted));
   }
 };
-
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats inverse_of(Floats power_of_two) {
-  return reinterpret_cast<Floats>(0x7f000000 - reinterpret_cast<Words>(power_of_two));
-}
 
 // Write the codes of a block, and return its scale.
 template <int kBits>
@@ -135,7 +131,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, few
   if constexpr (kBits == 2) {
 #pragma GCC unroll 16
     for (std::size_t i = 0; i < kVectors; ++i) {
-      const Keys level = grid[i] * grid[i] > total / 64 ? keys_of(3) : keys_of(1);
+      const Keys level =
+          grid[i] * grid[i] > total / 64 ? keys_of(few_bits::kLargeCode) : keys_of(1);
       codes[i] = as_floats(level | (reinterpret_cast<Keys>(x[i]) & keys_of(-0.0f)));
       dot[i % 2] += grid[i] * codes[i];
     }
@@ -151,7 +148,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void pack(const Floats* codes, std::uint8_t* 
 #pragma GCC unroll 64
   for (std::size_t i = 0; i < kRowVectors; ++i) {
     const Keys code = __builtin_convertvector(codes[i], Keys);
-    const auto level = reinterpret_cast<Words>(kBits == 2 ? (code + 3) >> 1 : code + L::kZero);
+    const Words level = kBits == 2 ? reinterpret_cast<Words>(codes[i]) >> 30
+                                   : reinterpret_cast<Words>(code + L::kZero);
     low[i % kLow] |= (kBits == 3 ? level & 3 : level) << (i / kLow * L::kWidth);
     if constexpr (kBits == 3) high[i % kHigh] |= level >> 2 << (i / kHigh);
   }
@@ -222,9 +220,11 @@ PAROPT_TARGET __attribute__((noinline)) void sum_records(Records records, Floats
         level |= (load_halves(record + L::kHighAt + i % kHigh * sizeof(Halves)) >> (i / kHigh) & 1)
                  << 2;
       }
-      const auto code = reinterpret_cast<Keys>(kBits == 2 ? level + level - 3 : level - L::kZero);
+      const Floats code =
+          kBits == 2 ? reinterpret_cast<Floats>(PAROPT_TWO_BIT_CODE(level))
+                     : __builtin_convertvector(reinterpret_cast<Keys>(level - L::kZero), Floats);
       const auto scale = load<std::uint16_t>(record + i * kFloats / L::kBlock * 2);
-      total[i] += __builtin_convertvector(code, Floats) * few_bits::widen(scale);
+      total[i] += code * few_bits::widen(scale);
     }
   }
 }
@@ -239,8 +239,7 @@ PAROPT_TARGET void encode_row(const T* gradient, std::uint16_t* residual,
     const std::size_t at = i * kFloats;
     fetch_later_row(gradient, i), fetch_later_row(residual, i), fetch_later_row(square, i);
     size[i] = sizes.of(load_halves(square + at));
-    x[i] =
-        (read<Floats>(gradient + at) + widened(load_halves(residual + at))) * inverse_of(size[i]);
+    x[i] = (read<Floats>(gradient + at) + widened(load_halves(residual + at))) / size[i];
   }
   quantize_row<kBits>(x, size, sizes.known, residual, record);
 }
@@ -256,7 +255,7 @@ PAROPT_TARGET void combine_row(Records records, std::uint16_t* residual,
   for (std::size_t i = 0; i < kRowVectors; ++i) {
     fetch_later_row(residual, i), fetch_later_row(square, i);
     size[i] = sizes.of(load_halves(square + i * kFloats));
-    x[i] = x[i] * share + widened(load_halves(residual + i * kFloats)) * inverse_of(size[i]);
+    x[i] = x[i] * share + widened(load_halves(residual + i * kFloats)) / size[i];
   }
   quantize_row<kBits>(x, size, sizes.known, residual, record);
 }
@@ -270,13 +269,25 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void write_gradient(T* to, Floats mean) {
   write(to, mean == mean ? mean : Floats{} + few_bits::widen(few_bits::kNan));
 }
 
+// Decode a row without squares, whose sizes are 1, and give it the first ones.
+template <class T>
+PAROPT_TARGET __attribute__((noinline)) void begin_row(const Floats* total, float share,
+                                                       std::uint16_t* square, T* gradient) {
+  Keys largest{};
+  for (std::size_t i = 0; i < kRowVectors; ++i) {
+    write_gradient(gradient + i * kFloats, total[i] * share);
+    largest = larger(largest, magnitudes(total[i] * share));
+  }
+  std::fill_n(square, kRow, few_bits::first_square(fold<std::uint32_t, true>(&largest)));
+}
+
 template <int kBits, class T>
 PAROPT_TARGET void decode_row(Records records, std::uint16_t* square, float rate, T* gradient) {
   const Sizes sizes(square);
   const float share = 1.0f / static_cast<float>(records.count);
-  const float deviation = sizes.known ? few_bits::kMaxDeviation : few_bits::kLargestEntry;
   Floats total[kRowVectors];
   sum_records<kBits>(records, total);
+  if (!sizes.known) return begin_row(total, share, square, gradient);
 #pragma GCC unroll 2
   for (std::size_t pair = 0; pair < kRowVectors; pair += 2) {
     Words squares[2];
@@ -285,8 +296,8 @@ PAROPT_TARGET void decode_row(Records records, std::uint16_t* square, float rate
       const Words before = load_halves(square + i * kFloats);
       const Floats size = sizes.of(before), mean = total[i] * share * size, old = widened(before);
       write_gradient(gradient + i * kFloats, mean);
-      const Keys limit =
-          smaller(reinterpret_cast<Keys>(size * deviation), keys_of(few_bits::kLargestEntry));
+      const Keys limit = smaller(reinterpret_cast<Keys>(size * few_bits::kMaxDeviation),
+                                 keys_of(few_bits::kLargestEntry));
       const Floats entry = as_floats(smaller(magnitudes(mean), limit));
       const Floats moved = old + rate * (entry * entry - old);
       const Words after = narrowed(moved) & reinterpret_cast<Words>(moved >= few_bits::kTiny);

@@ -1,8 +1,8 @@
 """Gradients in 2 to 8 bits that keep the convergence of whole ones: three fused passes.
 
 Every rank has a *residual*, the error of its last message, and the running *square* of the mean
-gradient, which is equal on all ranks. The *size* of an entry is the root of its square, rounded to
-a power of two. With ``Q`` for the quantiser::
+gradient, which is equal on all ranks. The *size* of an entry is the root of its square.
+With ``Q`` for the quantiser::
 
     encode:   x = (gradient + residual) / size;       out = Q(x);  residual = (x - out) * size
     combine:  x = mean(messages) + residual / size;   out = Q(x);  residual = (x - out) * size

@@ -23,6 +23,8 @@ MAX_DEVIATION = 32.0  # in sizes; a larger entry counts as this large in the run
 LARGEST_ENTRY = 2.0**60  # likewise, so that its square is finite
 TINY = 2.0**-120  # state below it becomes zero, so that no subnormal number is kept
 FLOOR_EXPONENT = 10  # no running square counts as less than 2**-10 of the largest in its row
+PRIOR = 1 / 16  # the first running square of a row, over the square of its largest entry
+LARGE_CODE = 4  # at two bits, beside 1
 NAN = 0x7FC0
 
 
@@ -75,12 +77,13 @@ def few_bits_decode(
     """Write the mean of the messages, and move the running square towards its square."""
     sizes, known = _sizes(square)
     mean = _mean(messages, len(sizes), bits) * sizes
-    limit = np.minimum(np.where(known, sizes * np.float32(MAX_DEVIATION), np.inf), LARGEST_ENTRY)
-    entry, old = np.minimum(abs(mean), limit).ravel(), _widen(square)
-    new = old + np.float32(rate) * (entry * entry - old)
-    lost = np.isnan(mean).ravel()
-    square[:] = np.where(lost, square, _narrow(np.where(new >= TINY, new, 0)))
-    gradient = np.where(lost, np.float32(np.nan), mean.ravel())
+    entry, old = np.minimum(abs(mean), LARGEST_ENTRY), _widen(square).reshape(-1, ROW)
+    # One step says little of an entry's size, so a row starts with one square for all.
+    first = entry.max(axis=1, keepdims=True) ** 2 * np.float32(PRIOR)
+    entry = np.minimum(entry, sizes * np.float32(MAX_DEVIATION))
+    new = np.where(known, old + np.float32(rate) * (entry * entry - old), first).ravel()
+    square[:] = np.where(np.isnan(new), square, _narrow(np.where(new >= TINY, new, 0)))
+    gradient = np.where(np.isnan(mean), np.float32(np.nan), mean).ravel()
     if pieces[0].dtype == np.float16:  # an error of rounding must not look like an overflow
         gradient = gradient.clip(-65504, 65504)
     ends = np.cumsum([len(piece) for piece in pieces])
@@ -98,12 +101,12 @@ def _narrow(x: Floats) -> Halves:
 
 
 def _sizes(square: Halves) -> tuple[Floats, NDArray[np.bool_]]:
-    """Return the roots of the squares as powers of two, and which rows have any; others get 1."""
+    """Return about the roots of the squares, and which rows have any; the others get 1."""
     squares = square.reshape(-1, ROW).astype(np.int32)
     largest = squares.max(axis=1, keepdims=True, initial=0)
     floor = np.where(largest > 0, largest - (FLOOR_EXPONENT << 7), 127 << 7)
-    exponents = ((np.maximum(squares, floor) >> 7) + 128) >> 1
-    return (exponents << 23).astype(np.int32).view(np.float32), largest > 0
+    roots = (np.maximum(squares, floor) << 15) + (127 << 22)  # halves the exponent; within 6 %
+    return roots.astype(np.int32).view(np.float32), largest > 0
 
 
 def _quantize(
@@ -118,8 +121,9 @@ def _quantize(
     to_grid = np.float32(GRID) / peak
     grid = np.rint(blocks * to_grid)
     energy = (grid * grid).sum(axis=2, keepdims=True)
-    if bits == 2:  # -3, -1, 1 and 3, divided at the root mean square
-        codes = np.copysign(np.where(grid * grid * 64 > energy, 3, 1).astype(np.float32), blocks)
+    if bits == 2:  # -4, -1, 1 and 4, divided at the root mean square
+        large = grid * grid * 64 > energy
+        codes = np.copysign(np.where(large, LARGE_CODE, 1).astype(np.float32), blocks)
     else:
         codes = np.rint(blocks * (np.float32(reach(bits)) / peak))
     # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
@@ -127,7 +131,7 @@ def _quantize(
     errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)
     kept = usable & known[:, :, None] & (_widen(scales) <= MAX_FED_BACK) & (abs(errors) >= TINY)
     residual[:] = _narrow(np.where(kept, errors, 0)).ravel()
-    levels = (codes + 3) // 2 if bits == 2 else codes + 2 ** (bits - 1)
+    levels = 2 * (codes < 0) + (abs(codes) > 1) if bits == 2 else codes + 2 ** (bits - 1)
     fields = [np.where(overflows, np.uint16(NAN), scales)[:, :, 0].view(np.uint8)]
     fields += _packed(levels.reshape(-1, ROW).astype(np.uint32), bits)
     out[:] = np.hstack(fields).ravel()
@@ -162,6 +166,6 @@ def _values(records: Bytes, bits: int) -> Floats:
         shifts = np.arange(0, word, width, dtype=np.uint32)[:, None]
         levels |= (words[:, None] >> shifts & (2**width - 1)).reshape(-1, ROW) << low
         at, low = at + ROW * width // 8, low + width
-    codes = levels.astype(np.float32)
-    codes = 2 * codes - 3 if bits == 2 else codes - 2 ** (bits - 1)
+    two_bits = np.array([1, LARGE_CODE, -1, -LARGE_CODE], np.float32)
+    codes = two_bits[levels] if bits == 2 else levels.astype(np.float32) - 2 ** (bits - 1)
     return codes * scales.repeat(block_of(bits), axis=1)

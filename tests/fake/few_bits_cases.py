@@ -33,7 +33,7 @@ class Ranks:
         if owner:
             self.kernels.combine(self.sent, self.owned, self.square, self.bits, self.back)
         self.steps += 1
-        mean, rate = np.empty_like(gradients[0]), max(0.02, 1 / self.steps)
+        mean, rate = np.empty_like(gradients[0]), max(0.02, 1 / (self.steps + 1))
         self.kernels.decode(self.back if owner else self.sent, self.square, self.bits, rate, mean)
         return mean
 

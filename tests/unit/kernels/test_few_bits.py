@@ -47,7 +47,7 @@ def test_any_bytes_decode_as_by_the_reference_and_leave_a_finite_state(path, bit
     assert found[0] == found[1]
 
 
-@pytest.mark.parametrize(("bits", "error"), [(2, 0.8), (3, 0.45), (4, 0.2), (8, 0.015)])
+@pytest.mark.parametrize(("bits", "error"), [(2, 0.65), (3, 0.4), (4, 0.18), (8, 0.012)])
 def test_small_entries_are_as_exact_as_large_ones(bits, error):
     rng, ranks = np.random.default_rng(0), Ranks(2048, bits, 1)
     sizes = np.float32([1, 0.05])[np.arange(2048) % 2]
