@@ -1,9 +1,10 @@
 // A lane: the communicators and the memory with which one thread reduces buffers over all ranks.
 //
 // Lanes share neither, so that a progress thread and its caller can reduce at the same time.
-// Recursive doubling and the exchange between nodes would round 16-bit floats at every hop. They
-// are therefore widened to float32, kPiece elements at a time, and rounded once at the end. The
-// ring and shared memory need no such copy.
+// Recursive doubling would round 16-bit floats at every hop. They are therefore widened to float32,
+// kPiece elements at a time, and rounded once at the end. The ring and shared memory need no such
+// copy. The hierarchical algorithm sums a node in float32; unless the buffer is short, it rounds
+// that sum to 16 bits for the way between nodes.
 //
 // hierarchical: in every round through shared memory (shared_allreduce.hpp) each of the first
 // `leaders` ranks of the node folds one part. It reduces this part with the leaders at the same
@@ -79,7 +80,9 @@ class Lane {
   // Callable from any thread: end the current wait and every later one as on a timeout.
   void cancel();
   // Bytes that this lane has allocated for its segments.
-  std::size_t memory() const { return workspace_.size() + wide_.size() * sizeof(float); }
+  std::size_t memory() const {
+    return workspace_.size() + wide_.size() * sizeof(float) + narrow_.size();
+  }
   // Return `reason`, the timeout and the ranks that are missing, as an error message.
   std::string explain(const std::string& reason) const;
 
@@ -104,6 +107,8 @@ class Lane {
                            Work work);
   template <class T>
   std::size_t run_hierarchical(const T* in, T* out, std::size_t n, Op op);
+  template <class T>
+  std::size_t run_hierarchical_narrow(float* data, std::size_t n, Op op);
   template <class F>
   decltype(auto) explained(const char* what, F run);
   SharedAllreduce& shared_by_all() const;
@@ -118,6 +123,7 @@ class Lane {
   int size_ = 1;
   std::vector<char> workspace_;
   std::vector<float> wide_;
+  std::vector<char> narrow_;
 };
 
 }  // namespace paropt

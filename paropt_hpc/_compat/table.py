@@ -27,6 +27,7 @@ _TORCH = "a PyTorch model in model.factory"
 OLD: dict[str, str | tuple[str, str]] = {
     # PyTorch
     "torch.missing_mpi": "_mpi_import",
+    "torch.periodic_sync.link": "torch.link",
     # Search
     "metaheuristics.evaluation": "metaheuristics.objectives.evaluation",
     "metaheuristics.compiled": "metaheuristics.objectives.compiled",

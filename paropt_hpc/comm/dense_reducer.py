@@ -26,6 +26,7 @@ from paropt_hpc.comm.transport import Transport
 
 __all__ = ["DenseReducer"]
 
+_SHORT = 8 * 1024  # bytes; for fewer, latency counts and not bytes
 _COUNTED = ("recursive_doubling", "hierarchical")  # these return the number of bytes sent
 
 
@@ -149,13 +150,21 @@ class DenseReducer:
         """Return the algorithm for `source`: ``"mpi"`` if there is no kernel of ours."""
         chosen = self._choice.choose(algorithm, source.nbytes)
         if has_kernel(op, source.dtype):
-            return chosen
+            return self._narrow(chosen, source) if algorithm == "auto" else chosen
         if algorithm not in ("auto", "mpi"):
             raise ValueError(
                 f"algorithm {algorithm!r} has no {op!r} of {source.dtype}; use 'auto', which "
                 "uses the MPI library"
             )
         return "mpi"
+
+    def _narrow(self, chosen: str, source: NDArray[Any]) -> str:
+        """Replace an algorithm that would send many 16-bit floats between nodes as float32."""
+        shape = self._transport.shape
+        if source.itemsize > 2 or shape.nodes == 1 or source.nbytes <= _SHORT:
+            return chosen
+        in_nodes = shape.node_size > 1 and shape.shares_memory and self._transport.lane is not None
+        return "hierarchical" if in_nodes else "ring"
 
     def _reduce(self, reduction: _Reduction) -> int:
         """Reduce in the foreground; return the bytes sent, without those of the MPI library."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn
@@ -58,6 +58,61 @@ class Messages:
             An argument is invalid.
         """
         return point_to_point.isend(self._transport, buffer, dest, tag)
+
+    def swap(
+        self,
+        outgoing: Sequence[NDArray[Any]],
+        incoming: Sequence[NDArray[Any]],
+        operation: str = "swap",
+        *,
+        idle: Callable[[], bool] | None = None,
+    ) -> None:
+        """Send a buffer to each rank, and fill one from each: an all-to-all of known sizes.
+
+        No lengths are exchanged, so it takes one latency.
+
+        Parameters
+        ----------
+        outgoing, incoming : sequence of ndarray, one for each rank, contiguous
+            A buffer that is sent has as many bytes as the one that it fills. Arrays on a GPU pass
+            through the host.
+        operation : str
+            The name in `traffic` and in errors.
+        idle : callable, optional
+            For a background thread: called between polls, and may sleep. No timeout runs until it
+            returns False.
+
+        Raises
+        ------
+        TypeError, ValueError
+            An argument is invalid; nothing has been sent.
+        """
+        if not len(outgoing) == len(incoming) == self.size:
+            raise ValueError(
+                f"outgoing and incoming must have a buffer for each of {self.size} ranks, got "
+                f"{len(outgoing)} and {len(incoming)}"
+            )
+        if device.is_device(incoming[0]):
+            arrived = [np.empty(one.size, one.dtype) for one in incoming]
+            self.swap([device.as_host(one) for one in outgoing], arrived, operation, idle=idle)
+            for one, target in zip(arrived, incoming, strict=True):
+                device.put(one, target)
+            return
+        sent = [as_bytes(one, "outgoing", writable=False) for one in outgoing]
+        filled = [as_bytes(one, "incoming") for one in incoming]
+        if incoming[self.rank] is not outgoing[self.rank]:
+            filled[self.rank][:] = sent[self.rank]
+        self._swap_with_others(sent, filled, operation, idle)
+
+    def _swap_with_others(
+        self,
+        outgoing: Sequence[NDArray[np.uint8]],
+        incoming: Sequence[NDArray[np.uint8]],
+        operation: str,
+        idle: Callable[[], bool] | None,
+    ) -> None:
+        if self.size > 1:
+            point_to_point.swap(self._transport, outgoing, incoming, operation, idle)
 
     def irecv(
         self, buffer: NDArray[Any], source: int | None = None, tag: int = 0

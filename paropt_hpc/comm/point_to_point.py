@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -25,9 +25,19 @@ from paropt_hpc.errors import CollectiveTimeout
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["Message", "ReceiveRequest", "bytes_of", "irecv", "isend", "make_subgroup", "unfinished"]
+__all__ = [
+    "Message",
+    "ReceiveRequest",
+    "bytes_of",
+    "irecv",
+    "isend",
+    "make_subgroup",
+    "swap",
+    "unfinished",
+]
 
-_SUBGROUP_TAG = 7309
+_SUBGROUP_TAG, _SWAP_TAG = 7309, 7310
+_POLLS = 16
 _FIRST_TAG = 24576  # smaller tags are for collectives and mailboxes
 
 
@@ -128,9 +138,9 @@ class _UnderWay:
     def __init__(self) -> None:
         self.messages: list[Message] = []
 
-    def add(self, message: Message) -> None:
+    def add(self, *messages: Message) -> None:
         self.messages = [kept for kept in self.messages if not kept.ended()]
-        self.messages.append(message)
+        self.messages += messages
 
 
 def isend(transport: Transport, buffer: NDArray[Any], dest: int, tag: int = 0) -> Request:
@@ -156,24 +166,54 @@ def irecv(
     return ReceiveRequest(message, "recv")
 
 
+def swap(
+    transport: Transport,
+    outgoing: Sequence[NDArray[np.uint8]],
+    incoming: Sequence[NDArray[np.uint8]],
+    operation: str,
+    idle: Callable[[], bool] | None,
+) -> None:
+    """Carry out :meth:`.Communicator.swap`, for the other ranks."""
+    began = transport.begin()
+    others = [(transport.rank + shift) % transport.size for shift in range(1, transport.size)]
+    sources = [rank for rank in reversed(others) if incoming[rank].size]
+    targets = [rank for rank in others if outgoing[rank].size]
+    messages = [_receive(transport, incoming[rank], rank, _SWAP_TAG) for rank in sources]
+    messages += [_send(transport, outgoing[rank], rank, _SWAP_TAG) for rank in targets]
+    transport.cached(_UnderWay).add(*messages)
+    sent, received = (sum(each[rank].size for rank in others) for each in (outgoing, incoming))
+    transport.traffic.record(operation, sent, received, time.perf_counter() - began, begun=began)
+    for message in messages:
+        # MPI moves bytes only while it is called, over TCP some kilobytes each time.
+        while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():
+            pass
+        message.wait(operation)
+
+
 def _outgoing(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int) -> Message:
+    transport.cached(_UnderWay).add(message := _send(transport, own, dest, tag))
+    return message
+
+
+def _send(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int) -> Message:
     fault = f"rank {dest} did not receive a message from rank {transport.rank}"
     send = partial(post_send, transport, own, dest, tag)
-    message = Message(transport, send_over(transport.options.link, own.size, send), fault)
-    transport.cached(_UnderWay).add(message)
-    return message
+    return Message(transport, send_over(transport.options.link, own.size, send), fault)
 
 
 def _incoming(
     transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int
 ) -> Message:
+    transport.cached(_UnderWay).add(message := _receive(transport, own, source, tag))
+    return message
+
+
+def _receive(transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int) -> Message:
     from mpi4py import MPI
 
     sender = "no rank has sent" if source is None else f"rank {source} did not send"
     request = post_receive(transport, own, MPI.ANY_SOURCE if source is None else source, tag)
-    message = Message(transport, request, f"{sender} to rank {transport.rank}", own.size)
-    transport.cached(_UnderWay).add(message)
-    return message
+    return Message(transport, request, f"{sender} to rank {transport.rank}", own.size)
 
 
 def unfinished(transport: Transport) -> list[Message]:

@@ -60,6 +60,15 @@ class Quantize(Compressor):
         self._type = self._values.type
         self.saturated = 0
 
+    @property
+    def value_type(self) -> quantize.ValueType:
+        """The type of the values that are sent."""
+        return self._type
+
+    def next_seed(self) -> int:
+        """Return the seed of a step's random rounding, for a caller that encodes by itself."""
+        return self._values.step_seed()
+
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate buffers for gradients of `n` float32 entries; clear the residual."""
         self._values.start(0, np.dtype(dtype), xp)

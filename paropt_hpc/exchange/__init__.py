@@ -2,6 +2,7 @@
 
 from paropt_hpc.exchange.dense import Dense
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
+from paropt_hpc.exchange.few_bits import FewBits
 from paropt_hpc.exchange.loss_scale import LossScale
 from paropt_hpc.exchange.sparse import Sparse, sparse_allreduce
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
@@ -10,6 +11,7 @@ __all__ = [
     "Dense",
     "Exchange",
     "ExchangeConfig",
+    "FewBits",
     "LossScale",
     "Sparse",
     "SparseResult",

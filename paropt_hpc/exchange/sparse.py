@@ -7,10 +7,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.compress import Compressor, RandomK, Whole, why_whole
+from paropt_hpc.compress import Compressor, Quantize, RandomK, Whole, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import sparse_ranges, sparse_schemes
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
+from paropt_hpc.exchange.quantized import QuantizedMean
 from paropt_hpc.exchange.sparse_schemes import SparseResult, Sum, SumMemory
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
@@ -37,7 +38,8 @@ class Sparse(Exchange):
         The compressor of this rank. With `RandomK`, where all ranks send the same positions, the
         values are summed by a dense all-reduce; otherwise messages are summed.
     scheme : {"auto", "allgather", "split", "reselect", "dense"}
-        How messages are summed; see `sparse_allreduce`.
+        How messages are summed; see `sparse_allreduce`. With `Quantize`, ``"auto"`` never sends
+        more bits than it names: from 3 ranks on, the owner of a range quantises its mean again.
     clip_norm : float, optional
         Clip the gradient of each rank to this Euclidean norm before compression [1]_, section 3.2.
 
@@ -63,6 +65,9 @@ class Sparse(Exchange):
         self.clip_norm = clip_norm
         self._used: Compressor | Whole = compressor
         self._memory = SumMemory()
+        self._quantized = None
+        if isinstance(compressor, Quantize) and scheme == "auto":
+            self._quantized = QuantizedMean(comm, compressor)
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate buffers for gradients of `n` entries; clear the residual."""
@@ -93,6 +98,8 @@ class Sparse(Exchange):
                 values = self._used.take(gradient)
             self.comm.allreduce(values, "mean")
             self._used.put(values, gradient)
+        elif self._quantized is not None and self.comm.size > 2:
+            self._quantized.average(gradient)
         else:
             self._sum_messages(gradient)
         return True
@@ -100,7 +107,8 @@ class Sparse(Exchange):
     def _sum_messages(self, gradient: Array) -> None:
         with self.span("compress"):
             message = self.compressor.compress(gradient)
-        result = sparse_allreduce(self.comm, message, gradient, self.scheme, memory=self._memory)
+        scheme = self.scheme if self._quantized is None else "allgather"
+        result = sparse_allreduce(self.comm, message, gradient, scheme, memory=self._memory)
         self.compressor.add_to_residual(result.dropped_indices, result.dropped_values)
         # Divide after the sum, so that the bits do not depend on the scheme.
         if self.comm.size > 1:

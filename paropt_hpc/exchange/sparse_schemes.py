@@ -39,6 +39,7 @@ from paropt_hpc.comm.buffers import grown
 from paropt_hpc.comm.gpu_allreduce import Gpu
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import sparse_ranges
+from paropt_hpc.exchange.owners import Combined, reduce_at_owners
 from paropt_hpc.kernels import device, quantize, topk
 from paropt_hpc.kernels import message as messages
 from paropt_hpc.kernels.memory import index_dtype, memory_of
@@ -194,17 +195,25 @@ def split(call: Sum, *, reselect: bool) -> SparseResult:
     if memory.bounds is None:
         memory.bounds = _cut_ranges(call, own.indices)
     bounds = memory.bounds
-    arrived = call.comm.alltoall_bytes(_encode_parts(call, bounds, own, dropped))
     low, high = bounds[call.comm.rank : call.comm.rank + 2].tolist()
-    load, sums, failure = 0, _nothing(call), None
-    try:
-        load, sums = _sum_range(call, arrived, high - low)
-    except MessageError as error:  # `_gather_sums` raises it on all ranks
-        failure = error
-    union = sums.indices.size
-    if reselect and failure is None:
-        sums = _select(call, sums, low, dropped)
-    loads = _gather_sums(call, bounds, sums, dropped, (load, union), failure)
+    loads = np.empty(call.comm.size, np.int64)
+
+    def combine(arrived: Sequence[NDArray[np.uint8]]) -> Combined:
+        load, sums, failure = 0, _nothing(call), None
+        try:
+            load, sums = _sum_range(call, list(arrived), high - low)
+        except MessageError as error:  # `_announce_sums` raises it on all ranks
+            failure = error
+        union = sums.indices.size
+        if reselect and failure is None:
+            sums = _select(call, sums, low, dropped)
+        message, records = _announce_sums(call, bounds, sums, dropped, (load, union), failure)
+        loads[:], memory.union = records[:, 2], float(records[:, 3].sum())
+        return Combined(message, lengths=records[:, 0])
+
+    views = reduce_at_owners(call.comm, _encode_parts(call, bounds, own, dropped), None, combine)
+    for view, start, stop in zip(views or (), bounds, bounds[1:], strict=False):
+        call.write_sum([view], messages.header(view).k, slice(start, stop))
     imbalance = float(loads.max() / max(1.0, loads.mean()))
     if imbalance > _IMBALANCE:
         memory.bounds = None
@@ -311,15 +320,15 @@ def _select(call: Sum, sums: _Entries, low: int, dropped: _Dropped) -> _Entries:
     return _Entries(sums.indices[chosen.indices], chosen.values)
 
 
-def _gather_sums(
+def _announce_sums(
     call: Sum,
     bounds: NDArray[np.int64],
     sums: _Entries,
     dropped: _Dropped,
     counts: tuple[int, int],
     failure: MessageError | None,
-) -> NDArray[np.int64]:
-    """Gather the sums of all ranges into the dense vector; return the load of each rank."""
+) -> tuple[NDArray[np.uint8], NDArray[np.int64]]:
+    """Return the message of this range, and for each rank its bytes, failure and `counts`."""
     low, high = bounds[call.comm.rank : call.comm.rank + 2].tolist()
     nbytes = messages.max_bytes(high - low, sums.indices.size, dropped.kind or sums.values.dtype)
     out = call.memory.take("own sums", np.uint8, nbytes)
@@ -331,8 +340,4 @@ def _gather_sums(
         rank = int(np.flatnonzero(records[:, 1])[0])
         text = f"rank {rank} received a damaged part of a message"
         raise on_every_rank(failure or MessageError(text))
-    views = call.comm.allgather_bytes(own, records[:, 0])
-    for view, low, high in zip(views, bounds, bounds[1:], strict=False):
-        call.write_sum([view], messages.header(view).k, slice(low, high))
-    call.memory.union = float(records[:, 3].sum())
-    return records[:, 2]
+    return own, records

@@ -12,6 +12,7 @@ accumulate N        ``t0 + t1 B / P + allreduce / N``: one exchange for N batche
 Top-k               as measured on the started ranks; with ``--network``: select, decode,
                     ``2 ceil(log2 P) a + (P - 1) m / b`` for messages of m bytes, and their lengths
                     before them
+few bits            ``exchange.few_bits_cost``'s model without overlap, at 4 or 8 bits
 gossip              ``2 a + 2 n / b`` on a ring, half of it with one peer
 parameter server    the server's link, in each direction: ``(P - 1) (a + n / b)`` for P - 1
                     gradients, but no less than a worker's computing and ``2 (a + n / b)``: it
@@ -40,6 +41,7 @@ from typing import NamedTuple
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
+from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 
 __all__ = [
     "Advice",
@@ -77,6 +79,7 @@ class Workload:
     sample_bytes: float  # activations per sample
     select_seconds: float  # Top-k of one gradient, with encoding
     layers: int = 1
+    few_bits_seconds: float | None = None  # encoding and decoding; None: about two selections
 
     @property
     def gradient_bytes(self) -> int:
@@ -181,13 +184,23 @@ def advise(work: Workload, machine: Machine) -> Advice:
 
 
 def _best(found: list[Way], machine: Machine) -> Way:
-    """Return the first way, the dense one, unless it does not fit or communicates too long."""
+    """Return the dense way, else that of few bits, unless they do not fit or communicate too long.
+
+    These two keep the steps of one process, so they come before faster ways that may need more.
+    """
     fitting = [way for way in found if way.memory <= machine.memory]
     if not fitting:
         return min(found, key=lambda way: way.memory)
     if fitting[0] is found[0] and found[0].communication <= HIGH:
         return found[0]
+    for way in fitting:
+        if "few-bits" in way.settings and way.seconds * (1 - HIGH) <= _computing(found[0]):
+            return way
     return min((way for way in fitting if way.converges), key=lambda way: way.seconds)
+
+
+def _computing(way: Way) -> float:
+    return way.seconds * (1 - way.communication)
 
 
 def ways(work: Workload, machine: Machine) -> list[Way]:
@@ -199,7 +212,7 @@ def ways(work: Workload, machine: Machine) -> list[Way]:
     whole = why_whole(work.parameters, machine.ranks)
     return [
         *_dense(work, machine, plain),
-        *([] if whole else [_sparse(work, machine, plain)]),
+        *([] if whole else [_few_bits(work, machine, plain), _sparse(work, machine, plain)]),
         *_drifting(work, machine, plain),
         _server(work, machine, plain.memory),
     ]
@@ -284,6 +297,21 @@ def _dense(work: Workload, machine: Machine, plain: _Plain) -> list[Way]:
             converges=20 * grown <= work.samples,
         ),
     ]
+
+
+def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Way:
+    """Predict gradients in 4 or 8 bits, which keep the steps of the dense run."""
+    latency = machine.message(0)
+    passes = 2 * work.select_seconds if work.few_bits_seconds is None else work.few_bits_seconds
+    link = {"bandwidth": 1e6 / (machine.message(1e6) - latency), "latency": latency}
+    costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, machine.ranks, **link)
+    bits = min((8, 4), key=costs.to_loss)
+    return _Plain(plain.seconds + passes, plain.losses, work.memory(machine.ranks, extra=1)).way(
+        f"{bits} bits",
+        costs.waiting(bits),
+        f'exchange.name = "few-bits"\nexchange.bits = {bits}',
+        f"about {STEPS[bits] - 1:.0%} more steps; in PyTorch: compress_gradients",
+    )
 
 
 def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:

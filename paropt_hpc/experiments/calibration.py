@@ -17,6 +17,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.experiments.advisor import DENSITY, Workload
+from paropt_hpc.kernels import few_bits
 from paropt_hpc.train import Config, Trainer
 from paropt_hpc.train.samplers import Shard
 
@@ -55,6 +56,7 @@ def measure_workload(config: Config) -> Workload:
         sample_bytes=_activation_bytes(trainer, many) / many,
         select_seconds=_select_seconds(gradient),
         layers=max(1, len(trainer.model.layers) // 2),  # a matrix and a bias in each
+        few_bits_seconds=_few_bits_seconds(gradient),
     )
 
 
@@ -63,7 +65,7 @@ def _alone(config: Config) -> Trainer:
     given = config.model_dump()
     # With this rate nothing diverges, although all steps use the same batch.
     given["train"] |= {"lr": 1e-30, "accumulate": 1}
-    given |= {"strategy": {}, "compress": {}, "run": {"seed": config.run.seed}}
+    given |= {"strategy": {}, "compress": {}, "exchange": {}, "run": {"seed": config.run.seed}}
     given |= {"data": config.data, "model": config.model}  # they know which keys are set
     trainer = Trainer(Config(**given), SerialCommunicator())
     trainer.step.gradient = np.empty(trainer.model.size, trainer.params.dtype)
@@ -183,3 +185,16 @@ def _median_seconds(call: Callable[[], object]) -> float:
         call()
         times.append(time.perf_counter() - begun)
     return median(times)
+
+
+def _few_bits_seconds(gradient: NDArray[np.floating]) -> float:
+    """Return the seconds in which a rank encodes and decodes a gradient in 4 bits."""
+    entries = np.random.default_rng(0).standard_normal(gradient.size, np.float32)
+    residual, square = np.zeros((2, few_bits.padded(entries.size)), np.uint16)
+    message = np.empty(few_bits.nbytes(entries.size, 4), np.uint8)
+
+    def once() -> None:
+        few_bits.encode(entries, residual, square, 4, message)
+        few_bits.decode(message, square, 4, 0.02, entries)
+
+    return _median_seconds(once)

@@ -1,4 +1,4 @@
-"""PyTorch support: ``torch.distributed.init_process_group("paropt")``, and `PeriodicSync`.
+"""PyTorch support: the backend ``"paropt"``, `compress_gradients` and `PeriodicSync`.
 
 ``import torch`` loads :mod:`paropt_hpc.torch.autoload`, and with it this package. So its names are
 imported only when they are asked for.
@@ -9,9 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 __all__ = [
     "Checkpointer",
+    "GradientCompression",
     "Muon",
     "MuonAdamW",
     "PeriodicSync",
+    "compress_gradients",
     "largest_changes",
     "muon_and_adamw",
     "node_group",
@@ -19,6 +21,8 @@ __all__ = [
 
 _MODULES = {
     "Checkpointer": "checkpointer",
+    "GradientCompression": "hooks.few_bits",
+    "compress_gradients": "hooks.few_bits",
     "Muon": "muon",
     "MuonAdamW": "muon",
     "muon_and_adamw": "muon",
@@ -29,6 +33,7 @@ _MODULES = {
 
 if TYPE_CHECKING:
     from paropt_hpc.torch.checkpointer import Checkpointer
+    from paropt_hpc.torch.hooks.few_bits import GradientCompression, compress_gradients
     from paropt_hpc.torch.muon import Muon, MuonAdamW, muon_and_adamw
     from paropt_hpc.torch.periodic_sync import PeriodicSync, largest_changes, node_group
 else:

@@ -18,6 +18,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError, StoppedError
 from paropt_hpc.runs import StopRequest
 from paropt_hpc.torch.connection import connect
+from paropt_hpc.torch.hooks.few_bits import GradientCompression
 from paropt_hpc.torch.periodic_sync import PeriodicSync
 from paropt_hpc.torch.periodic_sync.flight import Flag
 from paropt_hpc.torch.periodic_sync.state import folder as stored
@@ -43,7 +44,8 @@ class Checkpointer:
         From one checkpoint to the next.
     **others
         Objects with a ``state_dict``, such as ``scheduler=``; without `sync` also ``model=`` and
-        ``optimizer=``. On another number of ranks each takes those of a saved rank.
+        ``optimizer=``, and the result of `compress_gradients`, which a checkpoint may lack.
+        On another number of ranks each takes those of a saved rank.
 
     Examples
     --------
@@ -59,13 +61,15 @@ class Checkpointer:
     def __init__(
         self,
         folder: str | os.PathLike[str],
-        sync: PeriodicSync | None = None,
+        sync: PeriodicSync | GradientCompression | None = None,
         *,
         minutes: float = 5.0,
         **others: Stateful,
     ) -> None:
         if not minutes >= 0:
             raise ConfigError(f"minutes must be 0 or more, got {minutes}")
+        if isinstance(sync, GradientCompression):
+            sync, others = None, others | {"compression": sync}
         if not (isinstance(sync, PeriodicSync) or (sync is None and others)):
             raise ConfigError(
                 f"expected a PeriodicSync after the folder, got {type(sync).__name__}; without "
@@ -148,6 +152,9 @@ class _Replicated:
         with comm.raise_on_all_ranks():
             own = saved.read(comm.rank % len(saved.roles))
             own["others"] = saved.read(0).get("others", {}) | own.get("others", {})
+            for name, one in others.items():
+                if isinstance(one, GradientCompression):
+                    own["others"].setdefault(name, {})
             if missing := others.keys() - own["others"].keys():
                 raise DataError(f"{folder} has no {min(missing)}; name the objects that were saved")
             resuming.restore_extras(own, others, same_ranks=len(saved.roles) == comm.size)

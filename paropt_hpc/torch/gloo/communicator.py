@@ -43,8 +43,10 @@ class GlooCommunicator(Communicator):
         if len(set(texts := self.gather_texts(text))) > 1:
             raise ConfigError(f"{emulated_link.VARIABLE} must be equal on all ranks, got {texts}")
 
-    def swap(self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str) -> None:
-        """Send bytes to each rank, and fill a buffer of the right size from each."""
+    def _swap_with_others(
+        self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str, idle: object
+    ) -> None:
+        """Swap without `idle`: gloo moves bytes on a thread of its own."""
         began, own = self._transport.begin(), len(outgoing[self.rank])
         self._transport.swap(outgoing, incoming, operation)
         sent, received = (sum(map(len, buffers)) - own for buffers in (outgoing, incoming))

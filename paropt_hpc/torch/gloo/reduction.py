@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.dense_reducer import DenseReducer, _Reduction
+from paropt_hpc.exchange.owners import Combined, reduce_at_owners
 from paropt_hpc.torch.gloo.transport import GlooTransport
 
 _FOLDS: dict[str, np.ufunc] = {
@@ -39,12 +40,14 @@ class GlooReducer(DenseReducer):
         )
         own = results[transport.rank]
         rows = np.empty((transport.size, own.size), np.uint8)
-        transport.swap(chunks, list(rows), "allreduce")
-        with np.errstate(all="ignore"):
-            own.view(source.dtype)[:] = _fold(
-                rows.view(source.dtype), op, algorithm, transport.rank
-            )
-        transport.swap([own] * transport.size, results, "allreduce")
+
+        def combine(_: object) -> Combined:
+            with np.errstate(all="ignore"):
+                total = _fold(rows.view(source.dtype), op, algorithm, transport.rank)
+                own.view(source.dtype)[:] = total
+            return Combined(own, results)
+
+        reduce_at_owners(transport, chunks, list(rows), combine)
         return source.nbytes + (transport.size - 2) * own.size
 
 

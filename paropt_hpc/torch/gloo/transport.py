@@ -70,7 +70,9 @@ class GlooTransport(Transport):
     def _limit(self) -> timedelta:
         return timedelta(seconds=min(self.options.timeout or _FOR_EVER, _FOR_EVER))
 
-    def swap(self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str) -> None:
+    def swap(
+        self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes], operation: str = "allreduce"
+    ) -> None:
         """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
         incoming[self.rank][:] = outgoing[self.rank]
         others = [(self.rank + shift) % self.size for shift in range(1, self.size)]

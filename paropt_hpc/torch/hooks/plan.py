@@ -13,7 +13,6 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.kernels import device
 from paropt_hpc.torch._private import hook_states
 
 _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20  # DDP's default sizes of buckets
@@ -21,6 +20,8 @@ _FIRST_BYTES, _BYTES = 1 << 20, 25 << 20  # DDP's default sizes of buckets
 
 class Plan:
     """The trained parameters of a model, with or without DDP around it.
+
+    `bucket_bytes` replaces the size that DDP names for its buckets.
 
     Attributes
     ----------
@@ -34,7 +35,7 @@ class Plan:
         Whether DDP may leave buckets out, so that none can wait for a later one.
     """
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, bucket_bytes: int | None = None) -> None:
         ddp = wrapper_in(model)
         named = dict((model if ddp is None else ddp.module).named_parameters())
         self.names: dict[Tensor, str] = {param: name for name, param in named.items()}
@@ -47,9 +48,7 @@ class Plan:
                 order.reverse()
             if not ddp.bucket_bytes_cap_default:
                 limits = ddp.bucket_bytes_cap, ddp.bucket_bytes_cap
-        self.parts = self._cut(order, *limits)
-        if any(param.is_cuda for param in self.trained.values()):
-            device.cupy()  # raises if kernels or CuPy are missing
+        self.parts = self._cut(order, *((bucket_bytes,) * 2 if bucket_bytes else limits))
 
     def entries(self, names: Iterable[str]) -> int:
         """Return the number of entries of some parameters."""

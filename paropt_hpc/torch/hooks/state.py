@@ -11,6 +11,7 @@ from torch.futures import Future
 
 from paropt_hpc.compress import Compressor, why_whole
 from paropt_hpc.exchange import Sparse
+from paropt_hpc.kernels import device
 from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.connection import Connection, connect
 from paropt_hpc.torch.hooks import stored
@@ -46,7 +47,7 @@ class CompressionState(ABC):
         scaler: torch.GradScaler | None = None,
     ) -> None:
         self._group, self._scaler = group, scaler
-        self._plan = None if model is None else Plan(model)
+        self._plan = None if model is None else _plan_of(model)
         if group is None and model is not None and (ddp := wrapper_in(model)) is not None:
             self._group = ddp.process_group
         self._residuals = Residuals({}, {})
@@ -94,7 +95,7 @@ class CompressionState(ABC):
 
     def _planned(self) -> Plan:
         if self._plan is None:
-            self._plan = Plan(find_model(self))
+            self._plan = _plan_of(find_model(self))
             stored.check(self._residuals, self._plan)
         return self._plan
 
@@ -106,3 +107,10 @@ class CompressionState(ABC):
         return self._residuals.part_for(
             gradients, lambda: Sparse(comm, self.make_compressor(comm.rank))
         )
+
+
+def _plan_of(model: nn.Module) -> Plan:
+    plan = Plan(model)
+    if any(param.is_cuda for param in plan.trained.values()):
+        device.cupy()  # raises if kernels or CuPy are missing
+    return plan

@@ -1,4 +1,4 @@
-"""`PeriodicSync` in a loop that uses accelerate."""
+"""`compress_gradients` and `PeriodicSync` in a loop that uses accelerate."""
 
 from pathlib import Path
 from typing import Any
@@ -7,12 +7,61 @@ from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.integrations import compression
+from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
 
-__all__ = ["use_periodic_sync"]
+__all__ = ["compress_gradients", "use_periodic_sync"]
 
 FOLDER = "periodic-sync"  # inside a checkpoint
+
+
+def compress_gradients(accelerator: Accelerator, bits: int | str = "auto") -> Compression:
+    """Send gradients between nodes in a few bits; call it before or after ``prepare``.
+
+    ``save_state`` and ``load_state`` keep the state of each rank that calls them.
+
+    Parameters
+    ----------
+    accelerator : accelerate.Accelerator
+    bits : {"auto", 2, 3, 4, 8, 32}
+        See `paropt_hpc.torch.compress_gradients`.
+    """
+    models = Compression(accelerator, bits)
+    compress_prepared(accelerator, models, "on CPUs pass cpu=True to Accelerator")
+    accelerator.register_save_state_pre_hook(
+        lambda *args: models.save(Path(args[-1], compression.FOLDER))
+    )
+    accelerator.register_load_state_pre_hook(
+        lambda _, path: models.load(Path(path, compression.FOLDER))
+    )
+
+    @around(accelerator, "log")
+    def _(log: Call, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        log({**values, **models.metrics()}, *args, **kwargs)
+
+    return models
+
+
+def compress_prepared(
+    accelerator: Accelerator, models: Compression, remedy: str, *, only: bool = False
+) -> None:
+    """Compress the gradients of every model that an accelerator has prepared, or will."""
+    check_processes(accelerator.num_processes, remedy)
+    kind = accelerator.distributed_type.value
+    if kind != "NO" and not kind.startswith("MULTI_"):
+        raise ConfigError(
+            f"this call needs DDP, the default, got {kind}; for FSDP2 with replicas, pass the "
+            "prepared model to paropt_hpc.torch.compress_gradients"
+        )
+    for model in accelerator._models:
+        models.add(model, only=only)
+
+    @around(accelerator, "prepare_model")
+    def _(prepare: Call, *args: Any, **kwargs: Any) -> Any:
+        models.add(model := prepare(*args, **kwargs), only=only)
+        return model
 
 
 def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:

@@ -60,6 +60,8 @@ class Driver:
         known = inspect.signature(PeriodicSync).parameters.keys() - {"model", "optimizer", "group"}
         if unknown := options.keys() - known:
             raise ConfigError(f"unknown option {min(unknown)}; use {', '.join(sorted(known))}")
+        if hasattr(framework, "gradient_compression"):
+            raise ConfigError("compress_gradients was called on this object; use one of the two")
         if hasattr(framework, "periodic_sync"):
             raise ConfigError("use_periodic_sync was called twice on this object; call it once")
         framework.periodic_sync = self

@@ -1,6 +1,7 @@
-"""`PeriodicSync` in Lightning's ``Trainer`` and ``Fabric``."""
+"""`compress_gradients` and `PeriodicSync` in Lightning's ``Trainer`` and ``Fabric``."""
 
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -9,10 +10,92 @@ from lightning import Callback, Fabric, LightningModule, Trainer
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.integrations.compression import FOLDER, Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
 
-__all__ = ["use_periodic_sync"]
+__all__ = ["compress_gradients", "use_periodic_sync"]
+
+
+def compress_gradients(trainer: Trainer | Fabric, bits: int | str = "auto") -> Compression:
+    """Send gradients between nodes in a few bits; call it before ``fit`` or ``setup``.
+
+    The state of each rank is saved beside a checkpoint, in ``NAME.ckpt.compress-gradients``.
+
+    Parameters
+    ----------
+    trainer : lightning.Trainer or lightning.Fabric
+    bits : {"auto", 2, 3, 4, 8, 32}
+        See `paropt_hpc.torch.compress_gradients`.
+    """
+    _check(trainer, "compress_gradients")
+    models = Compression(trainer, bits)
+    if isinstance(trainer, Trainer):
+        _compress_in_trainer(trainer, models)
+    else:
+        _compress_in_fabric(trainer, models)
+    return models
+
+
+def _compress_in_trainer(trainer: Trainer, models: Compression) -> None:
+    strategy = trainer.strategy
+
+    @around(strategy, "setup")
+    def _(setup: Call, trainer: Trainer) -> None:
+        setup(trainer)
+        if trainer.state.fn == "fit":
+            models.add(strategy.model, only=True)
+
+    @around(trainer, "save_checkpoint")
+    def _(
+        save: Call, filepath: str, weights_only: bool | None = None, *args: Any, **kwargs: Any
+    ) -> None:
+        if not weights_only:  # first: the barrier of `save` then covers it
+            models.save(_beside(filepath, FOLDER))
+        save(filepath, weights_only, *args, **kwargs)
+
+    @around(strategy, "load_optimizer_state_dict")
+    def _(load: Call, checkpoint: dict[str, Any]) -> None:
+        load(checkpoint)
+        models.load(_beside(_resolved(trainer.ckpt_path), FOLDER))
+
+    @around(strategy, "remove_checkpoint")
+    def _(remove: Call, filepath: str) -> None:
+        remove(filepath)
+        shutil.rmtree(_beside(filepath, FOLDER), ignore_errors=True)
+
+    trainer.callbacks.append(_Metrics(models))
+
+
+class _Metrics(Callback):
+    def __init__(self, models: Compression) -> None:
+        self._models = models
+
+    def on_train_batch_end(self, trainer: Trainer, module: LightningModule, *_: Any) -> None:
+        if not trainer.barebones:
+            module.log_dict({name: float(one) for name, one in self._models.metrics().items()})
+
+
+def _compress_in_fabric(fabric: Fabric, models: Compression) -> None:
+    @around(fabric.strategy, "setup_module")
+    def _(setup: Call, module: Any) -> Any:
+        models.add(module := setup(module))
+        return module
+
+    @around(fabric.strategy, "save_checkpoint")
+    def _(save: Call, path: str, *args: Any, **kwargs: Any) -> None:
+        save(path, *args, **kwargs)
+        models.save(_beside(path, FOLDER))
+
+    @around(fabric.strategy, "load_checkpoint")
+    def _(load: Call, path: str, *args: Any, **kwargs: Any) -> Any:
+        remainder = load(path, *args, **kwargs)
+        models.load(_beside(_resolved(path), FOLDER))
+        return remainder
+
+    @around(fabric, "log_dict")
+    def _(log: Call, metrics: dict[str, Any], step: int | None = None) -> None:
+        log({**metrics, **models.metrics()}, step)
 
 
 def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
@@ -28,7 +111,7 @@ def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
         Of `PeriodicSync`. With ``total_steps`` Fabric's evaluations and checkpoints send fewer
         bytes.
     """
-    _check(trainer)
+    _check(trainer, "use_periodic_sync")
     driver = Driver(trainer, options, knows_end=isinstance(trainer, Trainer))
     if isinstance(trainer, Trainer):
         precision = trainer.precision_plugin
@@ -41,7 +124,7 @@ def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
     return driver
 
 
-def _check(trainer: object) -> None:
+def _check(trainer: object, call: str) -> None:
     if not isinstance(trainer, Trainer | Fabric):
         raise ConfigError(
             f"expected lightning.Trainer or lightning.Fabric, got {type(trainer)}; import "
@@ -56,11 +139,11 @@ def _check(trainer: object) -> None:
             f'{type(strategy).__name__} sends whole gradients between nodes; pass strategy="ddp"'
         )
     elif strategy._start_method not in ("popen", "fork"):
-        raise ConfigError('ddp_spawn cannot take PeriodicSync along; pass strategy="ddp"')
+        raise ConfigError(f'ddp_spawn cannot take {call} along; pass strategy="ddp"')
     if getattr(trainer, "_models_setup", 0):
         raise ConfigError(
-            "call use_periodic_sync before fabric.setup, whose DDP otherwise sends whole gradients "
-            "between nodes"
+            f"call {call} before fabric.setup, whose DDP otherwise sends whole gradients between "
+            "nodes"
         )
 
 
@@ -69,9 +152,9 @@ def _keep_ddp_in_nodes(strategy: Any) -> None:
         strategy._ddp_kwargs["process_group"] = node_group()
 
 
-def _beside(checkpoint: str | Path) -> Path:
+def _beside(checkpoint: str | Path, suffix: str = "periodic-sync") -> Path:
     """Return the folder for the ranks' states; for a URL it is in the working directory."""
-    return Path(f"{str(checkpoint).removeprefix('file://').replace('://', '/')}.periodic-sync")
+    return Path(f"{str(checkpoint).removeprefix('file://').replace('://', '/')}.{suffix}")
 
 
 def _resolved(checkpoint: str | Path) -> str | Path:

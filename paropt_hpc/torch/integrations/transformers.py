@@ -1,14 +1,54 @@
-"""`PeriodicSync` in the ``Trainer`` of transformers."""
+"""`compress_gradients` and `PeriodicSync` in the ``Trainer`` of transformers."""
 
 from pathlib import Path
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
 
-from paropt_hpc.torch.integrations.accelerate import FOLDER, keep_ddp_in_nodes
+from paropt_hpc.torch.integrations import compression
+from paropt_hpc.torch.integrations.accelerate import FOLDER, compress_prepared, keep_ddp_in_nodes
+from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around
 
-__all__ = ["use_periodic_sync"]
+__all__ = ["compress_gradients", "use_periodic_sync"]
+
+
+def compress_gradients(trainer: Trainer, bits: int | str = "auto") -> Compression:
+    """Send gradients between nodes in a few bits; call it before ``train``.
+
+    Parameters
+    ----------
+    trainer : transformers.Trainer
+        Or a subclass. Its checkpoints get the state of each rank.
+    bits : {"auto", 2, 3, 4, 8, 32}
+        See `paropt_hpc.torch.compress_gradients`.
+    """
+    models, remedy = Compression(trainer, bits), "on CPUs pass use_cpu=True to TrainingArguments"
+    compress_prepared(trainer.accelerator, models, remedy, only=True)
+
+    @around(trainer, "create_accelerator_and_postprocess")
+    def _(create: Call) -> None:  # each trial of `hyperparameter_search` gets a new one
+        create()
+        compress_prepared(trainer.accelerator, models, remedy, only=True)
+
+    @around(trainer, "_save_optimizer_and_scheduler")
+    def _(save: Call, output_dir: str) -> None:
+        save(output_dir)
+        models.save(Path(output_dir, compression.FOLDER))
+
+    @around(trainer, "_load_optimizer_and_scheduler")
+    def _(load: Call, checkpoint: str | None) -> None:
+        load(checkpoint)
+        if checkpoint is not None:
+            models.load(Path(checkpoint, compression.FOLDER))
+
+    @around(trainer, "log")
+    def _(log: Call, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        if logs.keys() & {"loss", "train_loss"}:
+            logs.update(models.metrics())
+        log(logs, *args, **kwargs)
+
+    return models
 
 
 def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:

@@ -3,15 +3,16 @@
 import enum
 import functools
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
+from paropt_hpc.exchange.owners import Combined, reduce_at_owners
 from paropt_hpc.torch import work
-from paropt_hpc.torch.periodic_sync.link import Link
+from paropt_hpc.torch.link import Link
 from paropt_hpc.torch.periodic_sync.passes import Bytes
 from paropt_hpc.torch.periodic_sync.rule import Rule
 
@@ -104,7 +105,10 @@ class Flight:
         return to_owners + (comm.size - 1) * sums[comm.rank]
 
     def _swap(self, link: Link, outgoing: list[Bytes]) -> None:
-        arrived = link.swap(outgoing, [outgoing[link.comm.rank].size] * len(outgoing))
+        link.swap(outgoing, arrived := _buffers([outgoing[link.rank].size] * link.size))
+        self._read(arrived)
+
+    def _read(self, arrived: Sequence[Bytes]) -> None:
         self.headers = [Header(*_HEADER.unpack_from(one.data)) for one in arrived]
         if not (self.ranks_with(Flag.NOT_FINITE | Flag.SAVING) or self.differ_in("stamp")):
             empty = set(self.ranks_with(Flag.EMPTY))
@@ -120,9 +124,14 @@ class Flight:
         sums: list[int],
     ) -> None:
         """Send each range to its owner, and gather the largest sums of all owners."""
-        self._swap(link, ranges)
-        if self.messages:
-            self.messages = [np.concatenate(link.swap([reselect(self.messages)] * len(sums), sums))]
+
+        def combine(arrived: Sequence[Bytes]) -> Combined | None:
+            self._read(arrived)
+            return Combined(reselect(self.messages), _buffers(sums)) if self.messages else None
+
+        arrived = _buffers([ranges[link.rank].size] * link.size)
+        if results := reduce_at_owners(link, ranges, arrived, combine):
+            self.messages = [np.concatenate(results)]
 
     def state_dict(self) -> dict[str, Any]:
         """Return a collective that has arrived as plain values and tensors."""
@@ -139,3 +148,7 @@ class Flight:
         headers = [Header(*header) for header in state["headers"]]
         messages = [message.cpu().numpy().copy() for message in state["messages"]]
         return cls(state["part"], set(state["tensors"]), headers=headers, messages=messages)
+
+
+def _buffers(sizes: list[int]) -> list[Bytes]:
+    return [np.empty(size, np.uint8) for size in sizes]

@@ -9,10 +9,10 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.kernels.block_sync import BLOCK
+from paropt_hpc.torch.link import Link
 from paropt_hpc.torch.periodic_sync.averaging import Averaging
 from paropt_hpc.torch.periodic_sync.edits import Edits
 from paropt_hpc.torch.periodic_sync.flight import Flag, Flight, Header
-from paropt_hpc.torch.periodic_sync.link import Link
 from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.restarts import Restarts
 from paropt_hpc.torch.periodic_sync.rule import Rule

@@ -5,7 +5,6 @@ are the ranks that exchange changes: the first of each team, or those that hold 
 """
 
 import functools
-import weakref
 from collections.abc import Mapping
 
 import numpy as np
@@ -13,13 +12,12 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.creation import interrupt_at_exit
+from paropt_hpc.torch.link import shared
 from paropt_hpc.torch.periodic_sync import tensors
 from paropt_hpc.torch.periodic_sync.edits import Sample
-from paropt_hpc.torch.periodic_sync.link import Link
 from paropt_hpc.torch.periodic_sync.replica import Replica
 
 FOLLOWER = -1
@@ -65,10 +63,10 @@ class Team:
         self.number, self.count = sorted(set(firsts)).index(members[0]), len(set(firsts))
         self.roles = [place if replica.sharded or place == 0 else FOLLOWER for place in places]
         self.role = self.roles[everybody.rank]
-        _shared.forget_destroyed()
-        self.comm = _shared.split(everybody, firsts, places)
-        self.peers = _shared.split(everybody, places, firsts)
-        self.link = _shared.link(self.peers) if self.role != FOLLOWER and self.count > 1 else None
+        shared.forget_destroyed()
+        self.comm = shared.split(everybody, firsts, places)
+        self.peers = shared.split(everybody, places, firsts)
+        self.link = shared.link(self.peers) if self.role != FOLLOWER and self.count > 1 else None
         self.comm.timeout = self.peers.timeout = everybody.timeout
         self._replica, self._sample = replica, Sample(replica.params)
         self._follows = self.comm.size > 1 and self.count > 1 and not replica.sharded
@@ -115,41 +113,3 @@ def _check_teams(
         text = f"all nodes must shard the model over as many ranks, got {sorted(set(sizes))}"
     if text:
         raise on_every_rank(ConfigError(text))
-
-
-class _Shared:
-    """Communicators and links for reuse: MPI has few, and a program may want many teams."""
-
-    def __init__(self) -> None:
-        self._world: weakref.ref[dist.ProcessGroup] | None = None
-        self._comms: dict[object, Communicator] = {}
-        self._links: dict[Communicator, Link] = {}
-
-    def forget_destroyed(self) -> None:
-        """Free those from before the last ``init_process_group``."""
-        if self._world is None or self._world() is not dist.group.WORLD:
-            while self._links:
-                self._links.popitem()[1].close()
-            while self._comms:
-                self._comms.popitem()[1].release()
-            self._world = weakref.ref(dist.group.WORLD) if dist.group.WORLD else None
-
-    def split(
-        self, everybody: Communicator, colors: tuple[int, ...], keys: tuple[int, ...]
-    ) -> Communicator:
-        """Return the communicator of the ranks that have the color of this one."""
-        if len(set(colors)) == len(colors):
-            return SerialCommunicator()
-        if (key := (everybody, colors, keys)) not in self._comms:
-            self._comms[key] = everybody.split(colors[everybody.rank], keys[everybody.rank])
-            interrupt_at_exit(self._comms[key])
-        return self._comms[key]
-
-    def link(self, comm: Communicator) -> Link:
-        """Return the link over a result of `split`."""
-        if comm not in self._links:
-            self._links[comm] = Link(comm)
-        return self._links[comm]
-
-
-_shared = _Shared()

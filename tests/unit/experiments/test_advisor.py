@@ -107,6 +107,14 @@ def test_a_slow_network_needs_compression():
     assert advice.chosen.converges
 
 
+def test_few_bits_are_advised_where_they_hardly_wait():
+    work = replace(WORK, few_bits_seconds=0.004)
+    advice = advise(work, machine(5e8))
+    assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 4'
+    transfer = 1.5 * WORK.parameters * 4.125 / 8 / 5e8
+    assert advice.chosen.seconds == pytest.approx(0.065 + 0.004 + transfer, rel=0.02)
+
+
 def test_top_k_is_not_offered_for_a_gradient_that_is_sent_whole():
     found = ways(replace(WORK, parameters=4095), machine(12.5e3))
     assert "Top-k 1%" not in {way.name for way in found}

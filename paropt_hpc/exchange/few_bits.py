@@ -1,0 +1,182 @@
+"""The mean of gradients in 2 to 8 bits, with the convergence of whole ones.
+
+`paropt_hpc.kernels.few_bits` has the rule. Every rank encodes its gradient, the owner of each range
+combines the messages, and every rank decodes the same result. Two ranks need no owner: each sends
+all to the other, for the same bytes.
+"""
+
+from collections.abc import Sequence
+from typing import Any, Literal
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.compress import CompressConfig, Compressor, why_whole
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
+from paropt_hpc.exchange.owners import Combined, Peers, cut, ranges_of, reduce_at_owners
+from paropt_hpc.kernels import few_bits
+from paropt_hpc.kernels.arrays import Array, Scratch, all_finite
+from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
+
+__all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
+
+RATE = 0.02  # of the running square; it is a plain mean in the first 50 steps
+VECTORS = ("residual", "square", "owned")
+
+
+class Passes:
+    """The kernels and their memory, for the arrays of the module `xp`; one for each thread."""
+
+    encode = staticmethod(few_bits.encode)
+    combine = staticmethod(few_bits.combine)
+    decode = staticmethod(few_bits.decode)
+
+    def __init__(self, xp: Any = np) -> None:
+        self._xp, self._scratch = xp, (Scratch(), Scratch())
+
+    def zeros(self, n: int) -> Array:
+        """Return a new vector of state."""
+        return self._xp.zeros(n, np.uint16)
+
+    def buffer(self, number: int, size: int) -> Array:
+        """Return the first or the second buffer for messages."""
+        return self._scratch[number].take(size, np.uint8, self._xp)
+
+
+class FewBitMean:
+    """Averages one vector of n entries, step after step.
+
+    Parameters
+    ----------
+    peers : Peers
+        Two ranks or more.
+    passes : Passes
+    n : int
+    turn : int
+        Of `ranges_of`.
+
+    Attributes
+    ----------
+    residual, square, owned : array
+        The state: this rank's error, the running square, and its error as an owner.
+    steps : int
+    """
+
+    def __init__(self, peers: Peers, passes: Passes, n: int, turn: int = 0) -> None:
+        self._peers, self._passes, self.steps = peers, passes, 0
+        self._ranges = ranges_of(padded(n), peers.size, ROW, turn)
+        self.residual, self.square = passes.zeros(padded(n)), passes.zeros(padded(n))
+        longest = max(one.stop - one.start for one in self._ranges)  # one shape on all ranks
+        self.owned = passes.zeros(longest if peers.size > 2 else 0)
+
+    def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
+        """Replace the gradient by the mean, in place; collective. Return the bytes sent."""
+        exchange = self._with_owners if self._peers.size > 2 else self._in_pair
+        messages, sent = exchange(gradient, bits)
+        self.steps += 1
+        self._passes.decode(messages, self.square, bits, max(RATE, 1 / (self.steps + 1)), gradient)
+        return sent
+
+    def _in_pair(self, gradient: Any, bits: int) -> tuple[Array, int]:
+        size = nbytes(len(self.square), bits)
+        both = self._passes.buffer(0, 2 * size)
+        messages = cut(both, [size, size])
+        own = messages[self._peers.rank]
+        self._passes.encode(gradient, self.residual, self.square, bits, own)
+        self._peers.swap([own, own], messages)
+        return both, size
+
+    def _with_owners(self, gradient: Any, bits: int) -> tuple[Array, int]:
+        passes, rank, count = self._passes, self._peers.rank, self._peers.size
+        sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
+        whole, arrived = passes.buffer(0, sum(sizes)), passes.buffer(1, count * sizes[rank])
+        passes.encode(gradient, self.residual, self.square, bits, whole)
+        ranges, square = cut(whole, sizes), self.square[self._ranges[rank]]
+
+        def combine(_: object) -> Combined:
+            passes.combine(arrived, self.owned[: len(square)], square, bits, ranges[rank])
+            return Combined(ranges[rank], ranges)
+
+        reduce_at_owners(self._peers, ranges, cut(arrived, [sizes[rank]] * count), combine)
+        return whole, sum(sizes) + (count - 2) * sizes[rank]
+
+
+class FewBits(Exchange):
+    """Averages gradients that travel in 2, 3, 4 or 8 bits.
+
+    Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
+    are sent whole. The state has 4 bytes for each entry; on another number of ranks it starts
+    afresh, which loses the rounding error of one step.
+
+    Parameters
+    ----------
+    comm : Communicator
+        The ranks that train together.
+    bits : {2, 3, 4, 8}
+    """
+
+    def __init__(self, comm: Communicator, bits: int = 4) -> None:
+        super().__init__(comm)
+        if bits not in BITS:
+            raise ConfigError(f"bits must be 2, 3, 4 or 8, got {bits!r}")
+        self.bits = bits
+        self._mean: FewBitMean | None = None
+        self._narrow: Array | None = None
+
+    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
+        """Allocate the state for gradients of `n` entries."""
+        super().start(n, dtype, xp)
+        self.sent_whole = why_whole(n, self.comm.size)
+        self._mean = None if self.sent_whole else FewBitMean(self.comm, Passes(xp), n)
+        self._narrow = xp.empty(n, np.float32) if dtype.itemsize > 4 else None
+
+    def finish(self, gradient: Array, *, check: bool = False) -> bool:
+        """Encode, combine and decode; collective. See `Exchange.finish`.
+
+        A NaN on one rank reaches all, and only its own block forgets its residual.
+        """
+        if self._mean is None:
+            self.comm.allreduce(gradient, "mean")
+        elif self._narrow is None:
+            self._mean.average(gradient, self.bits)
+        else:
+            with np.errstate(over="ignore"):
+                self._narrow[:] = gradient
+            self._mean.average(self._narrow, self.bits)
+            gradient[:] = self._narrow
+        return not check or all_finite(gradient)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank, without copies; local."""
+        if self._mean is None:
+            return {}
+        vectors = {name: getattr(self._mean, name) for name in VECTORS}
+        return {"few_bits": vectors | {"ranks": self.comm.size, "steps": self._mean.steps}}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state of this rank if it is that of as many ranks; local."""
+        saved = state.get("few_bits")
+        if self._mean is not None and saved and int(saved["ranks"]) == self.comm.size:
+            self._mean.steps = int(saved["steps"])
+            for name in VECTORS:
+                getattr(self._mean, name)[:] = saved[name]
+
+
+class FewBitsConfig(ExchangeConfig):
+    """All entries of a gradient are sent in a few bits; at 4 it converges like a dense run."""
+
+    name: Literal["few-bits"] = "few-bits"
+    bits: Literal[2, 3, 4, 8] = 4  # for each entry, plus an eighth for scales (a quarter at 2)
+
+    def check(self, compress: CompressConfig) -> None:
+        """Raise ValueError if a compressor is set too."""
+        if compress.method != "none":
+            raise ValueError(
+                f"exchange.name = 'few-bits' has its own compression, got compress.method = "
+                f"{compress.method!r}; leave one of them out"
+            )
+
+    def build(self, comm: Communicator, compressor: Compressor | None) -> FewBits:
+        """Return the exchange."""
+        return FewBits(comm, self.bits)

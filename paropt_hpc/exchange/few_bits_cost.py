@@ -1,0 +1,71 @@
+"""Which number of bits reaches a loss soonest, from the times of a step and of a link; pure."""
+
+import math
+from typing import NamedTuple
+
+from paropt_hpc.kernels.few_bits import ROW, nbytes
+
+__all__ = ["STEPS", "WHOLE", "Costs"]
+
+WHOLE = 32
+"""The bits that stand for gradients as they are, in their own dtype."""
+
+STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.07, 2: 1.2}
+"""Steps to a loss, over those of whole gradients; between AdamW's and Muon's in the benchmarks."""
+
+_LITTLE = 0.1  # of a step: waiting for less is not worth a remark
+_PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
+
+
+class Costs(NamedTuple):
+    """A step of one rank and its link; in seconds and bytes."""
+
+    compute: float  # without any exchange
+    window: float  # the part of it in which gradients can travel
+    passes: float  # encoding and decoding, in any number of bits
+    entries: float  # that this rank exchanges with other nodes
+    itemsize: float
+    nodes: int
+    bandwidth: float
+    latency: float
+    parts: int = 1  # that travel one after the other
+    whole_overlaps: bool = False  # whether whole gradients use the window too
+
+    def nbytes(self, bits: float) -> float:
+        """Return the bytes that a rank sends in a step."""
+        each = self.itemsize if bits == WHOLE else nbytes(ROW, int(bits)) / ROW
+        return 2 * (self.nodes - 1) / self.nodes * self.entries * each
+
+    def waiting(self, bits: int) -> float:
+        """Predict the seconds for which a rank waits for the link in a step."""
+        transfer = self.nbytes(bits) / self.bandwidth
+        latency = self.latency * (1 if self.nodes == 2 and bits != WHOLE else 2)
+        window = self.window if bits != WHOLE or self.whole_overlaps else 0.0
+        return latency + max(transfer - window, transfer / self.parts)
+
+    def step(self, bits: int) -> float:
+        """Predict the seconds of a step."""
+        return self.compute + self.waiting(bits) + (0.0 if bits == WHOLE else self.passes)
+
+    def to_loss(self, bits: int) -> float:
+        """Predict the seconds for the progress of one step with whole gradients."""
+        return self.step(bits) * STEPS[bits]
+
+    def best(self) -> int:
+        """Return the bits that reach a loss soonest; the most of equally good ones."""
+        return min(STEPS, key=self.to_loss)
+
+    def accumulation(self) -> tuple[int, float] | None:
+        """Return the batches in a step at which 2 bits hardly wait, and the seconds of a batch.
+
+        None if they hardly wait as it is.
+        """
+        batches = math.ceil(self.waiting(2) / (_LITTLE * self.compute))
+        extra = self.step(2) - self.compute
+        return (batches, self.compute + extra / batches) if batches > 1 else None
+
+    def periodic_sync(self) -> tuple[float, float]:
+        """Predict the seconds of a step of `PeriodicSync`, and its steps over those of DDP."""
+        transfer = self.entries * _PERIODIC_BITS / 8 * min(self.nodes - 1, 5) / self.bandwidth
+        steps = max(1.2, 0.6 + 0.35 * math.log2(self.nodes))  # 1.3 on 4 nodes and 2 on 16
+        return max(self.compute, transfer + self.latency), steps

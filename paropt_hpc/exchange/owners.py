@@ -1,0 +1,84 @@
+"""The collective of all compressed sums that do not grow with the ranks.
+
+Each rank owns a range of the vector. It receives that range from all ranks, combines the messages
+into one, and sends the result to all: a reduce-scatter and an all-gather [1]_ whose reduction is
+the caller's. A rank sends ``2 (P - 1) / P`` times the bytes of a whole message.
+
+References
+----------
+.. [1] R. Thakur, R. Rabenseifner and W. Gropp, "Optimization of collective communication
+   operations in MPICH", IJHPCA 19(1), 2005.
+"""
+
+from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise
+from typing import Any, NamedTuple, Protocol
+
+from paropt_hpc.kernels.arrays import Array
+
+__all__ = ["Combined", "Peers", "cut", "ranges_of", "reduce_at_owners"]
+
+
+class Peers(Protocol):
+    """Ranks that can swap bytes, such as a `Communicator`."""
+
+    rank: int
+    size: int
+
+    def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+        """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
+
+
+class Combined(NamedTuple):
+    """What an owner sends to all, and where the results of all owners go."""
+
+    own: Array
+    results: Sequence[Array] | None = None  # a buffer for each; or None, and their `lengths`
+    lengths: Any = None
+
+
+def reduce_at_owners(
+    peers: Any,
+    ranges: Sequence[Array],
+    arrived: Sequence[Array] | None,
+    combine: Callable[[Sequence[Array]], Combined | None],
+) -> Sequence[Array] | None:
+    """Send each range to its owner, and return the results of all owners; collective.
+
+    Parameters
+    ----------
+    peers : Peers
+        A `Communicator` if buffers are left out. That costs a small collective for the lengths.
+    ranges : sequence of arrays, uint8
+        This rank's message for each owner.
+    arrived : sequence of arrays, uint8, or None
+        A buffer for each rank's message to this one; None if their lengths are not known.
+    combine : callable
+        Gets the messages that have arrived. It may return None on all ranks, which ends the call.
+    """
+    if arrived is None:
+        arrived = peers.alltoall_bytes(ranges)
+    else:
+        peers.swap(ranges, arrived)
+    if (combined := combine(arrived)) is None:
+        return None
+    if combined.results is None:
+        return peers.allgather_bytes(combined.own, combined.lengths)
+    peers.swap([combined.own] * peers.size, combined.results)
+    return combined.results
+
+
+def ranges_of(n: int, size: int, unit: int = 1, turn: int = 0) -> list[slice]:
+    """Divide n entries among `size` owners, in whole units but for the last.
+
+    Some ranges are a unit longer. They begin at the owner `turn`, so that a caller with several
+    vectors can spread them.
+    """
+    each, longer = divmod(-(-n // unit), size)
+    lengths = (unit * (each + ((rank - turn) % size < longer)) for rank in range(size))
+    return [slice(min(a, n), min(b, n)) for a, b in pairwise(accumulate(lengths, initial=0))]
+
+
+def cut(buffer: Array, lengths: Sequence[int]) -> list[Array]:
+    """Return consecutive views of a vector, from its start."""
+    return [buffer[a:b] for a, b in pairwise(accumulate(lengths, initial=0))]

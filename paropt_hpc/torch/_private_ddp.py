@@ -1,0 +1,123 @@
+"""The private names of DDP and FSDP2 that `compress_gradients` uses; review with `_private`."""
+
+import copy
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor, nn
+
+from paropt_hpc.errors import ConfigError
+
+_DEFAULT_BUCKET_BYTES = 25 << 20
+
+# ---- DistributedDataParallel ----------------------------------------------------------------
+
+
+def dense_parameters(ddp: Any) -> list[Tensor]:
+    """Return the parameters whose gradients DDP averages and are not sparse.
+
+    Raises
+    ------
+    ConfigError
+        DDP cannot take our hook, or was made for other parameters than are trained now.
+    """
+    facts = ddp._get_ddp_logging_data()
+    if hook := facts.get("comm_hook"):
+        raise ConfigError(
+            f"the model has the communication hook {hook} already, and DDP takes only one; "
+            "leave that out, and call compress_gradients once"
+        )
+    if getattr(ddp, "_use_python_reducer", False):
+        raise ConfigError(
+            "compress_gradients needs DDP's buckets; leave torch._dynamo.config.optimize_ddp at "
+            'its default, not "python_reducer"'
+        )
+    params, sparse = ddp._build_params_for_reducer()
+    then = facts["num_parameter_tensors"], facts["total_parameter_size_bytes"]
+    if then != (len(params), sum(one.nbytes for one in params)):
+        raise ConfigError(
+            "parameters were frozen, added or converted after DistributedDataParallel was made; "
+            "call compress_gradients right after it"
+        )
+    return [one for one, is_sparse in zip(params, sparse, strict=True) if not is_sparse]
+
+
+def use_smaller_buckets(ddp: Any, nbytes: int) -> int | None:
+    """Give DDP buckets of this size, unless the script has chosen one, and let it skip none.
+
+    DDP has no setter for either, so it gets a new reducer, as it does when it is unpickled.
+    Returns the size if it has changed.
+    """
+    chosen = ddp.bucket_bytes_cap != _DEFAULT_BUCKET_BYTES or getattr(
+        ddp, "bucket_bytes_cap_list", None
+    )
+    resizes = not chosen and nbytes < _DEFAULT_BUCKET_BYTES
+    if not (resizes or ddp.skip_all_reduce_unused_params):
+        return None
+    ddp.skip_all_reduce_unused_params = False  # a part would wait for ever for a skipped bucket
+    if resizes:
+        ddp.bucket_bytes_cap, ddp.bucket_bytes_cap_default = nbytes, False
+        if hasattr(ddp, "_bucket_config"):
+            caps = {"bucket_bytes_cap": nbytes, "first_bucket_bytes_cap": nbytes}
+            ddp._bucket_config = dataclasses.replace(ddp._bucket_config, **caps)
+    params, sparse = ddp._build_params_for_reducer()
+    ddp._remove_autograd_hooks()
+    ddp.logger = ddp.reducer = None  # frees the old buckets first
+    names = ddp._build_debug_param_to_name_mapping(params)
+    ddp._ddp_init_helper(params, sparse, names, ddp.static_graph)
+    ddp._has_rebuilt_buckets = False
+    if getattr(ddp, "_require_manual_backward_finalization", False):
+        ddp.require_manual_backward_finalization = True
+    if ddp.static_graph:
+        ddp.static_graph = False
+        ddp._set_static_graph()
+    if resizes:  # torch.compile splits its graph by this size, and takes no smaller one
+        ddp.bucket_bytes_cap = max(nbytes, 1 << 20)
+    return nbytes if resizes else None
+
+
+# ---- FSDP2 ----------------------------------------------------------------------------------
+
+
+def fsdp_parameter_groups(model: nn.Module) -> dict[str, Any]:
+    """Return the groups of parameters that are sharded together, each once, by a lasting name."""
+    found: dict[int, tuple[str, Any]] = {}
+    for name, module in model.named_modules():
+        if hasattr(module, "_get_fsdp_state"):
+            state = module._get_fsdp_state()  # type: ignore[operator]
+            groups = getattr(state, "_fsdp_param_groups", None)
+            for number, group in enumerate([state._fsdp_param_group] if groups is None else groups):
+                if group is not None:
+                    found.setdefault(id(group), (f"{name} {number}", group))
+    return dict(found.values())
+
+
+def replicas_of(parameters: Any) -> dist.ProcessGroup | None:
+    """Return the ranks that hold the same shards; None without hybrid sharding."""
+    return getattr(parameters.mesh_info, "replicate_process_group", None)
+
+
+def ranks_in_mesh(parameters: Any) -> int:
+    """Return the number of ranks that shard and replicate these parameters."""
+    return int(parameters.mesh_info.mesh.size())
+
+
+def has_all_reduce_hook(parameters: Any) -> bool:
+    """Return whether a hook follows the all-reduce."""
+    return parameters._all_reduce_hook is not None
+
+
+def replace_all_reduce(
+    parameters: Any, alone: dist.ProcessGroup, hook: Callable[[Tensor], None]
+) -> None:
+    """Let the all-reduce between replicas run in a group of one rank, and a hook after it."""
+    parameters.mesh_info = copy.copy(parameters.mesh_info)
+    parameters.mesh_info.replicate_process_group = alone
+    parameters._all_reduce_hook = hook
+
+
+def sums_replicas(parameters: Any) -> bool:
+    """Return whether the script divides by a factor of its own, and so expects a sum."""
+    return parameters.gradient_divide_factor is not None

@@ -1,0 +1,57 @@
+"""`compress_gradients`: DDP's loss with gradients in a few bits.
+
+The way of a gradient: `ddp` or `hsdp` hands a part of it to a lane of `lanes`. The lane sums it
+inside the node, and averages it between the nodes by `paropt_hpc.exchange.few_bits`.
+"""
+
+from torch import nn
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.hooks.few_bits import ddp, hsdp
+from paropt_hpc.torch.hooks.few_bits.state import GradientCompression, check_bits
+from paropt_hpc.torch.hooks.plan import wrapper_in
+
+__all__ = ["GradientCompression", "compress_gradients"]
+
+
+def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCompression:
+    """Send gradients between nodes in a few bits; collective over the ranks of the model.
+
+    All ranks get the same mean gradient in the same step, so any optimizer and any loop work as
+    before. Inside a node gradients are summed whole, and on a single node nothing changes.
+
+    Parameters
+    ----------
+    model : torch.nn.Module
+        A ``DistributedDataParallel``, also inside ``torch.compile``; or a model after
+        ``fully_shard`` on a mesh of two dimensions, whose replicas then exchange few bits.
+    bits : {"auto", 2, 3, 4, 8, 32}
+        For each entry; 32 sends gradients whole. ``"auto"`` sends 4 bits in the first steps,
+        measures step and link, and then keeps what reaches a loss soonest.
+
+    Returns
+    -------
+    GradientCompression
+        Save it with the model, to resume to the bit.
+
+    Examples
+    --------
+    .. code-block:: python
+
+        model = DistributedDataParallel(model)
+        state = compress_gradients(model)
+    """
+    check_bits(bits)
+    if not isinstance(model, nn.Module):
+        raise ConfigError(
+            f"expected a model, got {type(model).__name__}; for a trainer, import "
+            "compress_gradients from its module in paropt_hpc.torch.integrations"
+        )
+    if (wrapper := wrapper_in(model)) is not None:
+        return ddp.attach(wrapper, bits)
+    if sharded := hsdp.sharded_modules(model):
+        return hsdp.attach(sharded, bits)
+    raise ConfigError(
+        f"expected a model that averages gradients, got a plain {type(model).__name__}; wrap it "
+        "first: model = DistributedDataParallel(model)"
+    )

@@ -1,0 +1,146 @@
+"""The passes of `paropt_hpc.kernels.few_bits` in plain PyTorch, for any device.
+
+Each takes a fixed number of operations, and none makes the host wait. The bits are those of the
+reference, except that an owner may add more than two messages in another order.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paropt_hpc.exchange.few_bits import Passes
+from paropt_hpc.kernels import reference_few_bits as rule
+from paropt_hpc.kernels.reference_few_bits import ROW, block_of, planes_of, record_bytes
+
+_WORDS = {16: torch.int16, 32: torch.int32}
+
+
+class TorchPasses(Passes):
+    """The state is bfloat16, and a gradient is a list of flat tensors."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+
+    def zeros(self, n: int) -> Tensor:
+        """Return a new vector of state."""
+        return torch.zeros(n, dtype=torch.bfloat16, device=self._device)
+
+    def buffer(self, number: int, size: int) -> Tensor:
+        """Return a buffer for messages; PyTorch's allocator keeps its memory."""
+        return torch.empty(size, dtype=torch.uint8, device=self._device)
+
+    @staticmethod
+    def encode(gradient: Any, residual: Tensor, square: Tensor, bits: int, out: Tensor) -> None:
+        """Write the message of a gradient, and update the residual."""
+        padding = gradient[0].new_zeros(len(square) - sum(map(len, gradient)))
+        sizes, known = _sizes(square)
+        x = torch.cat([*gradient, padding]).float().add_(residual).view(-1, ROW).div_(sizes)
+        _quantize(x, sizes, known, bits, residual, out)
+
+    @staticmethod
+    def combine(messages: Tensor, residual: Tensor, square: Tensor, bits: int, out: Tensor) -> None:
+        """Write the message of the mean of several, and update the residual of their owner."""
+        if len(square):
+            sizes, known = _sizes(square)
+            x = _mean(messages, len(sizes), bits).add_(residual.view(-1, ROW) / sizes)
+            _quantize(x, sizes, known, bits, residual, out)
+
+    @staticmethod
+    def decode(messages: Tensor, square: Tensor, bits: int, rate: float, gradient: Any) -> None:
+        """Overwrite `gradient` with the mean of the messages, and update the square."""
+        sizes, known = _sizes(square)
+        mean = _mean(messages, len(sizes), bits).mul_(sizes)
+        entry, old = mean.abs().clamp_(max=rule.LARGEST_ENTRY), square.view(-1, ROW)
+        first = entry.amax(1, keepdim=True).square_().mul_(rule.PRIOR)
+        entry = torch.minimum(entry, sizes.mul_(rule.MAX_DEVIATION))
+        new = torch.where(known, entry.square_().sub_(old).mul_(rate).add_(old), first).view(-1)
+        new.masked_fill_(new < rule.TINY, 0)
+        square.copy_(torch.where(new.isnan(), square, _narrow(new)))
+        if gradient[0].dtype == torch.float16:
+            mean.clamp_(-65504, 65504)
+        spread(mean.view(-1).to(gradient[0].dtype), gradient)
+
+
+def spread(vector: Tensor, pieces: Sequence[Tensor]) -> None:
+    """Copy the start of a vector into consecutive pieces, in one operation."""
+    lengths = [len(piece) for piece in pieces]
+    torch.split_with_sizes_copy(vector[: sum(lengths)], lengths, out=list(pieces))
+
+
+def _narrow(x: Tensor) -> Tensor:
+    """Round to bfloat16; ties go away from zero."""
+    return (x.view(torch.int32) + 0x8000).bitwise_right_shift_(16).short().view(torch.bfloat16)
+
+
+def _sizes(square: Tensor) -> tuple[Tensor, Tensor]:
+    squares = square.view(torch.int16).view(-1, ROW)
+    largest = squares.amax(1, keepdim=True)
+    floor = (largest - (rule.FLOOR_EXPONENT << 7)).masked_fill_(largest == 0, 127 << 7)
+    roots = torch.maximum(squares, floor).int().bitwise_left_shift_(15).add_(127 << 22)
+    return roots.view(torch.float32), largest > 0
+
+
+def _quantize(
+    x: Tensor, sizes: Tensor, known: Tensor, bits: int, residual: Tensor, out: Tensor
+) -> None:
+    blocks = x.view(len(x), -1, block_of(bits))
+    peak = blocks.abs().amax(2, keepdim=True)
+    bounded = peak < rule.LARGEST_PEAK
+    unusable = ~bounded | (peak < rule.SMALLEST_PEAK)
+    blocks.masked_fill_(unusable, 0)
+    peak.masked_fill_(unusable, 1)
+    to_grid = torch.full_like(peak, rule.GRID) / peak  # a number over a tensor rounds twice
+    grid = (blocks * to_grid).round_()
+    squares = grid.square()
+    energy = squares.sum(2, keepdim=True)
+    if bits == 2:
+        codes = squares.gt_(energy / 64).mul_(rule.LARGE_CODE - 1).add_(1).copysign_(blocks)
+    else:
+        codes = (blocks * (torch.full_like(peak, rule.reach(bits)) / peak)).round_()
+    dot = grid.mul_(codes).sum(2, keepdim=True)
+    scales = _narrow((energy / dot / to_grid).masked_fill_(unusable, 0))
+    errors = blocks.sub_(codes * scales).mul_(sizes.view_as(blocks))
+    dropped = unusable | ~known[:, :, None] | (scales > rule.MAX_FED_BACK)
+    residual.copy_(_narrow(errors.masked_fill_(dropped | (errors.abs() < rule.TINY), 0)).view(-1))
+    levels = codes.view(torch.int32) >> 30 if bits == 2 else codes.add_(2 ** (bits - 1)).int()
+    fields = [
+        scales.masked_fill_(~bounded, math.nan).view(len(x), -1),
+        *_packed(levels, bits),
+    ]
+    torch.cat([one.view(torch.uint8) for one in fields], 1, out=out.view(len(x), -1))
+
+
+def _shifts(width: int, word: int, like: Tensor) -> Tensor:
+    return torch.arange(0, word, width, dtype=torch.int32, device=like.device)[:, None]
+
+
+def _packed(levels: Tensor, bits: int) -> list[Tensor]:
+    planes, low = [], 0
+    for width, word in planes_of(bits):
+        fields = (levels >> low).bitwise_and_(2**width - 1).view(len(levels), word // width, -1)
+        fields.bitwise_left_shift_(_shifts(width, word, levels))
+        planes.append(fields.sum(1, dtype=torch.int32).to(_WORDS[word]))
+        low += width
+    return planes
+
+
+def _mean(messages: Tensor, rows: int, bits: int) -> Tensor:
+    records = messages.view(-1, record_bytes(bits))
+    at, low = 2 * ROW // block_of(bits), 0
+    scales, levels = records[:, :at].view(torch.bfloat16), None
+    for width, word in planes_of(bits):
+        words = records[:, at : at + ROW * width // 8].view(_WORDS[word])
+        fields = (words[:, None] >> _shifts(width, word, words)).bitwise_and_(2**width - 1)
+        fields = fields.view(-1, ROW)
+        levels = fields if levels is None else levels.add_(fields, alpha=2**low)
+        at, low = at + ROW * width // 8, low + width
+    assert levels is not None
+    if bits == 2:  # the high bit is the sign
+        codes = (levels & 1).mul_(rule.LARGE_CODE - 1).add_(1).mul_(1 - (levels & 2)).float()
+    else:
+        codes = levels.float().sub_(2 ** (bits - 1))
+    values = codes.view(*scales.shape, -1).mul_(scales[:, :, None]).view(-1, rows, ROW)
+    return values.sum(0).mul_(1 / len(values))

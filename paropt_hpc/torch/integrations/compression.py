@@ -1,0 +1,80 @@
+"""What all integrations of `compress_gradients` do when their framework wraps, saves or logs."""
+
+import contextlib
+import logging
+import pickle
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs.files import replacing
+from paropt_hpc.torch.hooks.few_bits import GradientCompression, compress_gradients
+from paropt_hpc.torch.hooks.few_bits.state import check_bits
+from paropt_hpc.torch.hooks.plan import wrapper_in
+
+_log = logging.getLogger(__name__)
+
+FOLDER = "compress-gradients"  # inside a checkpoint, or after its name
+
+
+class Compression:
+    """The states of the models that a framework wraps in DDP; none on a single process.
+
+    Attributes
+    ----------
+    states : list of GradientCompression
+    """
+
+    def __init__(self, framework: Any, bits: int | str) -> None:
+        check_bits(bits)
+        if hasattr(framework, "gradient_compression") or hasattr(framework, "periodic_sync"):
+            raise ConfigError(
+                "compress_gradients or use_periodic_sync was called on this object before; call "
+                "one of them, once"
+            )
+        framework.gradient_compression = self
+        self.states: list[GradientCompression] = []
+        self._bits = bits
+
+    def add(self, model: nn.Module, *, only: bool = False) -> None:
+        """Compress the gradients of a model if it has a new DDP; with `only`, forget the others."""
+        ddp = wrapper_in(model)
+        if ddp is not None and not hasattr(ddp, "gradient_compression"):
+            vars(ddp)["gradient_compression"] = True
+            self.states = [*(() if only else self.states), compress_gradients(ddp, self._bits)]
+
+    def metrics(self) -> dict[str, float]:
+        """Return what this rank has sent to other nodes, and waited for them; local."""
+        if not self.states:
+            return {}
+        return {
+            "gradient_bits": self.states[0].bits,
+            "gradient_bytes_sent": sum(state.bytes_sent for state in self.states),
+            "gradient_seconds_waited": sum(state.seconds_waited for state in self.states),
+        }
+
+    def save(self, folder: Path) -> None:
+        """Write this rank's file; local. Ranks whose files do not fit together start afresh."""
+        if self.states:
+            folder.mkdir(parents=True, exist_ok=True)
+            with replacing(_file_in(folder)) as file:
+                torch.save([state.state_dict() for state in self.states], file)
+
+    def load(self, folder: Path) -> None:
+        """Read this rank's file, if there is one; call it on all ranks."""
+        saved = []
+        try:
+            with contextlib.suppress(FileNotFoundError):
+                saved = torch.load(_file_in(folder), weights_only=True) if self.states else []
+        except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
+            _log.warning("compress_gradients starts afresh: cannot read %s (%s)", folder, error)
+        for number, state in enumerate(self.states):
+            state.load_state_dict(saved[number] if number < len(saved) else {})
+
+
+def _file_in(folder: Path) -> Path:
+    return folder / f"rank{dist.get_rank()}.pt"

@@ -1,0 +1,132 @@
+"""How messages travel: on a thread, over a communicator that the user's collectives do not use."""
+
+import atexit
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.torch import work
+from paropt_hpc.torch.creation import interrupt_at_exit
+from paropt_hpc.torch.gloo import GlooCommunicator
+
+_log = logging.getLogger(__name__)
+
+_PATIENCE_SECONDS = 60.0
+_EXIT_SECONDS = 10.0  # for the last transfer, whose result this rank does not need
+
+
+class Link:
+    """Runs the transfers among some ranks in the background, in the order in which they start."""
+
+    def __init__(
+        self, comm: Communicator, operation: str = "PeriodicSync", poll_seconds: float = 0.005
+    ) -> None:
+        self.comm, self.rank, self.size = comm, comm.rank, comm.size
+        self._operation, self._poll_seconds = operation, poll_seconds
+        without_mpi = isinstance(comm, GlooCommunicator | SerialCommunicator)
+        self._threaded = without_mpi or _mpi_allows_threads()
+        self._sequence = work.Sequence(
+            work.Threads.SPARE_CORE if self._threaded else work.Threads.NONE
+        )
+        self._awaited = threading.Event()
+        self._last = self._sequence.start(lambda: None, None)
+        atexit.register(self._leave)  # runs before the sequence waits for its thread
+
+    def start(self, transfer: Callable[[], None]) -> work.Work:
+        """Start a function that calls `swap`."""
+        self._last = self._sequence.start(transfer, None)
+        return self._last
+
+    def wait(self, transfer: work.Work | None = None) -> None:
+        """Wait for a transfer. After waiting for the last, the default, `comm` is free for use."""
+        transfer = self._last if transfer is None else transfer
+        self._awaited.set()
+        try:
+            if isinstance(transfer, work.Started) and not transfer.ends_within(_PATIENCE_SECONDS):
+                _log.warning(
+                    "PeriodicSync has waited a minute for other ranks; one that runs out of "
+                    "batches must call sync.synchronize() before any other collective"
+                )
+            transfer.wait()
+        finally:
+            self._awaited.clear()
+
+    def hurry(self, awaited: bool) -> None:
+        """Say whether the training waits for the transfers, without waiting here."""
+        self._awaited.set() if awaited else self._awaited.clear()
+
+    def swap(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
+        """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
+        self.comm.swap(
+            outgoing, incoming, self._operation, idle=self._idle if self._threaded else None
+        )
+
+    def _idle(self) -> bool:
+        """Sleep: the core belongs to the training, and no timeout runs, until it waits."""
+        return not self._awaited.wait(self._poll_seconds)
+
+    def close(self) -> None:
+        """End the thread; local."""
+        atexit.unregister(self._leave)
+        self._leave()
+        self._sequence.stop()
+
+    def _leave(self) -> None:
+        """Keep a transfer that other ranks never join from holding up the end of the script."""
+        self._awaited.set()
+        last = self._last if isinstance(self.comm, GlooCommunicator) else None
+        if isinstance(last, work.Started) and not last.ends_within(_EXIT_SECONDS):
+            self.comm.interrupt("its script has ended before the others")
+
+
+def _mpi_allows_threads() -> bool:
+    from mpi4py import MPI
+
+    return MPI.Query_thread() >= MPI.THREAD_MULTIPLE
+
+
+class _Shared:
+    """Communicators and links for reuse: MPI has few, and a program may want many teams."""
+
+    def __init__(self) -> None:
+        self._world: weakref.ref[dist.ProcessGroup] | None = None
+        self._comms: dict[object, Communicator] = {}
+        self._links: dict[Communicator, Link] = {}
+
+    def forget_destroyed(self) -> None:
+        """Free those from before the last ``init_process_group``."""
+        if self._world is None or self._world() is not dist.group.WORLD:
+            while self._links:
+                self._links.popitem()[1].close()
+            while self._comms:
+                self._comms.popitem()[1].release()
+            self._world = weakref.ref(dist.group.WORLD) if dist.group.WORLD else None
+
+    def split(
+        self,
+        everybody: Communicator,
+        colors: tuple[int, ...],
+        keys: tuple[int, ...],
+        purpose: str = "",
+    ) -> Communicator:
+        """Return the communicator of the ranks that have the color of this one, for a purpose."""
+        if len(set(colors)) == len(colors):
+            return SerialCommunicator()
+        if (key := (everybody, colors, keys, purpose)) not in self._comms:
+            self._comms[key] = everybody.split(colors[everybody.rank], keys[everybody.rank])
+            interrupt_at_exit(self._comms[key])
+        return self._comms[key]
+
+    def link(self, comm: Communicator, *options: Any) -> Link:
+        """Return the link over a result of `split`."""
+        if comm not in self._links:
+            self._links[comm] = Link(comm, *options)
+        return self._links[comm]
+
+
+shared = _Shared()

@@ -1,0 +1,55 @@
+"""The ranks of test_few_bits_anywhere.py: compress_gradients on a stand-in for a GPU.
+
+DDP's C++ reducer cannot take such tensors, so this script hands the buckets to the hook itself.
+"""
+
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+
+sys.path.insert(0, str(Path(sys.argv[1], "fake")))
+
+from stand_in import DEVICE, counts
+
+from paropt_hpc.torch.hooks.few_bits import GradientCompression, ddp
+
+
+def train(device, bits, tensors, steps=4):
+    """Return the means of some steps, and the counts of the last one."""
+    params = {torch.empty(12_000 // tensors): str(number) for number in range(tensors)}
+    state = GradientCompression(dist.group.WORLD, device, bits)
+    assert state._open()
+    part = ddp.Part("all", [(name, slice(None)) for name in params.values()])
+    reducer, means = ddp.Reducer(state, params, [part]), []
+    for step in range(steps):
+        generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
+        buffer = torch.randint(-99, 99, (12_000,), generator=generator).float().to(device)
+        bucket = SimpleNamespace(
+            index=lambda: 0,
+            is_last=lambda: True,
+            parameters=lambda: list(params),
+            buffer=lambda buffer=buffer: buffer,
+            gradients=lambda buffer=buffer: buffer.chunk(tensors),
+        )
+        counts.clear()
+        reducer.reduce(bucket).wait()
+        last = counts.copy()
+        means.append(buffer.cpu())
+    state.load_state_dict(state.state_dict())
+    return torch.stack(means), last
+
+
+dist.init_process_group("gloo")
+for bits in 2, 3, 4, 8:
+    (means, few), (_, many) = train(DEVICE, bits, 2), train(DEVICE, bits, 300)
+    assert few["waits"] == many["waits"] == 0, (few, many)
+    assert 0 < few["operations"] == many["operations"] < 250, (few, many)
+    assert torch.equal(means, train(torch.device("cpu"), bits, 2)[0])
+counts.clear()
+assert torch.ones(2, device=DEVICE).sum().item() == 2
+assert counts["waits"] == 1, "the stand-in sees a wait"
+assert "cupy" not in sys.modules
+dist.destroy_process_group()

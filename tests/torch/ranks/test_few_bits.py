@@ -1,0 +1,410 @@
+"""compress_gradients: the mean, the bytes, nodes, all that DDP's users do, and checkpoints."""
+
+import copy
+import logging
+import math
+import threading
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from regression import equal_on_all_ranks, of_all_ranks, vector
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.comm.traffic import Traffic
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.torch import Checkpointer, compress_gradients
+from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
+from paropt_hpc.torch.hooks.few_bits import ddp, lanes, trial
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+WIDTH = 64
+ERROR = {2: 1.5, 3: 0.7, 4: 0.33, 8: 0.03}  # of a mean, relative to it
+
+
+@pytest.fixture(autouse=True)
+def nodes(monkeypatch):
+    """Make each rank a node, and parts small; return a function that makes other nodes."""
+    monkeypatch.setattr(ddp, "_MIN_ENTRIES", 4000)
+    monkeypatch.setattr(ddp, "_MIN_RANGE", 256)
+    real = lanes.Nodes.__init__
+
+    def place(node_of):
+        def pretend(self, comm):
+            ranks = [r for r in range(comm.size) if node_of(r) == node_of(comm.rank)]
+            with monkeypatch.context() as patch:
+                patch.setattr(comm, "node_ranks", tuple(ranks))
+                real(self, comm)
+
+        monkeypatch.setattr(lanes.Nodes, "__init__", pretend)
+
+    place(lambda rank: rank)
+    return place
+
+
+@pytest.fixture(params=["fused", "plain"])
+def passes(request, monkeypatch):
+    """Also take the way of a GPU, with tensors of the host."""
+    if request.param == "plain":
+        monkeypatch.setattr(lanes, "is_host", lambda device: False)
+
+
+def network(dtype=torch.float32):
+    torch.manual_seed(0)
+    layers = [one for _ in range(4) for one in (nn.Linear(WIDTH, WIDTH), nn.Tanh())]
+    return nn.Sequential(*layers, nn.Linear(WIDTH, 1)).to(dtype)
+
+
+def loss(model, step):
+    x = torch.randn(
+        32, WIDTH, generator=torch.Generator().manual_seed(100 * step + dist.get_rank())
+    )
+    predicted = model(x.to(next(model.parameters()).dtype))
+    return nn.functional.mse_loss(predicted.float(), x[:, :3].sum(1, keepdim=True))
+
+
+def gradient(model, step, factor=1.0):
+    model.zero_grad()
+    (factor * loss(model, step)).backward()
+    found = [one.grad for one in model.parameters() if one.grad is not None]
+    whole = [one.full_tensor() if hasattr(one, "full_tensor") else one.to_dense() for one in found]
+    return torch.cat([one.flatten().float() for one in whole])
+
+
+def compressed(bits=4, model=None, **options):
+    wrapped = DistributedDataParallel(network() if model is None else model, **options)
+    return wrapped, compress_gradients(wrapped, bits)
+
+
+def assert_near_the_mean(model, exact, bits=4, steps=(0, 1, 2, 3)):
+    for step in steps:
+        found, expected = gradient(model, step), gradient(exact, step)
+        assert equal_on_all_ranks(found)
+        assert 0 < (found - expected).norm() < ERROR[bits] * expected.norm()
+
+
+def train(model, optimizer, steps):
+    for step in steps:
+        gradient(model, step)
+        optimizer.step()
+    return vector(model)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("bits", ERROR)
+def test_all_ranks_get_one_gradient_near_the_mean(passes, bits):
+    model, state = compressed(bits)
+    assert_near_the_mean(model, DistributedDataParallel(network()), bits)
+    assert state.bits == bits
+    assert state.seconds_waited > 0
+
+
+@pytest.mark.parametrize("bits", ERROR)
+def test_the_bytes_are_those_of_the_name_and_nothing_else_is_sent(monkeypatch, size, bits):
+    model, state = compressed(bits, nn.Sequential(nn.Linear(WIDTH, 4000), nn.Linear(4000, 1)))
+    for step in range(2):
+        gradient(model, step)
+    before, counted = state.bytes_sent, []
+    monkeypatch.setattr(
+        Traffic, "record", lambda _, name, sent, *a, **k: counted.append((name, sent))
+    )
+    gradient(model, 2)
+    monkeypatch.undo()
+    assert {name for name, _ in counted} == {"compress_gradients"}
+    assert sum(sent for _, sent in counted) == state.bytes_sent - before
+    assert state.bytes_sent - before <= 2 * (size - 1) / size * (bits + 0.3) / 8 * len(
+        vector(model)
+    )
+
+
+def test_a_bucket_arrives_while_the_backward_pass_goes_on(monkeypatch):
+    (model, _), arrived, seen = compressed(), threading.Event(), []
+    for step in range(2):
+        gradient(model, step)
+    average = lanes.Lane.average
+    monkeypatch.setattr(lanes.Lane, "average", lambda *given: (average(*given), arrived.set())[0])
+    model.module[0].weight.register_hook(lambda _: seen.append(arrived.wait(20)))
+    gradient(model, 2)
+    assert seen == [True]
+
+
+@pytest.mark.mpi(min_size=3)
+def test_ranks_of_a_node_share_the_way_between_nodes(passes, nodes, size):
+    """Two nodes: 2 x 2 on four ranks, and 2 + 1 on three."""
+    nodes(lambda rank: min(rank // 2, 1))
+    model, state = compressed(8)
+    assert_near_the_mean(model, DistributedDataParallel(network()), 8)
+    sent = of_all_ranks(torch.tensor(state.bytes_sent)) / 4 / len(vector(model))
+    assert sent[:2].sum() == pytest.approx(1.02, abs=0.06)
+    assert size != 4 or sent.max() < 0.58
+
+
+@pytest.mark.parametrize("case", ["one node", "tiny", "asked for"])
+def test_whole_gradients_are_those_of_ddp(nodes, case):
+    make = (lambda: network()[-1:]) if case == "tiny" else network
+    if case == "one node":
+        nodes(lambda rank: 0)
+    model, state = compressed(32 if case == "asked for" else 4, make())
+    torch.testing.assert_close(gradient(model, 0), gradient(DistributedDataParallel(make()), 0))
+    assert state.bits == 32
+
+
+class Various(nn.Module):
+    """Has unused, frozen, tied, sparse, 16-bit and 64-bit parameters, out of their order."""
+
+    def __init__(self, sparse=False):
+        super().__init__()
+        self.layers = network()
+        self.layers[2].weight = self.layers[4].weight
+        self.layers[0].bias.requires_grad = False
+        self.unused = nn.Linear(WIDTH, WIDTH)
+        self.half_layer = nn.Linear(WIDTH, WIDTH).bfloat16()
+        self.wide = nn.Parameter(torch.ones(1, dtype=torch.float64))
+        self.table = nn.Embedding(300, WIDTH, padding_idx=0, sparse=sparse)
+        self.convolution = nn.Conv2d(4, 4, 3, padding=1).to(memory_format=torch.channels_last)
+
+    def forward(self, x):
+        x = x.float() + self.table((x[:, 0] > 0).long()) + self.half_layer(x.bfloat16())
+        x = x + self.convolution(x.view(-1, 4, 4, 4)).reshape_as(x)
+        return self.layers(x) * self.wide.float()
+
+
+@pytest.mark.parametrize(
+    ("sparse", "options"),
+    [
+        (True, {"find_unused_parameters": True}),
+        (False, {"static_graph": True}),
+        (False, {"find_unused_parameters": True, "gradient_as_bucket_view": True}),
+        (False, {"find_unused_parameters": True, "skip_all_reduce_unused_params": True}),
+        (False, {"find_unused_parameters": True, "bucket_cap_mb": 0.001}),
+    ],
+)
+def test_any_parameters_and_settings_of_ddp(passes, sparse, options):
+    model, _ = compressed(4, Various(sparse), **options)
+    assert_near_the_mean(
+        model, DistributedDataParallel(Various(sparse), find_unused_parameters=True)
+    )
+    assert model.module.unused.weight.grad is None
+    rows = model.module.table.weight.grad.to_dense().any(1)
+    assert rows.nonzero().tolist() == [[1]], "padding and unused rows stay zero"
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_models_in_16_bits(passes, dtype):
+    assert_near_the_mean(compressed(4, network(dtype))[0], DistributedDataParallel(network(dtype)))
+
+
+def test_accumulation_sends_once():
+    (model, state), exact = compressed(8), DistributedDataParallel(network())
+    for one in model, exact:
+        with one.no_sync():
+            loss(one, 0).backward()
+        assert one is exact or state.bytes_sent == 0
+        loss(one, 1).backward()
+    torch.testing.assert_close(
+        model.module[0].weight.grad, exact.module[0].weight.grad, atol=1e-3, rtol=0
+    )
+
+
+def test_uneven_batches_with_join(rank):
+    model, _ = compressed()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    with model.join():
+        train(model, optimizer, range(3 + rank))
+    assert equal_on_all_ranks(vector(model))
+
+
+@pytest.mark.parametrize("zero", [False, True])
+def test_a_training_with_clipping_reaches_the_loss_of_ddp(zero):
+    losses = []
+    for model in compressed()[0], DistributedDataParallel(network()):
+        params = list(model.parameters())
+        optimizer = torch.optim.AdamW(params, 0.003)
+        if zero:
+            optimizer = ZeroRedundancyOptimizer(params, torch.optim.AdamW, lr=0.003)
+        for step in range(40):
+            gradient(model, step)
+            nn.utils.clip_grad_norm_(params, 1.0)
+            optimizer.step()
+        assert equal_on_all_ranks(vector(model))
+        losses.append(of_all_ranks(loss(model.module, 999).detach()).mean())
+    assert losses[0] < 1.2 * losses[1] < 1
+
+
+@pytest.mark.slow
+def test_a_compiled_model():
+    model = torch.compile(DistributedDataParallel(network()), backend="aot_eager")
+    compress_gradients(model, 4)
+    assert_near_the_mean(model, DistributedDataParallel(network()))
+
+
+@pytest.mark.parametrize("factor", [math.nan, math.inf, 1e38])
+def test_an_overflow_on_one_rank_reaches_all_and_leaves_no_trace(passes, rank, factor):
+    (model, state), exact = compressed(), DistributedDataParallel(network())
+    assert_near_the_mean(model, exact)
+    assert not gradient(model, 4, 10 * factor if rank == 1 else 1.0).isfinite().all()
+    for part in state.state_dict()[f"rank{rank}"][0]["parts"].values():
+        assert all(part[name].isfinite().all() for name in ("residual", "square", "owned"))
+    assert_near_the_mean(model, exact, steps=range(5, 7))
+
+
+def test_a_scaler_skips_on_all_ranks(rank):
+    (model, _), scaler = compressed(), torch.GradScaler("cpu", 1024)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for step in range(4):
+        optimizer.zero_grad()
+        scaler.scale(loss(model, step) * (math.inf if (step, rank) == (2, 0) else 1)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 512
+    assert equal_on_all_ranks(vector(model))
+
+
+@pytest.mark.parametrize("way", ["state_dict", "dcp", "Checkpointer"])
+@pytest.mark.parametrize("per_node", [1, pytest.param(2, marks=pytest.mark.mpi(min_size=3))])
+def test_a_run_continues_to_the_bit(passes, nodes, folder, way, per_node):
+    nodes(lambda rank: rank // per_node)
+    model, state = compressed(3)
+    for step in range(3):
+        gradient(model, step)
+    saved = state.state_dict()
+    dcp.save({"compression": state}, checkpoint_id=folder)
+    Checkpointer(Path(folder, "own"), model=model, compression=state).save()
+    fresh, loaded = compressed("auto")
+    if way == "state_dict":
+        loaded.load_state_dict(saved)
+    elif way == "dcp":
+        dcp.load({"compression": loaded}, checkpoint_id=folder)
+    else:
+        Checkpointer(Path(folder, "own"), loaded, model=fresh).load()
+    for step in range(3, 12):
+        assert torch.equal(gradient(fresh, step), gradient(model, step))
+    assert (loaded.bits, loaded.bytes_sent) == (3, state.bytes_sent)
+
+
+def test_a_state_that_only_one_rank_has_is_dropped_by_all():
+    model, state = compressed()
+    for step in range(3):
+        gradient(model, step)
+    saved = [state.state_dict()]
+    dist.broadcast_object_list(saved)
+    model, state = compressed()
+    state.load_state_dict(saved[0])
+    assert torch.equal(gradient(model, 3), gradient(compressed()[0], 3))
+
+
+@pytest.mark.mpi(min_size=3)
+def test_more_and_fewer_ranks_start_afresh_with_the_same_bits(rank, folder):
+    pair = dist.new_group([0, 1])
+    if rank < 2:
+        model, state = compressed(8, process_group=pair)
+        gradient(model, 0)
+        dcp.save({"compression": state}, checkpoint_id=f"{folder}/pair", process_group=pair)
+    dist.barrier()
+    model, state = compressed("auto")
+    dcp.load({"compression": state}, checkpoint_id=f"{folder}/pair")
+    assert_near_the_mean(model, DistributedDataParallel(network()), 8)
+    dcp.save({"compression": state}, checkpoint_id=f"{folder}/all")
+    if rank < 2:
+        model, state = compressed("auto", process_group=pair)
+        dcp.load({"compression": state}, checkpoint_id=f"{folder}/all", process_group=pair)
+        assert_near = gradient(model, 0) - gradient(
+            DistributedDataParallel(network(), process_group=pair), 0
+        )
+        assert state.bits == 8
+        assert assert_near.abs().max() < 0.01
+
+
+def test_a_checkpoint_from_before_the_compression_loads(folder):
+    Checkpointer(folder, model=DistributedDataParallel(network())).save()
+    model, state = compressed()
+    Checkpointer(folder, model=model, compression=state).load()
+    assert_near_the_mean(model, DistributedDataParallel(network()))
+
+
+@pytest.mark.parametrize(("bandwidth", "bits"), [(1e13, 32), (1e3, 2)])
+def test_auto_chooses_by_the_link_and_says_so_once(
+    passes, monkeypatch, caplog, rank, bandwidth, bits
+):
+    measure = trial.time_link
+    monkeypatch.setattr(trial, "time_link", lambda *given: (0 * measure(*given)[0], bandwidth))
+    model, state = compressed("auto")
+    with caplog.at_level(logging.WARNING):
+        for step in range(10):
+            assert equal_on_all_ranks(gradient(model, step))
+    assert state.bits == bits
+    lines = [line for line in caplog.messages if f"pin it with bits={bits}" in line]
+    assert len(lines) == (rank == 0)
+    assert all(("accumulating" in line and "PeriodicSync" in line) == (bits == 2) for line in lines)
+    resumed, loaded = compressed("auto")
+    loaded.load_state_dict(state.state_dict())
+    torch.testing.assert_close(gradient(resumed, 10), gradient(model, 10))
+    assert loaded.bits == bits
+
+
+def sharded(size):
+    mesh = init_device_mesh("cpu", (2, 2) if size == 4 else (size, 1), mesh_dim_names=("r", "s"))
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(WIDTH, 256), nn.Linear(256, 128), nn.Linear(128, 1))
+    for module in model[0], model[1], model:
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+@pytest.mark.parametrize("bits", [4, "auto"])
+def test_the_replicas_of_fsdp2(passes, size, bits):
+    model, exact = sharded(size), sharded(size)
+    state = compress_gradients(model, bits)
+    assert_near_the_mean(model, exact)
+    shards = 2 if size == 4 else 1
+    assert 0 < state.bytes_sent < 4 * 0.8 * sum(map(torch.numel, model.parameters())) / shards
+    for step in range(6):
+        gradient(model, step)
+    resumed = sharded(size)
+    compress_gradients(resumed, bits).load_state_dict(state.state_dict())
+    assert torch.equal(gradient(resumed, 7), gradient(model, 7))
+    assert equal_on_all_ranks(torch.tensor(state.bits))
+
+
+def test_mistakes_are_refused_with_a_remedy(rank):
+    model = DistributedDataParallel(network())
+    for bits in 5, 4.0, "4", None, True:
+        with pytest.raises(ConfigError, match='bits must be "auto", 2, 3, 4, 8'):
+            compress_gradients(model, bits)
+    with pytest.raises(ConfigError, match="disagree on the bits"):
+        compress_gradients(model, 4 if rank else 8)
+    with pytest.raises(ConfigError, match=r"wrap it first"):
+        compress_gradients(model.module)
+    frozen = copy.deepcopy(model)
+    frozen.module[0].requires_grad_(False)
+    with pytest.raises(ConfigError, match="right after it"):
+        compress_gradients(frozen)
+    state = compress_gradients(model)
+    with pytest.raises(ConfigError, match="hook few_bits_hook already"):
+        compress_gradients(model)
+    with pytest.raises(DataError, match="expected a state of compress_gradients"):
+        state.load_state_dict(model.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("values", "bits"), [("float16", 16), ("int8", 8), ("qsgd4", 4), ("two_bit", 2), ("sign", 1)]
+)
+def test_the_old_hook_sends_no_more_than_its_name_says(monkeypatch, size, values, bits):
+    model = DistributedDataParallel(nn.Linear(WIDTH, 2000))
+    model.register_comm_hook(QuantizeState(values, model=model), quantize_hook)
+    counted = []
+    for step in range(3):
+        if step == 2:
+            monkeypatch.setattr(
+                Traffic, "record", lambda _, name, sent, *a, **k: counted.append(sent)
+            )
+        model(torch.randn(4, WIDTH)).square().mean().backward()
+    monkeypatch.undo()
+    assert 0 < sum(counted) <= 2 * (size - 1) / size * (bits + 0.3) / 8 * len(vector(model))
