@@ -1,0 +1,210 @@
+"""The steps that gradients in few bits need, over those that DDP needs for the same final loss.
+
+    python benchmarks/slow_links/bench_few_bits_steps.py --json FILE [--tasks gpt-adamw ...]
+
+One process computes the gradients of all ranks, and averages them by the kernels of
+`compress_gradients`. DDP's gradient is that of the whole batch. Every run has a schedule of its own
+length, and all have the same rate and global batch. DDP runs at two lengths, between which its
+steps for a loss are interpolated. Nothing is timed, so runs share the cores. Each run is saved at
+once; the next call skips it.
+"""
+
+import itertools
+import math
+import multiprocessing
+import sys
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from pathlib import Path
+from typing import NamedTuple
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import numpy as np
+import torch
+from harness.results import Result, Runs, runs_parser
+from slow_links.language_model import GPT, LENGTH, Text, batch, library, loss_of
+from slow_links.methods import clipped_adamw, schedule
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from paropt_hpc.exchange.few_bits import RATE
+from paropt_hpc.kernels import few_bits
+from paropt_hpc.torch.muon import muon_and_adamw
+
+SHORTER = 0.7  # of the steps: DDP's second length
+PRETRAINED = "distilbert/distilgpt2"
+
+
+class Convolutions(nn.Module):
+    """Predicts the next character by four causal convolutions."""
+
+    def __init__(self, symbols: int, width: int = 64) -> None:
+        super().__init__()
+        self.symbols, self.head = nn.Embedding(symbols, width), nn.Linear(width, symbols)
+        self.layers = nn.ModuleList(nn.Conv1d(width, width, 3, dilation=2**n) for n in range(4))
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the logits at every position."""
+        h = self.symbols(x).mT
+        for layer in self.layers:
+            h = h + layer(nn.functional.pad(h, (2 * layer.dilation[0], 0))).relu()
+        return self.head(h.mT)
+
+
+class Pretrained(nn.Module):
+    """A model of transformers without dropout, which would differ between ranks and DDP."""
+
+    def __init__(self, _: int) -> None:
+        from transformers import AutoModelForCausalLM
+
+        super().__init__()
+        self.model = AutoModelForCausalLM.from_pretrained(PRETRAINED).eval()
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return the logits at every position."""
+        return self.model(x, use_cache=False).logits
+
+
+def characters() -> Text:
+    """Return Python code by characters."""
+    return Text.read(None)
+
+
+def tokens() -> Text:
+    """Return Python code by the tokens of the pretrained model, with 16 windows to report."""
+    from transformers import AutoTokenizer
+
+    encode = AutoTokenizer.from_pretrained(PRETRAINED)
+    numbers = torch.tensor(encode(library().decode(errors="ignore"), verbose=False)["input_ids"])
+    kept = len(numbers) * 95 // 100
+    held_out = numbers[kept:][: 16 * 8 * LENGTH].view(16, -1)[:, :LENGTH].flatten()
+    return Text(len(encode), numbers[:kept], held_out, torch.cat([held_out, held_out[:1]]))
+
+
+def sgd(model: nn.Module, lr: float) -> list[Optimizer]:
+    """Return SGD with momentum."""
+    return [torch.optim.SGD(model.parameters(), lr, momentum=0.9)]
+
+
+class Task(NamedTuple):
+    """What is trained, and on how many ranks and seeds."""
+
+    model: Callable[[int], nn.Module]
+    optimizers: Callable[..., list[Optimizer]]
+    lr: float
+    steps: int
+    windows: int
+    ranks: tuple[int, ...]
+    seeds: int = 3
+    text: Callable[[], Text] = characters
+    factor: Callable[[int, int], float] = schedule
+
+
+def small_gpt(symbols: int) -> nn.Module:
+    """Return the GPT of bench_headline.py."""
+    return GPT(symbols, width=96, blocks=2)
+
+
+def linear(step: int, steps: int) -> float:
+    """Return the factor of the learning rate of examples/finetune.py."""
+    return min((step + 1) / 10, 1 - step / steps)
+
+
+TASKS = {
+    "gpt-adamw": Task(small_gpt, clipped_adamw, 6e-3, 500, 16, (4, 16)),
+    "gpt-muon": Task(small_gpt, muon_and_adamw, 1.2e-2, 500, 16, (4, 16)),
+    "cnn-sgd": Task(Convolutions, sgd, 0.1, 500, 16, (4,)),
+    "distilgpt2": Task(Pretrained, clipped_adamw, 1e-4, 60, 2, (2,), 1, tokens, linear),
+}
+
+
+class Ranks:
+    """The states of all ranks; an owner's work does not depend on who does it."""
+
+    def __init__(self, n: int, ranks: int, bits: int) -> None:
+        self.bits, self.steps = bits, 0
+        self.square, self.owned, *self.residuals = np.zeros((2 + ranks, few_bits.padded(n)), "u2")
+        self.sent = np.empty((ranks, few_bits.nbytes(n, bits)), np.uint8)
+
+    def encode(self, rank: int, gradients: list[Tensor]) -> None:
+        """Write the message of a rank."""
+        pieces = [one.contiguous().view(-1).numpy() for one in gradients]
+        few_bits.encode(pieces, self.residuals[rank], self.square, self.bits, self.sent[rank])
+
+    def decode(self, gradients: list[Tensor]) -> None:
+        """Overwrite the gradients with the mean."""
+        messages, self.steps = self.sent.ravel(), self.steps + 1
+        if len(self.sent) > 2:
+            combined = np.empty_like(self.sent[0])
+            few_bits.combine(messages, self.owned, self.square, self.bits, combined)
+            messages = combined
+        pieces = [one.view(-1).numpy() for one in gradients]
+        few_bits.decode(messages, self.square, self.bits, max(RATE, 1 / (self.steps + 1)), pieces)
+
+
+def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
+    """Return the final loss on held-out text; one rank stands for DDP."""
+    torch.set_num_threads(1)
+    torch.manual_seed(seed)
+    kind, draws = TASKS[task], torch.Generator().manual_seed(seed)
+    text = kind.text()
+    model = kind.model(text.symbols)
+    optimizers, params = kind.optimizers(model, kind.lr), list(model.parameters())[::-1]
+    rates = [
+        torch.optim.lr_scheduler.LambdaLR(one, lambda at: kind.factor(at, steps))
+        for one in optimizers
+    ]
+    states = Ranks(sum(map(torch.numel, params)), ranks, bits) if ranks > 1 else None
+    for _ in range(steps):
+        starts = torch.randint(len(text.train) - LENGTH, (kind.windows,), generator=draws)
+        for rank in range(ranks):
+            model.zero_grad()
+            loss_of(model, batch(text.train, starts[rank::ranks])).backward()
+            if states:
+                states.encode(rank, [param.grad for param in params])
+        if states:
+            states.decode([param.grad for param in params])
+        for one in (*optimizers, *rates):
+            one.step()
+    with torch.no_grad():
+        starts = torch.arange(0, len(text.report) - LENGTH, LENGTH)
+        total = sum(
+            len(part) * loss_of(model, batch(text.report, part)) for part in starts.split(8)
+        )
+    return {"loss": float(total) / len(starts)}
+
+
+def cases(name: str, bits: list[int]) -> list[Result]:
+    """Return the runs of a task."""
+    task = TASKS[name]
+    ways = [(steps, 1, 32) for steps in (task.steps, math.ceil(SHORTER * task.steps))]
+    ways += [(task.steps, ranks, one) for one, ranks in itertools.product(bits, task.ranks)]
+    return [
+        {"task": name, "steps": steps, "seed": seed, "ranks": ranks, "bits": one}
+        for (steps, ranks, one), seed in itertools.product(ways, range(task.seeds))
+    ]
+
+
+def main() -> None:
+    """Train what is not stored yet."""
+    parser = runs_parser(__doc__)
+    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
+    parser.add_argument("--bits", nargs="+", type=int, choices=few_bits.BITS, default=[4, 2])
+    parser.add_argument("--processes", type=int, default=2)
+    options = parser.parse_args()
+    runs = Runs(options.json, again=options.again)
+    context = multiprocessing.get_context("spawn")
+    with (
+        ProcessPoolExecutor(options.processes, context) as pool,
+        ThreadPoolExecutor(options.processes) as threads,
+    ):
+
+        def run(case: Result) -> None:
+            runs.get(case, 1, lambda: pool.submit(train, **case).result())
+
+        list(threads.map(run, [one for name in options.tasks for one in cases(name, options.bits)]))
+
+
+if __name__ == "__main__":
+    main()
