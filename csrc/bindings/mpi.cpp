@@ -139,6 +139,7 @@ paropt::Algorithm algorithm_of(const std::string& name) {
   if (name == "recursive_doubling") return paropt::Algorithm::recursive_doubling;
   if (name == "shared") return paropt::Algorithm::shared;
   if (name == "hierarchical") return paropt::Algorithm::hierarchical;
+  if (name == "hierarchical_narrow") return paropt::Algorithm::hierarchical_narrow;
   throw py::value_error(
       "algorithm must be ring, recursive_doubling, shared or hierarchical, got '" + name + "'");
 }

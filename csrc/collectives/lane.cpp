@@ -109,13 +109,11 @@ std::size_t Lane::run_hierarchical(const T* in, T* out, std::size_t n, Op op) {
 }
 
 template <class T>
-std::size_t Lane::run_hierarchical_narrow(float* data, std::size_t n, Op op) {
+std::size_t Lane::run_hierarchical_narrow(float* data, T* halves, std::size_t n, Op op) {
   std::size_t sent = 0;
   const Op between_op = op == Op::mean ? Op::sum : op;
   const auto between = [&](float* part, std::size_t count) {
     if (op == Op::mean) divide(part, count, size_);  // first, or float16 could overflow
-    narrow_.resize(std::max(narrow_.size(), count * sizeof(T)));
-    T* const halves = reinterpret_cast<T*>(narrow_.data());
     narrow(halves, part, count);
     sent += run_messages(Algorithm::ring, across_, halves, count, between_op, Work::own);
     widen(part, halves, count);
@@ -126,7 +124,9 @@ std::size_t Lane::run_hierarchical_narrow(float* data, std::size_t n, Op op) {
 
 template <class T>
 std::size_t Lane::run(Algorithm algorithm, const T* in, T* out, std::size_t n, Op op) {
-  if (algorithm == Algorithm::hierarchical) return run_hierarchical(in, out, n, op);
+  if (algorithm == Algorithm::hierarchical || algorithm == Algorithm::hierarchical_narrow) {
+    return run_hierarchical(in, out, n, op);
+  }
   if (in != out) std::copy(in, in + n, out);
   return run_messages(algorithm, comm_, out, n, op, Work::scratch);
 }
@@ -138,8 +138,8 @@ std::size_t Lane::run_wide(Algorithm algorithm, const T* in, T* out, std::size_t
   for (std::size_t begin = 0; begin < n; begin += kPiece) {
     const std::size_t count = std::min(kPiece, n - begin);
     widen(wide_.data(), in + begin, count);
-    sent += algorithm == Algorithm::hierarchical && n * sizeof(float) > kShort
-                ? run_hierarchical_narrow<T>(wide_.data(), count, op)
+    sent += algorithm == Algorithm::hierarchical_narrow
+                ? run_hierarchical_narrow(wide_.data(), out + begin, count, op)
                 : run(algorithm, wide_.data(), wide_.data(), count, op);
     narrow(out + begin, wide_.data(), count);
   }

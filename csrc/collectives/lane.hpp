@@ -1,15 +1,17 @@
 // A lane: the communicators and the memory with which one thread reduces buffers over all ranks.
 //
 // Lanes share neither, so that a progress thread and its caller can reduce at the same time.
-// Recursive doubling would round 16-bit floats at every hop. They are therefore widened to float32,
-// kPiece elements at a time, and rounded once at the end. The ring and shared memory need no such
-// copy. The hierarchical algorithm sums a node in float32; unless the buffer is short, it rounds
-// that sum to 16 bits for the way between nodes.
+// Recursive doubling and the exchange between nodes would round 16-bit floats at every hop. They
+// are therefore widened to float32, kPiece elements at a time, and rounded once at the end. The
+// ring and shared memory need no such copy.
 //
 // hierarchical: in every round through shared memory (shared_allreduce.hpp) each of the first
 // `leaders` ranks of the node folds one part. It reduces this part with the leaders at the same
 // place on the other nodes, by recursive doubling if it is short, else by ring. Then the node
 // copies the result.
+//
+// hierarchical_narrow: the same, but the sum of a node is rounded to 16 bits for the way between
+// nodes, if the buffer has 16 bits. That halves those bytes, and rounds twice.
 #pragma once
 
 #include <mpi.h>
@@ -26,7 +28,7 @@
 
 namespace paropt {
 
-enum class Algorithm { ring, recursive_doubling, shared, hierarchical };
+enum class Algorithm { ring, recursive_doubling, shared, hierarchical, hierarchical_narrow };
 
 struct LaneOptions {
   std::size_t segment_bytes = 1024 * 1024;  // of one message
@@ -80,9 +82,7 @@ class Lane {
   // Callable from any thread: end the current wait and every later one as on a timeout.
   void cancel();
   // Bytes that this lane has allocated for its segments.
-  std::size_t memory() const {
-    return workspace_.size() + wide_.size() * sizeof(float) + narrow_.size();
-  }
+  std::size_t memory() const { return workspace_.size() + wide_.size() * sizeof(float); }
   // Return `reason`, the timeout and the ranks that are missing, as an error message.
   std::string explain(const std::string& reason) const;
 
@@ -108,7 +108,7 @@ class Lane {
   template <class T>
   std::size_t run_hierarchical(const T* in, T* out, std::size_t n, Op op);
   template <class T>
-  std::size_t run_hierarchical_narrow(float* data, std::size_t n, Op op);
+  std::size_t run_hierarchical_narrow(float* data, T* halves, std::size_t n, Op op);
   template <class F>
   decltype(auto) explained(const char* what, F run);
   SharedAllreduce& shared_by_all() const;
@@ -123,7 +123,6 @@ class Lane {
   int size_ = 1;
   std::vector<char> workspace_;
   std::vector<float> wide_;
-  std::vector<char> narrow_;
 };
 
 }  // namespace paropt

@@ -102,7 +102,8 @@ class Collectives(Messages):
             GPU support none of these, only the first four.
         algorithm : str
             ``"auto"``: the fastest for this size as measured by ``paropt tune-comm``, else as
-            predicted by :class:`paropt_hpc.comm.cost_model.CostModel`.
+            predicted by :class:`paropt_hpc.comm.cost_model.CostModel`. Beyond 8 KiB it sends
+            16-bit floats between nodes in 16 bits, and so rounds the sum of a node once more.
             ``"ring"``, ``"recursive_doubling"``: messages between all ranks. The ring sends 16-bit
             floats as they are, the others as float32.
             ``"shared"``: through shared memory, if all ranks are on one node.

@@ -27,7 +27,7 @@ from paropt_hpc.comm.transport import Transport
 __all__ = ["DenseReducer"]
 
 _SHORT = 8 * 1024  # bytes; for fewer, latency counts and not bytes
-_COUNTED = ("recursive_doubling", "hierarchical")  # these return the number of bytes sent
+_COUNTED = ("recursive_doubling", "hierarchical", "hierarchical_narrow")  # return the bytes sent
 
 
 class _Reduction(NamedTuple):
@@ -164,7 +164,7 @@ class DenseReducer:
         if source.itemsize > 2 or shape.nodes == 1 or source.nbytes <= _SHORT:
             return chosen
         in_nodes = shape.node_size > 1 and shape.shares_memory and self._transport.lane is not None
-        return "hierarchical" if in_nodes else "ring"
+        return "hierarchical_narrow" if in_nodes else "ring"
 
     def _reduce(self, reduction: _Reduction) -> int:
         """Reduce in the foreground; return the bytes sent, without those of the MPI library."""

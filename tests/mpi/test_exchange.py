@@ -5,9 +5,10 @@ import copy
 import numpy as np
 import pytest
 
-from paropt_hpc.compress import TopK
+from paropt_hpc.comm import Communicator
+from paropt_hpc.compress import Quantize, TopK
 from paropt_hpc.errors import ConfigError, DivergenceError
-from paropt_hpc.exchange import Dense, LossScale, Sparse
+from paropt_hpc.exchange import Dense, FewBits, LossScale, Sparse
 from paropt_hpc.train import MLP, SGD, AllReduce, Batch, Config, train
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
@@ -255,3 +256,81 @@ def test_a_run_continues_after_skipped_steps(comm, folder):
         last = json.loads(lines[-1])
         assert last["skipped_steps"] > 5
         assert last["loss_scale"] == 2.0 ** (30 - last["skipped_steps"])
+
+
+def means(exchange, n, dtype="float32", steps=(0, 1, 2)):
+    for step in steps:
+        gradient = gradient_of(exchange.comm.rank, step, dtype, n)
+        assert exchange.finish(gradient, check=True)
+        yield gradient
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("n", [100, 4097])
+def test_few_bits_give_one_mean_and_resume_to_the_bit(comm, dtype, n):
+    first, second = FewBits(comm, 8), FewBits(comm, 8)
+    for exchange in first, second:
+        exchange.start(n, np.dtype(dtype))
+    for step, found in enumerate(means(first, n, dtype)):
+        assert equal_on_all_ranks(comm, found)
+        assert np.allclose(found, mean_of(comm, step, n), atol=0.06)
+    second.load_state_dict(copy.deepcopy(first.state_dict()))
+    assert np.array_equal(*(list(means(one, n, dtype, [3, 4])) for one in (first, second)))
+    assert not first.finish(np.full(n, np.nan if comm.rank == 0 else 1, dtype), check=True)
+
+
+def test_a_training_in_few_bits_resumes_on_other_ranks(comm, folder):
+    def config(epochs, **exchange):
+        run = {"dir": str(folder / "run"), "resume": epochs > 3} if exchange else {}
+        values = {"model": {"hidden": [80]}, "train": {"epochs": epochs, "lr": 0.1}}
+        return Config.model_validate(values | {"exchange": exchange, "run": run})
+
+    dense, few = train(config(3), comm), train(config(3, name="few-bits"), comm)
+    assert few.final_loss == pytest.approx(dense.final_loss, rel=0.1)
+    with comm.split(comm.rank // max(1, comm.size - 1)) as fewer:
+        if comm.rank < max(1, comm.size - 1):
+            assert train(config(5, name="few-bits"), fewer).final_loss < few.final_loss
+    comm.barrier()
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    ("values", "bits"), [("float16", 16), ("int8", 8), ("qsgd4", 4), ("sign", 1)]
+)
+def test_quantised_gradients_keep_their_bits_and_lose_nothing(comm, values, bits):
+    n, exchange = 100_003, Sparse(comm, Quantize(values, seed=comm.rank))
+    exchange.start(n, np.dtype(np.float32))
+    before = comm.traffic.bytes_sent
+    total = sum(means(exchange, n))
+    assert (
+        comm.traffic.bytes_sent - before
+        < 3 * 2 * (comm.size - 1) / comm.size * (bits + 0.3) / 8 * n
+    )
+    assert equal_on_all_ranks(comm, total)
+    comm.allreduce(residual := exchange.residual.copy(), "mean")
+    assert np.allclose(
+        total + residual, sum(mean_of(comm, step, n) for step in range(3)), atol=1e-4
+    )
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("node_size", [1, 2])
+@pytest.mark.parametrize("n", [5000, 200_000])
+def test_16_bit_sums_cross_nodes_in_16_bits(world, node_size, n):
+    with Communicator(world, node_size=node_size) as comm:
+        nodes, found = comm.shape.nodes, gradient_of(comm.rank, dtype="float16", n=n)
+        comm.allreduce(found, "mean")
+        sent = comm.gather_scalars(comm.traffic.operations["allreduce"].bytes_sent).sum()
+        assert nodes == 1 or sent <= 2 * (nodes - 1) * 2 * n
+        assert equal_on_all_ranks(comm, found)
+        assert np.allclose(found, mean_of(comm, n=n), atol=0.005)
+
+
+@pytest.mark.parametrize("idle", [None, lambda: True])
+def test_a_swap_of_known_sizes(comm, idle):
+    outgoing = [np.full(comm.rank * other, comm.rank, np.int32) for other in range(comm.size)]
+    incoming = [np.empty_like(one) for one in outgoing]
+    comm.swap(outgoing, incoming, idle=idle)
+    assert [one.tolist() for one in incoming] == [[r] * (comm.rank * r) for r in range(comm.size)]
+    with pytest.raises(ValueError, match=f"a buffer for each of {comm.size} ranks"):
+        comm.swap(outgoing[1:], incoming)

@@ -31,3 +31,12 @@ def test_frameworks_send_little_under_mpi_and_resume_to_the_bit_under_torchrun(
     torchrun = [sys.executable, "-m", "torch.distributed.run", *options.split()]
     done = start(script, launcher=torchrun, arguments=["resume", tmp_path], timeout=280)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.frameworks
+def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path):
+    variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
+    script, given = (RANKS / "checks.py").read_text(), ["compress", tmp_path]
+    done = start(script, ranks=2, environment=variables, arguments=given, timeout=280)
+    assert done.returncode == 0, done.stderr

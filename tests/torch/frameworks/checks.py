@@ -1,4 +1,4 @@
-"""The ranks of ../test_frameworks.py: ``checks.py train FOLDER``, then ``resume``."""
+"""The ranks of ../test_frameworks.py: ``checks.py train|resume|compress FOLDER``."""
 
 import sys
 from pathlib import Path
@@ -69,6 +69,23 @@ def resume(folder):
         assert log.get("scale") == scale, name
 
 
+def compress(folder):
+    """Train with few bits, and resume in the same processes."""
+    dist.init_process_group("paropt")
+    trainings.BITS, counts = 4, count_bytes()
+    for name in NAMES:
+        counts.clear()
+        model, log = getattr(trainings, name)(folder / name)
+        weights, steps = trained(model), STEPS * (2 if name == "in_fabric" else 1)
+        assert_equal_ranks(model)
+        assert sum(counts) < (0.14 * steps + 3) * 4 * len(weights), name
+        if dist.get_rank() == 0:
+            assert log["gradient_bits"] == 4, name
+            assert 0.4 * STEPS * len(weights) < log["gradient_bytes_sent"] < sum(counts), name
+        resumed, _ = getattr(trainings, name)(folder / "resumed" / name, folder / name)
+        assert torch.equal(trained(resumed), weights), name
+
+
 def extend_a_finished_run(folder):
     trainings.in_lightning(folder / "short", epochs=1)
     model, _ = trainings.in_lightning(folder / "extended", folder / "short")
@@ -122,5 +139,5 @@ def refuse_a_checkpoint_of_one_rank(folder):
 
 
 if __name__ == "__main__":
-    {"train": train, "resume": resume}[sys.argv[1]](Path(sys.argv[2]))
+    {"train": train, "resume": resume, "compress": compress}[sys.argv[1]](Path(sys.argv[2]))
     dist.destroy_process_group()

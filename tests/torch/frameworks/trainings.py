@@ -21,8 +21,15 @@ from paropt_hpc.torch.integrations import accelerate as for_accelerate
 from paropt_hpc.torch.integrations import lightning as for_lightning
 from paropt_hpc.torch.integrations import transformers as for_transformers
 
+BITS = None  # if set, compress_gradients takes the place of PeriodicSync
 STEPS = 30  # in three epochs, each step of two batches
 QUIET = {"enable_progress_bar": False, "enable_model_summary": False}
+
+
+def use(integration, framework, **options):
+    if BITS is None:
+        return integration.use_periodic_sync(framework, **options)
+    return integration.compress_gradients(framework, BITS)
 
 
 def samples():
@@ -98,7 +105,7 @@ def make_trainer(model, folder, data, **settings):
 
 def in_trainer(folder, saved=None):
     trainer = make_trainer(Model(), folder, rows(), learning_rate=6e-4)
-    for_transformers.use_periodic_sync(trainer)
+    use(for_transformers, trainer)
     trainer.train(saved and f"{saved}/checkpoint-12")
     assert trainer.evaluate()["eval_loss"] == trainer.state.log_history[-3]["eval_loss"]
     return trainer.model, trainer.state.log_history[-2]
@@ -115,7 +122,7 @@ def lora_in_trainer(folder, saved=None):
     # The highest loss counts as the best, so that it is not the last.
     best = {"load_best_model_at_end": True, "greater_is_better": True, "eval_steps": 12}
     trainer = make_trainer(model, folder, data, learning_rate=3e-3, **best)
-    for_transformers.use_periodic_sync(trainer)
+    use(for_transformers, trainer)
     trainer.train(saved and f"{saved}/checkpoint-12")
     last, log = trainer.state.log_history[-2:]
     assert trainer.evaluate()["eval_loss"] == trainer.state.best_metric > last["eval_loss"]
@@ -128,7 +135,7 @@ def in_accelerate(folder, saved=None):
         cpu=True, mixed_precision="bf16", gradient_accumulation_steps=2
     )
     accelerator.scaler, accelerator.trackers = torch.GradScaler("cpu"), [log := Log()]
-    for_accelerate.use_periodic_sync(accelerator)
+    use(for_accelerate, accelerator)
     model = Model()
     wrapped, optimizer, batches, held_out = accelerator.prepare(
         model, model.configure_optimizers(), DataLoader(samples(), 8), DataLoader(samples()[:4])
@@ -167,7 +174,7 @@ def in_lightning(folder, saved=None, epochs=3):
         precision="bf16-mixed",
         val_check_interval=10,
     )
-    for_lightning.use_periodic_sync(trainer)
+    use(for_lightning, trainer)
     model, held_out = Model(), DataLoader(samples()[:64], 32)
     path = saved and saved / "epoch=0.ckpt"
     trainer.fit(model, DataLoader(samples(), 8), held_out, ckpt_path=path)
@@ -181,7 +188,7 @@ def in_lightning(folder, saved=None, epochs=3):
 def in_fabric(folder, saved=None):
     precision = MixedPrecision("16-mixed", "cpu", torch.GradScaler("cpu", 64))
     fabric = lightning.Fabric(**cpus(), loggers=[log := Log()], plugins=precision)
-    for_lightning.use_periodic_sync(fabric, total_steps=STEPS)
+    use(for_lightning, fabric, total_steps=STEPS)
     fabric.launch()
     model = Model()
     # Two models, each with its optimizer, as in a GAN.

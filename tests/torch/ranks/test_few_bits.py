@@ -26,7 +26,7 @@ from paropt_hpc.torch.hooks.few_bits import ddp, lanes, trial
 pytestmark = pytest.mark.mpi(min_size=2)
 
 WIDTH = 64
-ERROR = {2: 1.5, 3: 0.7, 4: 0.33, 8: 0.03}  # of a mean, relative to it
+ERROR = {2: 1.3, 3: 0.75, 4: 0.4, 8: 0.03}  # of a step, with an owner's second rounding
 
 
 @pytest.fixture(autouse=True)
@@ -84,10 +84,13 @@ def compressed(bits=4, model=None, **options):
 
 
 def assert_near_the_mean(model, exact, bits=4, steps=(0, 1, 2, 3)):
-    for step in steps:
-        found, expected = gradient(model, step), gradient(exact, step)
-        assert equal_on_all_ranks(found)
-        assert 0 < (found - expected).norm() < ERROR[bits] * expected.norm()
+    found, expected = (
+        torch.stack([gradient(one, step) for step in steps]) for one in (model, exact)
+    )
+    assert equal_on_all_ranks(found)
+    assert 0 < (found - expected).norm() < ERROR[bits] * expected.norm()
+    behind = (found - expected).sum(0).norm() / expected.sum(0).norm()
+    assert behind < 2 * ERROR[bits] / len(steps), "the errors of the steps do not add up"
 
 
 def train(model, optimizer, steps):

@@ -1,0 +1,46 @@
+"""The choice of bits follows the link, and the owners' ranges cover a vector."""
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paropt_hpc.exchange.few_bits_cost import WHOLE, Costs
+from paropt_hpc.exchange.owners import ranges_of
+
+
+def costs(mbit, nodes=4):
+    """100 million parameters, a step of a second."""
+    return Costs(1.0, 0.6, 0.02, 1e8, 4, nodes, mbit * 1e6 / 8, 1e-4, parts=16)
+
+
+@pytest.mark.parametrize(
+    ("mbit", "bits"), [(400_000, WHOLE), (20_000, 8), (1500, 4), (1000, 4), (700, 3), (100, 2)]
+)
+def test_fewer_bits_only_where_they_save_more_than_they_cost(mbit, bits):
+    assert costs(mbit).best() == bits
+
+
+def test_bytes_are_those_of_a_ring():
+    assert costs(1).nbytes(WHOLE) == 1.5 * 4e8
+    assert costs(1, nodes=2).nbytes(4) == 4.125 / 8 * 1e8
+
+
+def test_other_methods_are_named_only_where_two_bits_wait():
+    assert costs(1000).accumulation() is None
+    batches, seconds = costs(100).accumulation()
+    assert (batches, seconds) == (28, pytest.approx(1.1, abs=0.01))
+    assert costs(100).periodic_sync() == (1.0, pytest.approx(1.3))
+
+
+@given(
+    n=st.integers(0, 10**5),
+    size=st.integers(1, 20),
+    unit=st.sampled_from([1, 256]),
+    turn=st.integers(0, 40),
+)
+def test_ranges_are_consecutive_whole_units_of_about_one_length(n, size, unit, turn):
+    ranges = ranges_of(n, size, unit, turn)
+    assert [one.start for one in ranges] == [0, *(one.stop for one in ranges[:-1])]
+    assert (len(ranges), ranges[-1].stop) == (size, n)
+    assert all(one.stop % unit == 0 or one.stop == n for one in ranges)
+    assert max(one.stop - one.start for one in ranges) <= n / size + 2 * unit
