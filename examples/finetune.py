@@ -1,10 +1,11 @@
 """Fine-tune a language model from Hugging Face on a text file, over a slow network.
 
     pip install transformers peft
-    PAROPT_LINK=100Mbit,20ms mpiexec -n 2 python examples/finetune.py TEXTFILE [--lora]
+    PAROPT_LINK=1Gbit,1ms mpiexec -n 2 python examples/finetune.py TEXTFILE [--lora]
 
-PAROPT_LINK emulates such a network on one machine. If the run is killed, the same command resumes
-it, on any number of ranks.
+PAROPT_LINK emulates such a network on one machine. Gradients travel in a few bits; for a link that
+is too slow even for that, pass --periodic-sync. If the run is killed, the same command resumes it,
+on any number of ranks.
 """
 
 import argparse
@@ -21,9 +22,10 @@ import torch
 import torch.distributed as dist
 import transformers
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import DataError, ParoptError
-from paropt_hpc.torch import PeriodicSync
+from paropt_hpc.torch import Checkpointer, PeriodicSync, compress_gradients
 
 HELD_OUT = 8  # windows at the end of the text, which measure the loss
 
@@ -36,9 +38,10 @@ def main(options: argparse.Namespace) -> None:
     model = load(options)
     trained = [param for param in model.parameters() if param.requires_grad]
     optimizer = torch.optim.AdamW(trained, fused=True)
-    sync = PeriodicSync(model, optimizer)
     task = Task(model=options.model, dtype=str(model.dtype), text=zlib.crc32(text.encode()))
-    first = sync.load(options.out / "checkpoint", missing_ok=True, task=task)
+    periodic = uses_periodic_sync(options)
+    ranks = (Periodic if periodic else Compressed)(model, optimizer, task, options)
+    first = ranks.load()
     if first > options.steps:
         raise DataError(
             f"{options.out} has {first} steps already; raise --steps, or name another --out"
@@ -51,28 +54,62 @@ def main(options: argparse.Namespace) -> None:
     for step in range(first, options.steps):
         torch.manual_seed(step * dist.get_world_size() + dist.get_rank())
         starts = torch.randint(len(tokens) - options.length + 1, (options.batch, 1))
-        loss = loss_of(model.train(), tokens[starts + torch.arange(options.length)])
+        loss = loss_of(ranks.model.train(), tokens[starts + torch.arange(options.length)])
         loss.backward()
         optimizer.param_groups[0]["lr"] = options.lr * min(
             (step + 1) / 10, 1 - step / options.steps
         )
         optimizer.step()
         optimizer.zero_grad()
-        sync.step()
-        if sync.steps % options.save_every == 0 or sync.steps == options.steps:
-            sync.save(options.out / "checkpoint", task=task)
-        left = (time.monotonic() - began) / (sync.steps - first) * (options.steps - sync.steps)
+        ranks.step()
+        done, link = step + 1, ranks.link
+        if done % options.save_every == 0 or done == options.steps:
+            ranks.save()
+        left = (time.monotonic() - began) / (done - first) * (options.steps - done)
         say(
-            f"step {sync.steps}/{options.steps}, loss {loss.item():.3f}, sent "
-            f"{sync.bytes_sent / 1e6:.1f} MB, waited {sync.seconds_waited:.0f} s, {left:.0f} s left"
+            f"step {done}/{options.steps}, loss {loss.item():.3f}, sent "
+            f"{link.bytes_sent / 1e6:.1f} MB, waited {link.seconds_waited:.0f} s, {left:.0f} s left"
         )
-    sync.synchronize()
+    ranks.finish()
 
-    say(f"at step {sync.steps}: held-out loss {evaluate(model, held_out):.3f}")
+    say(f"at step {options.steps}: held-out loss {evaluate(model, held_out):.3f}")
     if dist.get_rank() == 0:
         model.save_pretrained(options.out)
         tokenizer.save_pretrained(options.out)
     say(f"load it by AutoModelForCausalLM.from_pretrained({str(options.out)!r})")
+
+
+class Compressed:
+    """DDP with gradients in a few bits."""
+
+    def __init__(
+        self, model: Any, optimizer: Any, task: "Task", options: argparse.Namespace
+    ) -> None:
+        self.model = DistributedDataParallel(model, gradient_as_bucket_view=True)
+        self.link = compress_gradients(self.model, options.bits)
+        saved = {"model": Trained(model), "optimizer": optimizer, "compression": self.link}
+        checkpointer = Checkpointer(options.out / "ddp-checkpoint", task=task, **saved)
+        self.load, self.save = checkpointer.load, checkpointer.save
+        self.step, self.finish = checkpointer.step, checkpointer.close
+
+
+class Periodic:
+    """PeriodicSync, which sends far fewer bytes and needs more steps."""
+
+    def __init__(
+        self, model: Any, optimizer: Any, task: "Task", options: argparse.Namespace
+    ) -> None:
+        self.model, self.link = model, PeriodicSync(model, optimizer)
+        self.load = lambda: self.link.load(options.out / "checkpoint", missing_ok=True, task=task)
+        self.save = lambda: self.link.save(options.out / "checkpoint", task=task)
+        self.step, self.finish = self.link.step, self.link.synchronize
+
+
+def uses_periodic_sync(options: argparse.Namespace) -> bool:
+    """Return whether it is asked for, or has written the checkpoint."""
+    if options.periodic_sync and (options.out / "ddp-checkpoint").exists():
+        raise DataError(f"{options.out} was trained without --periodic-sync; name another --out")
+    return options.periodic_sync or (options.out / "checkpoint").exists()
 
 
 def read(path: Path) -> str:
@@ -121,7 +158,7 @@ def load(options: argparse.Namespace) -> Any:
 
 def loss_of(model: Any, windows: Tensor) -> Tensor:
     """Return the cross-entropy of each next token."""
-    windows = windows.to(model.device)
+    windows = windows.to(next(model.parameters()).device)
     with Float32Products() if windows.is_cpu else contextlib.nullcontext():
         return model(input_ids=windows, labels=windows, use_cache=False).loss
 
@@ -145,6 +182,25 @@ class Float32Products(torch.overrides.TorchFunctionMode):
         if func in (nn.functional.linear, torch.addmm) and not kwargs:
             return func(*(None if one is None else one.float() for one in args)).to(args[0].dtype)
         return func(*args, **kwargs or {})
+
+
+class Trained:
+    """The trained parameters of a model, without the frozen base of adapters."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self.model = model
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return them by name."""
+        return {
+            name: one.detach() for name, one in self.model.named_parameters() if one.requires_grad
+        }
+
+    def load_state_dict(self, state: dict[str, Tensor]) -> None:
+        """Load them."""
+        if state.keys() != self.state_dict().keys():
+            raise DataError("the checkpoint has other parameters; name another --out")
+        self.model.load_state_dict(state, strict=False)
 
 
 class Task(dict[str, Any]):
@@ -176,6 +232,9 @@ def arguments() -> argparse.Namespace:
         "--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="name or folder"
     )
     parser.add_argument("--lora", action="store_true", help="train adapters, not the whole model")
+    bits = {"type": lambda text: int(text) if text.isdecimal() else text, "default": "auto"}
+    parser.add_argument("--bits", choices=["auto", 2, 3, 4, 8, 32], **bits)
+    parser.add_argument("--periodic-sync", action="store_true", help="for the slowest links")
     parser.add_argument("--dtype", default="auto", choices=["auto", "float32", "bfloat16"])
     parser.add_argument("--lr", type=float, help="default: 0.0003, with --lora 0.002")
     parser.add_argument("--steps", type=int, default=100)
@@ -191,7 +250,7 @@ def arguments() -> argparse.Namespace:
             parser.error(f"--{name.replace('_', '-')} must be at least {least}, got {value}")
     name = f"{options.text.stem}-{Path(options.model).name}{'-lora' * options.lora}"
     options.out = options.out or Path("runs", name)
-    if any(options.out.glob("*config.json")) and not (options.out / "checkpoint").exists():
+    if any(options.out.glob("*config.json")) and not any(options.out.glob("*checkpoint")):
         parser.error(f"{options.out} holds another model; name another --out")
     return options
 
@@ -199,7 +258,8 @@ def arguments() -> argparse.Namespace:
 if __name__ == "__main__":
     given = arguments()
     transformers.logging.disable_progress_bar()
-    dist.init_process_group("gloo" if dist.is_torchelastic_launched() else "paropt")
+    host = "gloo" if dist.is_torchelastic_launched() else "paropt"
+    dist.init_process_group(f"cpu:{host},cuda:nccl" if torch.cuda.is_available() else host)
     try:
         main(given)
     except (ParoptError, OSError) as error:

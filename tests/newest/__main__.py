@@ -79,7 +79,7 @@ def check(place):
     for command in commands:
         place.run(command)
     finetune = f"examples/finetune.py LICENSE --model {MODEL} --lora --steps 3 --length 32"
-    place.run(f"mpiexec -n 2 python {finetune}")
+    place.run(f"PAROPT_LINK=1Gbit,1ms mpiexec -n 2 python {finetune}")
 
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"][
         "optional-dependencies"

@@ -30,11 +30,12 @@ def write_model(folder):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")  # of transformers and peft
-@pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.parametrize(("lora", "periodic"), [(False, False), (False, True), (True, False)])
 @pytest.mark.frameworks
-def test_a_model_learns_to_count(tmp_path, lora):
+def test_a_model_learns_to_count(tmp_path, monkeypatch, lora, periodic):
     from transformers import AutoModelForCausalLM
 
+    monkeypatch.setenv("PAROPT_LINK", "1Gbit")
     write_model(tmp_path / "tiny")
     (tmp_path / "text.txt").write_text("\r\n".join(WORDS * 50), "utf-16")
     command = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "2", sys.executable, EXAMPLE]
@@ -44,7 +45,10 @@ def test_a_model_learns_to_count(tmp_path, lora):
     else:
         slowly = os.environ | {"PAROPT_LINK": "100Mbit,100ms"}
         with subprocess.Popen(
-            [*command, "--save-every=2"], cwd=tmp_path, env=slowly, stdout=subprocess.PIPE
+            [*command, "--save-every=2", *["--periodic-sync"] * periodic],
+            cwd=tmp_path,
+            env=slowly,
+            stdout=subprocess.PIPE,
         ) as killed:
             next(line for line in killed.stdout if line.startswith(b"step 3/"))
             killed.terminate()
@@ -54,6 +58,7 @@ def test_a_model_learns_to_count(tmp_path, lora):
     )
     assert done.returncode == 0, done.stderr
     assert ("resumed at step" in done.stdout) != lora
+    assert ("pin it with bits=" in done.stderr) != periodic, "it resumes in the way that it began"
     model = AutoModelForCausalLM.from_pretrained(
         tmp_path / re.search(r"\('(.*)'\)", done.stdout)[1]
     )
