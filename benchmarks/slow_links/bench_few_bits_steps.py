@@ -4,7 +4,7 @@
 
 One process computes the gradients of all ranks, and averages them by the kernels of
 `compress_gradients`. DDP's gradient is that of the whole batch. Every run has a schedule of its own
-length, and all have the same rate and global batch. DDP runs at two lengths, between which its
+length, and all have the same rate and global batch. DDP runs at several lengths, between which its
 steps for a loss are interpolated. Nothing is timed, so runs share the cores. Each run is saved at
 once; the next call skips it.
 """
@@ -13,7 +13,7 @@ import itertools
 import math
 import multiprocessing
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
@@ -32,7 +32,6 @@ from paropt_hpc.exchange.few_bits import RATE
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.torch.muon import muon_and_adamw
 
-SHORTER = 0.7  # of the steps: DDP's second length
 PRETRAINED = "distilbert/distilgpt2"
 
 
@@ -99,6 +98,7 @@ class Task(NamedTuple):
     seeds: int = 3
     text: Callable[[], Text] = characters
     factor: Callable[[int, int], float] = schedule
+    shorter: tuple[float, ...] = (0.75,)  # DDP's other lengths, as shares of the steps
 
 
 def small_gpt(symbols: int) -> nn.Module:
@@ -112,9 +112,9 @@ def linear(step: int, steps: int) -> float:
 
 
 TASKS = {
-    "gpt-adamw": Task(small_gpt, clipped_adamw, 6e-3, 500, 16, (4, 16)),
-    "gpt-muon": Task(small_gpt, muon_and_adamw, 1.2e-2, 500, 16, (4, 16)),
-    "cnn-sgd": Task(Convolutions, sgd, 0.1, 500, 16, (4,)),
+    "gpt-adamw": Task(small_gpt, clipped_adamw, 6e-3, 800, 8, (2, 4, 16), shorter=(0.75, 0.5)),
+    "gpt-muon": Task(small_gpt, muon_and_adamw, 1.2e-2, 800, 8, (4, 16)),
+    "cnn-sgd": Task(Convolutions, sgd, 0.1, 800, 8, (4,)),
     "distilgpt2": Task(Pretrained, clipped_adamw, 1e-4, 60, 2, (2,), 1, tokens, linear),
 }
 
@@ -143,6 +143,17 @@ class Ranks:
         few_bits.decode(messages, self.square, self.bits, max(RATE, 1 / (self.steps + 1)), pieces)
 
 
+def losses_of_ranks(model: nn.Module, text: Tensor, starts: Tensor, ranks: int) -> Iterator[Tensor]:
+    """Yield the loss of each rank. More ranks than windows divide the positions of a window."""
+    groups = min(ranks, len(starts))
+    for group in range(groups):
+        inputs, targets = batch(text, starts[group::groups])
+        losses = nn.functional.cross_entropy(
+            model(inputs).flatten(0, 1), targets.flatten(), reduction="none"
+        )
+        yield from losses.view(ranks // groups, -1).mean(1)
+
+
 def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
     """Return the final loss on held-out text; one rank stands for DDP."""
     torch.set_num_threads(1)
@@ -158,9 +169,9 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
     states = Ranks(sum(map(torch.numel, params)), ranks, bits) if ranks > 1 else None
     for _ in range(steps):
         starts = torch.randint(len(text.train) - LENGTH, (kind.windows,), generator=draws)
-        for rank in range(ranks):
+        for rank, loss in enumerate(losses_of_ranks(model, text.train, starts, ranks)):
             model.zero_grad()
-            loss_of(model, batch(text.train, starts[rank::ranks])).backward()
+            loss.backward(retain_graph=ranks > kind.windows)
             if states:
                 states.encode(rank, [param.grad for param in params])
         if states:
@@ -175,11 +186,11 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
     return {"loss": float(total) / len(starts)}
 
 
-def cases(name: str, bits: list[int]) -> list[Result]:
+def cases(name: str, bits: int) -> list[Result]:
     """Return the runs of a task."""
     task = TASKS[name]
-    ways = [(steps, 1, 32) for steps in (task.steps, math.ceil(SHORTER * task.steps))]
-    ways += [(task.steps, ranks, one) for one, ranks in itertools.product(bits, task.ranks)]
+    ways = [(steps, 1, 32) for steps in (math.ceil(one * task.steps) for one in (1, *task.shorter))]
+    ways += [(task.steps, ranks, bits) for ranks in task.ranks]
     return [
         {"task": name, "steps": steps, "seed": seed, "ranks": ranks, "bits": one}
         for (steps, ranks, one), seed in itertools.product(ways, range(task.seeds))
@@ -203,7 +214,8 @@ def main() -> None:
         def run(case: Result) -> None:
             runs.get(case, 1, lambda: pool.submit(train, **case).result())
 
-        list(threads.map(run, [one for name in options.tasks for one in cases(name, options.bits)]))
+        for bits in options.bits:
+            list(threads.map(run, [one for name in options.tasks for one in cases(name, bits)]))
 
 
 if __name__ == "__main__":
