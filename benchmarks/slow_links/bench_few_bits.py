@@ -32,7 +32,7 @@ from paropt_hpc.torch import compress_gradients
 from paropt_hpc.torch.hooks.few_bits import lanes
 
 LINKS = {"shared memory": None, "1 Gbit/s": (1e9, 0.0), "100 Mbit/s": (1e8, 0.0)}
-UNLIMITED = 1e12, 0.0  # an emulated link that only makes each rank a node
+UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node
 HEADLINE = {"windows": 8, "width": 96, "blocks": 2}
 TIMED = 12  # steps in a turn: whole rounds of PeriodicSync
 

@@ -12,6 +12,7 @@ once; the next call skips it.
 import itertools
 import math
 import multiprocessing
+import platform
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -183,7 +184,7 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
         total = sum(
             len(part) * loss_of(model, batch(text.report, part)) for part in starts.split(8)
         )
-    return {"loss": float(total) / len(starts)}
+    return {"loss": float(total) / len(starts), "python": platform.python_version()}  # of the text
 
 
 def cases(name: str, bits: int) -> list[Result]:

@@ -24,6 +24,7 @@ T* state_of(const py::array& array, std::size_t rows) {
 few_bits::Messages messages_of(const py::array& array, std::size_t rows, int bits) {
   const std::size_t each = rows * few_bits::record_bytes(bits);
   const std::size_t count = each == 0 ? 0 : array.size() / each;
+  if (count == 0) throw py::value_error("there must be a message");
   return {entries<const std::uint8_t>(array, count * each), count};
 }
 

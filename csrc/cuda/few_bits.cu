@@ -46,12 +46,12 @@ struct Sizes {
       largest = square[k] > largest ? square[k] : largest;
     }
     largest = warp_largest(largest);
-    const int floor = few_bits::floor_of(static_cast<int>(largest));
+    const unsigned floor = few_bits::floor_of(largest);
     known = largest > 0;
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      const unsigned counted = static_cast<int>(square[k]) > floor ? square[k] : floor;
-      of[k] = float_of(PAROPT_SIZE_BITS(counted));
+      const unsigned counted = square[k] > floor ? square[k] : floor;
+      of[k] = widen((counted + few_bits::kOne) >> 1);
     }
   }
 };
@@ -103,7 +103,7 @@ __device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Pe
     const float entry = peak.usable ? x[k] : 0.0f;
     codes[k] = kBits == 2
                    ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
-                   : rintf(entry * (Layout<kBits>::kReach / peak.value));
+                   : rintf(entry * (Layout<kBits>::kReach / peak.value)) + 0.0f;  // no -0
     dot += grid[k] * codes[k];
   }
   return peak.scale(energy, warp_sum(dot));
@@ -128,11 +128,11 @@ __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes,
     float codes[kCount];
     const std::uint16_t scale = code_block<kBits, kCount>(x + first, peak, codes);
     if (lane_number() == 0) reinterpret_cast<std::uint16_t*>(record)[first / kCount] = scale;
-    const bool kept = sizes.known && peak.feeds_back(widen(scale));
+    const bool kept = sizes.known && few_bits::feeds_back(widen(scale));
 #pragma unroll
     for (unsigned k = first; k < first + kCount; ++k) {
       const float error = (x[k] - codes[k - first] * widen(scale)) * sizes.of[k];
-      residual[entry_of(row, k)] = kept && fabsf(error) >= few_bits::kTiny ? narrow(error) : 0;
+      residual[entry_of(row, k)] = kept ? narrow(error) : 0;
       const float code = codes[k - first];
       levels[k] = kBits == 2 ? bits_of(code) >> 30 : static_cast<int>(code) + L::kZero;
     }
@@ -146,8 +146,9 @@ template <int kBits>
 __device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std::size_t rows,
                                         float* mean) {
   using L = Layout<kBits>;
+  const float share = 1.0f / static_cast<float>(messages.count);
 #pragma unroll
-  for (unsigned k = 0; k < kEach; ++k) mean[k] = 0;
+  for (unsigned k = 0; k < kEach; ++k) mean[k] = -0.0f;  // adding to it changes no bit
   for (std::size_t message = 0; message < messages.count; ++message) {
     const std::uint8_t* record = messages.bytes + (message * rows + row) * L::kBytes;
 #pragma unroll
@@ -155,14 +156,12 @@ __device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std:
       unsigned level = Plane<std::uint32_t, L::kWidth>::read(record + L::kLowAt, k);
       if (kBits == 3) level |= Plane<std::uint16_t, 1>::read(record + L::kHighAt, k) << 2;
       const float scale =
-          widen(reinterpret_cast<const std::uint16_t*>(record)[k * kWarp / L::kBlock]);
+          widen(reinterpret_cast<const std::uint16_t*>(record)[k * kWarp / L::kBlock]) * share;
       mean[k] += (kBits == 2 ? float_of(PAROPT_TWO_BIT_CODE(level))
                              : static_cast<float>(level) - L::kZero) *
                  scale;
     }
   }
-#pragma unroll
-  for (unsigned k = 0; k < kEach; ++k) mean[k] *= 1.0f / static_cast<float>(messages.count);
 }
 
 __device__ __forceinline__ std::size_t first_row() { return grid_thread() / kWarp; }
@@ -221,9 +220,9 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, float ra
       const std::size_t at = entry_of(row, k);
       const float mean = x[k] * sizes.of[k], old = widen(sizes.square[k]);
       if (at < n) gradient[at] = as_gradient<T>(mean);
-      const float limit = fminf(sizes.of[k] * few_bits::kMaxDeviation, few_bits::kLargestEntry);
-      const float entry = fminf(fabsf(mean), limit), moved = old + rate * (entry * entry - old);
-      if (sizes.known && mean == mean) square[at] = moved >= few_bits::kTiny ? narrow(moved) : 0;
+      const float entry = fminf(fabsf(x[k]), few_bits::kMaxDeviation) * sizes.of[k];
+      const float moved = mean == mean ? old + rate * (entry * entry - old) : old;
+      if (sizes.known) square[at] = few_bits::bounded_square(moved);
       largest = key_of(mean) > largest ? key_of(mean) : largest;
     }
     if (sizes.known) continue;

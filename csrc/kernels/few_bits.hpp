@@ -20,7 +20,7 @@ struct Piece {
   std::size_t n;
 };
 
-// `count` messages of all rows, one after the other. Any bytes decode.
+// `count` messages of all rows, at least one, one after the other. Any bytes decode.
 struct Messages {
   const std::uint8_t* bytes;
   std::size_t count;

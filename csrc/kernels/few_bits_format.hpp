@@ -15,10 +15,11 @@ namespace paropt::few_bits {
 
 constexpr std::size_t kRow = 256;
 constexpr float kSmallestPeak = 0x1p-100f, kLargestPeak = 0x1p120f, kGrid = 255;
-constexpr float kMaxFedBack = 16, kMaxDeviation = 32, kLargestEntry = 0x1p60f, kTiny = 0x1p-120f;
+constexpr float kMinFedBack = 0x1p-20f, kMaxFedBack = 16, kMaxDeviation = 32;
 constexpr float kPrior = 0.0625f, kLargeCode = 4, kMaxFloat16 = 65504;
-constexpr std::int32_t kFloorExponent = 10;
-constexpr std::uint16_t kNan = 0x7fc0;
+// The bits of bfloat16 numbers. A size is (square + kOne) >> 1, which halves the exponent.
+constexpr std::uint16_t kOne = 127 << 7, kMinSquare = 7 << 7, kMaxSquare = 237 << 7;
+constexpr std::uint16_t kFloorBelow = 10 << 7, kNan = 0x7fc0;
 
 template <int kBits>
 struct Layout {
@@ -53,20 +54,27 @@ PAROPT_HOST_DEVICE inline std::uint16_t narrow(float x) {
 }
 
 // The least square that counts in a row with this largest one; 1 in a row without any.
-PAROPT_HOST_DEVICE inline std::int32_t floor_of(std::int32_t largest) {
-  return largest > 0 ? largest - (kFloorExponent << 7) : 127 << 7;
+PAROPT_HOST_DEVICE inline std::uint16_t floor_of(unsigned largest) {
+  return largest == 0 ? kOne : largest > kFloorBelow ? largest - kFloorBelow : 0;
 }
 
-// The first square of a row, from the key of its largest entry; 0 if that is NaN.
+PAROPT_HOST_DEVICE inline std::uint16_t bounded_square(float square) {
+  const std::uint16_t half = narrow(square);
+  return half < kMinSquare ? kMinSquare : half > kMaxSquare ? kMaxSquare : half;
+}
+
+// The first square of a row, from the key of its largest entry; none if that is 0 or NaN.
 PAROPT_HOST_DEVICE inline std::uint16_t first_square(std::uint32_t largest) {
-  const float entry = float_of(largest) < kLargestEntry ? float_of(largest) : kLargestEntry;
-  const float square = entry * entry * kPrior;
-  return largest <= FloatBits<float>::kInfinity && square >= kTiny ? narrow(square) : 0;
+  if (largest == 0 || largest > FloatBits<float>::kInfinity) return 0;
+  return bounded_square(float_of(largest) * float_of(largest) * kPrior);
 }
 
-// Macros, since they serve words and vectors of any instruction set. The size of an entry is about
-// the root of its square. At two bits, a level is the two highest bits of its code, -4, -1, 1 or 4.
-#define PAROPT_SIZE_BITS(square) (((square) << 15) + (127u << 22))
+PAROPT_HOST_DEVICE inline bool feeds_back(float scale) {
+  return scale >= kMinFedBack && scale <= kMaxFedBack;
+}
+
+// At two bits, a level is the two highest bits of its code, -4, -1, 1 or 4. A macro, since it
+// serves words and the vectors of any instruction set.
 #define PAROPT_TWO_BIT_CODE(level) (0x3f800000 + (((level) & 1) << 24) + (((level) & 2) << 30))
 
 // What the largest magnitude of a block decides.
@@ -83,7 +91,6 @@ struct Peak {
   PAROPT_HOST_DEVICE std::uint16_t scale(float energy, float dot) const {
     return usable ? narrow(energy / dot / to_grid()) : overflows ? kNan : std::uint16_t{0};
   }
-  PAROPT_HOST_DEVICE bool feeds_back(float scale) const { return usable && scale <= kMaxFedBack; }
 };
 
 }  // namespace paropt::few_bits

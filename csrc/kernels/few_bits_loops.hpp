@@ -6,6 +6,12 @@ using few_bits::kRow;
 using few_bits::Layout;
 using few_bits::Records;
 constexpr std::size_t kRowVectors = kRow / kFloats;
+// The bfloat16 numbers of two vectors of floats. Work on them takes half the instructions.
+using Pair = std::uint16_t __attribute__((vector_size(sizeof(Floats))));
+
+// Adding it rounds a small number to a whole one, ties to even, whose value is then in the low
+// bits.
+constexpr float kRounder = 0x1.8p23f;
 
 // The processor's own prefetching stops at the end of each page, and while a row is in the cache.
 // So each pass over a row asks for the entries of a later one, a line at a time.
@@ -24,18 +30,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Keys magnitudes(Floats x) {
   return reinterpret_cast<Keys>(x) & 0x7fffffff;
 }
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Keys larger(Keys a, Keys b) { return a > b ? a : b; }
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Keys smaller(Keys a, Keys b) { return a < b ? a : b; }
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Keys keys_of(float x) {
   return Keys{} + static_cast<std::int32_t>(bits_of(x));
-}
-
-// Ties go to even; for magnitudes below 2^22.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats nearest_whole(Floats x) {
-#if PAROPT_LEVEL == 1
-  return _mm256_round_ps(x, _MM_FROUND_TO_NEAREST_INT | _MM_FROUND_NO_EXC);
-#else
-  return x + 0x1.8p23f - 0x1.8p23f;
-#endif
 }
 
 // The largest of the numbers in a vector, or their sum, by halves.
@@ -55,254 +51,328 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE T fold(const void* vector) {
 
 PAROPT_TARGET PAROPT_ALWAYS_INLINE float sum_of(Floats x) { return fold<float, false>(&x); }
 
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Words load_halves(const void* from) {
-  Halves halves;
-  std::memcpy(&halves, from, sizeof halves);
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Pair load_pair(const void* from) {
+  Pair pair;
+  std::memcpy(&pair, from, sizeof pair);
+  return pair;
+}
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void widen_pair(Pair pair, Floats* two) {
 #if PAROPT_LEVEL == 1
-  return reinterpret_cast<Words>(_mm256_cvtepu16_epi32(reinterpret_cast<__m128i>(halves)));
+  const __m256i ordered = _mm256_permute4x64_epi64(reinterpret_cast<__m256i>(pair), 0xd8);
+  two[0] = reinterpret_cast<Floats>(_mm256_unpacklo_epi16(_mm256_setzero_si256(), ordered));
+  two[1] = reinterpret_cast<Floats>(_mm256_unpackhi_epi16(_mm256_setzero_si256(), ordered));
 #else
-  return __builtin_convertvector(halves, Words);
+  Halves halves[2];
+  std::memcpy(halves, &pair, sizeof pair);
+  for (int i = 0; i < 2; ++i)
+    two[i] = reinterpret_cast<Floats>(__builtin_convertvector(halves[i], Words) << 16);
 #endif
 }
 
-// Store two vectors of numbers below 2^16.
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_halves(void* to, Words first, Words second) {
+// Join two vectors of numbers below 2^16.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Pair join(Words first, Words second) {
 #if PAROPT_LEVEL == 1
   const __m256i packed =
       _mm256_packus_epi32(reinterpret_cast<__m256i>(first), reinterpret_cast<__m256i>(second));
-  _mm256_storeu_si256(static_cast<__m256i*>(to), _mm256_permute4x64_epi64(packed, 0xd8));
+  return reinterpret_cast<Pair>(_mm256_permute4x64_epi64(packed, 0xd8));
 #else
-  const Halves both[] = {__builtin_convertvector(first, Halves),
-                         __builtin_convertvector(second, Halves)};
-  std::memcpy(to, both, sizeof both);
+  const Halves halves[] = {__builtin_convertvector(first, Halves),
+                           __builtin_convertvector(second, Halves)};
+  return load_pair(halves);
 #endif
 }
 
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats widened(Words halves) {
-  return reinterpret_cast<Floats>(halves << 16);
-}
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Words narrowed(Floats x) {
-  return (reinterpret_cast<Words>(x) + 0x8000) >> 16;
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Pair narrow_pair(const Floats* two) {
+  return join((reinterpret_cast<Words>(two[0]) + 0x8000) >> 16,
+              (reinterpret_cast<Words>(two[1]) + 0x8000) >> 16);
 }
 
 // The sizes of the entries of a row: about the roots of their squares.
 struct Sizes {
-  Keys floor;
+  Pair floor;
   bool known;
 
   PAROPT_TARGET PAROPT_ALWAYS_INLINE explicit Sizes(const std::uint16_t* square) {
-    using Squares = std::uint16_t __attribute__((vector_size(sizeof(Floats))));
-    Squares largest{}, next;
+    Pair largest{};
+#pragma GCC unroll 32
     for (std::size_t i = 0; i < kRow; i += 2 * kFloats) {
-      std::memcpy(&next, square + i, sizeof next);
+      const Pair next = load_pair(square + i);
       largest = next > largest ? next : largest;
     }
-    const std::int32_t top = fold<std::uint16_t, true>(&largest);
-    floor = Keys{} + few_bits::floor_of(top), known = top > 0;
+    const std::uint16_t top = fold<std::uint16_t, true>(&largest);
+    floor = Pair{} + few_bits::floor_of(top), known = top > 0;
   }
 
-  PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats of(Words squares) const {
-    const auto counted = reinterpret_cast<Words>(larger(reinterpret_cast<Keys>(squares), floor));
-    return reinterpret_cast<Floats>(PAROPT_SIZE_BITS(counted));
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void of(Pair squares, Floats* two) const {
+    widen_pair(((squares > floor ? squares : floor) + few_bits::kOne) >> 1, two);
   }
 };
 
-// Write the codes of a block, and return its scale.
+// A row in units of its sizes, before it is quantised.
+struct Scaled {
+  Floats x[kRowVectors], size[kRowVectors];
+  bool known;
+};
+
+// The planes of a record, while codes are added.
 template <int kBits>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, few_bits::Peak peak,
-                                                            Floats* codes) {
-  constexpr std::size_t kVectors = Layout<kBits>::kBlock / kFloats;
-  if (!peak.usable) {
-    std::fill_n(codes, kVectors, Floats{} + (kBits == 2 ? 1.0f : 0.0f));
-    return peak.scale(0, 0);
+struct Planes {
+  using L = Layout<kBits>;
+  static constexpr std::size_t kLow = L::kWords / kFloats, kHigh = L::kHighWords / kFloats;
+  Words low[kLow] = {}, high[kHigh + 1] = {};
+
+  // Take the levels of the i-th vector of the row.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void add(std::size_t i, Words level) {
+    low[i % kLow] += (kBits == 3 ? level & 3 : level) << (i / kLow * L::kWidth);
+    if constexpr (kBits == 3) high[i % kHigh] |= (level >> 2 & 1) << (i / kHigh);
   }
-  const float to_grid = peak.to_grid(), to_code = Layout<kBits>::kReach / peak.value;
-  Floats grid[kVectors], energy[2] = {}, dot[2] = {};
-#pragma GCC unroll 16
-  for (std::size_t i = 0; i < kVectors; ++i) {
-    grid[i] = nearest_whole(x[i] * to_grid);
-    energy[i % 2] += grid[i] * grid[i];
-    if constexpr (kBits != 2) {
-      codes[i] = nearest_whole(x[i] * to_code);
-      dot[i % 2] += grid[i] * codes[i];
+
+  // `excess` is what each level had beyond its bits.
+  PAROPT_TARGET PAROPT_ALWAYS_INLINE void write(std::uint32_t excess, std::uint8_t* record) {
+    for (Words& words : low) words -= excess * (0xffffffff / ((1u << L::kWidth) - 1));
+    std::memcpy(record + L::kLowAt, low, sizeof low);
+    if constexpr (kBits == 3) {
+      Pair words[(kHigh + 1) / 2];
+      for (std::size_t i = 0; i < kHigh; i += 2) words[i / 2] = join(high[i], high[i + 1]);
+      std::memcpy(record + L::kHighAt, words, 2 * L::kHighWords);
     }
   }
-  const float total = sum_of(energy[0] + energy[1]);
+};
+
+// Write the codes of the block that begins at a vector, and return its scale.
+template <int kBits>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std::size_t first,
+                                                            few_bits::Peak peak, Floats* codes,
+                                                            Planes<kBits>& planes) {
+  constexpr std::size_t kVectors = Layout<kBits>::kBlock / kFloats;
+  constexpr float kToLevel = kRounder + Layout<kBits>::kZero;
+  const float to_grid = peak.to_grid(), to_code = Layout<kBits>::kReach / peak.value;
+  Floats grid[kVectors], energy{}, dot{};
+#pragma GCC unroll 32
+  for (std::size_t i = first; i < first + kVectors; ++i) {
+    const Floats rounded = grid[i - first] = x[i] * to_grid + kRounder - kRounder;
+    energy += rounded * rounded;
+    if constexpr (kBits != 2) {
+      const Floats level = x[i] * to_code + kToLevel;
+      planes.add(i, reinterpret_cast<Words>(level));
+      dot += rounded * (codes[i] = level - kToLevel);
+    }
+  }
+  const float total = sum_of(energy);
   if constexpr (kBits == 2) {
 #pragma GCC unroll 16
-    for (std::size_t i = 0; i < kVectors; ++i) {
-      const Keys level =
-          grid[i] * grid[i] > total / 64 ? keys_of(few_bits::kLargeCode) : keys_of(1);
-      codes[i] = as_floats(level | (reinterpret_cast<Keys>(x[i]) & keys_of(-0.0f)));
-      dot[i % 2] += grid[i] * codes[i];
+    for (std::size_t i = first; i < first + kVectors; ++i) {
+      const Floats rounded = grid[i - first];
+      const Keys code =
+          (rounded * rounded > total / 64 ? keys_of(few_bits::kLargeCode) : keys_of(1)) |
+          (reinterpret_cast<Keys>(x[i]) & keys_of(-0.0f));
+      planes.add(i, reinterpret_cast<Words>(code) >> 30);
+      dot += rounded * (codes[i] = as_floats(code));
     }
   }
-  return peak.scale(total, sum_of(dot[0] + dot[1]));
+  return peak.scale(total, sum_of(dot));
 }
 
+// Write the record of a row, and keep its error in `residual`.
 template <int kBits>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void pack(const Floats* codes, std::uint8_t* record) {
-  using L = Layout<kBits>;
-  constexpr std::size_t kLow = L::kWords / kFloats, kHigh = L::kHighWords / kFloats;
-  Words low[kLow] = {}, high[std::max<std::size_t>(kHigh, 2)] = {};
-#pragma GCC unroll 64
-  for (std::size_t i = 0; i < kRowVectors; ++i) {
-    const Keys code = __builtin_convertvector(codes[i], Keys);
-    const Words level = kBits == 2 ? reinterpret_cast<Words>(codes[i]) >> 30
-                                   : reinterpret_cast<Words>(code + L::kZero);
-    low[i % kLow] |= (kBits == 3 ? level & 3 : level) << (i / kLow * L::kWidth);
-    if constexpr (kBits == 3) high[i % kHigh] |= level >> 2 << (i / kHigh);
-  }
-  std::memcpy(record + L::kLowAt, low, sizeof low);
-  if constexpr (kBits == 3) {
-    std::uint16_t words[2 * L::kHighWords];
-    for (std::size_t i = 0; i < kHigh; i += 2)
-      store_halves(words + i * kFloats, high[i], high[i + 1]);
-    std::memcpy(record + L::kHighAt, words, 2 * L::kHighWords);
-  }
-}
-
-// Write the record of x, which is in units of `size`, and keep its error in `residual`.
-template <int kBits>
-PAROPT_TARGET __attribute__((noinline)) void quantize_row(const Floats* x, const Floats* size,
-                                                          bool known, std::uint16_t* residual,
-                                                          std::uint8_t* record) {
+PAROPT_TARGET __attribute__((noinline)) void quantize_row(Scaled& row,
+                                                          std::uint16_t* __restrict residual,
+                                                          std::uint8_t* __restrict record) {
   using L = Layout<kBits>;
   constexpr std::size_t kVectors = L::kBlock / kFloats;
   // Each stage takes all blocks, so that their folds and divisions overlap.
   float peaks[L::kBlocks];
+#pragma GCC unroll 4
   for (std::size_t block = 0; block < L::kBlocks; ++block) {
+    Floats* x = row.x + block * kVectors;
     Keys peak{};
-#pragma GCC unroll 16
-    for (std::size_t i = 0; i < kVectors; ++i)
-      peak = larger(peak, magnitudes(x[block * kVectors + i]));
+#pragma GCC unroll 32
+    for (std::size_t i = 0; i < kVectors; ++i) peak = larger(peak, magnitudes(x[i]));
     peaks[block] = float_of(static_cast<std::uint32_t>(fold<std::int32_t, true>(&peak)));
+    if (!few_bits::Peak(peaks[block]).usable) std::memset(x, 0, L::kBlock * sizeof(float));
   }
   Floats codes[kRowVectors];
+  Planes<kBits> planes;
   std::uint16_t scales[L::kBlocks];
+#pragma GCC unroll 4
   for (std::size_t block = 0; block < L::kBlocks; ++block) {
-    const std::size_t at = block * kVectors;
-    scales[block] = code_block<kBits>(x + at, few_bits::Peak(peaks[block]), codes + at);
+    scales[block] =
+        code_block<kBits>(row.x, block * kVectors, few_bits::Peak(peaks[block]), codes, planes);
   }
-  pack<kBits>(codes, record);
+  planes.write(kBits > 3 ? bits_of(kRounder) : 0, record);
   std::memcpy(record, scales, sizeof scales);
   for (std::size_t block = 0; block < L::kBlocks; ++block) {
     const float scale = few_bits::widen(scales[block]);
-    const bool kept = known && few_bits::Peak(peaks[block]).feeds_back(scale);
-    const Keys below = kept ? keys_of(few_bits::kTiny) - 1 : Keys{} + 0x7fffffff;
+    if (!row.known || !few_bits::feeds_back(scale)) {
+      std::fill_n(residual + block * L::kBlock, L::kBlock, 0);
+      continue;
+    }
 #pragma GCC unroll 8
     for (std::size_t i = block * kVectors; i < (block + 1) * kVectors; i += 2) {
-      Words halves[2];
-      for (std::size_t j = 0; j < 2; ++j) {
-        const Floats error = (x[i + j] - codes[i + j] * scale) * size[i + j];
-        halves[j] = narrowed(error) & reinterpret_cast<Words>(magnitudes(error) > below);
-      }
-      store_halves(residual + i * kFloats, halves[0], halves[1]);
+      Floats errors[2];
+      for (int j = 0; j < 2; ++j)
+        errors[j] = (row.x[i + j] - codes[i + j] * scale) * row.size[i + j];
+      const Pair pair = narrow_pair(errors);
+      std::memcpy(residual + i * kFloats, &pair, sizeof pair);
     }
   }
 }
 
-// The sum of the records, in units of the sizes.
-template <int kBits>
-PAROPT_TARGET __attribute__((noinline)) void sum_records(Records records, Floats* total) {
+// Write or add the share of one record. Return whether its scales are too small to make a NaN.
+template <int kBits, bool kAdds>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE bool add_record(const std::uint8_t* __restrict record,
+                                                   float share, Floats* __restrict mean) {
   using L = Layout<kBits>;
-  constexpr std::size_t kLow = L::kWords / kFloats, kHigh = L::kHighWords / kFloats;
-  for (std::size_t i = 0; i < kRowVectors; ++i) total[i] = Floats{};
-  for (std::size_t message = 0; message < records.count; ++message) {
-    const std::uint8_t* record = records.first + message * records.stride;
-    for (std::size_t line = 0; line < L::kBytes; line += 64) fetch_later_row(record + line, 0);
+  using P = Planes<kBits>;
+  for (std::size_t line = 0; line < L::kBytes; line += 64) fetch_later_row(record + line, 0);
+  Words low[P::kLow];
+  std::memcpy(low, record + L::kLowAt, sizeof low);
+  // With their highest bits flipped, the levels are the codes in two's complement.
+  if constexpr (kBits > 3)
+    for (Words& words : low) words ^= 0xffffffff / ((1u << kBits) - 1) * L::kZero;
+  float scales[L::kBlocks];
+  bool tame = true;
+  for (std::size_t block = 0; block < L::kBlocks; ++block) {
+    scales[block] = few_bits::widen(load<std::uint16_t>(record + 2 * block)) * share;
+    tame &= key_of(scales[block]) < key_of(0x1p60f);
+  }
 #pragma GCC unroll 64
-    for (std::size_t i = 0; i < kRowVectors; ++i) {
-      Words level;
-      std::memcpy(&level, record + L::kLowAt + i % kLow * sizeof level, sizeof level);
-      level = level >> (i / kLow * L::kWidth) & ((1u << L::kWidth) - 1);
-      if constexpr (kBits == 3) {
-        level |= (load_halves(record + L::kHighAt + i % kHigh * sizeof(Halves)) >> (i / kHigh) & 1)
-                 << 2;
-      }
-      const Floats code =
-          kBits == 2 ? reinterpret_cast<Floats>(PAROPT_TWO_BIT_CODE(level))
-                     : __builtin_convertvector(reinterpret_cast<Keys>(level - L::kZero), Floats);
-      const auto scale = load<std::uint16_t>(record + i * kFloats / L::kBlock * 2);
-      total[i] += code * few_bits::widen(scale);
+  for (std::size_t i = 0; i < kRowVectors; ++i) {
+    const unsigned shift = i / P::kLow * L::kWidth;
+    Floats code;
+    if constexpr (kBits > 3) {
+      code = __builtin_convertvector(
+          reinterpret_cast<Keys>(low[i % P::kLow] << (32 - kBits - shift)) >> (32 - kBits), Floats);
+    } else if constexpr (kBits == 3) {
+      Halves high;
+      std::memcpy(&high, record + L::kHighAt + i % P::kHigh * sizeof high, sizeof high);
+      const Words level = (low[i % P::kLow] >> shift & 3) |
+                          (__builtin_convertvector(high, Words) >> (i / P::kHigh) & 1) << 2;
+      code = __builtin_convertvector(reinterpret_cast<Keys>(level) - L::kZero, Floats);
+    } else {
+      code = reinterpret_cast<Floats>(PAROPT_TWO_BIT_CODE(low[i % P::kLow] >> shift));
+    }
+    const Floats value = code * scales[i * kFloats / L::kBlock];
+    mean[i] = kAdds ? mean[i] + value : value;
+  }
+  return tame;
+}
+
+// The mean of the records, in units of the sizes. Returns true only if it has no NaN.
+template <int kBits>
+PAROPT_TARGET __attribute__((noinline)) bool mean_of(Records records, Floats* mean) {
+  const float share = 1.0f / static_cast<float>(records.count);
+  bool tame = add_record<kBits, false>(records.first, share, mean);
+  for (std::size_t message = 1; message < records.count; ++message) {
+    tame &= add_record<kBits, true>(records.first + message * records.stride, share, mean);
+  }
+  return tame;
+}
+
+template <class T>
+PAROPT_TARGET __attribute__((noinline)) void scale_gradient(const T* gradient,
+                                                            const std::uint16_t* residual,
+                                                            const std::uint16_t* square,
+                                                            Scaled& row) {
+  const Sizes sizes(square);
+#pragma GCC unroll 2
+  for (std::size_t i = 0; i < kRowVectors; i += 2) {
+    fetch_later_row(residual, i), fetch_later_row(square, i);
+    Floats size[2], error[2];
+    sizes.of(load_pair(square + i * kFloats), size);
+    widen_pair(load_pair(residual + i * kFloats), error);
+    for (std::size_t j = 0; j < 2; ++j) {
+      fetch_later_row(gradient, i + j);
+      row.x[i + j] = (read<Floats>(gradient + (i + j) * kFloats) + error[j]) / size[j];
+      row.size[i + j] = size[j];
     }
   }
+  row.known = sizes.known;
 }
 
 template <int kBits, class T>
 PAROPT_TARGET void encode_row(const T* gradient, std::uint16_t* residual,
                               const std::uint16_t* square, std::uint8_t* record) {
-  const Sizes sizes(square);
-  Floats x[kRowVectors], size[kRowVectors];
-#pragma GCC unroll 4
-  for (std::size_t i = 0; i < kRowVectors; ++i) {
-    const std::size_t at = i * kFloats;
-    fetch_later_row(gradient, i), fetch_later_row(residual, i), fetch_later_row(square, i);
-    size[i] = sizes.of(load_halves(square + at));
-    x[i] = (read<Floats>(gradient + at) + widened(load_halves(residual + at))) / size[i];
-  }
-  quantize_row<kBits>(x, size, sizes.known, residual, record);
+  Scaled row;
+  scale_gradient(gradient, residual, square, row);
+  quantize_row<kBits>(row, residual, record);
 }
 
 template <int kBits>
 PAROPT_TARGET void combine_row(Records records, std::uint16_t* residual,
                                const std::uint16_t* square, std::uint8_t* record) {
   const Sizes sizes(square);
-  const float share = 1.0f / static_cast<float>(records.count);
-  Floats x[kRowVectors], size[kRowVectors];
-  sum_records<kBits>(records, x);
-#pragma GCC unroll 4
-  for (std::size_t i = 0; i < kRowVectors; ++i) {
+  Scaled row;
+  mean_of<kBits>(records, row.x);
+#pragma GCC unroll 2
+  for (std::size_t i = 0; i < kRowVectors; i += 2) {
     fetch_later_row(residual, i), fetch_later_row(square, i);
-    size[i] = sizes.of(load_halves(square + i * kFloats));
-    x[i] = x[i] * share + widened(load_halves(residual + i * kFloats)) / size[i];
+    Floats error[2];
+    sizes.of(load_pair(square + i * kFloats), row.size + i);
+    widen_pair(load_pair(residual + i * kFloats), error);
+    for (std::size_t j = 0; j < 2; ++j) row.x[i + j] += error[j] / row.size[i + j];
   }
-  quantize_row<kBits>(x, size, sizes.known, residual, record);
+  row.known = sizes.known;
+  quantize_row<kBits>(row, residual, record);
 }
 
-template <class T>
+template <bool kTame, class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void write_gradient(T* to, Floats mean) {
   if constexpr (std::is_same_v<T, Float16>) {
     const Floats most = Floats{} + few_bits::kMaxFloat16;
     mean = mean > most ? most : mean < -most ? -most : mean;
   }
-  write(to, mean == mean ? mean : Floats{} + few_bits::widen(few_bits::kNan));
+  write(to, kTame ? mean : mean == mean ? mean : Floats{} + few_bits::widen(few_bits::kNan));
 }
 
-// Decode a row without squares, whose sizes are 1, and give it the first ones.
+// Write the gradient of a row without squares, whose sizes are 1, and give it the first ones.
 template <class T>
-PAROPT_TARGET __attribute__((noinline)) void begin_row(const Floats* total, float share,
-                                                       std::uint16_t* square, T* gradient) {
+PAROPT_TARGET __attribute__((noinline)) void begin_row(const Floats* mean, std::uint16_t* square,
+                                                       T* gradient) {
   Keys largest{};
   for (std::size_t i = 0; i < kRowVectors; ++i) {
-    write_gradient(gradient + i * kFloats, total[i] * share);
-    largest = larger(largest, magnitudes(total[i] * share));
+    write_gradient<false>(gradient + i * kFloats, mean[i]);
+    largest = larger(largest, magnitudes(mean[i]));
   }
   std::fill_n(square, kRow, few_bits::first_square(fold<std::uint32_t, true>(&largest)));
+}
+
+// Write the gradient of a row, and move its squares. With kTame the mean has no NaN.
+template <bool kTame, class T>
+PAROPT_TARGET __attribute__((noinline)) void continue_row(const Floats* __restrict mean,
+                                                          const Sizes sizes, float rate,
+                                                          std::uint16_t* __restrict square,
+                                                          T* __restrict gradient) {
+  const Pair least = Pair{} + few_bits::kMinSquare, most = Pair{} + few_bits::kMaxSquare;
+  const Keys limit = keys_of(few_bits::kMaxDeviation);
+#pragma GCC unroll 2
+  for (std::size_t i = 0; i < kRowVectors; i += 2) {
+    fetch_later_row(square, i);
+    Floats size[2], moved[2];
+    const Pair before = load_pair(square + i * kFloats);
+    sizes.of(before, size);
+    widen_pair(before, moved);
+    for (std::size_t j = 0; j < 2; ++j) {
+      fetch_later_row(gradient, i + j);
+      write_gradient<kTame>(gradient + (i + j) * kFloats, mean[i + j] * size[j]);
+      const Keys key = magnitudes(mean[i + j]);
+      const Floats entry = as_floats(key < limit ? key : limit) * size[j], old = moved[j];
+      moved[j] = old + rate * (entry * entry - old);
+      if constexpr (!kTame) moved[j] = mean[i + j] == mean[i + j] ? moved[j] : old;
+    }
+    Pair after = narrow_pair(moved);
+    after = after < least ? least : after;
+    after = after > most ? most : after;
+    std::memcpy(square + i * kFloats, &after, sizeof after);
+  }
 }
 
 template <int kBits, class T>
 PAROPT_TARGET void decode_row(Records records, std::uint16_t* square, float rate, T* gradient) {
   const Sizes sizes(square);
-  const float share = 1.0f / static_cast<float>(records.count);
-  Floats total[kRowVectors];
-  sum_records<kBits>(records, total);
-  if (!sizes.known) return begin_row(total, share, square, gradient);
-#pragma GCC unroll 2
-  for (std::size_t pair = 0; pair < kRowVectors; pair += 2) {
-    Words squares[2];
-    for (std::size_t i = pair; i < pair + 2; ++i) {
-      fetch_later_row(gradient, i), fetch_later_row(square, i);
-      const Words before = load_halves(square + i * kFloats);
-      const Floats size = sizes.of(before), mean = total[i] * share * size, old = widened(before);
-      write_gradient(gradient + i * kFloats, mean);
-      const Keys limit = smaller(reinterpret_cast<Keys>(size * few_bits::kMaxDeviation),
-                                 keys_of(few_bits::kLargestEntry));
-      const Floats entry = as_floats(smaller(magnitudes(mean), limit));
-      const Floats moved = old + rate * (entry * entry - old);
-      const Words after = narrowed(moved) & reinterpret_cast<Words>(moved >= few_bits::kTiny);
-      squares[i - pair] = mean == mean ? after : before;
-    }
-    store_halves(square + pair * kFloats, squares[0], squares[1]);
-  }
+  Floats mean[kRowVectors];
+  const bool tame = mean_of<kBits>(records, mean);
+  if (!sizes.known) return begin_row(mean, square, gradient);
+  (tame ? continue_row<true, T> : continue_row<false, T>)(mean, sizes, rate, square, gradient);
 }

@@ -4,6 +4,7 @@ All sums over a block are of whole numbers below 2**24, so float32 gives them ex
 Arrays have one row of `ROW` entries in each line.
 """
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,14 +19,15 @@ ROW = 256
 BITS = (2, 3, 4, 8)
 SMALLEST_PEAK, LARGEST_PEAK = 2.0**-100, 2.0**120  # a block below is zero, one above overflows
 GRID = 255.0  # the scale of a block is estimated from entries that are rounded to this many steps
-MAX_FED_BACK = 16.0  # a block with a larger scale is an outlier, and leaves no residual
+# A block leaves a residual only if its scale is in this range: above, it is an outlier, and below,
+# the residual would only fade into subnormal numbers.
+MIN_FED_BACK, MAX_FED_BACK = 2.0**-20, 16.0
 MAX_DEVIATION = 32.0  # in sizes; a larger entry counts as this large in the running square
-LARGEST_ENTRY = 2.0**60  # likewise, so that its square is finite
-TINY = 2.0**-120  # state below it becomes zero, so that no subnormal number is kept
-FLOOR_EXPONENT = 10  # no running square counts as less than 2**-10 of the largest in its row
 PRIOR = 1 / 16  # the first running square of a row, over the square of its largest entry
 LARGE_CODE = 4  # at two bits, beside 1
-NAN = 0x7FC0
+# The bits of bfloat16 numbers. Squares stay in [2**-120, 2**110], so that their update is finite,
+# and none counts as less than 2**-10 of the largest in its row.
+ONE, MIN_SQUARE, MAX_SQUARE, FLOOR_BELOW, NAN = 127 << 7, 7 << 7, 237 << 7, 10 << 7, 0x7FC0
 
 
 def block_of(bits: int) -> int:
@@ -76,13 +78,13 @@ def few_bits_decode(
 ) -> None:
     """Write the mean of the messages, and move the running square towards its square."""
     sizes, known = _sizes(square)
-    mean = _mean(messages, len(sizes), bits) * sizes
-    entry, old = np.minimum(abs(mean), LARGEST_ENTRY), _widen(square).reshape(-1, ROW)
+    scaled, old = _mean(messages, len(sizes), bits), _widen(square).reshape(-1, ROW)
+    mean, entry = scaled * sizes, np.minimum(abs(scaled), MAX_DEVIATION) * sizes
+    moved = np.where(np.isnan(mean), old, old + np.float32(rate) * (entry * entry - old))
     # One step says little of an entry's size, so a row starts with one square for all.
-    first = entry.max(axis=1, keepdims=True) ** 2 * np.float32(PRIOR)
-    entry = np.minimum(entry, sizes * np.float32(MAX_DEVIATION))
-    new = np.where(known, old + np.float32(rate) * (entry * entry - old), first).ravel()
-    square[:] = np.where(np.isnan(new), square, _narrow(np.where(new >= TINY, new, 0)))
+    peak = abs(mean).max(axis=1, keepdims=True)
+    new = _narrow(np.where(known, moved, peak * peak * np.float32(PRIOR)))
+    square[:] = np.where(known | (peak > 0), new.clip(MIN_SQUARE, MAX_SQUARE), 0).ravel()
     gradient = np.where(np.isnan(mean), np.float32(np.nan), mean).ravel()
     if pieces[0].dtype == np.float16:  # an error of rounding must not look like an overflow
         gradient = gradient.clip(-65504, 65504)
@@ -104,9 +106,9 @@ def _sizes(square: Halves) -> tuple[Floats, NDArray[np.bool_]]:
     """Return about the roots of the squares, and which rows have any; the others get 1."""
     squares = square.reshape(-1, ROW).astype(np.int32)
     largest = squares.max(axis=1, keepdims=True, initial=0)
-    floor = np.where(largest > 0, largest - (FLOOR_EXPONENT << 7), 127 << 7)
-    roots = (np.maximum(squares, floor) << 15) + (127 << 22)  # halves the exponent; within 6 %
-    return roots.astype(np.int32).view(np.float32), largest > 0
+    floor = np.where(largest > 0, largest - FLOOR_BELOW, ONE)
+    roots = (np.maximum(squares, floor) + ONE) >> 1  # halves the exponent; within 6 %
+    return _widen(roots.astype(np.uint16)), largest > 0
 
 
 def _quantize(
@@ -125,11 +127,11 @@ def _quantize(
         large = grid * grid * 64 > energy
         codes = np.copysign(np.where(large, LARGE_CODE, 1).astype(np.float32), blocks)
     else:
-        codes = np.rint(blocks * (np.float32(reach(bits)) / peak))
+        codes = np.rint(blocks * (np.float32(reach(bits)) / peak)) + np.float32(0)  # no -0
     # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
     scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
     errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)
-    kept = usable & known[:, :, None] & (_widen(scales) <= MAX_FED_BACK) & (abs(errors) >= TINY)
+    kept = known[:, :, None] & (_widen(scales) >= MIN_FED_BACK) & (_widen(scales) <= MAX_FED_BACK)
     residual[:] = _narrow(np.where(kept, errors, 0)).ravel()
     levels = 2 * (codes < 0) + (abs(codes) > 1) if bits == 2 else codes + 2 ** (bits - 1)
     fields = [np.where(overflows, np.uint16(NAN), scales)[:, :, 0].view(np.uint8)]
@@ -150,16 +152,14 @@ def _packed(levels: NDArray[np.uint32], bits: int) -> list[Bytes]:
 
 def _mean(messages: Bytes, rows: int, bits: int) -> Floats:
     """Return the mean of the messages in units of the sizes, added in their order."""
-    total = np.zeros((rows, ROW), np.float32)
     each = np.split(messages, messages.size // (rows * record_bytes(bits)))
-    for message in each:
-        total += _values(message.reshape(rows, -1), bits)
-    return total * (np.float32(1) / np.float32(len(each)))
+    share = np.float32(1) / np.float32(len(each))
+    return functools.reduce(np.add, (_values(one.reshape(rows, -1), bits, share) for one in each))
 
 
-def _values(records: Bytes, bits: int) -> Floats:
+def _values(records: Bytes, bits: int, share: np.float32) -> Floats:
     at = 2 * ROW // block_of(bits)
-    scales = _widen(records[:, :at].copy().view("<u2"))
+    scales = _widen(records[:, :at].copy().view("<u2")) * share
     levels, low = np.zeros((len(records), ROW), np.uint32), 0
     for width, word in planes_of(bits):
         words = records[:, at : at + ROW * width // 8].copy().view(f"<u{word // 8}")

@@ -52,13 +52,15 @@ class TorchPasses(Passes):
     def decode(messages: Tensor, square: Tensor, bits: int, rate: float, gradient: Any) -> None:
         """Overwrite `gradient` with the mean of the messages, and update the square."""
         sizes, known = _sizes(square)
-        mean = _mean(messages, len(sizes), bits).mul_(sizes)
-        entry, old = mean.abs().clamp_(max=rule.LARGEST_ENTRY), square.view(-1, ROW)
-        first = entry.amax(1, keepdim=True).square_().mul_(rule.PRIOR)
-        entry = torch.minimum(entry, sizes.mul_(rule.MAX_DEVIATION))
-        new = torch.where(known, entry.square_().sub_(old).mul_(rate).add_(old), first).view(-1)
-        new.masked_fill_(new < rule.TINY, 0)
-        square.copy_(torch.where(new.isnan(), square, _narrow(new)))
+        mean, old = _mean(messages, len(sizes), bits), square.view(-1, ROW)
+        entry = mean.abs()
+        peak = entry.amax(1, keepdim=True)
+        entry.clamp_(max=rule.MAX_DEVIATION).mul_(sizes)
+        moved = entry.square_().sub_(old).mul_(rate).add_(old)
+        new = torch.where(known, torch.where(moved.isnan(), old, moved), peak * peak * rule.PRIOR)
+        bounded = _narrow(new).view(torch.int16).clamp_(rule.MIN_SQUARE, rule.MAX_SQUARE)
+        old.view(torch.int16).copy_(bounded.mul_(known | (peak > 0)))
+        mean.mul_(sizes)
         if gradient[0].dtype == torch.float16:
             mean.clamp_(-65504, 65504)
         spread(mean.view(-1).to(gradient[0].dtype), gradient)
@@ -78,9 +80,9 @@ def _narrow(x: Tensor) -> Tensor:
 def _sizes(square: Tensor) -> tuple[Tensor, Tensor]:
     squares = square.view(torch.int16).view(-1, ROW)
     largest = squares.amax(1, keepdim=True)
-    floor = (largest - (rule.FLOOR_EXPONENT << 7)).masked_fill_(largest == 0, 127 << 7)
-    roots = torch.maximum(squares, floor).int().bitwise_left_shift_(15).add_(127 << 22)
-    return roots.view(torch.float32), largest > 0
+    floor = (largest - rule.FLOOR_BELOW).masked_fill_(largest == 0, rule.ONE)
+    roots = torch.maximum(squares, floor).bitwise_right_shift_(1).add_(rule.ONE >> 1)
+    return roots.view(torch.bfloat16).float(), largest > 0
 
 
 def _quantize(
@@ -99,12 +101,12 @@ def _quantize(
     if bits == 2:
         codes = squares.gt_(energy / 64).mul_(rule.LARGE_CODE - 1).add_(1).copysign_(blocks)
     else:
-        codes = (blocks * (torch.full_like(peak, rule.reach(bits)) / peak)).round_()
+        codes = (blocks * (torch.full_like(peak, rule.reach(bits)) / peak)).round_().add_(0)
     dot = grid.mul_(codes).sum(2, keepdim=True)
     scales = _narrow((energy / dot / to_grid).masked_fill_(unusable, 0))
     errors = blocks.sub_(codes * scales).mul_(sizes.view_as(blocks))
-    dropped = unusable | ~known[:, :, None] | (scales > rule.MAX_FED_BACK)
-    residual.copy_(_narrow(errors.masked_fill_(dropped | (errors.abs() < rule.TINY), 0)).view(-1))
+    dropped = ~known[:, :, None] | (scales < rule.MIN_FED_BACK) | (scales > rule.MAX_FED_BACK)
+    residual.copy_(_narrow(errors.masked_fill_(dropped, 0)).view(-1))
     levels = codes.view(torch.int32) >> 30 if bits == 2 else codes.add_(2 ** (bits - 1)).int()
     fields = [
         scales.masked_fill_(~bounded, math.nan).view(len(x), -1),
@@ -142,5 +144,5 @@ def _mean(messages: Tensor, rows: int, bits: int) -> Tensor:
         codes = (levels & 1).mul_(rule.LARGE_CODE - 1).add_(1).mul_(1 - (levels & 2)).float()
     else:
         codes = levels.float().sub_(2 ** (bits - 1))
-    values = codes.view(*scales.shape, -1).mul_(scales[:, :, None]).view(-1, rows, ROW)
-    return values.sum(0).mul_(1 / len(values))
+    shares = scales.float().mul_(rows / len(records))[:, :, None]
+    return codes.view(*scales.shape, -1).mul_(shares).view(-1, rows, ROW).sum(0)
