@@ -17,7 +17,7 @@ constexpr float kRounder = 0x1.8p23f;
 // So each pass over a row asks for the entries of a later one, a line at a time.
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_later_row(const T* row, std::size_t vector) {
-  constexpr std::size_t kRowsAhead = 3;
+  constexpr std::size_t kRowsAhead = 6;
   if (vector * kFloats * sizeof(T) % 64 != 0) return;
   const std::size_t ahead = (kRowsAhead * kRow + vector * kFloats) * sizeof(T);
   __builtin_prefetch(reinterpret_cast<const void*>(reinterpret_cast<std::uintptr_t>(row) + ahead));

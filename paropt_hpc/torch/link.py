@@ -16,7 +16,7 @@ from paropt_hpc.torch.gloo import GlooCommunicator
 
 _log = logging.getLogger(__name__)
 
-_PATIENCE_SECONDS = 60.0
+_PATIENCE_SECONDS, _YIELD_SECONDS = 60.0, 0.002
 _EXIT_SECONDS = 10.0  # for the last transfer, whose result this rank does not need
 
 
@@ -33,7 +33,7 @@ class Link:
         self._sequence = work.Sequence(
             work.Threads.SPARE_CORE if self._threaded else work.Threads.NONE
         )
-        self._awaited = threading.Event()
+        self._awaited, self._resting = threading.Event(), threading.Event()
         self._last = self._sequence.start(lambda: None, None)
         atexit.register(self._leave)  # runs before the sequence waits for its thread
 
@@ -41,6 +41,25 @@ class Link:
         """Start a function that calls `swap`."""
         self._last = self._sequence.start(transfer, None)
         return self._last
+
+    def start_at_once(self, transfer: Callable[[], None]) -> None:
+        """Start it, and leave the core to a free thread until that waits for the link.
+
+        Linux would make the thread wait for the end of the training's time slice, which takes as
+        long as a short message.
+        """
+
+        def then_rest() -> None:
+            try:
+                transfer()
+            finally:
+                self._resting.set()
+
+        free = self._last.is_completed()
+        self._resting.clear()
+        self.start(then_rest)
+        if free and not self._awaited.is_set():
+            self._resting.wait(_YIELD_SECONDS)
 
     def wait(self, transfer: work.Work | None = None) -> None:
         """Wait for a transfer. After waiting for the last, the default, `comm` is free for use."""
@@ -62,12 +81,15 @@ class Link:
 
     def swap(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
         """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
+        if isinstance(self.comm, GlooCommunicator):  # it never calls `_idle`
+            self._resting.set()
         self.comm.swap(
             outgoing, incoming, self._operation, idle=self._idle if self._threaded else None
         )
 
     def _idle(self) -> bool:
         """Sleep: the core belongs to the training, and no timeout runs, until it waits."""
+        self._resting.set()
         return not self._awaited.wait(self._poll_seconds)
 
     def close(self) -> None:

@@ -6,7 +6,6 @@ shares. If nodes differ in size, the smallest sets the number of shares.
 """
 
 import contextlib
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
@@ -24,7 +23,7 @@ from paropt_hpc.torch.hooks.few_bits.passes import TorchPasses, spread
 from paropt_hpc.torch.link import shared
 
 _HOST_LANES = 2  # one part is encoded while another travels, and their latencies overlap
-_POLL_SECONDS, _PAUSE_SECONDS = 0.001, 1e-5
+_POLL_SECONDS = 0.001
 
 
 class Nodes:
@@ -126,9 +125,8 @@ class HostLane(Lane):
         return as_array(tensor)
 
     def start(self, job: Callable[[], None]) -> None:
-        """Start a job on the thread, and pause: else Linux lets it wait for a time slice."""
-        self._link.start(job)
-        time.sleep(_PAUSE_SECONDS)
+        """Start a job on the thread."""
+        self._link.start_at_once(job)
 
     def wait(self) -> None:
         """Wait for all jobs."""
