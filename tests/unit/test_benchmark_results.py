@@ -83,3 +83,9 @@ def test_a_larger_codec_does_not_count(load):
 def test_only_the_block_after_a_marker_is_replaced(load):
     page = "<!-- a -->\n{}\n\ntext\n\n<!-- b -->\nkept\n"
     assert load("report").filled(page.format("old\nlines"), {"a": r"\1"}) == page.format(r"\1")
+
+
+@pytest.mark.parametrize(("loss", "ratio"), [(2.0, 1), (2.1, 2**0.5), (2.6, 4), (1.8, 0.5), (3, 8)])
+def test_steps_over_those_of_ddp(load, loss, ratio):
+    losses = {(1, 32, 800): [1.9, 2.1], (1, 32, 400): [2.2], (1, 32, 200): [2.6], (4, 4, 800): [9]}
+    assert load("pages.few_bits").steps_over_ddp(losses, loss) == pytest.approx(ratio)

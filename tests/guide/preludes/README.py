@@ -9,3 +9,4 @@ model(torch.ones(4, 96)).sum().backward()
 
 def after_block(text):
     check_block(text, globals())
+    globals()["model"] = getattr(model, "module", model)

@@ -35,3 +35,4 @@ def check_block(text, names):
     elif "DistributedDataParallel(" in text:
         step(model, optimizer)
         assert_two_equal_ranks(param.grad for param in model.parameters())
+        assert "compress_gradients" not in text or names["state"].bytes_sent > 0

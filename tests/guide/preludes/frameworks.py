@@ -34,7 +34,10 @@ def after_block(text):
             names["accelerator"].backward(names["model"](**batch)["loss"])
             names["optimizer"].step()
     framework = names["accelerator" if "accelerator.prepare" in text else "trainer"]
-    assert framework.periodic_sync.metrics()["sync_bytes_sent"] > 0
+    if "compress_gradients" in text:
+        assert framework.gradient_compression.metrics()["gradient_bytes_sent"] > 0
+    else:
+        assert framework.periodic_sync.metrics()["sync_bytes_sent"] > 0
     assert_two_equal_ranks(names["model"].parameters())
     start_afresh()
 
