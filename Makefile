@@ -102,9 +102,12 @@ test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks
 	$(MAKE) test-torch-ranks NP="3 4" || status=1; \
 	exit $$status
 
-test-openmpi:  ## with Open MPI: the tests on 1 to 4 ranks, and those of launchers and communication
+# The slow tests that depend on the MPI library, its launcher or mpi4py.
+LAUNCHING := tests/unit/comm tests/unit/cli/test_cli.py
+test-openmpi:  ## with Open MPI: the quick tests, those on 1 to 4 ranks, and those of launchers
 	@status=0; other="$(MAKE) -k MPI=openmpi"; \
-	$$other test-unit UNIT="tests/unit/comm tests/unit/cli/test_cli.py" || status=1; \
+	$$other test-unit MARKS="not slow" || status=1; \
+	$$other test-unit MARKS=slow UNIT="$(LAUNCHING)" || status=1; \
 	$$other test-mpi || status=1; \
 	$$other test-torch-ranks NP=2 || status=1; \
 	exit $$status
@@ -112,6 +115,7 @@ test-openmpi:  ## with Open MPI: the tests on 1 to 4 ranks, and those of launche
 test-lowest:  ## with the lowest versions that pyproject.toml admits, PyTorch's too
 	@status=0; lowest="$(MAKE) -k VERSIONS=lowest TORCH=2.8.0"; \
 	$$lowest test-unit MARKS="not slow" || status=1; \
+	$$lowest test-unit MARKS=slow UNIT="$(LAUNCHING)" || status=1; \
 	$$lowest test-mpi test-torch NP="$(or $(NP),2)" || status=1; \
 	exit $$status
 

@@ -22,11 +22,12 @@ TRIAL_SECONDS = 60.0  # generous: a login node may be slow, and the result is th
 
 # Launchers that tell no rank in a variable of `launchers`, but MPI still finds the other ranks.
 _CONNECTIONS = ("PMI_FD", "PMI_PORT", "ALPS_APP_PE", "MPIRUN_RANK", "MPI_DRANK", "MP_CHILD")
-_RETURNED = "MPI_Init has returned"
+_BEGUN, _RETURNED = "MPI_Init is called", "MPI_Init has returned"
 # The importing process can get an exception by itself; only an abort or a hang counts here.
 _TRIAL = f"""
 import sys
 sys.path[:] = sys.argv[1:]
+print({_BEGUN!r}, flush=True)
 try:
     import mpi4py.MPI
 finally:
@@ -95,9 +96,10 @@ def _defect() -> str:
         return f"MPI_Init does not return within {TRIAL_SECONDS:g} s"
     except OSError:  # no trial is possible here
         return ""
-    if _RETURNED in text:
+    if _RETURNED in text or _BEGUN not in text:  # an embedding program is no Python
         return ""
-    return f"MPI_Init ends the process with status {done.returncode}{_complaint(text)}"
+    said = _complaint(text.partition(_BEGUN)[2])
+    return f"MPI_Init ends the process with status {done.returncode}{said}"
 
 
 def _complaint(text: str) -> str:

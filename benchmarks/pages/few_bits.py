@@ -38,35 +38,58 @@ def steps_over_ddp(losses: Losses, loss: float) -> float:
     return float(np.exp(max(steps for _, steps in points) - needed))
 
 
+def compared(runs: list[Result], task: str, ranks: int, bits: int) -> tuple[list[float], Losses]:
+    """Return the losses of one way, and all losses of the task on the same seeds."""
+    own = [run for run in runs if (run["task"], run["ranks"], run["bits"]) == (task, ranks, bits)]
+    seeds = {run["seed"] for run in own}
+    return [run["loss"] for run in own], losses_of([r for r in runs if r["seed"] in seeds], task)
+
+
 def steps_table(runs: list[Result]) -> str:
-    """Return the losses and steps of each task and number of ranks."""
+    """Return the losses and steps of each task, number of bits and number of ranks."""
     rows = []
     for task, name in TASKS.items():
-        losses = losses_of(runs, task)
-        for ranks, steps in sorted({(key[0], key[2]) for key in losses if key[0] > 1}):
-            dense, cells = losses[1, 32, steps], []
-            for each in (losses.get((ranks, bits, steps), []) for bits in (4, 2)):
-                measured = len(each) == len(dense)
-                ratio = measured and steps_over_ddp(losses, mean(each))
-                cells.append(f"{mean(each):.3f}: **{ratio:.2f}**" if measured else "not measured")
-            spread = f" ({span(dense, '.3f')})" if len(dense) > 1 else " (one seed)"
-            rows.append((name, ranks, f"{mean(dense):.3f}{spread}", *cells))
-    return table(("training", "ranks", "DDP's loss", "4 bits", "2 bits"), rows)
+        ways = {(-run["bits"], run["ranks"], run["steps"]) for run in runs if run["task"] == task}
+        for fewer, ranks, steps in sorted(way for way in ways if way[1] > 1):
+            own, losses = compared(runs, task, ranks, -fewer)
+            finals = (
+                f"{mean(each):.3f}" + f" ({span(each, '.3f')})" * (len(each) > 1)
+                for each in (own, losses[1, 32, steps])
+            )
+            rows.append(
+                (
+                    name,
+                    -fewer,
+                    ranks,
+                    len(own),
+                    *finals,
+                    f"**{steps_over_ddp(losses, mean(own)):.2f}**",
+                )
+            )
+    return table(("training", "bits", "ranks", "seeds", "loss", "DDP's loss", "steps"), rows)
 
 
 def time_table(timed: list[Result], runs: list[Result]) -> str:
     """Return the time to DDP's final loss over the slow link, by method."""
-    losses, others = losses_of(runs, "gpt-adamw"), lines_of(read("headline")["runs"])
-    steps = max(key[2] for key in losses)
-    factors = {"4": steps_over_ddp(losses, mean(losses[2, 4, steps]))}
+    own, losses = compared(runs, "gpt-adamw", 2, 4)
+    steps, others = max(key[2] for key in losses), lines_of(read("headline")["runs"])
+    factors = {"4": steps_over_ddp(losses, mean(own))}
     for method in "PeriodicSync", "DDP, PowerSGD rank 4":
-        factors[method] = steps_over_ddp(losses, others[method].curves[:, -1, 1].mean())
+        finals = others[method].curves[:, -1, 1]
+        same_seeds = losses_of([run for run in runs if run["seed"] < len(finals)], "gpt-adamw")
+        factors[method] = steps_over_ddp(same_seeds, finals.mean())
     factors |= dict.fromkeys(("DDP, float16", "DDP", ALONE), 1.0)
-    seconds = {k: v for run in timed if run.get("link", "") in (SLOW, None) for k, v in run["step_s"].items()}
+    seconds = {
+        k: v
+        for run in timed
+        if run.get("link", "") in (SLOW, None)
+        for k, v in run["step_s"].items()
+    }
+    ms = {method: [1e3 * one for one in each] for method, each in seconds.items()}
     rows = [
         (
             "`compress_gradients`, 4 bits" if method == "4" else method,
-            f"{1e3 * median(seconds[method]):.0f} ({span((1e3 * s for s in seconds[method]), '.0f')})",
+            f"{median(ms[method]):.0f} ({span(ms[method], '.0f')})",
             f"{factor:.2f}",
             f"{steps * factor * median(seconds[method]):.0f} s",
         )
@@ -90,7 +113,9 @@ def auto_table(timed: list[Result]) -> str:
 def cost_table(timed: list[Result]) -> str:
     """Return the work and the memory for a large model, and the bytes that leave a host."""
     cost = next(run for run in timed if "seconds" in run)
-    copy, fused, plain = (median(cost["seconds"][name]) for name in ("copy", "fused", "plain PyTorch"))
+    copy, fused, plain = (
+        median(cost["seconds"][name]) for name in ("copy", "fused", "plain PyTorch")
+    )
     work = f"{fused:.2f} s, as long as copying the gradient {fused / copy:.1f} times"
     rows = [
         (f"work of a step, {cost['millions']} million parameters, two ranks of one thread", work),
@@ -99,7 +124,10 @@ def cost_table(timed: list[Result]) -> str:
     ]
     counted = [run for run in timed if "hosts" in run]
     hosts = ", ".join(str(run["hosts"]) for run in counted)
-    for kind, name in ("payload", "in messages"), ("frames", "with the headers of TCP and Ethernet"):
+    for kind, name in (
+        ("payload", "in messages"),
+        ("frames", "with the headers of TCP and Ethernet"),
+    ):
         cells = (
             span((4 * run["bytes"][bits][kind] / (1 - 1 / run["hosts"]) for run in counted), ".2f")
             for bits in "2348"
@@ -113,9 +141,9 @@ def texts() -> dict[str, str]:
     runs, timed = read("few_bits_steps")["runs"], read("few_bits")["runs"]
     about = next(run for run in timed if run.get("link") == SLOW)
     machine = (
-        f"The GPT with AdamW on two test hosts with one core each and {SLOW}, on {hardware(about)}. "
-        f"A step is the median of {about['repeats']} timings, taken in turns. The time to DDP's "
-        "final loss is that, times the steps that three seeds give."
+        f"The GPT with AdamW on two test hosts with one core each and {SLOW}, "
+        f"on {hardware(about)}. A step is the median of {about['repeats']} timings, taken in turns. "
+        "The time to DDP's final loss is that, times the steps that at least three seeds give."
     )
     return {
         "few_bits steps": steps_table(runs),

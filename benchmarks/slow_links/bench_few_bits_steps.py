@@ -187,14 +187,14 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
     return {"loss": float(total) / len(starts), "python": platform.python_version()}  # of the text
 
 
-def cases(name: str, bits: int) -> list[Result]:
+def cases(name: str, bits: int, seeds: int | None) -> list[Result]:
     """Return the runs of a task."""
     task = TASKS[name]
     ways = [(steps, 1, 32) for steps in (math.ceil(one * task.steps) for one in (1, *task.shorter))]
     ways += [(task.steps, ranks, bits) for ranks in task.ranks]
     return [
         {"task": name, "steps": steps, "seed": seed, "ranks": ranks, "bits": one}
-        for (steps, ranks, one), seed in itertools.product(ways, range(task.seeds))
+        for (steps, ranks, one), seed in itertools.product(ways, range(seeds or task.seeds))
     ]
 
 
@@ -203,6 +203,7 @@ def main() -> None:
     parser = runs_parser(__doc__)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--bits", nargs="+", type=int, choices=few_bits.BITS, default=[4, 2])
+    parser.add_argument("--seeds", type=int, help="default: 3, and 1 for the pretrained model")
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
@@ -216,7 +217,11 @@ def main() -> None:
             runs.get(case, 1, lambda: pool.submit(train, **case).result())
 
         for bits in options.bits:
-            list(threads.map(run, [one for name in options.tasks for one in cases(name, bits)]))
+            list(
+                threads.map(
+                    run, [one for name in options.tasks for one in cases(name, bits, options.seeds)]
+                )
+            )
 
 
 if __name__ == "__main__":

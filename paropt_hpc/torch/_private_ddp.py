@@ -44,6 +44,15 @@ def dense_parameters(ddp: Any) -> list[Tensor]:
     return [one for one, is_sparse in zip(params, sparse, strict=True) if not is_sparse]
 
 
+def check_join(ddp: Any) -> None:
+    """Raise ConfigError if DDP would divide by the remaining ranks; no hook learns how many."""
+    if not getattr(ddp, "_divide_by_initial_world_size", True):
+        raise ConfigError(
+            "compress_gradients divides by the number of all ranks, got "
+            "join(divide_by_initial_world_size=False); leave that option out"
+        )
+
+
 def use_smaller_buckets(ddp: Any, nbytes: int) -> int | None:
     """Give DDP buckets of this size, unless the script has chosen one, and let it skip none.
 

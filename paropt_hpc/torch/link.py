@@ -34,6 +34,8 @@ class Link:
             work.Threads.SPARE_CORE if self._threaded else work.Threads.NONE
         )
         self._awaited, self._resting = threading.Event(), threading.Event()
+        self._waiters: set[object] = set()
+        self._lock = threading.Lock()
         self._last = self._sequence.start(lambda: None, None)
         atexit.register(self._leave)  # runs before the sequence waits for its thread
 
@@ -64,20 +66,25 @@ class Link:
     def wait(self, transfer: work.Work | None = None) -> None:
         """Wait for a transfer. After waiting for the last, the default, `comm` is free for use."""
         transfer = self._last if transfer is None else transfer
-        self._awaited.set()
+        self.hurry(transfer, True)
         try:
-            if isinstance(transfer, work.Started) and not transfer.ends_within(_PATIENCE_SECONDS):
+            late = isinstance(transfer, work.Started) and not transfer.ends_within(
+                _PATIENCE_SECONDS
+            )
+            if late and self._operation == "PeriodicSync":
                 _log.warning(
                     "PeriodicSync has waited a minute for other ranks; one that runs out of "
                     "batches must call sync.synchronize() before any other collective"
                 )
             transfer.wait()
         finally:
-            self._awaited.clear()
+            self.hurry(transfer, False)
 
-    def hurry(self, awaited: bool) -> None:
-        """Say whether the training waits for the transfers, without waiting here."""
-        self._awaited.set() if awaited else self._awaited.clear()
+    def hurry(self, waiter: object, waits: bool) -> None:
+        """Say whether one of the link's users waits for its transfers, without waiting here."""
+        with self._lock:
+            self._waiters = self._waiters | {waiter} if waits else self._waiters - {waiter}
+            self._awaited.set() if self._waiters else self._awaited.clear()
 
     def swap(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
         """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
@@ -100,7 +107,7 @@ class Link:
 
     def _leave(self) -> None:
         """Keep a transfer that other ranks never join from holding up the end of the script."""
-        self._awaited.set()
+        self.hurry(self, True)
         last = self._last if isinstance(self.comm, GlooCommunicator) else None
         if isinstance(last, work.Started) and not last.ends_within(_EXIT_SECONDS):
             self.comm.interrupt("its script has ended before the others")

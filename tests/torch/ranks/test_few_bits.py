@@ -142,6 +142,7 @@ def test_a_bucket_arrives_while_the_backward_pass_goes_on(monkeypatch):
 def test_ranks_of_a_node_share_the_way_between_nodes(passes, nodes, size):
     """Two nodes: 2 x 2 on four ranks, and 2 + 1 on three."""
     nodes(lambda rank: min(rank // 2, 1))
+    dist.new_group([0])  # the ranks are now in different numbers of groups
     model, state = compressed(8)
     assert_near_the_mean(model, DistributedDataParallel(network()), 8)
     sent = of_all_ranks(torch.tensor(state.bytes_sent)) / 4 / len(vector(model))
@@ -222,6 +223,37 @@ def test_uneven_batches_with_join(rank):
     with model.join():
         train(model, optimizer, range(3 + rank))
     assert equal_on_all_ranks(vector(model))
+    model, _ = compressed()
+    model.join_hook(divide_by_initial_world_size=False)
+    with pytest.raises((ConfigError, RuntimeError), match="leave that option out"):
+        gradient(model, 0)
+
+
+def test_a_copy_of_the_model_is_a_plain_ddp():
+    model, _ = compressed()
+    gradient(model, 0)
+    exact = gradient(DistributedDataParallel(network()), 1)
+    torch.testing.assert_close(gradient(copy.deepcopy(model), 1), exact)
+
+
+def test_two_models_keep_each_other_s_timeout_running():
+    (first, *_), (second, *_) = (compressed()[1]._lanes for _ in range(2))
+    for lane, awaited in (first, True), (second, True), (second, False):
+        lane.hurry(awaited)
+    assert not first.peers._idle()
+    first.hurry(False)
+    assert first.peers._idle()
+
+
+@pytest.mark.mpi(min_size=4)
+def test_groups_side_by_side_keep_their_own_states(rank, folder):
+    group = [dist.new_group(ranks) for ranks in ([0, 2], [1, 3])][rank % 2]
+    (model, state), (fresh, loaded) = (compressed(process_group=group) for _ in range(2))
+    for step in range(3):
+        gradient(model, step)
+    dcp.save({"compression": state}, checkpoint_id=folder)
+    dcp.load({"compression": loaded}, checkpoint_id=folder)
+    assert torch.equal(gradient(fresh, 3), gradient(model, 3))
 
 
 @pytest.mark.parametrize("zero", [False, True])

@@ -7,6 +7,7 @@ same bits. They predict the final buckets; where that is wrong, a part waits for
 import functools
 import threading
 import time
+import weakref
 import zlib
 from collections import defaultdict
 from collections.abc import Callable
@@ -52,7 +53,8 @@ def attach(ddp: DistributedDataParallel, bits: Any) -> GradientCompression:
         nbytes = each * sum(one.nbytes for one in dense) // entries
         plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, min(nbytes, _MAX_BYTES)))
         parts = parts_of(plan, {plan.names[one] for one in dense}, min(each, _MAX_BYTES // 4))
-        ddp.register_comm_hook(Reducer(state, plan.names, parts), few_bits_hook)
+        check = functools.partial(_private_ddp.check_join, weakref.proxy(ddp))
+        ddp.register_comm_hook(Reducer(state, plan.names, parts, check), few_bits_hook)
     return state
 
 
@@ -102,8 +104,13 @@ class Reducer:
     """Averages the buckets of one DDP."""
 
     def __init__(
-        self, state: GradientCompression, names: dict[Tensor, str], parts: list[Part]
+        self,
+        state: GradientCompression,
+        names: dict[Tensor, str],
+        parts: list[Part],
+        check: Callable[[], None] = lambda: None,
     ) -> None:
+        self._check = check  # before each step
         self._state, self._names, self._parts = state, names, parts
         self._parts_of: dict[str, list[int]] = defaultdict(list)
         for number, part in enumerate(parts):
@@ -114,11 +121,16 @@ class Reducer:
         self._buckets: dict[int, list[_Bucket]] = defaultdict(list)
         self._unfinished, self._waiting_since = 0, 0.0
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Stay out of a copy of the model, whose new DDP has no hook anyway."""
+        return tuple, ()
+
     def reduce(self, bucket: GradBucket) -> Future[Tensor]:
         """Take a bucket, and return the future of its mean; collective."""
         state = self._state
         if bucket.index() == 0:
             self._gradients, self._buckets = {}, defaultdict(list)
+            self._check()
             state._begin_step()
         if bucket.is_last():
             self._end_backward()

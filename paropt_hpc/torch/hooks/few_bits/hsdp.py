@@ -16,6 +16,7 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.few_bits_cost import WHOLE
 from paropt_hpc.torch import _private_ddp
+from paropt_hpc.torch._private import timeout_of
 from paropt_hpc.torch.hooks.few_bits.ddp import DTYPES
 from paropt_hpc.torch.hooks.few_bits.state import GradientCompression
 
@@ -42,7 +43,10 @@ def attach(sharded: dict[str, Any], bits: Any) -> GradientCompression:
     state = GradientCompression(group, first.device, bits, dist.group.WORLD if whole_job else None)
     if state._open():
         alone = dist.new_group(
-            [dist.get_rank()], backend=dist.get_backend(group), use_local_synchronization=True
+            [dist.get_rank()],
+            timeout_of(group),
+            dist.get_backend(group),
+            use_local_synchronization=True,
         )
         reducer = _Reducer(state)
         for name, one in replicated.items():

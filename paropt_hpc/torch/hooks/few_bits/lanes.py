@@ -18,6 +18,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits import FewBitMean, Passes
 from paropt_hpc.exchange.owners import Peers, ranges_of
 from paropt_hpc.kernels.few_bits import ROW
+from paropt_hpc.torch._private import timeout_of
 from paropt_hpc.torch.arrays import as_array, as_bytes
 from paropt_hpc.torch.hooks.few_bits.passes import TorchPasses, spread
 from paropt_hpc.torch.link import shared
@@ -134,7 +135,7 @@ class HostLane(Lane):
 
     def hurry(self, awaited: bool) -> None:
         """Poll without sleeping while the training waits."""
-        self._link.hurry(awaited)
+        self._link.hurry(self, awaited)
 
     def _sum_in_node(self, tensor: Tensor) -> None:
         self._node.allreduce(as_array(tensor))
@@ -163,8 +164,9 @@ class DeviceLane(Lane):
 
     def __init__(self, group: dist.ProcessGroup, nodes: Nodes, device: torch.device) -> None:
         super().__init__(nodes)
-        self._node = GroupPeers(_subgroup(group, nodes.alike(nodes.firsts)))
-        self.peers = GroupPeers(_subgroup(group, nodes.alike(nodes.places)))
+        if nodes.count < nodes.size:
+            self._node = GroupPeers(_subgroup(group, nodes.firsts))
+        self.peers = GroupPeers(_subgroup(group, nodes.places))
         self.passes, self._device = TorchPasses(device), device
         self._streams = streams_of(device)
         self._stream = self._streams and self._streams.Stream(device)
@@ -205,15 +207,24 @@ def streams_of(device: torch.device) -> Any:
     return module if hasattr(module, "stream") and hasattr(module, "Stream") else None
 
 
-def _subgroup(group: dist.ProcessGroup, members: list[int]) -> dist.ProcessGroup:
-    """Return a group of some ranks of a group; other ranks of the job need not take part."""
-    if len(members) == group.size():
+def _subgroup(group: dist.ProcessGroup, labels: Sequence[int]) -> dist.ProcessGroup:
+    """Return the ranks of a group that have the label of this one; collective over the group."""
+    if len(set(labels)) == 1:
         return group
-    ranks = [dist.get_global_rank(group, member) for member in members]
-    made: dist.ProcessGroup = dist.new_group(
-        ranks, backend=dist.get_backend(group), use_local_synchronization=True
-    )
-    return made
+    ranks = dist.get_process_group_ranks(group)
+    # Only where it must be: before 2.16, PyTorch names such a group by how many each member has.
+    local = len(ranks) < dist.get_world_size()
+    made = {
+        label: dist.new_group(
+            [rank for rank, other in zip(ranks, labels, strict=True) if other == label],
+            timeout_of(group),
+            dist.get_backend(group),
+            use_local_synchronization=local,
+        )
+        for label in ([labels[group.rank()]] if local else sorted(set(labels)))
+    }
+    own: dist.ProcessGroup = made[labels[group.rank()]]
+    return own
 
 
 def is_host(device: torch.device) -> bool:

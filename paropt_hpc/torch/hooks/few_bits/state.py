@@ -62,6 +62,7 @@ class GradientCompression:
         self._pause()
         check_agreement(self._all.comm, {"the bits of compress_gradients": str(bits)})
         self._group, self._nodes = group, Nodes(self._connection.comm)
+        self._members = dist.get_process_group_ranks(group)
         self._automatic = bits == "auto"
         self._trial = trial.Trial() if self._automatic else None
         self.bits: int = trial.BITS if self._automatic else operator.index(bits)
@@ -74,7 +75,7 @@ class GradientCompression:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, on the host; local."""
-        key, known = f"rank{self._all.rank()}", keys_being_loaded()
+        key, known = f"rank{dist.get_rank()}", keys_being_loaded()
         if known and not any(one.rpartition(".")[2] == key for one in known):
             return {}  # torch.distributed.checkpoint would demand a key that fewer ranks lack
         parts = self._saved | {name: _stored(one) for name, one in self._means.items() if one}
@@ -93,7 +94,7 @@ class GradientCompression:
             raise DataError(
                 f"expected a state of compress_gradients, got the keys {list(state)[:5]}"
             )
-        own = state.get(f"rank{self._all.rank()}")
+        own = state.get(f"rank{dist.get_rank()}")
         self._loaded = _FORMAT.read(own[0], "the loaded state") if own else {}
         self.bytes_sent, self.seconds_waited = self._loaded.get("counters", (0, 0.0))
         if self._automatic and self._lanes and self._loaded.get("bits"):
@@ -140,7 +141,7 @@ class GradientCompression:
     # ---- once at the start ------------------------------------------------------------------
 
     def _layout(self) -> list[Any]:
-        return [self._all.comm.size, *self._nodes.firsts]
+        return [self._all.comm.size, *self._members, *self._nodes.firsts]
 
     def _take_over(self, record: dict[str, Any]) -> None:
         """Keep the loaded parts only if all ranks have theirs: unequal squares would part them."""

@@ -70,7 +70,9 @@ def time_passes(lane: Lane, entries: int, device: torch.device) -> float:
     """Return the seconds in which this rank encodes and decodes so many entries."""
     passes, n = lane.passes, max(256, min(entries, _PASS_ENTRIES) // 256 * 256)
     generator = torch.Generator().manual_seed(0)  # the script's random numbers stay as they are
-    gradient: Any = [lane.view(torch.randn(n, generator=generator).to(device))]
+    gradient: Any = [
+        lane.view(torch.randn(n, generator=generator, dtype=torch.float32, device="cpu").to(device))
+    ]
     residual, square, times = passes.zeros(n), passes.zeros(n), []
     for _ in range(3):
         lane.wait()
