@@ -142,7 +142,8 @@ def texts() -> dict[str, str]:
     about = next(run for run in timed if run.get("link") == SLOW)
     machine = (
         f"The GPT with AdamW on two test hosts with one core each and {SLOW}, "
-        f"on {hardware(about)}. A step is the median of {about['repeats']} timings, taken in turns. "
+        f"on {hardware(about)}. "
+        f"A step is the median of {about['repeats']} timings, taken in turns. "
         "The time to DDP's final loss is that, times the steps that at least three seeds give."
     )
     return {
