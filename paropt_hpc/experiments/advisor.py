@@ -303,8 +303,8 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Way:
     """Predict gradients in 4 or 8 bits, which keep the steps of the dense run."""
     latency = machine.message(0)
     passes = 2 * work.select_seconds if work.few_bits_seconds is None else work.few_bits_seconds
-    link = {"bandwidth": 1e6 / (machine.message(1e6) - latency), "latency": latency}
-    costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, machine.ranks, **link)
+    link = machine.ranks, 1e6 / (machine.message(1e6) - latency), latency
+    costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, *link)
     bits = min((8, 4), key=costs.to_loss)
     return _Plain(plain.seconds + passes, plain.losses, work.memory(machine.ranks, extra=1)).way(
         f"{bits} bits",

@@ -95,7 +95,7 @@ def fsdp_parameter_groups(model: nn.Module) -> dict[str, Any]:
     found: dict[int, tuple[str, Any]] = {}
     for name, module in model.named_modules():
         if hasattr(module, "_get_fsdp_state"):
-            state = module._get_fsdp_state()  # type: ignore[operator]
+            state = module._get_fsdp_state()
             groups = getattr(state, "_fsdp_param_groups", None)
             for number, group in enumerate([state._fsdp_param_group] if groups is None else groups):
                 if group is not None:

@@ -69,7 +69,7 @@ class Checkpointer:
         if not minutes >= 0:
             raise ConfigError(f"minutes must be 0 or more, got {minutes}")
         if isinstance(sync, GradientCompression):
-            sync, others = None, others | {"compression": sync}
+            others["compression"], sync = sync, None
         if not (isinstance(sync, PeriodicSync) or (sync is None and others)):
             raise ConfigError(
                 f"expected a PeriodicSync after the folder, got {type(sync).__name__}; without "

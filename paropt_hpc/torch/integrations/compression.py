@@ -66,7 +66,7 @@ class Compression:
 
     def load(self, folder: Path) -> None:
         """Read this rank's file, if there is one; call it on all ranks."""
-        saved = []
+        saved: list[dict[str, Any]] = []
         try:
             with contextlib.suppress(FileNotFoundError):
                 saved = torch.load(_file_in(folder), weights_only=True) if self.states else []

@@ -166,8 +166,13 @@ class GradientCompression:
         latency, bandwidth = trial.time_link(comm, lane, self._device)
         passes = trial.time_passes(lane, entries // shares, self._device)
         own = compute, window, passes, entries / shares, total / entries
+        compute, window, passes, share, itemsize = comm.gather_vectors(own).max(0).tolist()
         costs = Costs(
-            *comm.gather_vectors(own).max(0).tolist(),
+            compute,
+            window,
+            passes,
+            share,
+            itemsize,
             nodes=self._nodes.count,
             bandwidth=bandwidth,
             latency=latency,
