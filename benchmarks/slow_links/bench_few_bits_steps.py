@@ -204,6 +204,7 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--bits", nargs="+", type=int, choices=few_bits.BITS, default=[4, 2])
     parser.add_argument("--seeds", type=int, help="default: 3, and 1 for the pretrained model")
+    parser.add_argument("--most-ranks", type=int, default=16, help="leave out runs with more")
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
@@ -217,11 +218,8 @@ def main() -> None:
             runs.get(case, 1, lambda: pool.submit(train, **case).result())
 
         for bits in options.bits:
-            list(
-                threads.map(
-                    run, [one for name in options.tasks for one in cases(name, bits, options.seeds)]
-                )
-            )
+            wanted = (one for name in options.tasks for one in cases(name, bits, options.seeds))
+            list(threads.map(run, [one for one in wanted if one["ranks"] <= options.most_ranks]))
 
 
 if __name__ == "__main__":

@@ -75,6 +75,7 @@ def compress(folder):
     trainings.BITS, counts = 4, count_bytes()
     for name in NAMES:
         counts.clear()
+        Model.dropout = 0.0 if name in ("in_lightning", "in_fabric") else 0.1  # they save no RNG
         model, log = getattr(trainings, name)(folder / name)
         weights, steps = trained(model), STEPS * (2 if name == "in_fabric" else 1)
         assert_equal_ranks(model)

@@ -46,10 +46,14 @@ def cpus():
 
 
 class Model(lightning.LightningModule):
+    dropout = 0.1
+
     def __init__(self):
         super().__init__()
         torch.manual_seed(0)
-        self.layers = nn.Sequential(nn.Linear(32, 1200), nn.Dropout(0.1), nn.Linear(1200, 1))
+        self.layers = nn.Sequential(
+            nn.Linear(32, 1200), nn.Dropout(self.dropout), nn.Linear(1200, 1)
+        )
 
     def forward(self, x, return_loss=True):
         return {"loss": (self.layers(x) - x[:, :3].sum(1, keepdim=True)).square().mean()}
@@ -198,6 +202,8 @@ def in_fabric(folder, saved=None):
     (model.layers[0], first), (model.layers[2], second) = pairs
     batches, held_out = fabric.setup_dataloaders(DataLoader(samples(), 8), DataLoader(range(4)))
     state = {"in": model.layers[0], "out": model.layers[2], "first": first, "second": second}
+    if BITS:  # PeriodicSync saves the scaler by itself
+        state["scaler"] = precision.scaler
     if saved:
         fabric.load(saved / "state.ckpt", state)
     for epoch in range(bool(saved), 3):
