@@ -10,6 +10,7 @@
 #include <vector>
 
 #include "cuda/cuda_common.cuh"
+#include "cuda/few_bits.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/message.cuh"
 #include "cuda/quantize.cuh"
@@ -139,6 +140,18 @@ void run_values(std::size_t n) {
   cuda::add(values, residual, n, nullptr);
 }
 
+void run_few_bits(std::size_t n, int bits) {
+  const std::size_t rows = (n + few_bits::kRow - 1) / few_bits::kRow;
+  const std::vector<std::uint16_t> zeros(rows * few_bits::kRow);
+  auto *residual = upload(zeros), *square = upload(zeros);
+  auto* sent = allocate<std::uint8_t>(2 * zeros.size());
+  auto* combined = allocate<std::uint8_t>(2 * zeros.size());
+  float* gradient = upload(normal(n));
+  cuda::few_bits_encode(gradient, n, residual, square, bits, sent, nullptr);
+  cuda::few_bits_combine({sent, 1}, residual, square, rows, bits, combined, nullptr);
+  cuda::few_bits_decode({combined, 1}, square, bits, 0.5f, gradient, n, nullptr);
+}
+
 void run_all() {
   for (const char* multiprocessors : {"1", "3"}) {
     setenv("EMULATED_MULTIPROCESSORS", multiprocessors, 1);
@@ -148,6 +161,7 @@ void run_all() {
       run_codec(9'000, 2'100, codec);
     }
     run_values(3'001);
+    for (const int bits : {2, 3, 4, 8}) run_few_bits(1'500, bits);
   }
 }
 

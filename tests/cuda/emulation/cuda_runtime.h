@@ -221,6 +221,7 @@ inline void switch_away() {
 template <class Done>
 void wait_until(Done done) {
   Block& block = state().block;
+  __tsan_release(&state().finish);  // after a deadlock, the host reuses what this thread has read
   while (!done()) {
     // Any progress resets this counter: at this limit no thread can make any.
     if (++block.idle > 2 * block.alive + 2) fail("threads wait for one another forever");
