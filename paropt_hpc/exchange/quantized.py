@@ -11,7 +11,7 @@ from paropt_hpc.kernels import quantize
 from paropt_hpc.kernels.arrays import Array, Scratch, namespace
 
 _GROUP = 256  # entries that share a scale
-_ALIGNMENT = 4  # of scales on a GPU
+_ALIGNMENT = 8  # of encoded bytes on a GPU
 
 
 class QuantizedMean:

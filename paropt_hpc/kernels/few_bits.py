@@ -43,6 +43,7 @@ __all__ = ["BITS", "ROW", "combine", "decode", "encode", "nbytes", "padded"]
 
 _GRADIENTS: tuple[np.dtype[Any], ...] = tuple(map(np.dtype, ("f4", "f2", ml_dtypes.bfloat16)))
 _HALVES, _BYTES = (np.dtype(np.uint16),), (np.dtype(np.uint8),)
+_WORD = 4  # a range of a message may begin at any record
 
 
 def padded(n: int) -> int:
@@ -138,11 +139,12 @@ def _checked_pieces(gradient: Any, square: Array, *, writable: bool) -> tuple[Me
 
 def _check_outputs(memory: Memory, residual: Array, square: Array, bits: int, out: Array) -> None:
     memory.check_array("residual", residual, _HALVES, writable=True, length=square.size)
-    memory.check_array("out", out, _BYTES, writable=True, length=nbytes(square.size, bits))
+    size = nbytes(square.size, bits)
+    memory.check_array("out", out, _BYTES, writable=True, length=size, word=_WORD)
     memory.check_separate("residual", residual, "square", square)
 
 
 def _check_messages(memory: Memory, messages: Array, each: int) -> None:
-    size = memory.check_array("messages", messages, _BYTES).size
+    size = memory.check_array("messages", messages, _BYTES, word=_WORD).size
     if (size % each or not size) if each else size:
         raise MessageError(f"messages must have {each} bytes each, got {size} in all")

@@ -136,6 +136,7 @@ class Memory(Protocol):
         *,
         writable: bool = False,
         length: int | None = None,
+        word: int = 8,
     ) -> Any:
         """Raise as `check_array`; return an object with the dtype and the size of the array."""
 
@@ -179,6 +180,7 @@ class _Host:
         *,
         writable: bool = False,
         length: int | None = None,
+        word: int = 8,
     ) -> NDArray[Any]:
         check_array(name, array, dtypes, writable=writable, length=length)
         return array
@@ -226,6 +228,7 @@ class _Device:
         *,
         writable: bool = False,
         length: int | None = None,
+        word: int = 8,
     ) -> device.View:
         if not device.is_device(array):
             raise TypeError(
@@ -241,8 +244,8 @@ class _Device:
             )
         if not view.contiguous:
             raise ValueError(f"{name} must be contiguous, got a strided array; pass a copy")
-        # The kernels read and write encoded bytes in words of 8.
-        alignment = 8 if view.dtype == np.uint8 else view.dtype.alignment
+        # The kernels read and write encoded bytes in whole words.
+        alignment = word if view.dtype == np.uint8 else view.dtype.alignment
         if view.pointer % alignment:
             raise ValueError(f"{name} must be aligned to {alignment} bytes; pass a copy")
         if writable and not view.writable:

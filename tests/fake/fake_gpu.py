@@ -17,7 +17,7 @@ from types import ModuleType, SimpleNamespace
 import numpy as np
 import pytest
 
-from paropt_hpc.kernels import device, memory, reference
+from paropt_hpc.kernels import device, memory, reference, reference_few_bits
 
 GPUS = 2
 
@@ -194,7 +194,7 @@ class Kernels:
     _as_bytes = ("encode_message", "encode_full_message")
 
     def __getattr__(self, name):
-        kernel = getattr(reference, name)
+        kernel = getattr(reference_few_bits if name.startswith("few_bits") else reference, name)
 
         def call(*arguments):
             given = [self._host(name, one) for one in arguments]
@@ -207,6 +207,8 @@ class Kernels:
     def _host(self, name, given):
         if isinstance(given, np.ndarray) and given.dtype != np.uint64:  # the words of a hint
             raise TypeError(f"{name} got an array of the host")
+        if isinstance(given, list):
+            return [self._host(name, one) for one in given]
         if not device.is_device(given):
             return given
         view = device.view(given)

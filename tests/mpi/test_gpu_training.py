@@ -24,6 +24,7 @@ WAYS = {
     },
     "randomk": {"compress": {"method": "randomk", "density": 0.3}},
     "quantize": {"compress": {"method": "quantize", "values": "int8"}},
+    "few bits": {"exchange": {"name": "few-bits"}},
     "localsgd": {"strategy": {"name": "localsgd", "period": 5, "outer_momentum": 0.3}},
     "localsgd, topk": {
         "strategy": {"name": "localsgd", "period": 3},
