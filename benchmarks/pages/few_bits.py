@@ -126,7 +126,7 @@ def cost_table(timed: list[Result]) -> str:
     hosts = ", ".join(str(run["hosts"]) for run in counted)
     for kind, name in (
         ("payload", "in messages"),
-        ("frames", "with the headers of TCP and Ethernet"),
+        ("frames", "at the host's network interface"),
     ):
         cells = (
             span((4 * run["bytes"][bits][kind] / (1 - 1 / run["hosts"]) for run in counted), ".2f")

@@ -10,8 +10,8 @@ __all__ = ["STEPS", "WHOLE", "Costs"]
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 
-STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.07, 2: 1.2}
-"""Steps to a loss, over those of whole gradients; between AdamW's and Muon's in the benchmarks."""
+STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.1, 2: 1.2}
+"""Steps to a loss, over those of whole gradients: about AdamW's in the benchmarks."""
 
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
