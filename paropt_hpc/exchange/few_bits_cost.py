@@ -11,7 +11,8 @@ WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 
 STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.1, 2: 1.2}
-"""Steps to a loss, over those of whole gradients: about AdamW's in the benchmarks."""
+"""Steps to a loss, over those of whole gradients: AdamW's in the benchmarks, and below 4 bits more
+than those, since the cost then depends much on model and optimizer."""
 
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
