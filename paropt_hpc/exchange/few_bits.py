@@ -1,4 +1,4 @@
-"""The mean of gradients in 2 to 8 bits, with the convergence of whole ones.
+"""The mean of gradients in 2 to 8 bits, with nearly the convergence of whole ones.
 
 `paropt_hpc.kernels.few_bits` has the rule. Every rank encodes its gradient, the owner of each range
 combines the messages, and every rank decodes the same result. Two ranks need no owner: each sends

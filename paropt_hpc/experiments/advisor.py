@@ -300,7 +300,7 @@ def _dense(work: Workload, machine: Machine, plain: _Plain) -> list[Way]:
 
 
 def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Way:
-    """Predict gradients in 4 or 8 bits, which keep the steps of the dense run."""
+    """Predict gradients in 4 or 8 bits, which need about the steps of the dense run."""
     latency = machine.message(0)
     passes = 2 * work.select_seconds if work.few_bits_seconds is None else work.few_bits_seconds
     link = machine.ranks, 1e6 / (machine.message(1e6) - latency), latency

@@ -1,4 +1,4 @@
-"""Gradients in 2 to 8 bits that keep the convergence of whole ones: three fused passes.
+"""Gradients in 2 to 8 bits that converge nearly as whole ones do: three fused passes.
 
 Every rank has a *residual*, the error of its last message, and the running *square* of the mean
 gradient, which is equal on all ranks. The *size* of an entry is the root of its square.
