@@ -202,3 +202,23 @@ def test_rows_return_that_were_added_while_a_spreadsheet_had_the_file(tmp_path):
     written.append(RECORDS[8:])
     assert path.read_bytes().startswith(edited)
     assert plain(parsed(path.read_bytes())) == plain(RECORDS)
+
+
+@pytest.mark.parametrize("separator", [" ", "\t", ","])
+def test_a_table_that_r_has_written_is_read_and_continued(tmp_path, separator):
+    header, *rows = csv.reader(io.StringIO(text_of(RECORDS[:8])))
+    text = io.StringIO()
+    writer = csv.writer(text, delimiter=separator, quoting=csv.QUOTE_ALL, lineterminator="\n")
+    writer.writerows([header, *([n, *row] for n, row in enumerate(rows, 1))])
+    (path := tmp_path / "evaluations.csv").write_text(text.getvalue())
+    written = Table(COLUMNS, path)
+    assert plain(written.open()) == plain(RECORDS[:8])
+    written.append(RECORDS[8:])
+    assert path.read_text().startswith(text.getvalue())
+    assert plain(COLUMNS.read(path)) == plain(RECORDS)
+
+
+def test_units_and_notes_without_a_name_move_no_column():
+    header, *rows = text_of(RECORDS[1:]).splitlines()
+    lines = [header, ",,,m/s2,,,,kg m2,,,,s", *(f"{row},seen" for row in rows)]
+    assert plain(parsed("\n".join(lines).encode())) == plain(RECORDS[1:])
