@@ -201,7 +201,7 @@ FUZZ_SECONDS ?= 60
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1 \
             -U_FORTIFY_SOURCE
 
-test-slurm: build $(VENV)/.torch  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
+test-slurm: build $(VENV)/.finetune-tools  ## start a Slurm cluster of three nodes on this machine, and submit jobs to it
 	@PATH=$(CURDIR)/$(BIN):$$PATH $(BIN)/python $(PYTEST) tests/slurm
 
 CHAOS_SECONDS ?= 3600

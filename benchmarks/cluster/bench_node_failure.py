@@ -69,8 +69,7 @@ class Job:
     """A submitted job, in the folder of its cluster."""
 
     def __init__(self, cluster: Cluster, name: str, seed: int) -> None:
-        self.cluster, self.folder, self.kind = cluster, cluster.folder / "job", KINDS[name]
-        self.folder.mkdir()
+        self.cluster, self.folder, self.kind = cluster, cluster.user_folder(), KINDS[name]
         script = Path(__file__).resolve().with_name("node_failure_training.py")
         subject = ["--", sys.executable, str(script), str(seed), str(self.kind.lines)]
         if self.kind.settings:

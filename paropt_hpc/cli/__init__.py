@@ -1,11 +1,13 @@
 """The command ``paropt``: argument parsing and printing only."""
 
 import os
+import sys
 
 from paropt_hpc.cli.threads import share_cores
 
-share_cores(os.environ)
+if sys.argv[1:2] != ["run"]:  # it is no rank, and the ranks would inherit its choices
+    share_cores(os.environ)
 
-from paropt_hpc.cli.main import main  # noqa: E402  (BLAS reads the environment when it is loaded)
+from paropt_hpc.cli.main import main  # BLAS reads the environment when it is loaded
 
 __all__ = ["main"]

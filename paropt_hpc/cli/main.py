@@ -25,6 +25,7 @@ from paropt_hpc.cli.check import check_search
 from paropt_hpc.cli.experiment import experiment_command
 from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
 from paropt_hpc.cli.predict import predict_command
+from paropt_hpc.cli.run import RunCommand, run_command
 from paropt_hpc.cli.search_results import show_results
 from paropt_hpc.cli.submit import SubmitCommand, submit_command
 from paropt_hpc.cli.train import train_command
@@ -362,6 +363,7 @@ app.command("advise", epilog="paropt advise digits.toml --network 25Gbit --nodes
 )
 app.command("bench", epilog="mpiexec -n 4 paropt bench")(bench_command)
 app.command("experiment", epilog="paropt experiment sweep.toml --retry")(experiment_command)
+app.command("run", cls=RunCommand, epilog="paropt run -- python train.py")(run_command)
 app.command(
     "submit",
     cls=SubmitCommand,

@@ -41,7 +41,12 @@ def submit_command(
     ] = "1",
     ntasks_per_node: Annotated[int, typer.Option("--ntasks-per-node", help="Ranks per node.")] = 1,
     cpus_per_task: Annotated[
-        int, typer.Option("--cpus-per-task", help="Cores and threads per rank.")
+        int,
+        typer.Option(
+            "--cpus-per-task",
+            help="Threads per rank. Slurm may count hyperthreads as CPUs; for whole cores add "
+            "--sbatch=--hint=nomultithread.",
+        ),
     ] = 1,
     time: Annotated[
         str,
@@ -106,8 +111,8 @@ def submit_command(
 
     The run folder gets the script, the log and the job number. Before its time limit, or when it is
     preempted, a job saves a checkpoint; it resumes when Slurm starts it again. A program gets
-    SIGTERM instead, and is started again if it ends with status 75. The script has a partition, an
-    account and the like only if you name them; otherwise `SBATCH_ACCOUNT` and its kin hold.
+    SIGTERM instead, and is started again; see `paropt run`. The script has a partition, an account
+    and the like only if you name them; otherwise `SBATCH_ACCOUNT` and its kin hold.
 
     For an experiment, all runs without a result are submitted, as one job array for each number of
     ranks. A run may have up to `--nodes` times `--ntasks-per-node` ranks. `--array` selects runs;

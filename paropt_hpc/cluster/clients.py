@@ -1,11 +1,12 @@
 """Runs Slurm's commands."""
 
 import os
+import re
 import shutil
 import subprocess
 from collections.abc import Mapping
 
-__all__ = ["TIMED_OUT", "ask", "is_forgotten", "run"]
+__all__ = ["TIMED_OUT", "ask", "is_forgotten", "records", "run"]
 
 TIMED_OUT = 124
 _PATIENCE = 60  # seconds
@@ -37,3 +38,8 @@ def ask(*command: str, cluster: str = "") -> subprocess.CompletedProcess[str]:
 def is_forgotten(done: subprocess.CompletedProcess[str]) -> bool:
     """Return whether the controller has dropped the job, as it does some minutes after its end."""
     return "Invalid job id" in done.stderr
+
+
+def records(text: str) -> list[dict[str, str]]:
+    """Read the output of ``scontrol show --oneliner``: the fields of each line, by name."""
+    return [dict(re.findall(r"(\S+?)=(.*?)(?=\s+\S+=|\s*$)", line)) for line in text.splitlines()]

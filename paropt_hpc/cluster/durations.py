@@ -4,7 +4,9 @@ import re
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["parse_duration", "slurm_duration"]
+__all__ = ["SIGNAL_SECONDS", "parse_duration", "signal_seconds", "slurm_duration"]
+
+SIGNAL_SECONDS = 120  # for the last checkpoint before the time limit
 
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _WORDS = re.compile(r"(?:\d+(?:\.\d+)?[dhms])+")
@@ -53,3 +55,8 @@ def slurm_duration(seconds: int) -> str:
     days, rest = divmod(seconds, 86400)
     clock = f"{rest // 3600:02d}:{rest // 60 % 60:02d}:{rest % 60:02d}"
     return f"{days}-{clock}" if days else clock
+
+
+def signal_seconds(limit: float) -> int:
+    """Return the default time for the last checkpoint; it leaves a short job time to work."""
+    return int(min(SIGNAL_SECONDS, max(10, (limit - 60) / 2)))

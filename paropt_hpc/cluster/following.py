@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from paropt_hpc.cluster import clients
-from paropt_hpc.cluster.sbatch import Array, Job
+from paropt_hpc.cluster.job import Array, Job
 
 __all__ = ["follow", "follow_arrays"]
 
@@ -20,6 +20,7 @@ _ENDED = {
     "FAILED",
     "NODE_FAIL",
     "OUT_OF_MEMORY",
+    "PREEMPTED",
     "TIMEOUT",
 }
 
@@ -118,8 +119,7 @@ class _Controller:
             if answered:
                 self._show(f"Slurm does not answer ({done.stderr.strip()}); trying again")
             return None
-        lines = [line for line in done.stdout.splitlines() if "JobState=" in line]
-        return [dict(re.findall(r"(\S+?)=(.*?)(?=\s+\S+=|\s*$)", line)) for line in lines]
+        return [record for record in clients.records(done.stdout) if "JobState" in record]
 
     def accounted(self, number: str) -> dict[str, tuple[str, str]]:
         """Return state and exit code of a forgotten job or its elements, if the site keeps them."""

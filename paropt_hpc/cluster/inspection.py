@@ -58,6 +58,7 @@ def inspect(comm: Communicator, folder: Path | None = None) -> list[Fact]:
     devices = visible_devices(os.environ)
     own = {
         "host": platform.node(),
+        "node": _slurm_node(comm, os.environ),
         "versions": _versions(comm),
         "commit": commit(),
         "threads": _threads(os.environ),
@@ -77,6 +78,12 @@ def visible_devices(environ: Mapping[str, str]) -> list[str]:
     """Return the GPUs in ``CUDA_VISIBLE_DEVICES``; local."""
     listed = environ.get("CUDA_VISIBLE_DEVICES", "").split(",")
     return [device.strip() for device in listed if device.strip()]
+
+
+def _slurm_node(comm: Communicator, environ: Mapping[str, str]) -> str:
+    """Return the node of a rank that srun has started; one host may run several nodes."""
+    by_srun = environ.get("SLURM_STEP_NUM_TASKS") == str(comm.size)
+    return environ.get("SLURMD_NODENAME", "") if by_srun else ""
 
 
 def _world(comm: Communicator) -> Fact:
@@ -104,8 +111,8 @@ def _same_versions(ranks: list[dict[str, Any]]) -> Fact:
 
 def _cores_suffice(ranks: list[dict[str, Any]]) -> Fact:
     """Compare the threads of each node with the cores that its ranks may use together."""
-    for host in dict.fromkeys(rank["host"] for rank in ranks):
-        here = [rank for rank in ranks if rank["host"] == host]
+    for host, node in dict.fromkeys((rank["host"], rank["node"]) for rank in ranks):
+        here = [rank for rank in ranks if (rank["host"], rank["node"]) == (host, node)]
         threads = sum(rank["threads"] for rank in here)
         cores = len(set().union(*(rank["cores"] for rank in here)))
         if threads > cores and len(here) > 1 and max(rank["threads"] for rank in here) > 1:

@@ -4,19 +4,12 @@ import re
 import shlex
 from collections.abc import Iterable, Mapping
 
-from paropt_hpc.cluster.sbatch import Job
+from paropt_hpc.cluster.directives import SHORT
+from paropt_hpc.cluster.job import Job
 from paropt_hpc.errors import ConfigError
 
 __all__ = ["environment", "parse_nodes", "parse_options"]
 
-_SHORT = {
-    "A": "account", "a": "array", "B": "extra-node-info", "b": "begin", "C": "constraint",
-    "c": "cpus-per-task", "D": "chdir", "d": "dependency", "e": "error", "F": "nodefile",
-    "G": "gpus", "H": "hold", "i": "input", "J": "job-name", "k": "no-kill", "L": "licenses",
-    "M": "clusters", "m": "distribution", "N": "nodes", "n": "ntasks", "O": "overcommit",
-    "o": "output", "p": "partition", "q": "qos", "S": "core-spec", "s": "oversubscribe",
-    "t": "time", "W": "wait", "w": "nodelist", "x": "exclude",
-}  # fmt: skip
 # The script depends on these, so they are set by an option of `paropt submit`.
 _OWN = {name: name for name in ("array", "cpus-per-task", "nodes", "ntasks-per-node", "time")} | {
     "ntasks": "ntasks-per-node",
@@ -64,8 +57,8 @@ def _words(text: str) -> list[str]:
 
 
 def _option(word: str, text: str) -> tuple[str, str]:
-    if word.startswith("-") and word[1:2] in _SHORT:
-        word = f"--{_SHORT[word[1]]}={word[2:]}"
+    if word.startswith("-") and word[1:2] in SHORT:
+        word = f"--{SHORT[word[1]]}={word[2:]}"
     match = re.fullmatch(r"--([a-z][\w-]*)(?:=(.*))?", word)
     if match is None:
         raise ConfigError(

@@ -1,8 +1,6 @@
 """Checks a job, and submits it to Slurm."""
 
-import contextlib
 import json
-import logging
 import os
 import re
 import shutil
@@ -11,10 +9,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from paropt_hpc.cluster import clients, site_options
-from paropt_hpc.cluster.durations import parse_duration, slurm_duration
+from paropt_hpc.cluster.durations import parse_duration, signal_seconds, slurm_duration
 from paropt_hpc.cluster.following import follow, follow_arrays
+from paropt_hpc.cluster.plugin import plugin_of_library
 from paropt_hpc.cluster.sbatch import Job, render, script_of
-from paropt_hpc.comm.launcher import srun_plugin
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
 
@@ -32,11 +30,6 @@ __all__ = [
     "submit",
     "write",
 ]
-
-_log = logging.getLogger(__name__)
-
-_MAX_SIGNAL = 65535  # seconds, the maximum of sbatch --signal
-_EARLY = 60  # seconds by which Slurm may send that signal too early
 
 
 class Partition(NamedTuple):
@@ -99,25 +92,15 @@ def check(job: Job, known: list[Partition]) -> None:
             f"--array {job.array}: the elements of a tuning share its evaluations, so their "
             f"numbers must be 0-{len(job.array.elements) - 1}"
         )
-    if not 0 < job.signal_seconds <= _MAX_SIGNAL:
-        raise ConfigError(f"--signal-before must be in 1..{_MAX_SIGNAL}, got {job.signal_seconds}")
+    if job.signal_seconds < 1:
+        raise ConfigError(f"--signal-before must be at least 1, got {job.signal_seconds}")
     if job.signal_seconds >= job.seconds:
         raise ConfigError(
             f"--time {slurm_duration(job.seconds)} leaves no time for a checkpoint "
             f"{job.signal_seconds} s before its end; raise --time or lower --signal-before"
         )
-    if job.signal_seconds + _EARLY >= job.seconds:
-        _log.warning(
-            "Slurm may signal up to %d s early, and stop this job before it has done any work; "
-            "raise --time or lower --signal-before", _EARLY,
-        )  # fmt: skip
     if not _is_remote(job):
         _check_partition(job, known)
-
-
-def signal_seconds(limit: int) -> int:
-    """Return the default time for the last checkpoint; it leaves a short job time to work."""
-    return min(Job.signal_seconds, max(10, (limit - _EARLY) // 2))
 
 
 def _check_lines(job: Job) -> None:
@@ -201,11 +184,7 @@ def mpi_plugin() -> str:
     ConfigError
         There is no library, or an unknown one.
     """
-    with contextlib.suppress(ImportError):
-        import mpi4py
-
-        mpi4py.rc.initialize = False  # its name is enough; MPI may not start on a login node
-    plugin = srun_plugin()
+    plugin = plugin_of_library()
     if plugin is None:
         raise ConfigError(
             "there is no MPI library here, or its plugin for srun is not known; choose one: "

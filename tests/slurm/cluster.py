@@ -1,15 +1,18 @@
 """A real Slurm on this machine: munge, one controller, and a daemon for each node.
 
 Everything lives in one folder, with its own ports and sockets. Only processes that were started
-here are ended, and the job steps that a killed node leaves behind.
+here are ended, and the job steps that a killed node leaves behind. The daemons run as root; clients
+and jobs are those of an ordinary user, from whom the default partition is hidden.
 """
 
 import contextlib
 import os
+import pwd
 import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -42,7 +45,7 @@ JobAcctGatherType=jobacct_gather/none
 AccountingStorageType=accounting_storage/none
 JobCompType=jobcomp/none
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
+SelectTypeParameters={unit}
 SchedulerType=sched/backfill
 SchedulerParameters=sched_interval=1,bf_interval=1
 SlurmdParameters=config_overrides
@@ -55,10 +58,11 @@ ReturnToService=2
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 GresTypes=gpu
-NodeName=n[1-{count}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{node_ports}] CPUs=4 \
+NodeName=n[1-{count}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{node_ports}] {cpus} \
 RealMemory=2000 Gres=gpu:2 State=UNKNOWN
 PartitionName=low Nodes=ALL Default=YES PriorityTier=1 PreemptMode=REQUEUE GraceTime=15 \
-MaxTime=120 State=UP
+MaxTime=120 Hidden=YES State=UP
+PartitionName=spare Nodes=ALL PriorityTier=1 PreemptMode=CANCEL State=UP
 PartitionName=high Nodes=ALL PriorityTier=10 PreemptMode=OFF MaxTime=INFINITE State=UP
 """
 
@@ -78,10 +82,28 @@ def search_path():
     return f"{os.environ['PATH']}:/usr/sbin:/sbin"
 
 
-class Cluster:
-    """Nodes of four (imagined) cores and two fake GPUs each; a context manager."""
+def ordinary_user():
+    """Return who has called sudo, or else nobody; root only if that user cannot run this Python."""
+    user = pwd.getpwnam(os.environ.get("SUDO_USER", "nobody"))
+    trial = [sys.executable, "-P", "-c", "import paropt_hpc"]
+    with contextlib.suppress(PermissionError):
+        if not subprocess.run(trial, capture_output=True, check=False, **_as(user)).returncode:
+            return user
+    return pwd.getpwuid(0)
 
-    def __init__(self, nodes=3):
+
+def _as(user):
+    return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+
+
+class Cluster:
+    """Nodes of four (imagined) cores and two fake GPUs each; a context manager.
+
+    With `hyperthreads` each core has two, which Slurm counts as CPUs.
+    """
+
+    def __init__(self, nodes=3, *, hyperthreads=False):
+        self.user, self._hyperthreads = ordinary_user(), hyperthreads
         self.nodes = [f"n{number + 1}" for number in range(nodes)]
         # munge needs a socket that other users can reach; pytest's folders are private.
         self.folder = Path(tempfile.mkdtemp(prefix="paropt-slurm-"))
@@ -90,6 +112,8 @@ class Cluster:
         self.environ = os.environ | {
             "SLURM_CONF": str(self.folder / "slurm.conf"),
             "PATH": search_path(),
+            "HOME": str(self.folder / "home"),
+            "USER": self.user.pw_name,
             # Jobs share the cores of this machine: a waiting rank yields its core.
             "MPIR_CVAR_POLLS_BEFORE_YIELD": "1",
             "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1",
@@ -113,6 +137,7 @@ class Cluster:
         for name in ("state", "run", "log", "munge", *of_nodes):
             (self.folder / name).mkdir(parents=True)
         self.folder.chmod(0o755)
+        self.user_folder("home")
         (self.folder / "munge").chmod(0o711)
         key = self.folder / "munge" / "munge.key"
         key.touch(0o600)
@@ -126,12 +151,21 @@ class Cluster:
             job=time.time_ns() // 1000 % 10**7 + 1,
             node_ports=",".join(map(str, node_ports)),
             count=len(self.nodes),
+            unit="CR_Core" if self._hyperthreads else "CR_CPU",
+            cpus="Sockets=1 CoresPerSocket=4 ThreadsPerCore=2" if self._hyperthreads else "CPUs=4",
         )
         (self.folder / "slurm.conf").write_text(conf)
         for number in (0, 1):  # Slurm accepts any character device as a GPU
             os.mknod(self.folder / f"gpu{number}", 0o20666, os.makedev(1, 3))
         gres = f"NodeName=n[1-{len(self.nodes)}] Name=gpu File={self.folder}/gpu[0-1]\n"
         (self.folder / "gres.conf").write_text(gres)
+
+    def user_folder(self, name=None):
+        """Return a new folder of the user."""
+        folder = self.folder / name if name else Path(tempfile.mkdtemp(dir=self.folder / "home"))
+        folder.mkdir(exist_ok=True)
+        os.chown(folder, self.user.pw_uid, self.user.pw_gid)
+        return folder
 
     def _start(self):
         munge = self.folder / "munge"
@@ -191,11 +225,11 @@ class Cluster:
             )
 
     def _await_nodes(self):
-        states = ("sinfo", "-h", "-p", "low", "-N", "-o", "%T")
+        states = ("sinfo", "--all", "-h", "-N", "-o", "%T")
         _until(lambda: set(self.run(*states).stdout.split()) == {"idle"}, "idle nodes", 60)
 
-    def run(self, *command, timeout=60, **environ):
-        """Run a client of Slurm, or another command that needs the cluster."""
+    def run(self, *command, timeout=60, as_root=False, **environ):
+        """Run a client of Slurm, or another command that needs the cluster, as the user."""
         return subprocess.run(
             [str(part) for part in command],
             capture_output=True,
@@ -203,7 +237,11 @@ class Cluster:
             timeout=timeout,
             check=False,
             env=self.environ | environ,
+            **({} if as_root else _as(self.user)),
         )
+
+    def cancel_all(self):
+        self.run("scancel", f"--user={self.user.pw_name}", timeout=10)
 
     def job(self, number):
         """Return the controller's description of a job."""
@@ -223,7 +261,7 @@ class Cluster:
 
     def stop(self):
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self.run("scancel", "--user=root", timeout=10)
+            self.cancel_all()
         started = set().union(*self._frozen.values())
         for node in self.nodes:
             started |= _started_by(self._log(node))

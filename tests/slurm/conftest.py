@@ -29,9 +29,11 @@ def mpi():
 
 
 @pytest.fixture
-def folder(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    return tmp_path
+def folder(slurm, monkeypatch):
+    """The working folder, which belongs to the user of the jobs."""
+    folder = slurm.user_folder()
+    monkeypatch.chdir(folder)
+    return folder
 
 
 @pytest.fixture(scope="session")

@@ -57,7 +57,7 @@ class Job:
 def idle_nodes(slurm):
     slurm.repair()
     yield
-    slurm.run("scancel", "--user=root")
+    slurm.cancel_all()
     slurm.repair()
 
 

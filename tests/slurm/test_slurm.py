@@ -133,7 +133,7 @@ def await_array(slurm, number):
     assert shown.count("JobState=COMPLETED") == shown.count("JobState="), shown
 
 
-def test_srun_starts_one_world(slurm, mpi):
+def test_srun_starts_one_world(slurm, folder, mpi):
     done = slurm.run(
         "srun", f"--mpi={mpi}", "-N2", "--ntasks-per-node=1", sys.executable, "-c", HELLO
     )
@@ -318,7 +318,7 @@ def test_a_search_goes_on_after_a_node_failure(slurm, folder):
         slurm.wait(number, "PENDING", seconds=90)
     finally:
         slurm.start_node(other)
-    slurm.run("scontrol", "update", f"JobId={number}", "StartTime=now")
+    slurm.run("scontrol", "update", f"JobId={number}", "StartTime=now", as_root=True)
     ended = slurm.wait(number, "COMPLETED", "FAILED", seconds=100)
     assert (ended["JobState"], ended["Restarts"]) == ("COMPLETED", "1"), log_of(folder)
     summary = summary_of(folder)
@@ -363,11 +363,11 @@ def test_an_experiment_runs_as_jobs_and_loses_no_run(slurm, folder):
 def test_more_threads_than_real_cores_are_refused(slurm, folder):
     """The nodes claim four cores; the CPU affinity of the ranks decides."""
     cores = len(os.sched_getaffinity(0))
-    if cores >= 8:
-        pytest.skip("two ranks of four threads each have a core for every thread here")
-    number = submit(slurm, folder, SHORT, "--nodes", "2", "--cpus-per-task", "4", "--time", "10m")
+    if cores >= 4:
+        pytest.skip("two ranks of two threads each have a core for every thread here")
+    number = submit(slurm, folder, SHORT, "--ntasks-per-node=2", "--cpus-per-task=2", "--time=10m")
     assert slurm.wait(number, "COMPLETED", "FAILED")["JobState"] == "FAILED"
-    assert f"2 ranks on {socket.gethostname()} start 8 threads on {cores} cores" in log_of(folder)
+    assert f"2 ranks on {socket.gethostname()} start 4 threads on {cores} cores" in log_of(folder)
 
 
 def test_a_failed_job_is_reported(slurm, folder):
@@ -390,9 +390,9 @@ def test_more_tasks_than_a_node_has_cores_are_refused(slurm, folder):
 
 
 @pytest.fixture(scope="module")
-def uninterrupted(slurm, tmp_path_factory):
+def uninterrupted(slurm):
     """The metrics of an uninterrupted run."""
-    folder = tmp_path_factory.mktemp("whole")
+    folder = slurm.user_folder()
     (folder / "run.toml").write_text(STOPPABLE)
     command = (sys.executable, "-m", "paropt_hpc", "submit", folder / "run.toml")
     done = slurm.run(*command, "--nodes", "2", "--time", "10m", "--run-dir", folder / "runs/run")
@@ -408,7 +408,7 @@ def test_a_stopped_job_resumes_with_the_same_result(slurm, folder, uninterrupted
     if how == "preempted":
         urgent = slurm.run("sbatch", "--parsable", "-phigh", "-N3", "--exclusive", "--wrap=sleep 1")
         slurm.wait(urgent.stdout.strip(), "COMPLETED")
-    else:  # the signal that Slurm sends to the script alone before the time limit
+    else:  # asks for what the supervisor does before the time limit
         slurm.run("scancel", "--batch", "--signal=USR1", number)
     ended = slurm.wait(number, "COMPLETED", "FAILED", "CANCELLED", seconds=150)
     assert ended["JobState"] == "COMPLETED", log_of(folder)
@@ -418,8 +418,7 @@ def test_a_stopped_job_resumes_with_the_same_result(slurm, folder, uninterrupted
 
 
 def test_a_job_whose_time_is_nearly_up_is_requeued(slurm, folder):
-    # Slurm may send the signal up to a minute early, so that here it comes at once.
-    number = submit(slurm, folder, LONG, "--nodes", "2", "--time", "2m", "--signal-before", "110")
+    number = submit(slurm, folder, LONG, "--nodes", "2", "--time", "2m", "--signal-before", "95")
     await_training(slurm, folder, number)
     requeued = slurm.wait(number, "PENDING", "FAILED", "TIMEOUT", "COMPLETED", seconds=100)
     assert requeued["JobState"] == "PENDING", log_of(folder)
@@ -472,7 +471,7 @@ def test_a_job_is_requeued_after_a_node_failure(slurm, folder):
     slurm.kill_node(first, hangs=True)
     try:
         slurm.wait(number, "PENDING", seconds=90)
-        slurm.run("scontrol", "update", f"JobId={number}", "StartTime=now")
+        slurm.run("scontrol", "update", f"JobId={number}", "StartTime=now", as_root=True)
         second = slurm.wait(number, "RUNNING", seconds=60)
         assert second["NodeList"] != first
         assert int(second["Restarts"]) == 1

@@ -1,5 +1,6 @@
 """Batch scripts have the recorded text, are valid shell, and are complete."""
 
+import itertools
 import shutil
 import subprocess
 from dataclasses import replace
@@ -8,6 +9,8 @@ from pathlib import Path
 import pytest
 
 from paropt_hpc.cluster import sbatch
+from paropt_hpc.cluster.directives import directives
+from paropt_hpc.cluster.examples import examples
 from paropt_hpc.cluster.sbatch import (
     Array,
     Job,
@@ -19,12 +22,14 @@ from paropt_hpc.cluster.sbatch import (
 )
 from paropt_hpc.errors import ConfigError
 
-RECORDED = Path(__file__).parents[2] / "fixture" / "slurm"
+ROOT = Path(__file__).parents[3]
+RECORDED = ROOT / "tests" / "fixture" / "slurm"
 
 
 @pytest.fixture(autouse=True)
 def python(monkeypatch):
     monkeypatch.setattr(sbatch.sys, "executable", "/opt/venv/bin/python")
+    monkeypatch.setattr("paropt_hpc.cluster.script._SETUP", "/opt/paropt_hpc/cluster/setup.bash")
 
 
 def job(template):
@@ -52,47 +57,54 @@ def test_a_template_gives_the_recorded_text(template):
     assert render(job(template), Path("/home/ada")) == recorded.read_text()
 
 
-@pytest.mark.parametrize("template", sbatch.TEMPLATES)
-@pytest.mark.parametrize("max_nodes", [None, pytest.param(8, marks=pytest.mark.slow)])
-def test_a_script_is_valid_shell(template, max_nodes, tmp_path):
-    script = tmp_path / "job.sbatch"
-    script.write_text(render(replace(job(template), max_nodes=max_nodes), tmp_path))
-    subprocess.run(["bash", "-n", script], check=True)
+def test_the_files_of_the_folder_are_those_of_the_same_writer():
+    """After a change: python -m paropt_hpc.cluster.examples slurm"""
+    files = {path.name: path.read_text() for path in (ROOT / "slurm").glob("*.sbatch")}
+    assert files == examples()
+    for name, text in files.items():
+        assert len(text.splitlines()) <= 40
+        assert f"`{name}`" in (ROOT / "slurm" / "README.md").read_text()
+
+
+def test_all_scripts_are_valid_shell(tmp_path):
+    for template, most in itertools.product(sbatch.TEMPLATES, (None, 8)):
+        text = render(replace(job(template), max_nodes=most), tmp_path)
+        (tmp_path / f"{template}-{most}").write_text(text)
+    setup = Path(sbatch.__file__).with_name("setup.bash")
+    scripts = [*tmp_path.iterdir(), *(ROOT / "slurm").glob("*.sbatch"), setup]
     if shutil.which("shellcheck") is None:
         pytest.skip("shellcheck is not installed: apt-get install shellcheck")
-    done = subprocess.run(["shellcheck", script], capture_output=True, text=True, check=False)
+    done = subprocess.run(["shellcheck", *scripts], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
 
 
-@pytest.mark.parametrize("template", sorted({*sbatch.TEMPLATES} - {"steps"}))  # it has no ranks
-def test_a_script_follows_the_checklist(template):
-    text = render(job(template), Path("/home/ada"))
-    for part in (
-        "--open-mode=append",
-        "--requeue",
-        "--signal=B:USR1@120",
-        "--time=02:00:00",
-        'OMP_NUM_THREADS="$threads"',
-        "--cpu-bind=cores",
-        "srun --mpi=pmix --cpus-per-task=",
-        "--kill-on-bad-exit=1",
-        " -m mpi4py -m paropt_hpc ",
-        "# SITE:",
-    ):
-        assert part in text
-    assert ("%A_%a.out" if job(template).array else "%j.out") in text
+@pytest.mark.parametrize("template", sbatch.TEMPLATES)
+def test_a_script_with_every_option_is_short(template):
+    site = dict.fromkeys(("partition", "account", "qos", "constraint", "mem", "reservation"), "x")
+    full = replace(job(template), max_nodes=8, gpus_per_node=8, site=site, signal_seconds=300)
+    full = replace(full, array=Array.parse("0-3"), setup=("module load a", "conda activate b"))
+    text = render(full, Path("/home/ada"))
+    assert len(text.splitlines()) <= 50
+    assert {"requeue", "no-kill", "open-mode", *site} <= directives(text).keys()
+    assert " --signal-before=300" in text
+
+
+def test_an_option_of_the_user_overrides_ours():
+    site = {"output": "mine.log", "job-name": "mine", "no-requeue": ""}
+    options = directives(render(replace(job("train"), site=site), Path()))
+    assert site.items() <= options.items()
+    assert "requeue" not in options
 
 
 def test_there_are_no_site_options_by_default():
     text = render(Job(Path("run.toml"), Path("runs/run")), Path("/home/ada"))
     for option in ("partition", "account", "qos", "constraint", "mem", "gpus", "array"):
-        assert f"#SBATCH --{option}" not in text
+        assert f"\n#SBATCH --{option}" not in text
 
 
 def test_a_program_without_mpi_starts_unchecked():
     text = render(Job(Path("a.sh"), Path("runs/a"), "program", ("./a.sh",), mpi="none"), Path())
-    assert "--kill-on-bad-exit=1 ./a.sh &\n" in text
-    assert "paropt_hpc" not in text
+    assert text.endswith(" run --mpi=none -- ./a.sh\n")
 
 
 def test_an_unsuitable_template_is_refused():

@@ -21,20 +21,6 @@ def job(**changes):
     return Job(**({"config": Path("run.toml"), "folder": Path("runs/run")} | changes))
 
 
-@pytest.fixture
-def fake_program(tmp_path, monkeypatch):
-    """Return a function that puts a fake program on PATH."""
-    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=":")
-    (tmp_path / "bin").mkdir()
-
-    def make(name, script):
-        program = tmp_path / "bin" / name
-        program.write_text(f"#!/bin/bash\n{script}\n")
-        program.chmod(0o755)
-
-    return make
-
-
 def test_sinfo_is_read(fake_program):
     lines = (
         "cpu|cpu*|4|64|(null)|1-00:00:00",
@@ -59,7 +45,7 @@ def test_without_slurm_there_are_no_partitions(monkeypatch, tmp_path):
         ({"array": Array((), 4)}, "--array %4 names no elements; write 0-15%4"),
         ({"array": Array((1, 2)), "template": "tune"}, "their numbers must be 0-1"),
         ({"site": {"mem": "8G\n#SBATCH --x"}}, "--mem must be one line"),
-        ({"signal_seconds": 0}, "--signal-before must be in 1..65535, got 0"),
+        ({"signal_seconds": 0}, "--signal-before must be at least 1, got 0"),
         ({"seconds": 60}, "leaves no time for a checkpoint"),
         ({"ntasks_per_node": 65}, "65 cpus, but a node of partition cpu has 64"),
         ({"ntasks_per_node": 33, "cpus_per_task": 2}, "are 66 cpus"),
@@ -261,24 +247,19 @@ def test_variables_hold_unless_an_option_contradicts(submit, fake_program, monke
     seen = {line.partition("=")[0] for line in Path("seen").read_text().splitlines()}
     assert seen & {*kept, *overruled} == {*kept}
     script = Path("runs/python/job.sbatch").read_text()
-    for line in ("exclusive", "exclude=n7", "comment='a b'", "time=00:03:00", "signal=B:USR1@60"):
+    for line in ("exclusive", "exclude=n7", "comment='a b'", "time=00:03:00"):
         assert f"#SBATCH --{line}\n" in script
 
 
-def test_a_signal_that_may_come_at_the_start_is_announced(caplog):
-    submission.check(job(seconds=180, signal_seconds=120), [])
-    assert "60 s early" in caplog.text
-
-
 @pytest.fixture
-def run_script(fake_program, tmp_path):
-    """Run the script of a job whose srun prints its environment."""
-    fake_program("srun", "env")
+def run_script(fake_program, tmp_path, monkeypatch):
+    """Run the script of a job whose Python prints its environment."""
+    fake_program("python", "env")
+    monkeypatch.setattr("sys.executable", str(tmp_path / "bin/python"))
 
     def run(*setup, **variables):
         task = job(folder=tmp_path, template="program", command=("true",), setup=setup)
-        variables |= {"HOME": str(tmp_path), "SLURM_JOB_ID": "1", "SLURM_NTASKS": "1"}
-        variables["PATH"] = os.environ["PATH"]
+        variables |= {"HOME": str(tmp_path), "PATH": os.environ["PATH"]}
         command = ["bash", submission.write(task, tmp_path)]
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
@@ -287,7 +268,7 @@ def run_script(fake_program, tmp_path):
 
 def test_setup_lines_run_as_in_an_interactive_shell(run_script, fake_program, tmp_path):
     rc = "[[ $- = *i* ]] || return\necho hello\nworkon() { false; export A=$1$UNSET; }\n"
-    (tmp_path / ".bashrc").write_text(rc + "alias b='export B=2' srun=false\n")
+    (tmp_path / ".bashrc").write_text(rc + "alias b='export B=2' cd=false\n")
     (tmp_path / "site.sh").write_text("false\nexport D=4$UNSET")
     fake_program("conda", "echo 'conda() { export C=$2; }'")
     lines = "workon 1", "b", "conda activate 3", ". ~/site.sh"
@@ -300,13 +281,6 @@ def test_a_failed_setup_line_ends_the_job(run_script):
     done = run_script("test -d nowhere")
     assert (done.returncode, done.stdout) == (1, "")
     assert "--setup has failed: test -d nowhere" in done.stderr
-
-
-def test_intel_mpi_gets_the_library_beside_srun(run_script, tmp_path):
-    (tmp_path / "lib64").mkdir()
-    (tmp_path / "lib64/libpmi2.so").touch()
-    assert f"I_MPI_PMI_LIBRARY={tmp_path}/bin/../lib64/libpmi2.so\n" in run_script().stdout
-    assert "I_MPI_PMI_LIBRARY=/site.so\n" in run_script(I_MPI_PMI_LIBRARY="/site.so").stdout
 
 
 @pytest.fixture
@@ -329,6 +303,11 @@ def test_following_outlasts_a_silent_controller(answers, fake_program, monkeypat
     assert submission.follow(job(), "9", shown.append) == ("COMPLETED", "0:0")
     assert shown[1:-1] == ["Slurm does not answer (Socket timed out); trying again"]
     assert sum(slept) > 180
+
+
+def test_following_ends_with_a_preempted_job(answers):
+    answers("echo JobState=PREEMPTED ExitCode=0:15", FORGOTTEN)
+    assert submission.follow(job(), "9", print, pause=0) == ("PREEMPTED", "0:15")
 
 
 def test_following_reads_long_array_lists(answers):

@@ -1,5 +1,5 @@
-# SITE: what your cluster needs before Python starts, such as module load.
-{% if job.setup %}
+# shellcheck shell=bash
+# Batch scripts of `paropt submit --setup` source this file by its path, before their setup lines.
 # conda, module and the like are functions of an interactive shell, which a job does not inherit.
 shopt -s expand_aliases extglob
 definitions=$(mktemp)  # a pipe would wait for whatever ~/.bashrc starts in the background
@@ -17,10 +17,3 @@ if [ -n "$MODULESHOME" ] && ! declare -F module >/dev/null; then
 fi
 # A line that fails ends the job; a command inside its functions and sourced files does not.
 trap '[ -n "${BASH_SOURCE[1]}" ] || { echo "--setup has failed: $BASH_COMMAND" >&2; exit 1; }' ERR
-{% for line in job.setup %}
-{{ line }}
-{% endfor %}
-trap - ERR
-unalias -a
-unset -f cd srun squeue scancel scontrol
-{% endif %}

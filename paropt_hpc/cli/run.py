@@ -1,0 +1,92 @@
+"""``paropt run``: supervise a program in a batch script, in place of srun."""
+
+from typing import Annotated, Any
+
+import typer
+
+from paropt_hpc.cli.submit import SubmitCommand
+from paropt_hpc.cluster.job import MAX_RESTARTS
+from paropt_hpc.cluster.supervisor import Request, supervise
+from paropt_hpc.errors import ConfigError
+
+__all__ = ["RunCommand", "run_command"]
+
+
+class RunCommand(SubmitCommand):
+    """Keeps unknown options for srun, and needs no ``--`` if there are no options."""
+
+    allow_extra_args = True
+    ignore_unknown_options = True
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Store the program in ``ctx.obj``, and srun's options in ``ctx.args``."""
+        return super().parse_args(ctx, ["--", *args] if args and args[0][:1] != "-" else args)
+
+    def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Name the program in the line of usage."""
+        return ["[OPTIONS] [OPTIONS OF SRUN] -- PROGRAM [ARGUMENTS]..."]
+
+
+def run_command(
+    context: typer.Context,
+    mpi: Annotated[
+        str | None, typer.Option("--mpi", help="Value of srun --mpi; by default for the MPI here.")
+    ] = None,
+    min_nodes: Annotated[
+        int | None,
+        typer.Option(
+            "--min-nodes",
+            min=1,
+            help="Go on while so many nodes are left; by default MIN of #SBATCH --nodes=MIN-MAX.",
+        ),
+    ] = None,
+    signal_before: Annotated[
+        int | None,
+        typer.Option(
+            "--signal-before",
+            min=1,
+            help="Seconds before the limit at which ranks save; by default up to 120.",
+        ),
+    ] = None,
+    max_restarts: Annotated[
+        int, typer.Option("--max-restarts", min=0, help="How often the job may start again.")
+    ] = MAX_RESTARTS,
+    result: Annotated[
+        str | None,
+        typer.Option("--result", metavar="FILE", help="A file that only a complete run writes."),
+    ] = None,
+    check: Annotated[
+        str | None,
+        typer.Option(
+            "--check",
+            metavar="FOLDER",
+            help="First check that the ranks can communicate by MPI, and all see FOLDER.",
+        ),
+    ] = None,
+    no_srun: Annotated[
+        bool,
+        typer.Option("--no-srun", help="Start a single process, which starts job steps itself."),
+    ] = False,
+) -> None:
+    """Run a program on the ranks of a Slurm job; use it in a batch script, in place of srun.
+
+    Before the time limit the program gets SIGTERM, and the job is requeued. With a range of nodes
+    the program starts again on the others if one fails. So it must save and load checkpoints.
+
+    All other options go to srun, such as `--ntasks-per-node=4`. The exit status is the program's,
+    or 75 if it is not finished.
+    """
+    if not context.obj:
+        raise ConfigError("name a program after --: paropt run -- python train.py")
+    request = Request(
+        context.obj,
+        tuple(context.args),
+        mpi,
+        min_nodes,
+        signal_before,
+        max_restarts,
+        result,
+        check,
+        srun=not no_srun,
+    )
+    raise typer.Exit(supervise(request))

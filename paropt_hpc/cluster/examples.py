@@ -1,0 +1,80 @@
+"""The batch scripts of ``slurm/``; ``python -m paropt_hpc.cluster.examples slurm`` writes them."""
+
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from paropt_hpc.cluster.job import Array, Job
+from paropt_hpc.cluster.script import KINDS, Words, compose
+from paropt_hpc.runs import write_atomically
+
+__all__ = ["examples"]
+
+# The sizes are small, so that any cluster runs the files as they are.
+_JOB = Job(Path(), Path(), nodes=2, mpi="", site={"hint": "nomultithread"})
+
+
+def examples() -> dict[str, str]:
+    """Return the text of each file by its name; pure."""
+    texts = [
+        _example("train", "run.toml [--set KEY=VALUE ...]", cpus_per_task=2),
+        _example(
+            "gpu",
+            "run.toml --set train.device=gpu",
+            "Start one rank for each GPU: a rank uses the GPU of its place on the node.",
+            ntasks_per_node=2,
+            gpus_per_node=2,
+        ),
+        _example(
+            "gossip",
+            "run.toml [--set KEY=VALUE ...]",
+            words=Words(subject='--set strategy.name=gossip "$@"'),
+            ntasks_per_node=2,
+        ),
+        _example(
+            "pytorch",
+            "train.py [ARGUMENT ...]",
+            "If a node fails, the same command starts again on the others, so the script must",
+            "load its checkpoint, and save one after SIGTERM: see examples/resume.py.",
+            title="A PyTorch script on a range of nodes",
+            words=Words(subject='python "$@"'),
+            max_nodes=4,
+        ),
+        _example("islands", "search.toml [--set KEY=VALUE ...]", ntasks_per_node=2),
+        _example(
+            "tune",
+            "tune.toml [--set KEY=VALUE ...]",
+            "The elements are numbered from 0. Each runs a part of the trials and learns from all;",
+            "afterwards `paropt tune tune.toml --resume` combines them. Rank 0 only manages.",
+            title="An array of hyper-parameter searches",
+            words=Words(log="%x-%A_%a.out"),
+            nodes=1,
+            ntasks_per_node=2,
+            array=Array((0, 1, 2)),
+        ),
+        _example(
+            "bench",
+            "[--seconds 60] [--dir FOLDER]",
+            "The nodes are exclusive, because other jobs would change the timings.",
+            title="The microbenchmarks: all-reduce, Top-k and index coding beside MPI and NumPy",
+            words=Words(subject='paropt bench "$@"'),
+            seconds=600,
+            site={**_JOB.site, "exclusive": ""},
+        ),
+    ]
+    return dict(texts)
+
+
+def _example(
+    name: str, usage: str, *remarks: str, title: str = "", words: Words | None = None, **size: Any
+) -> tuple[str, str]:
+    template = name if name in KINDS else "program"
+    job = replace(_JOB, config=Path(name), template=template, **size)
+    heading = [f"{title or KINDS[template].title}.", f"  sbatch slurm/{name}.sbatch {usage}"]
+    return f"{name}.sbatch", compose(job, [*heading, *remarks], words or Words())
+
+
+if __name__ == "__main__":
+    for file, text in examples().items():
+        write_atomically(Path(sys.argv[1], file), text)

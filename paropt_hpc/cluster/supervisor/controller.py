@@ -1,0 +1,156 @@
+"""Queries and orders about one running job, through Slurm's commands."""
+
+import contextlib
+import math
+import re
+import subprocess
+import time
+from collections.abc import Mapping, Sequence
+
+from paropt_hpc.cluster import clients
+from paropt_hpc.cluster.supervisor import steps
+from paropt_hpc.cluster.supervisor.decisions import JobState
+from paropt_hpc.launchers import number
+
+__all__ = ["STANDBY", "WITNESS", "Controller"]
+
+STANDBY, WITNESS = "paropt-standby", "paropt-witness"  # names of steps
+_RETRY = 5  # seconds
+_MAX_PROBE = 30  # seconds for all nodes to start a task
+
+
+class Controller:
+    """Slurm's view of the job whose variables are in `environ`."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self.environ = steps.job_environment(environ)
+        # The SLURM_JOB_ID of one element of an array is also the number of the whole array.
+        array = [environ.get(f"SLURM_ARRAY_{name}_ID", "") for name in ("JOB", "TASK")]
+        self.job = "_".join(array) if all(array) else environ["SLURM_JOB_ID"]
+        self._hosts: dict[str, tuple[str, ...]] = {"": (), "(null)": ()}
+
+    def state(self) -> JobState | None:
+        """Return the state of the job; None if the controller does not answer."""
+        done = self._run("scontrol", "--oneliner", "show", "job", self.job)
+        if clients.is_forgotten(done):
+            return JobState("UNKNOWN", (), 0, math.inf)
+        # The first record of a heterogeneous job is the component of the batch script.
+        record = next((one for one in clients.records(done.stdout) if "JobState" in one), None)
+        if record is None or (hosts := self._expanded(record.get("NodeList", ""))) is None:
+            return None
+        unlimited = record.get("TimeLimit") == "UNLIMITED"
+        return JobState(
+            record["JobState"],
+            hosts,
+            start=number(record, ["StartTime"]) or 0,
+            end=math.inf if unlimited else number(record, ["EndTime"]) or math.inf,
+            cpus=number(record, ["NumCPUs"]) or 0,
+            restarts=number(record, ["Restarts"]) or 0,
+            preempted=bool(number(record, ["PreemptTime"])),
+            may_requeue=record.get("Requeue") != "0",
+            is_batch=record.get("BatchFlag") != "0",
+            log=record.get("StdOut", ""),
+            nodelist=record.get("NodeList", ""),
+        )
+
+    def await_state(self) -> JobState:
+        """Return the state of the job; it cannot end without its controller, so this waits."""
+        while (job := self.state()) is None:
+            time.sleep(_RETRY)
+        return job
+
+    def script(self) -> str:
+        """Return the text of the batch script; empty if there is none."""
+        done = self._run("scontrol", "write", "batch_script", self.job, "-")
+        return "" if done.returncode else done.stdout
+
+    def node(self, name: str) -> dict[str, str]:
+        """Return the description of a node."""
+        done = self._run("scontrol", "--all", "--oneliner", "show", "node", name)
+        return next(iter(clients.records(done.stdout)), {})
+
+    def steps(self) -> set[str]:
+        """Return the steps that srun has started, except the supervisor's own.
+
+        ``squeue --steps`` would omit those of hidden partitions, and those of a step manager.
+        """
+        done = self._run("scontrol", "--all", "--oneliner", "show", "step", self.job)
+        return {
+            step["StepId"]
+            for step in clients.records(done.stdout)
+            if re.search(r"\.[0-9]+$", step.get("StepId", ""))
+            and step.get("Name") not in (STANDBY, WITNESS)
+        }
+
+    def signal(self, name: str, targets: Sequence[str]) -> bool:
+        """Signal the tasks of steps, or of the whole job; return whether Slurm has accepted it."""
+        return bool(targets) and not self._run("scancel", f"--signal={name}", *targets).returncode
+
+    def cancel(self) -> None:
+        """End the job."""
+        self._run("scancel", self.job)
+
+    def requeue(self) -> str:
+        """Requeue the job; return Slurm's reason if it refuses."""
+        while True:
+            done = self._run("scontrol", "requeue", self.job)
+            if not done.returncode:
+                return ""
+            if not re.search("timed out|Unable to contact|no answer", done.stderr):
+                return done.stderr.strip() or f"scontrol has ended with status {done.returncode}"
+            time.sleep(_RETRY)
+            if not self.await_state().is_running:  # it may have arrived, or a cancellation has
+                return ""
+
+    def on_each_node(self, hosts: Sequence[str], *command: str) -> subprocess.CompletedProcess[str]:
+        """Run a short command on each node; its output stays out of the log."""
+        srun = steps.on_each_node(hosts, "paropt-cleanup")
+        return clients.run(*srun, *command, env=steps.helper_environment(self.environ, hosts))
+
+    def node_is_lost(self, hosts: Sequence[str]) -> bool:
+        """Return whether one of these nodes has failed.
+
+        Ranks notice a dead node minutes before Slurm does. So all are well only if each still
+        starts a task, or if Slurm keeps them all for twice its timeout.
+        """
+        begun, patience, seconds = time.monotonic(), 0, 10.0
+        while len(hosts) > 1 and (job := self.await_state()).is_running:
+            if job.has_lost(hosts):
+                return True
+            if patience and job.end - time.time() < _MAX_PROBE + 3 * _RETRY:
+                return True  # at its time limit the job would not start again
+            if self._all_answer(hosts, seconds):
+                break
+            patience = patience or 2 * self._slurmd_timeout() + 60
+            if time.monotonic() - begun > patience:
+                break
+            seconds = min(_MAX_PROBE, seconds * 1.5)  # a large step may be slow to start
+        return self.await_state().has_lost(hosts)
+
+    def _all_answer(self, hosts: Sequence[str], seconds: float) -> bool:
+        command = [*steps.on_each_node(hosts, "paropt-probe"), "true"]
+        environ, quiet = steps.helper_environment(self.environ, hosts), subprocess.DEVNULL
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            if not subprocess.call(
+                command, env=environ, stdout=quiet, stderr=quiet, timeout=seconds
+            ):
+                return True
+            time.sleep(_RETRY)
+        return False
+
+    def _slurmd_timeout(self) -> int:
+        found = re.search(
+            r"SlurmdTimeout\s*= (\d+)", self._run("scontrol", "show", "config").stdout
+        )
+        return int(found[1]) if found else 300
+
+    def _expanded(self, nodelist: str) -> tuple[str, ...] | None:
+        if nodelist not in self._hosts:
+            done = self._run("scontrol", "show", "hostnames", nodelist)
+            if done.returncode:
+                return None
+            self._hosts[nodelist] = tuple(done.stdout.split())
+        return self._hosts[nodelist]
+
+    def _run(self, *command: str) -> subprocess.CompletedProcess[str]:
+        return clients.run(*command, env=self.environ | {"SLURM_TIME_FORMAT": "%s"})

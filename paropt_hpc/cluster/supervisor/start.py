@@ -1,0 +1,132 @@
+"""The start of ``paropt run`` in a batch script: checks, advice, and the standby."""
+
+import contextlib
+import logging
+import math
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from paropt_hpc import launchers
+from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_library
+from paropt_hpc.cluster.supervisor import shared_memory, steps
+from paropt_hpc.cluster.supervisor.controller import Controller
+from paropt_hpc.cluster.supervisor.decisions import JobState
+from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
+from paropt_hpc.cluster.supervisor.plan import (
+    Plan,
+    Request,
+    ignores_status,
+    make_plan,
+    missing_lines,
+    shares_cores,
+)
+from paropt_hpc.cluster.supervisor.standby import standing_by
+from paropt_hpc.cluster.supervisor.supervision import Supervision
+from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
+from paropt_hpc.runs import StopRequest
+
+__all__ = ["supervise"]
+
+_log = logging.getLogger(__name__)
+
+
+def supervise(request: Request) -> int:
+    """Run a program in the Slurm job of this process; return the exit status for the job.
+
+    That is the program's status, or 75 if it is not finished.
+
+    Raises
+    ------
+    ConfigError
+        This is not a job, or the request does not fit it.
+    """
+    _check(request, os.environ)
+    with StopRequest() as stop, contextlib.ExitStack() as standby:
+        controller = Controller(os.environ)
+        job = _running_job(controller)
+        log = _log_file(job)
+        notes = Notes(
+            notes_path(log.parent if log else Path.cwd(), controller.job, request.command)
+        )
+        if not job.restarts:
+            notes.remove()  # those of an old job with the same number
+        if (status := notes.status) is not None:
+            notes.remove()
+            _log.info("the run has already ended, with status %d", status)
+            return status
+        script = controller.script() if job.is_batch else ""
+        plan = _planned(request, script, controller, job)
+        if job.restarts:
+            shared_memory.remove_leftovers(controller, job)
+        if plan.stands_by:
+            standby.enter_context(standing_by(plan, controller, job.hosts, notes, log))
+        supervision = Supervision(plan, controller, notes, stop)
+        status = supervision.run()
+        if status is None and supervision.requeue():
+            return StoppedError.status
+        notes.remove()
+        if status is None and job.is_batch and _is_in_shell() and ignores_status(script):
+            _log.warning("cancelling the job: its script would go on as if all were done")
+            supervision.cancel()
+        return StoppedError.status if status is None else status
+
+
+def _is_in_shell() -> bool:
+    """Return whether the shell of the batch script has started this process without exec."""
+    return os.environ.get("SLURM_TASK_PID") != str(os.getpid())
+
+
+def _check(request: Request, environ: Mapping[str, str]) -> None:
+    if "SLURM_JOB_ID" not in environ:
+        raise ConfigError(
+            "paropt run takes the place of srun in a batch script, but this is no Slurm job "
+            "(SLURM_JOB_ID is not set); submit one by `paropt submit -- PROGRAM`, or use mpiexec"
+        )
+    if launchers.find(environ) is not None:
+        raise on_every_rank(
+            ConfigError("paropt run starts srun itself; remove the launcher before it")
+        )
+    for program in ("srun", "scontrol", "scancel", *([] if request.srun else request.command[:1])):
+        if shutil.which(program) is None:
+            raise ConfigError(f"{program} is not on the job's PATH; load the module that has it")
+
+
+def _running_job(controller: Controller) -> JobState:
+    if (job := controller.state()) is None:
+        _log.warning("scontrol does not describe job %s; trying again", controller.job)
+        job = controller.await_state()
+    if not job.is_running:
+        raise ConfigError(f"job {controller.job} is {job.state}; paropt run needs a running job")
+    return job
+
+
+def _log_file(job: JobState) -> Path | None:
+    """Return the file to which this process writes, or else the job's."""
+    files = Path("/proc/self/fd/1"), Path(job.log or os.devnull), Path("/proc/self/fd/2")
+    return next((file.resolve() for file in files if file.is_file()), None)
+
+
+def _planned(request: Request, script: str, controller: Controller, job: JobState) -> Plan:
+    """Make the plan, and tell the user what the job lacks and what is going to run."""
+    environ = controller.environ
+    mpi = request.mpi or environ.get("SLURM_MPI_TYPE") or plugin_of_library()
+    plan = make_plan(request._replace(mpi=mpi), script, environ, job)
+    if mpi == "pmi2" and "I_MPI_PMI_LIBRARY" not in environ and (library := pmi2_library()):
+        plan.variables["I_MPI_PMI_LIBRARY"] = library  # other MPIs ignore it
+    for text in missing_lines(request, script, environ, job, in_shell=_is_in_shell()):
+        _log.warning("%s", text)
+    variables = steps.program_environment(plan, environ, job.hosts)
+    threads = (launchers.number(variables, ["SLURM_NTASKS"]) or len(job.hosts)) * plan.cpus_per_task
+    if shares_cores(controller.node(job.hosts[0]), environ, threads, job.cpus):
+        _log.info(
+            "the CPUs of this job are hyperthreads, so its threads share cores; for a core each, "
+            "add `#SBATCH --hint=nomultithread`"
+        )
+    if "SLURM_STEPMGR" in environ and plan.stands_by:
+        _log.info("with Slurm's step manager the job is requeued if it loses a node")
+    signals = plan.lead and math.isfinite(job.limit)
+    stops = f"; SIGTERM {plan.lead} s before the time limit" if signals else ""
+    _log.info("job %s runs on %s%s", controller.job, job.nodelist, stops)
+    return plan

@@ -1,0 +1,107 @@
+"""The commands and variables of job steps; pure."""
+
+import re
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+
+from paropt_hpc.cluster.directives import long_options
+from paropt_hpc.cluster.supervisor.plan import Plan
+from paropt_hpc.launchers import number
+
+__all__ = [
+    "commands",
+    "has_shrunk",
+    "helper",
+    "helper_environment",
+    "job_environment",
+    "on_each_node",
+    "program_environment",
+]
+
+# They would send queries to another cluster, filter them, or set the number of CPUs twice.
+_FOREIGN = re.compile(r"SLURM_CLUSTERS|SRUN_CPUS_PER_TASK|(SQUEUE|SCANCEL|SCONTROL)_.*")
+# Inputs of srun that are meant for the ranks, and would misplace a helper or redirect its output.
+_FOR_RANKS = re.compile(
+    r"SRUN_(INPUT|OUTPUT|ERROR)|SLURM_(NTASKS_PER_.*|GPUS(_PER_.*)?|CPUS_PER_GPU|TRES_.*|GPU_BIND"
+    r"|CPU_BIND.*|DISTRIBUTION|LABELIO|STD.*MODE|EXACT|EXCLUSIVE)"
+)
+_BINDING = {"cpu-bind", "cpu_bind", "hint", "threads-per-core"}
+_BINDING_VARIABLES = {"SLURM_CPU_BIND", "SLURM_HINT", "SLURM_THREADS_PER_CORE"}
+
+
+def job_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment in which Slurm's commands act on this job, and pass it on."""
+    kept = {name: value for name, value in environ.items() if not _FOREIGN.fullmatch(name)}
+    return kept | {"SLURM_EXPORT_ENV": "ALL"}
+
+
+def has_shrunk(environ: Mapping[str, str], hosts: Sequence[str]) -> bool:
+    """Return whether the job has fewer nodes than its variables say."""
+    return len(hosts) < (number(environ, ["SLURM_JOB_NUM_NODES"]) or 0)
+
+
+def _on_hosts(environ: Mapping[str, str], hosts: Sequence[str]) -> dict[str, str]:
+    """Name the present nodes: Slurm does not update a script's variables, and srun obeys them."""
+    if not has_shrunk(environ, hosts):
+        return dict(environ)
+    names = dict.fromkeys(("SLURM_JOB_NODELIST", "SLURM_NODELIST"), ",".join(hosts))
+    counts = dict.fromkeys(("SLURM_JOB_NUM_NODES", "SLURM_NNODES"), str(len(hosts)))
+    return {**environ, **names, **counts}
+
+
+def program_environment(
+    plan: Plan, environ: Mapping[str, str], hosts: Sequence[str]
+) -> dict[str, str]:
+    """Return the environment of the program on these nodes."""
+    variables = _on_hosts(environ, hosts) | plan.variables
+    if per_node := plan.ranks_per_node:
+        variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), str(per_node * len(hosts)))
+        variables["SLURM_NTASKS_PER_NODE"] = str(per_node)
+        variables["SLURM_TASKS_PER_NODE"] = f"{per_node}(x{len(hosts)})"
+        variables["SLURM_JOB_CPUS_PER_NODE"] = f"{per_node * plan.cpus_per_task}(x{len(hosts)})"
+    if not plan.request.srun:
+        if plan.stands_by:  # by this a search tells a failed evaluation from a failed node
+            variables["PAROPT_NODE_IS_LOST"] = shlex.join(helper("node-is-lost", *hosts))
+        if has_shrunk(environ, hosts) and "SLURM_GPUS_ON_NODE" not in environ:
+            variables["PAROPT_STEP_HOSTS"] = "\n".join(hosts)  # Slurm miscounts free cores now
+    return variables
+
+
+def commands(plan: Plan, environ: Mapping[str, str]) -> list[list[str]]:
+    """Return the commands that run the program; each starts if those before it have succeeded."""
+    request = plan.request
+    if not request.srun:
+        return [[*request.command]]
+    srun = ["srun", f"--cpus-per-task={plan.cpus_per_task}", "--kill-on-bad-exit=1"]
+    if request.mpi:
+        srun.append(f"--mpi={request.mpi}")
+    if plan.ranks_per_node:
+        srun.append(f"--ntasks-per-node={plan.ranks_per_node}")
+    if plan.stands_by:  # Slurm may never free the cores of a step that has lost a node
+        srun.append("--overlap")
+    # --cpu-bind would override a choice about hyperthreads.
+    chosen = _BINDING & long_options(request.srun_options).keys()
+    if not chosen and not _BINDING_VARIABLES & environ.keys():
+        srun.append("--cpu-bind=cores")
+    srun += request.srun_options
+    check = [sys.executable, "-P", "-m", "mpi4py", "-m", "paropt_hpc", "info"]
+    first = [[*srun, *check, f"--check={request.check}"]] if request.check else []
+    return [*first, [*srun, *request.command]]
+
+
+def helper(*arguments: str) -> list[str]:
+    """Return the command of a helper process; see ``__main__.py``."""
+    return [sys.executable, "-P", "-m", "paropt_hpc.cluster.supervisor", *arguments]
+
+
+def on_each_node(hosts: Sequence[str], name: str) -> list[str]:
+    """Return srun and its options for one task on each node, beside whatever runs there."""
+    counts = [f"--ntasks={len(hosts)}", "--ntasks-per-node=1", "--cpus-per-task=1"]
+    return ["srun", "--overlap", "--mpi=none", "--input=none", f"--job-name={name}", *counts]
+
+
+def helper_environment(environ: Mapping[str, str], hosts: Sequence[str]) -> dict[str, str]:
+    """Return the environment for `on_each_node`."""
+    named = _on_hosts(environ, hosts)
+    return {name: value for name, value in named.items() if not _FOR_RANKS.fullmatch(name)}

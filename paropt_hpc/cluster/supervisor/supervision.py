@@ -1,0 +1,230 @@
+"""The loop of the supervisor: start the program, watch the job, and act on `decisions`."""
+
+import contextlib
+import logging
+import os
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+from paropt_hpc.cluster import clients
+from paropt_hpc.cluster.supervisor import decisions, steps
+from paropt_hpc.cluster.supervisor.controller import Controller
+from paropt_hpc.cluster.supervisor.decisions import Action, Ending, Verdict, ZeroExit
+from paropt_hpc.cluster.supervisor.notes import Notes
+from paropt_hpc.cluster.supervisor.plan import Plan
+from paropt_hpc.cluster.supervisor.witness import Witness
+from paropt_hpc.errors import StoppedError
+from paropt_hpc.runs import StopRequest
+
+__all__ = ["POLL", "Supervision"]
+
+_log = logging.getLogger(__name__)
+
+# Seconds between two queries; the controller serves all users of the cluster.
+POLL = 15  # in a job that outlives a node
+_POLL_FIXED = 60  # only the time limit can change
+_POLL_URGENT = 1  # an action is due
+_UNLISTED = 10  # seconds after which a step that Slurm does not list is signalled with its job
+_AWAIT_END = 30  # seconds in which Slurm ends a requeued job
+
+
+class Supervision:
+    """Runs the program of a plan in this start of a job; `stop` records our own signals."""
+
+    def __init__(self, plan: Plan, controller: Controller, notes: Notes, stop: StopRequest) -> None:
+        self._plan, self._controller, self._notes, self._stop = plan, controller, notes, stop
+        self._job, self._asked = controller.await_state(), time.monotonic()
+        self._lead = decisions.next_lead(plan.lead, self._job.limit, notes.zero_exits)
+        self._stopping: float | None = None  # since when
+        self._signalled: set[str] = set()
+        self._requeued = False
+
+    def run(self) -> int | None:
+        """Return the exit status of the program; None if it is not finished."""
+        if self._plan.lead and not self._lead:
+            _log.info("the program has twice ended with 0 regardless of SIGTERM; it gets none now")
+            self._note(ZeroExit(0, 0))
+        while self._may_start():
+            ending = self._attempt()
+            verdict = decisions.verdict(ending)
+            if verdict is Verdict.RESUME:
+                self._controller.signal("KILL", sorted(self._controller.steps()))
+            elif verdict is Verdict.REQUEUE:
+                self._explain(ending)
+                break
+            elif verdict is Verdict.FAILED and not ending.status:
+                _log.warning("the run has ended without %s: it is not complete", self._result)
+                return 1
+            else:
+                return ending.status
+        return None
+
+    def requeue(self) -> bool:
+        """Requeue the unfinished job, and wait for its end; return False if it goes on."""
+        self._refresh(wait=True)
+        if self._job.is_running and not self._requeued and (refusal := self._ask_for_requeue()):
+            _log.warning("the program is not finished, and %s", refusal)
+            return False
+        self._await_end()
+        return True
+
+    def cancel(self) -> None:
+        """Cancel the job, and wait for its end."""
+        self._stop.number = 0
+        self._controller.cancel()
+        self._await_end()
+
+    def _await_end(self) -> None:
+        """Wait for Slurm's SIGTERM; until then the next lines of the batch script must not run."""
+        deadline = time.monotonic() + _AWAIT_END
+        while self._stop.number != signal.SIGTERM and time.monotonic() < deadline:
+            time.sleep(0.1)
+
+    def _ask_for_requeue(self) -> str:
+        """Return why the job is not requeued; empty if it is."""
+        refusal = decisions.why_not_requeue(self._job, self._plan.request.max_restarts)
+        if not refusal:
+            _log.info("requeueing the job")
+            self._stop.number = 0
+            refusal = self._controller.requeue()
+        self._requeued = not refusal
+        return refusal
+
+    @property
+    def _result(self) -> str | None:
+        return self._plan.request.result
+
+    @property
+    def _is_asked_to_stop(self) -> bool:
+        return self._stopping is not None or bool(self._stop.number)
+
+    def _may_start(self) -> bool:
+        hosts, least = self._job.hosts, self._plan.min_nodes
+        if self._job.restarts > self._plan.request.max_restarts:  # Slurm requeues jobs as well
+            return False
+        if not self._job.is_running or self._job.preempted or self._action(hosts) != Action.WAIT:
+            return False
+        if not steps.has_shrunk(self._controller.environ, hosts):
+            return True
+        lost = f"a node of {self._controller.environ['SLURM_JOB_NODELIST']} has failed"
+        if len(hosts) < least:
+            _log.info("%s, fewer than %d are left", lost, least)
+            return False
+        if not self._gpus_are_free():
+            _log.info("%s, and Slurm starts no more steps with their own GPUs", lost)
+            return False
+        _log.info("%s; resuming on %d node(s), %s", lost, len(hosts), self._job.nodelist)
+        return True
+
+    def _gpus_are_free(self) -> bool:
+        """Slurm may never free what the steps of a search held when the job shrank."""
+        if self._plan.request.srun or "SLURM_GPUS_ON_NODE" not in self._controller.environ:
+            return True
+        trial = "srun", "--exact", "--mpi=none", f"--cpus-per-task={self._plan.cpus_per_task}"
+        return not clients.run(*trial, "--immediate=30", "true", env=self._environment()).returncode
+
+    def _environment(self) -> dict[str, str]:
+        job, environ = self._job, self._controller.environ
+        variables = steps.program_environment(self._plan, environ, job.hosts)
+        if not decisions.why_not_requeue(job, self._plan.request.max_restarts):
+            variables["PAROPT_REQUEUES"] = "1"  # a stopped run says that the job restarts itself
+        return variables
+
+    def _attempt(self) -> Ending:
+        """Run the program once, on the present nodes."""
+        hosts, environ, before = self._job.hosts, self._environment(), _stamp(self._result)
+        status, witness = 0, Witness(self._controller.environ, hosts)
+        for command in steps.commands(self._plan, environ):
+            if self._is_asked_to_stop:
+                status = StoppedError.status
+            if not status:
+                status = self._watch(subprocess.Popen(command, env=environ), hosts)
+        witnessed = witness.close()
+        self._refresh(wait=True)
+        lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
+        self._refresh(wait=True)
+        after = _stamp(self._result)
+        return Ending(
+            status,
+            interrupted=self._is_interrupted(witnessed),
+            node_lost=lost or self._job.has_lost(hosts),
+            result_missing=self._result is not None and after is None,
+            result_new=after not in (None, before),
+        )
+
+    def _is_interrupted(self, witnessed: int) -> bool:
+        by_slurm = decisions.slurm_has_signalled(self._job, witnessed, self._plan.stop_signals)
+        return by_slurm or self._is_asked_to_stop
+
+    def _watch(self, process: subprocess.Popen[bytes], hosts: tuple[str, ...]) -> int:
+        """Wait for a process, and return its status as a shell would."""
+        done = Action.WAIT
+        while True:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                status = process.wait(0.2)
+                return status if status >= 0 else 128 - status
+            pause = POLL if self._plan.stands_by or done is not Action.WAIT else _POLL_FIXED
+            if self._action(hosts) is not done:
+                pause = _POLL_URGENT
+            if time.monotonic() - self._asked >= pause:
+                self._refresh()  # also before each action: the time limit may have been extended
+                if self._act(action := self._action(hosts), process):
+                    done = action
+
+    def _action(self, hosts: tuple[str, ...]) -> Action:
+        asked = self._is_asked_to_stop
+        return decisions.next_action(self._job, hosts, time.time(), self._lead, asked_to_stop=asked)
+
+    def _act(self, action: Action, process: subprocess.Popen[bytes]) -> bool:
+        """Return whether the action is done; a step that is only starting gets no signal yet."""
+        if action is Action.KILL:
+            process.kill()
+        elif action is not Action.WAIT:
+            self._signal(process)
+        if action is Action.REQUEUE and not self._requeued:
+            _log.warning("the program has not ended in time; see --signal-before")
+            self._ask_for_requeue()
+        return action is not Action.SIGNAL or bool(self._signalled) or not self._plan.request.srun
+
+    def _signal(self, process: subprocess.Popen[bytes]) -> None:
+        """Send SIGTERM once to each step; srun itself would answer it by killing the ranks."""
+        if self._stopping is None:
+            why = "a signal has arrived" if self._stop.number else "the time limit is near"
+            _log.info("%s; sending SIGTERM to the program", why)
+            self._stopping = time.monotonic()
+            if not self._plan.request.srun:
+                process.terminate()
+        if self._controller.job in self._signalled:
+            return
+        new = self._controller.steps() - self._signalled
+        if not (new or self._signalled) and time.monotonic() - self._stopping > _UNLISTED:
+            new = {self._controller.job} if self._plan.request.srun else set()
+        self._signalled |= {step for step in new if self._controller.signal("TERM", [step])}
+
+    def _explain(self, ending: Ending) -> None:
+        if ending.status:
+            return
+        _log.info("status 0 after a signal does not show that the program has finished")
+        by_the_clock = self._lead and self._stopping and not self._stop.number
+        if by_the_clock and len(self._notes.zero_exits) < 3:
+            self._note(ZeroExit(self._lead, self._job.end - time.time()))
+
+    def _note(self, zero_exit: ZeroExit) -> None:
+        self._notes.zero_exits.append(zero_exit)
+        self._notes.save()
+
+    def _refresh(self, *, wait: bool = False) -> None:
+        answer = self._controller.await_state() if wait else self._controller.state()
+        self._job, self._asked = answer or self._job, time.monotonic()
+
+
+def _stamp(file: str | None) -> tuple[int, int] | None:
+    """Return what changes when a file is written; None if it is missing or empty."""
+    with contextlib.suppress(OSError):
+        if file is not None:
+            os.scandir(Path(file).parent).close()  # NFS then forgets that the file was missing
+            about = Path(file).stat()
+            return (about.st_ino, about.st_mtime_ns) if about.st_size else None
+    return None

@@ -1,1 +1,0 @@
-paropt_hpc/cluster/slurm

@@ -1,0 +1,27 @@
+#!/usr/bin/env bash
+# The microbenchmarks: all-reduce, Top-k and index coding beside MPI and NumPy.
+#   sbatch slurm/bench.sbatch [--seconds 60] [--dir FOLDER]
+# The nodes are exclusive, because other jobs would change the timings.
+#
+# SITE: the size of the job. Each rank starts one thread for each of its CPUs.
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --cpus-per-task=1
+#SBATCH --time=00:10:00
+# SITE: what your cluster asks for. A line counts if it begins with a single #.
+##SBATCH --partition=NAME
+##SBATCH --account=NAME
+#SBATCH --hint=nomultithread
+#SBATCH --exclusive
+# A stopped job starts again and appends to its log.
+#SBATCH --job-name=bench
+#SBATCH --output=%x-%j.out
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+# SITE: what your cluster needs before Python starts, such as module load.
+# module load python openmpi
+# source ~/paropt/bin/activate
+
+# `paropt run` takes the place of srun. With exec it gets the signals for this script.
+exec paropt run -- paropt bench "$@"

@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# Training by gossip.
+#   sbatch slurm/gossip.sbatch run.toml [--set KEY=VALUE ...]
+#
+# SITE: the size of the job. Each rank starts one thread for each of its CPUs.
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=2
+#SBATCH --cpus-per-task=1
+#SBATCH --time=01:00:00
+# SITE: what your cluster asks for. A line counts if it begins with a single #.
+##SBATCH --partition=NAME
+##SBATCH --account=NAME
+#SBATCH --hint=nomultithread
+# A stopped job starts again and appends to its log.
+#SBATCH --job-name=gossip
+#SBATCH --output=%x-%j.out
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+# SITE: what your cluster needs before Python starts, such as module load.
+# module load python openmpi
+# source ~/paropt/bin/activate
+
+# `paropt run` takes the place of srun. With exec it gets the signals for this script.
+# The block distribution puts most neighbours of a ring or a torus on the same node.
+exec paropt run --distribution=block -- paropt train --set strategy.name=gossip "$@" --resume

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Data-parallel training on GPUs.
+#   sbatch slurm/gpu.sbatch run.toml --set train.device=gpu
+# Start one rank for each GPU: a rank uses the GPU of its place on the node.
+#
+# SITE: the size of the job. Each rank starts one thread for each of its CPUs.
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=2
+#SBATCH --cpus-per-task=1
+# Per node, not per task: a rank that sees only its own GPU cannot copy to another.
+#SBATCH --gpus-per-node=2
+#SBATCH --time=01:00:00
+# SITE: what your cluster asks for. A line counts if it begins with a single #.
+##SBATCH --partition=NAME
+##SBATCH --account=NAME
+#SBATCH --hint=nomultithread
+# A stopped job starts again and appends to its log.
+#SBATCH --job-name=gpu
+#SBATCH --output=%x-%j.out
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+# SITE: what your cluster needs before Python starts, such as module load.
+# module load python openmpi
+# source ~/paropt/bin/activate
+
+# `paropt run` takes the place of srun. With exec it gets the signals for this script.
+exec paropt run -- paropt train "$@" --resume

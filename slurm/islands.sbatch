@@ -1,0 +1,25 @@
+#!/usr/bin/env bash
+# Metaheuristic islands.
+#   sbatch slurm/islands.sbatch search.toml [--set KEY=VALUE ...]
+#
+# SITE: the size of the job. Each rank starts one thread for each of its CPUs.
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=2
+#SBATCH --cpus-per-task=1
+#SBATCH --time=01:00:00
+# SITE: what your cluster asks for. A line counts if it begins with a single #.
+##SBATCH --partition=NAME
+##SBATCH --account=NAME
+#SBATCH --hint=nomultithread
+# A stopped job starts again and appends to its log.
+#SBATCH --job-name=islands
+#SBATCH --output=%x-%j.out
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+# SITE: what your cluster needs before Python starts, such as module load.
+# module load python openmpi
+# source ~/paropt/bin/activate
+
+# `paropt run` takes the place of srun. With exec it gets the signals for this script.
+exec paropt run -- paropt optimize "$@" --resume

@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# A PyTorch script on a range of nodes.
+#   sbatch slurm/pytorch.sbatch train.py [ARGUMENT ...]
+# If a node fails, the same command starts again on the others, so the script must
+# load its checkpoint, and save one after SIGTERM: see examples/resume.py.
+#
+# SITE: the size of the job. Each rank starts one thread for each of its CPUs.
+#SBATCH --nodes=2-4
+# The CPUs of a node: --cpus-per-task times the --ntasks-per-node of paropt run.
+# With #SBATCH --ntasks-per-node, Slurm would give only the minimum of nodes.
+#SBATCH --mincpus=1
+#SBATCH --cpus-per-task=1
+#SBATCH --time=01:00:00
+# SITE: what your cluster asks for. A line counts if it begins with a single #.
+##SBATCH --partition=NAME
+##SBATCH --account=NAME
+#SBATCH --hint=nomultithread
+# A stopped job starts again and appends to its log; it outlives a failed node.
+#SBATCH --job-name=pytorch
+#SBATCH --output=%x-%j.out
+#SBATCH --requeue
+#SBATCH --open-mode=append
+#SBATCH --no-kill
+
+# SITE: what your cluster needs before Python starts, such as module load.
+# module load python openmpi
+# source ~/paropt/bin/activate
+
+# `paropt run` takes the place of srun. With exec it gets the signals for this script.
+exec paropt run --ntasks-per-node=1 -- python "$@"

@@ -1,0 +1,209 @@
+"""From a command line and a batch script to the commands of job steps."""
+
+import math
+import signal
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from paropt_hpc.cluster.directives import directives
+from paropt_hpc.cluster.supervisor import steps
+from paropt_hpc.cluster.supervisor.decisions import JobState
+from paropt_hpc.cluster.supervisor.plan import (
+    Request,
+    ignores_status,
+    make_plan,
+    missing_lines,
+    shares_cores,
+)
+from paropt_hpc.cluster.supervisor.shared_memory import own_segments
+from paropt_hpc.errors import ConfigError
+
+HOSTS = ("n1", "n2", "n3", "n4")
+JOB = JobState("RUNNING", HOSTS, start=0, end=3600)
+ENVIRON = {"SLURM_JOB_NUM_NODES": "4", "SLURM_CPUS_PER_TASK": "2"}
+RANGE = "#SBATCH --nodes=2-4 --no-kill"
+
+
+def plan(script="", options="", job=JOB, environ=None, **request):
+    asked = Request(("./train",), tuple(options.split()), **request)
+    return make_plan(asked, script, ENVIRON | (environ or {}), job)
+
+
+def test_directives_are_read_as_sbatch_reads_them():
+    script = """#!/bin/bash
+# a comment
+
+#SBATCH -N 2-4 -k   # --time=1
+#SBATCH --job-name "a b" -c2
+##SBATCH --signal=USR1
+ #SBATCH --mem=1G
+#SBATCH\t--open-mode append
+module load python
+#SBATCH --requeue
+"""
+    expected = {"nodes": "2-4", "no-kill": "", "job-name": "a b", "cpus-per-task": "2"}
+    assert directives(script) == expected | {"open-mode": "append"}
+
+
+PIECES = [
+    "\n#SBATCH ",
+    "-N",
+    "--nodes=",
+    "--signal=",
+    "B:",
+    "@",
+    "-",
+    "0",
+    "4",
+    "'",
+    " ",
+    "\\",
+    "²",
+]
+
+
+@settings(max_examples=100, derandomize=True, deadline=None)
+@given(st.lists(st.sampled_from(PIECES), max_size=30).map("".join))
+def test_any_script_gives_a_plan(text):
+    made = plan(f"#SBATCH {text}")
+    assert 1 <= made.min_nodes <= 4
+    assert 0 <= made.lead < 3600
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ({}, (4, None, False)),
+        ({"script": "#SBATCH -k"}, (4, None, True)),
+        ({"script": RANGE}, (2, 1, True)),
+        ({"script": "#SBATCH --nodes=6-8"}, (4, 1, True)),  # sbatch --nodes=4 has overridden it
+        ({"min_nodes": 3, "options": "--ntasks-per-node 8"}, (3, 8, True)),
+        ({"script": RANGE, "environ": {"SLURM_NTASKS": "8"}}, (2, 2, True)),
+        ({"script": RANGE, "environ": {"SLURM_NTASKS": "7"}}, (4, None, True)),
+        ({"script": RANGE, "options": "-n 3"}, (4, None, True)),
+        ({"script": RANGE, "environ": {"SLURM_STEPMGR": "n1"}}, (4, 1, True)),
+        ({"script": RANGE, "job": JOB._replace(is_batch=False)}, (2, 1, False)),
+    ],
+)
+def test_when_a_job_may_shrink(arguments, expected):
+    made = plan(**arguments)
+    assert (made.min_nodes, made.ranks_per_node, made.stands_by) == expected
+
+
+@pytest.mark.parametrize(
+    ("arguments", "lead", "of_slurm"),
+    [
+        ({}, 120, []),
+        ({"job": JOB._replace(end=180)}, 60, []),
+        ({"job": JOB._replace(end=math.inf)}, 120, []),
+        ({"script": "#SBATCH --signal=B:USR1@600"}, 600, []),
+        ({"script": "#SBATCH --signal=SIGUSR1@600", "signal_before": 30}, 30, [signal.SIGUSR1]),
+        ({"script": "#SBATCH --signal=R:2"}, 0, [signal.SIGINT]),
+    ],
+)
+def test_when_the_signal_comes(arguments, lead, of_slurm):
+    made = plan(**arguments)
+    assert (made.lead, made.stop_signals) == (lead, (signal.SIGTERM, *of_slurm))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        ({"signal_before": 3600}, "01:00:00 leaves no time for a checkpoint"),
+        ({"options": "-c 0"}, "--cpus-per-task must be a number of at least 1, got '0'"),
+        ({"options": "--ntasks-per-node=two"}, "--ntasks-per-node must be a number"),
+    ],
+)
+def test_an_impossible_request(arguments, text):
+    with pytest.raises(ConfigError, match=text):
+        plan(**arguments)
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "threads"),
+    [
+        ("", "", "2"),
+        ("# export OMP_NUM_THREADS=7", "-c4", "4"),
+        ("export OMP_NUM_THREADS=7", "", "7"),
+    ],
+)
+def test_only_the_script_overrides_the_number_of_threads(script, options, threads):
+    variables = plan(script, options, environ={"OMP_NUM_THREADS": "7"}).variables
+    assert variables["OMP_NUM_THREADS"] == variables["OPENBLAS_NUM_THREADS"] == threads
+
+
+@pytest.mark.parametrize(
+    ("script", "changes", "text"),
+    [
+        ("", {}, "--open-mode=append"),
+        ("", {"may_requeue": False}, "#SBATCH --requeue"),
+        ("", {"is_batch": False}, "no batch script"),
+        ("#SBATCH --open-mode=append -N2-4", {}, "#SBATCH --no-kill"),
+        ("#SBATCH --open-mode=append --signal=B:USR1@90", {}, "exec paropt run"),
+    ],
+)
+def test_a_missing_line_is_named(script, changes, text):
+    (line,) = missing_lines(Request(("a",)), script, {}, JOB._replace(**changes), in_shell=True)
+    assert text in line
+
+
+def test_a_complete_script_lacks_nothing():
+    script, environ = f"{RANGE} --signal=B:USR1@90", {"SLURM_OPEN_MODE": "a"}
+    assert not [*missing_lines(Request(("a",)), script, environ, JOB, in_shell=False)]
+
+
+@pytest.mark.parametrize(
+    ("script", "ignores"),
+    [
+        ("module load a || exit\nparopt run \\\n  -- a > log 2>&1\n\n# the end\n", False),
+        ("python -m paropt_hpc run -- a || sbatch $0\ndate", False),
+        ("paropt run -- a\nstatus=$?\ncp out ~\nexit $status", False),
+        ("if paropt run -- a; then date; fi", False),
+        ("module load a || exit\nparopt run -- a\ndate", True),
+        ("paropt run -- a\necho status $?", True),
+        ("paropt run -- a | tee log", True),
+        ("paropt run -- a; date", True),
+        ("paropt run -- a\nparopt run -- b", True),
+        ("bash other.sh", True),
+    ],
+)
+def test_whether_a_script_ignores_the_status(script, ignores):
+    assert ignores_status(script) == ignores
+
+
+def test_hyperthreads_are_noticed():
+    node = {"Sockets": "2", "CoresPerSocket": "16", "CPUTot": "64"}
+    assert shares_cores(node, {}, threads=8, cpus=8)
+    assert not shares_cores(node, {}, threads=8, cpus=16)
+    assert not shares_cores(node, {"SLURM_HINT": "multithread"}, threads=8, cpus=8)
+    assert not shares_cores(node | {"CPUTot": "32"}, {}, threads=8, cpus=8)
+    assert not shares_cores({}, {}, threads=8, cpus=8)
+
+
+def test_the_commands_of_a_program():
+    check, program = steps.commands(plan(RANGE, "--label", mpi="pmix", check="runs/a"), {})
+    srun = "srun --cpus-per-task=2 --kill-on-bad-exit=1 --mpi=pmix --ntasks-per-node=1 --overlap"
+    assert " ".join(program) == f"{srun} --cpu-bind=cores --label ./train"
+    assert check[-2:] == ["info", "--check=runs/a"]
+    assert steps.commands(plan(srun=False), {}) == [["./train"]]
+
+
+def test_a_choice_about_hyperthreads_is_not_overridden():
+    assert "--cpu-bind=cores" not in steps.commands(plan(), {"SLURM_HINT": "nomultithread"})[0]
+    assert "--cpu-bind=cores" not in steps.commands(plan(options="--threads-per-core=1"), {})[0]
+
+
+def test_the_variables_follow_the_remaining_nodes():
+    variables = steps.program_environment(plan(RANGE, "--ntasks-per-node=3"), ENVIRON, HOSTS[1:3])
+    names = "JOB_NODELIST", "NNODES", "NTASKS", "TASKS_PER_NODE", "JOB_CPUS_PER_NODE"
+    assert [variables[f"SLURM_{name}"] for name in names] == ["n2,n3", "2", "6", "3(x2)", "6(x2)"]
+
+
+def test_only_segments_of_this_job_are_its_own():
+    """The hashes are those that MPICH 5.0 has made for the steps of two jobs."""
+    own, other = "/dev/shm/mpich_shm_94881b3b_0", "/dev/shm/mpich_shm_adaaecd4_0"
+    found = [own, other, f"{own}.bak", "/dev/shm/mpich_shm_", own.replace("/dev/shm", "/home")]
+    assert own_segments(found, "9842801") == [own]
+    assert own_segments(found, "9842800") == [other]

@@ -1,0 +1,218 @@
+"""``paropt run`` with stand-ins for Slurm's commands; tests/slurm has the real ones."""
+
+import os
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from paropt_hpc.cli import main
+from paropt_hpc.cluster.supervisor import controller, supervision
+from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
+
+LOG = 'echo "${0##*/} $*" >> calls'
+# Any step but the program succeeds at once.
+SRUN = """
+case "$*" in
+  *paropt-standby*) env > standby; printf 'standing by in step 0\\n%.0s' 1 2; exit ;;
+  *paropt-witness*) cat; [ ! -e signalled ] || exit 143; exit 0 ;;
+  *--job-name=paropt*) exit ;;
+esac
+while [[ $1 == -* ]]; do shift; done
+env > environment; echo $$ > step; exec "$@"
+"""
+SCONTROL = """
+case "$*" in
+  *"show job"*) [ ! -e silent ] || { rm silent; exit 1; }; echo JobId=7 $(cat job) ;;
+  *"show step"*) cat steps ;;
+  *hostnames*) tr , '\\n' <<< "$3" ;;
+  write*) cat script ;;
+  requeue*) kill -TERM $PPID ;;
+esac
+"""
+STOPS = "trap 'exit {}' TERM; kill -USR1 $PPID; for _ in {{1..200}}; do sleep 0.05; done; exit 9"
+
+
+def describe(**fields):
+    """Set what scontrol shows of the job; a later field overrides an earlier one."""
+    with Path("job").open("a") as file:
+        print(*(f"{name}={value}" for name, value in fields.items()), file=file)
+
+
+def calls(start):
+    return [line for line in Path("calls").read_text().splitlines() if line.startswith(start)]
+
+
+@pytest.fixture
+def run(fake_program, tmp_path, monkeypatch, capsys):
+    """Call `paropt run` on a line of shell, in a job of two nodes; return status and output."""
+    monkeypatch.chdir(tmp_path)
+    fake_program("srun", f"{LOG}\n{SRUN}")
+    fake_program("scontrol", f"{LOG}\n{SCONTROL}")
+    fake_program("scancel", f'{LOG}\n[ "$1" != --signal=TERM ] || kill "$(cat step)"')
+    for name, value in {"JOB_ID": "7", "JOB_NUM_NODES": "2", "JOB_NODELIST": "n1,n2"}.items():
+        monkeypatch.setenv(f"SLURM_{name}", value)
+    monkeypatch.setattr(supervision, "_POLL_URGENT", 0)
+    monkeypatch.setattr(supervision, "_AWAIT_END", 0.1)
+    monkeypatch.setattr(controller, "_RETRY", 0)
+    now = int(time.time())
+    describe(JobState="RUNNING", NodeList="n1,n2", StartTime=now, EndTime=now + 3600)
+    Path("script").write_text("#SBATCH --open-mode=append\nparopt run -- a\n")
+    Path("steps").write_text("StepId=7.batch\nStepId=7.0 Name=paropt-standby\nStepId=7.1 Name=a\n")
+
+    def called(line, *options):
+        program = ["--", "bash", "-c", line] if line else []
+        with pytest.raises(SystemExit) as ended:
+            main(["run", "--mpi=none", *options, *program])
+        return ended.value.code, " ".join(capsys.readouterr().err.split())
+
+    return called
+
+
+@pytest.mark.parametrize("status", [0, 3, 130, 143])
+def test_the_status_of_an_undisturbed_program_is_the_jobs(run, status):
+    ended, said = run(f"exit {status}")
+    assert (ended, calls("scontrol requeue")) == (status, [])
+    assert said == "paropt: job 7 runs on n1,n2; SIGTERM 120 s before the time limit"
+
+
+@pytest.mark.parametrize("status", [0, 1, 75])
+def test_a_signalled_program_is_requeued_whatever_its_status(run, status):
+    assert run(STOPS.format(status))[0] == 75
+    assert calls("scancel") == ["scancel --signal=TERM 7.1"]
+    assert calls("scontrol requeue") == ["scontrol requeue 7"]
+
+
+def test_the_signal_comes_before_the_time_limit(run):
+    line = STOPS.format(0).replace("kill -USR1 $PPID", "true")
+    describe(StartTime=0, EndTime=int(time.time()) + 122)
+    status, said = run(line, "--signal-before=120")
+    assert (status, calls("scontrol requeue")) == (75, ["scontrol requeue 7"])
+    assert "the time limit is near" in said
+
+
+def test_a_new_result_ends_a_signalled_program_but_an_old_one_does_not(run):
+    assert run(f"echo 1 > done; {STOPS.format(0)}", "--result=done")[0] == 0
+    assert run(STOPS.format(0), "--result=done")[0] == 75
+
+
+def test_status_0_without_the_result_is_a_failure(run):
+    status, said = run("true", "--result=summary.json")
+    assert status == 1
+    assert "without summary.json: it is not complete" in said
+
+
+@pytest.mark.parametrize("line", ["echo PreemptTime=1700000000 >> job", "touch signalled"])
+def test_a_program_that_slurm_has_signalled_is_requeued(run, line):
+    assert run(line)[0] == 75
+    assert calls("scontrol requeue") == ["scontrol requeue 7"]
+
+
+@pytest.mark.parametrize("field", ["JobState=CANCELLED", "Requeue=0", "Restarts=50"])
+def test_an_unfinished_job_that_is_not_requeued_has_status_75(run, field):
+    assert run(f"echo {field} >> job; exit 75")[0] == 75
+    assert calls(("scontrol requeue", "scancel")) == []
+
+
+def test_a_script_that_would_hide_this_status_is_cancelled(run):
+    Path("script").write_text("paropt run -- a\necho done\n")
+    describe(Requeue=0)
+    assert run("exit 75")[0] == 75
+    assert calls("scancel") == ["scancel 7"]
+
+
+def test_a_job_that_slurm_has_restarted_too_often_gives_up(run):
+    describe(Restarts=3)
+    status, said = run("touch started", "--max-restarts=2")
+    assert (status, Path("started").exists()) == (75, False)
+    assert "restarted 3 times" in said
+
+
+def test_an_element_of_an_array_acts_on_itself(run, monkeypatch):
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    run("exit 75")
+    assert calls("scontrol requeue") == ["scontrol requeue 7_0"]
+
+
+def test_steps_that_slurm_does_not_list_are_signalled_with_their_job(run, monkeypatch):
+    monkeypatch.setattr(supervision, "_UNLISTED", 0)
+    Path("steps").write_text("")
+    assert run(STOPS.format(75))[0] == 75
+    assert calls("scancel") == ["scancel --signal=TERM 7"]
+
+
+LOSES_A_NODE = (
+    '[ "$SLURM_JOB_NUM_NODES" = 1 ] || { echo NodeList=n1 >> job; touch silent; exit 1; }'
+)
+
+
+def test_a_program_resumes_on_the_remaining_node(run):
+    status, said = run(LOSES_A_NODE, "--min-nodes=1", "--ntasks-per-node=4")
+    assert status == 0
+    assert "a node of n1,n2 has failed; resuming on 1 node(s), n1" in said
+    assert "\nSLURM_NTASKS=4\n" in Path("environment").read_text()
+
+
+def test_with_a_step_manager_a_lost_node_requeues_the_job(run, monkeypatch):
+    monkeypatch.setenv("SLURM_STEPMGR", "n1")
+    assert run(LOSES_A_NODE, "--min-nodes=1")[0] == 75
+    assert calls("scontrol requeue") == ["scontrol requeue 7"]
+
+
+def test_a_token_reaches_the_standby_in_no_command_line(run, monkeypatch):
+    monkeypatch.setenv("SLURM_JWT", "made-up")
+    assert run("true", "--min-nodes=1")[0] == 0
+    assert "made-up" not in Path("calls").read_text()
+    assert '"SLURM_JWT": "made-up"' in Path("standby").read_text()
+    assert calls("scancel") == ["scancel --signal=KILL 7.0"]
+
+
+def test_the_status_from_a_standby_ends_the_next_start_only(run, tmp_path, monkeypatch):
+    monkeypatch.setattr("paropt_hpc.cluster.supervisor.start._log_file", lambda job: None)
+    notes = Notes(notes_path(tmp_path, "7", ["bash", "-c", "true"]))
+    notes.status = 3
+    notes.save()
+    describe(Restarts=51)
+    assert run("true")[0] == 3
+    assert (calls("srun"), notes.path.exists()) == ([], False)
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"status": "x", "zero_exits": 1}', "\0\0"])
+def test_damaged_notes_count_as_none(tmp_path, text):
+    (tmp_path / "notes").write_text(text)
+    notes = Notes(tmp_path / "notes")
+    assert (notes.status, notes.zero_exits) == (None, [])
+
+
+def test_intel_mpi_gets_the_library_beside_srun(run, tmp_path, monkeypatch):
+    (tmp_path / "lib64").mkdir()
+    (tmp_path / "lib64/libpmi2.so").touch()
+    run("true", "--mpi=pmi2")
+    assert f"I_MPI_PMI_LIBRARY={tmp_path}/lib64/libpmi2.so\n" in Path("environment").read_text()
+    monkeypatch.setenv("I_MPI_PMI_LIBRARY", "/site.so")
+    run("true", "--mpi=pmi2")
+    assert "I_MPI_PMI_LIBRARY=/site.so\n" in Path("environment").read_text()
+
+
+def test_wrong_uses_are_refused(run, monkeypatch):
+    assert "--max-restarts" in run("true", "--max-restarts=-1")[1]
+    assert "name a program after --" in run("", "-n", "2", "python", "train.py")[1]
+    describe(JobState="COMPLETED")
+    assert "job 7 is COMPLETED" in run("true")[1]
+    monkeypatch.delenv("SLURM_JOB_ID")
+    status, said = run("true")
+    assert status == 2
+    assert "this is no Slurm job" in said
+    assert not calls("srun")
+
+
+@pytest.mark.slow
+def test_the_ranks_inherit_no_choice_that_was_made_for_one_process(run, monkeypatch):
+    monkeypatch.setenv("SLURM_PROCID", "0")
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    one_core = "taskset", "-c", str(min(os.sched_getaffinity(0)))
+    command = *one_core, sys.executable, "-m", "paropt_hpc", "run", "true"
+    assert os.spawnvp(os.P_WAIT, command[0], command) == 0
+    assert "OMP_PROC_BIND" not in Path("environment").read_text()
