@@ -17,7 +17,7 @@ variable        row                            value
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeAlias
 
@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.rounding import Rounding
 from paropt_hpc.metaheuristics.variables import (
     Binary,
     Categorical,
@@ -103,6 +104,7 @@ class Space:
         self.kinds = tuple(np.repeat([v.kind for v in named.values()], sizes).tolist())
         self._encoded = {name: one for name, one in named.items() if not _is_plain(one)}
         self.is_plain = not (self._encoded or self.fixed)
+        self._roundings: dict[int, Rounding] = {}  # by column
 
     @classmethod
     def box(cls, lower: ArrayLike, upper: ArrayLike) -> "Space":
@@ -124,6 +126,25 @@ class Space:
         space.lower, space.upper = low.copy(), high.copy()
         return space
 
+    def round_as(self, formats: Sequence[str]) -> None:
+        """Let real values be those that a program gets by these formats, one for each column."""
+        lower, upper = self._exact_vectors(np.array([self.lower, self.upper])).tolist()
+        for name, one in self.variables.items():
+            if isinstance(one, Real):
+                for i in range(self.dimension)[self.columns[name]]:
+                    # A value between two steps could not be read from the table again.
+                    self._roundings[i] = Rounding(
+                        "" if one.step else formats[i], lower[i], upper[i]
+                    )
+        self.is_plain &= not self._roundings
+        vars(self).pop("count", None)
+
+    def _round(self, values: Rows, first: int = 0) -> None:
+        """Round the values of the columns from `first` on, in place."""
+        for i in range(values.shape[1]) if self._roundings else ():
+            if (rounding := self._roundings.get(first + i)) is not None:
+                values[:, i] = [*map(rounding, values[:, i].tolist())]
+
     @cached_property
     def levels(self) -> Rows:
         """How many values each column has, infinite for a real one."""
@@ -135,7 +156,10 @@ class Space:
     @cached_property
     def count(self) -> float:
         """How many points there are; infinite with a real variable without steps."""
-        return float(math.prod(self.levels.tolist()))
+        levels = self.levels.tolist()
+        for column, rounding in self._roundings.items():
+            levels[column] = min(levels[column], rounding.count)
+        return float(math.prod(levels))
 
     def is_only(self, kind: str) -> bool:
         """Return whether all columns are of this kind."""
@@ -206,6 +230,7 @@ class Space:
                 )
             else:
                 value = variable.decode(rows[:, columns])
+            self._round(value, columns.start)
             values[name] = value[:, 0] if variable.size is None else value
         if not self.fixed:
             return values
@@ -223,6 +248,14 @@ class Space:
         fixed : bool
             Include the fixed variables, each at its place.
         """
+        vectors = self._exact_vectors(rows)
+        self._round(vectors)
+        if fixed and self.fixed:
+            places, numbers = self._fixed_numbers
+            vectors = np.insert(vectors, places, numbers, axis=1)
+        return vectors if np.ndim(rows) == 2 else vectors[0]
+
+    def _exact_vectors(self, rows: Rows) -> Rows:
         vectors = np.array(rows, np.float64, ndmin=2)
         for name, variable in self._encoded.items():
             columns = vectors[:, self.columns[name]]
@@ -230,10 +263,7 @@ class Space:
                 columns[:] = np.clip(np.rint(columns), 0, len(variable.choices) - 1)
             else:
                 columns[:] = variable.decode(columns)
-        if fixed and self.fixed:
-            places, numbers = self._fixed_numbers
-            vectors = np.insert(vectors, places, numbers, axis=1)
-        return vectors if np.ndim(rows) == 2 else vectors[0]
+        return vectors
 
     @cached_property
     def _fixed_numbers(self) -> tuple[list[int], list[float]]:
@@ -261,7 +291,7 @@ class Space:
 
     def contains(self, vectors: Rows) -> NDArray[np.bool_]:
         """Return which numbers of vectors are values of their variables, apart from rounding."""
-        nearest = self.vectors(self.rows_of(vectors), fixed=False)
+        nearest = self._exact_vectors(self.rows_of(vectors)).reshape(np.shape(vectors))
         real = np.array(self.kinds) == "real"
         return np.abs(vectors - nearest) <= _ROUNDING * real * np.abs(nearest)
 

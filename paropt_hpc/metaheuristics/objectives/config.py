@@ -14,6 +14,7 @@ __all__ = ["MAY_CHANGE", "ObjectiveConfig", "idle_setting"]
 MAY_CHANGE = (
     "objective.keep", "objective.retries", "objective.time_limit", "objective.isolate",
     "objective.ranks", "objective.cores", "objective.gpus", "objective.memory", "objective.repeats",
+    "objective.launcher",
 )  # fmt: skip
 
 

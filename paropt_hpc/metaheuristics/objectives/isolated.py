@@ -11,19 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.launchers import LAUNCHERS
+from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 
 __all__ = ["Isolated", "without_launcher"]
 
 _START = 60.0  # seconds for the start of the process and the import of the function
-_LAUNCHER = (
-    *("PMI", "PMIX", "OMPI_", "PRTE_", "MPI_LOCAL", "HYDI_", "HYDRA_", "MPIR_", "SLURM_PROC"),
-    "SLURM_GPUS",  # by which srun would give each job step all GPUs of a node
-    *("MV2_COMM_WORLD_", "FLUX_TASK_"),
-    *(name for one in LAUNCHERS for name in (one.rank, one.size, one.local_size) if name),
-)
-# `import torch` derives these from the launcher's. With them a training would wait for its peers.
-_TORCH = ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE")
 
 
 class Isolated:
@@ -115,15 +107,6 @@ class Isolated:
         if code is not None and code < 0:
             return f"the evaluation's process was killed by {signal.Signals(-code).name}"
         return f"the evaluation's process ended with status {code}"
-
-
-def without_launcher(environ: dict[str, str]) -> dict[str, str]:
-    """Return an environment without the variables that an MPI launcher sets for its ranks."""
-    return {
-        name: value
-        for name, value in environ.items()
-        if not name.startswith(_LAUNCHER) and name not in _TORCH
-    }
 
 
 def _serve(pipe: Connection, function: Callable[..., Any]) -> None:

@@ -1,4 +1,4 @@
-"""The lines of a program's output, last first, in memory that does not depend on its size."""
+"""The lines of a program's output, in memory that does not depend on its size."""
 
 import codecs
 import os
@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import BinaryIO
 
-__all__ = ["excerpt", "lines_backwards"]
+__all__ = ["blocks_backwards", "excerpt", "lines_backwards", "lines_forwards"]
 
 _BLOCK = 1 << 18  # bytes; a longer line may be returned in pieces
 _SHOWN = 120  # characters of a line in a message
@@ -17,6 +17,24 @@ _UTF_16 = {codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 
 def lines_backwards(file: BinaryIO) -> Iterator[str]:
     """Yield the lines that are not blank, without the control sequences of terminals."""
+    for text in blocks_backwards(file):
+        yield from filter(str.strip, reversed(text.splitlines()))
+
+
+def lines_forwards(file: BinaryIO) -> Iterator[str]:
+    """Yield the lines of `lines_backwards` in the order of the file."""
+    for start, end, encoding in reversed([block[:3] for block in _blocks(file)]):
+        file.seek(start)
+        yield from filter(str.strip, _visible(file.read(end - start), encoding).splitlines())
+
+
+def blocks_backwards(file: BinaryIO) -> Iterator[str]:
+    """Yield texts of many whole lines, the last one first."""
+    return (_visible(content, encoding) for *_, encoding, content in _blocks(file))
+
+
+def _blocks(file: BinaryIO) -> Iterator[tuple[int, int, str, bytes]]:
+    """Yield start, end, encoding and content of each block, the last one first."""
     file.seek(0)
     encoding = _UTF_16.get(file.read(2), "utf-8")
     borders = [character.encode(encoding) for character in "\n\r ,"]
@@ -27,11 +45,13 @@ def lines_backwards(file: BinaryIO) -> Iterator[str]:
         # What precedes the first border is read again, with the rest of its line.
         places = (block.find(border) for border in borders if start)
         cut = next((place for place in places if place >= 0), 0)
+        yield start + cut, end, encoding, block[cut:]
         end = start + cut
-        text = _decoded(block[cut:], encoding)
-        if "\x1b" in text or "\ufeff" in text:
-            text = _INVISIBLE.sub("", text)
-        yield from filter(str.strip, reversed(text.splitlines()))
+
+
+def _visible(block: bytes, encoding: str) -> str:
+    text = _decoded(block, encoding)
+    return _INVISIBLE.sub("", text) if "\x1b" in text or "\ufeff" in text else text
 
 
 def _decoded(block: bytes, encoding: str) -> str:

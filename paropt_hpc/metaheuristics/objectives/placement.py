@@ -16,8 +16,18 @@ from typing import NamedTuple, Protocol
 
 from paropt_hpc.comm.launcher import launched_size, mpiexec
 from paropt_hpc.launchers import per_node
+from paropt_hpc.metaheuristics.objectives.mpi_programs import Library, mpiexec_for, srun_for
 
 __all__ = ["JobSteps", "Machine", "Place", "Placement", "Shares", "find_placement"]
+
+# Otherwise its launcher would bind the ranks of all programs to the same cores, and would refuse
+# the hardware threads that count as cores here.
+_OPEN_MPI = {
+    "PRTE_MCA_hwloc_default_binding_policy": "none",
+    "OMPI_MCA_hwloc_base_binding_policy": "none",
+    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+    "OMPI_MCA_rmaps_base_oversubscribe": "1",
+}
 
 
 class Shares(NamedTuple):
@@ -54,6 +64,10 @@ class Placement(Protocol):
 
     def place(self, shares: Shares) -> AbstractContextManager[Place]:
         """Wait for free resources, and release them when the context ends."""
+        ...
+
+    def choose_launcher(self, library: Library | None, given: str | None) -> list[str]:
+        """Start several ranks by the launcher of a library, or the given one; return it."""
         ...
 
 
@@ -145,6 +159,12 @@ class JobSteps(_Pool):
         # Ranks by host, in a job that has shrunk: Slurm's count of its free cores is wrong then.
         self._load = dict.fromkeys(environ.get("PAROPT_STEP_HOSTS", "").split(), 0)
         self._state = "squeue", "--noheader", "--format=%T", f"--jobs={environ['SLURM_JOB_ID']}"
+        self._srun = ["srun"]
+
+    def choose_launcher(self, library: Library | None, given: str | None) -> list[str]:
+        """Start job steps with the plugin of a library, or by the given srun; return it."""
+        self._srun = srun_for(library, given)
+        return self._srun
 
     def _count(self, shares: Shares, cores: int, gpus: int, megabytes: int) -> int:
         """Leave out what remains on each node and is too little for one more rank.
@@ -161,7 +181,7 @@ class JobSteps(_Pool):
     def place(self, shares: Shares) -> Iterator[Place]:
         """Wait for free resources, and return a job step."""
         # Otherwise the other ranks would wait for one that has failed.
-        words = ["srun", "--overlap" if self._load else "--exact", "--kill-on-bad-exit"]
+        words = [*self._srun, "--overlap" if self._load else "--exact", "--kill-on-bad-exit"]
         words += [f"--ntasks={shares.ranks}", f"--cpus-per-task={shares.cores}"]
         # By default a step waits for a core on every node, and takes all GPUs and all memory.
         if not self._load:
@@ -218,15 +238,20 @@ class Machine(_Pool):
     def __init__(self) -> None:
         pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
         super().__init__(sorted(os.sched_getaffinity(0)), _visible_gpus(), pages * size // 2**20)
+        self._mpiexec: list[str] | None = None
+
+    def choose_launcher(self, library: Library | None, given: str | None) -> list[str]:
+        """Start several ranks by the launcher of a library, or the given one; return it."""
+        self._mpiexec = mpiexec_for(library, given)
+        return self._mpiexec
 
     @contextmanager
     def place(self, shares: Shares) -> Iterator[Place]:
         """Bind the calling thread, and the programs that it starts, to free cores."""
-        launcher = [*mpiexec(), "-n", str(shares.ranks)] if shares.ranks > 1 else []
-        # Otherwise the launcher would bind the ranks of all programs to the same cores.
-        environment = dict.fromkeys(
-            ("PRTE_MCA_hwloc_default_binding_policy", "OMPI_MCA_hwloc_base_binding_policy"), "none"
-        )
+        launcher = []
+        if shares.ranks > 1:
+            launcher = [*(self._mpiexec or mpiexec()), "-n", str(shares.ranks)]
+        environment = {name: os.environ.get(name, value) for name, value in _OPEN_MPI.items()}
         environment |= _threads(shares)
         with self._taken(shares) as (cores, gpus):
             if shares.gpus:

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO
 
-from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
+from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
 
 __all__ = ["Processes"]
@@ -56,7 +56,7 @@ class Processes:
                 stderr=subprocess.PIPE,
                 start_new_session=True,
             ) as process,
-            self._guard(process.pid, command[0]),
+            self._guard(process.pid, Path(command[0]).name),
         ):
             if not self._follow(process, streams):
                 raise TimeoutError(f"the program took longer than {self._time_limit} s")
@@ -65,7 +65,8 @@ class Processes:
             raise RuntimeError(f"the program ended with status {status}{name}: {_cause(*streams)}")
         # srun returns 0 if all its tasks were on a failed node; their output may be incomplete.
         last = itertools.islice(lines_backwards(streams[1]), _LAST_LINES)
-        if command[0] == "srun" and any("srun: error: Node failure" in line for line in last):
+        in_step = Path(command[0]).name == "srun"
+        if in_step and any("srun: error: Node failure" in line for line in last):
             raise RuntimeError("the node of the program has failed")
 
     def close(self) -> None:

@@ -16,8 +16,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.command import Command
+from paropt_hpc.metaheuristics.objectives.complaints import Complaints
 from paropt_hpc.metaheuristics.objectives.deck import Deck, Paths, is_inside
 from paropt_hpc.metaheuristics.objectives.evaluation import NotFinite
+from paropt_hpc.metaheuristics.objectives.mpi_programs import find_library
 from paropt_hpc.metaheuristics.objectives.numbering import evaluation_name
 from paropt_hpc.metaheuristics.objectives.originals import Originals, version
 from paropt_hpc.metaheuristics.objectives.placement import Place, Placement, Shares
@@ -25,6 +27,7 @@ from paropt_hpc.metaheuristics.objectives.printed_numbers import Comma
 from paropt_hpc.metaheuristics.objectives.processes import Processes
 from paropt_hpc.metaheuristics.objectives.result import Reading, ResultReader
 from paropt_hpc.metaheuristics.objectives.template import Template, placeholder_values
+from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["FIRST_RESULT", "STREAMS", "Program"]
 
@@ -54,9 +57,10 @@ class Program:
         Split into words as by a shell, but run without one. Placeholders in braces are ``x0``,
         ``x1``, ... for the numbers of the row, or the names of the variables if `decode` returns a
         dict, and ``folder`` for the folder of the evaluation; other braces stay. Formats such as
-        ``{x0:.3f}`` work; by default numbers have full precision. The names of the files below mean
-        the folder of the evaluation. Other relative paths of existing files become absolute, as do
-        those of folders if they contain a slash: ``sim.py``, ``meshes/``, ``--data=a.csv``.
+        ``{x0:.3f}`` work; by default a number has at most 20 characters. The names of the files
+        below mean the folder of the evaluation. Other relative paths of existing files become
+        absolute, as do those of folders if they contain a slash: ``sim.py``, ``meshes/``,
+        ``--data=a.csv``.
     inputs : mapping of str to str, optional
         Files to write to the folder first: name to text, with the same placeholders.
     templates, copies, links : sequence of paths, or mapping of name to path, optional
@@ -70,6 +74,9 @@ class Program:
         such as ``fit.loss``. The last occurrence counts. A sequence has one for each number.
     comma : {"decimal", "thousands", "separator"}, optional
         What the comma in ``1,234`` means; by default such a result is a failure.
+    must_print, must_not_print : str or sequence of str, optional
+        Texts that must all, or of which none may, be in standard output, standard error or
+        `output`. Otherwise the program has failed, whatever its status.
     time_limit : float, optional
         Seconds until the program and all its child processes are killed.
     folder : str or Path, optional
@@ -109,6 +116,8 @@ class Program:
         pattern: str | Sequence[str] | None = None,
         json_key: str | Sequence[str] | None = None,
         comma: Comma | None = None,
+        must_print: str | Sequence[str] = (),
+        must_not_print: str | Sequence[str] = (),
         time_limit: float | None = None,
         folder: str | Path | None = None,
         keep: str = "none",
@@ -130,7 +139,9 @@ class Program:
         self._reader = ResultReader(
             outputs, label=label, pattern=pattern, json_key=json_key, comma=comma
         )
+        self._complaints = Complaints(must_print, must_not_print)
         self._processes = Processes(time_limit)
+        self.launcher: list[str] = []
         linked = [one.source for one in self.deck.files.values() if one.kind == "links"]
         exposed = filter(None, [*self._command.originals, *linked, self.deck.output])
         self._originals = Originals([path.absolute() for path in exposed], self._folder)
@@ -164,6 +175,27 @@ class Program:
                 "all evaluations share objective.output = %r, so parallel ones may read each "
                 "other's results; name a file in the folder of the evaluation", str(output),
             )  # fmt: skip
+
+    def formats(self, space: Space) -> list[str]:
+        """Return the format of each column of a space; empty if it has none, or several."""
+        _, templates = self._templates(self._variables(space.lower), Path())
+        specs: dict[str, set[str]] = {}
+        for template in (*templates.words, *templates.files.values()):
+            for name, spec in template.formats:
+                specs.setdefault(name, set()).add(spec)
+        found = (
+            specs.get(name, set()) | specs.get(f"{name}[{i}]", set())
+            for name, variable in space.variables.items()
+            for i in range(variable.size or 1)
+        )
+        return [own.pop() if len(own) == 1 else "" for own in found]
+
+    def choose_launcher(self, given: str | None = None) -> None:
+        """Let the launcher of the program's MPI library, or the given one, start several ranks."""
+        assert self._placement is not None
+        files = {name: one.source for name, one in self.deck.files.items() if one.source}
+        library = find_library(self._command.words, files)
+        self.launcher = self._placement.choose_launcher(library, given)
 
     def __call__(self, row: NDArray[np.float64]) -> Any:
         """Run the program for a row."""
@@ -199,6 +231,8 @@ class Program:
             try:
                 with self._place(row) as (launcher, variables):
                     self._processes.run([*launcher, *command], folder, variables, (out, err))
+                logs = [folder / name for name in reversed(STREAMS)]
+                self._complaints.check([*logs, folder / output] if output else logs, logs, _name())
                 if output is not None:
                     return self._read_file(folder, output, before)
                 return self._reader.read(out, "standard output")
@@ -226,8 +260,7 @@ class Program:
 
     def _log_first(self, event: str, text: str) -> None:
         if self._first.pop(event, False):  # atomic, so that only one thread logs
-            name = (evaluation_name() or "the first evaluation").replace("-", " ")
-            FIRST_RESULT.info("%s %s %s", name, event, text)
+            FIRST_RESULT.info("%s %s %s", _name("the first evaluation"), event, text)
 
     def new_folder(self, name: str | None) -> Path:
         """Create an empty folder: ``NAME``, or ``NAME.2`` if that exists."""
@@ -286,3 +319,8 @@ class Program:
                 missing = [element for element in elements if element not in used]
                 unused += [name] if missing == elements else missing
         return unused
+
+
+def _name(default: str = "the program") -> str:
+    """Return the running evaluation as messages call it."""
+    return (evaluation_name() or default).replace("-", " ")

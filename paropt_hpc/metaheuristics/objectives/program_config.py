@@ -31,9 +31,14 @@ class ProgramConfig(Section):
     pattern: str | list[str] | None = None  # for a command: regular expression for the result
     json_key: str | list[str] | None = None  # for a command: key of the result, such as `fit.loss`
     comma: Comma | None = None  # for a command: what the comma in `1,234` means
+    # for a command: an evaluation fails unless its output has this text, or all of a list
+    must_print: str | list[str] = Field(default=[])
+    # for a command: an evaluation fails if its output has this text, or one of a list
+    must_not_print: str | list[str] = Field(default=[])
     keep: Literal["failed", "all", "none"] = "failed"  # for a command: folders to keep
     # ranks per evaluation; for a command also the name of the integer variable that sets them
     ranks: Positive | str = 1
+    launcher: str | None = None  # for a command: starts its ranks; default: that of its MPI library
     cores: Positive = 1  # for a command: cores per rank
     gpus: Annotated[int, Field(ge=0)] = 0  # for a command: GPUs per evaluation
     memory: PositiveFloat | None = None  # for a command: gigabytes per evaluation
@@ -52,6 +57,7 @@ class ProgramConfig(Section):
         Parameters
         ----------
         space : Space
+            From now on its values are rounded as the program gets them.
         numbers : int
             How many numbers its result has.
         folder : Path or None
@@ -67,7 +73,9 @@ class ProgramConfig(Section):
             )
         if placement is not None and placement.capacity(largest := shares._replace(ranks=most)) < 1:
             raise ConfigError(f"one evaluation needs more than there is here: {largest}")
-        resources = {"ranks", "cores", "gpus", "memory"}
+        if self.launcher is not None and most == 1:
+            raise ConfigError("objective.launcher does nothing with one rank; set objective.ranks")
+        resources = {"ranks", "launcher", "cores", "gpus", "memory"}
         program = Program(
             **self.model_dump(include={*ProgramConfig.model_fields} - resources),
             outputs=numbers,
@@ -78,6 +86,9 @@ class ProgramConfig(Section):
             ranks=self.ranks if isinstance(self.ranks, str) else None,
         )
         program.check(space.lower)
+        space.round_as(program.formats(space))
+        if placement is not None and most > 1:
+            program.choose_launcher(self.launcher)
         return program, 1 if placement is None else placement.capacity(shares)
 
     def digests(self) -> dict[str, str]:

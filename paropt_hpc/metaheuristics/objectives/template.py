@@ -7,6 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc.metaheuristics.rounding import short_text
+
 __all__ = ["Template", "placeholder_values"]
 
 # Not the ${name} of shells and OpenFOAM, nor the {name: 1} of YAML.
@@ -30,6 +32,8 @@ class Template:
 
     Attributes
     ----------
+    formats : set of (str, str)
+        Name and format of each placeholder.
     used : set of str
         The names that have a placeholder.
     unknown : list of str
@@ -45,7 +49,8 @@ class Template:
         self.unknown: list[str] = []
         parts = _format_string(text, names) if doubled else None
         self._parts = parts or list(self._split(text, names))
-        self.used = {name for _, name, _ in self._parts if name is not None}
+        self.formats = {(name, spec) for _, name, spec in self._parts if name is not None}
+        self.used = {name for name, _ in self.formats}
         self.used.update(name for *_, spec in self._parts for name in _BRACES.findall(spec))
 
     def _split(self, text: str, names: Collection[str]) -> Iterator[tuple[str, str | None, str]]:
@@ -99,9 +104,11 @@ def placeholder_values(variables: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _written(value: Any, spec: str) -> str:
-    """Write a value, by default with full precision; vectors are joined by spaces."""
+    """Write a value, by default a number in 20 characters; vectors are joined by spaces."""
     if isinstance(value, np.ndarray | np.generic):
         value = value.tolist()
     if isinstance(value, list | tuple):
         return " ".join(_written(element, spec) for element in value)
-    return format(value, spec) if spec else str(value)
+    if spec:
+        return format(value, spec)
+    return short_text(value) if isinstance(value, float) else str(value)

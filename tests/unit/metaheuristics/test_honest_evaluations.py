@@ -1,0 +1,245 @@
+"""An evaluation is "ok" only if the program has done what the table says."""
+
+import csv
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics import read_evaluations
+from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.minimise import minimise
+from paropt_hpc.metaheuristics.objectives import mpi_programs
+from paropt_hpc.metaheuristics.objectives.complaints import Complaints
+from paropt_hpc.metaheuristics.objectives.environment import without_launcher
+from paropt_hpc.metaheuristics.rounding import Rounding, short_text
+from paropt_hpc.settings import validate
+
+UNIT = {"low": 0.0, "high": 1.0}
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def search(objective, x=UNIT, algorithm="random", evaluations=12, **run):
+    tables = {
+        "objective": objective,
+        "space": {"x": x},
+        "algorithm": {"name": algorithm},
+        "budget": {"evaluations": evaluations},
+        "run": {"dir": "run", **run},
+    }
+    summary = minimise(validate(SearchConfig, tables, "test"), SerialCommunicator())
+    with Path("run/evaluations.csv").open(newline="") as file:
+        return summary, [*csv.DictReader(file)]
+
+
+@settings(max_examples=300, deadline=None, derandomize=True)
+@given(st.floats(-1e308, 1e308))
+def test_a_plain_number_fits_20_characters_and_stays_the_same(value):
+    text = short_text(value)
+    assert len(text) <= 20
+    assert float(text) == pytest.approx(value, rel=1e-12, abs=0)
+    assert short_text(float(text)) == text
+    assert text == repr(value) or len(repr(value)) > 20
+
+
+@pytest.mark.parametrize("algorithm", ["random", "cmaes"])
+@pytest.mark.parametrize(
+    ("x", "placeholder"),
+    [
+        ({"low": 7e-9, "high": 9e-9}, "{x}"),
+        ({"low": -9e-120, "high": -7e-120}, "{x}"),
+        ({"low": 1e-30, "high": 1e-10, "log": True}, "{x}"),
+        ({"low": 0.00041, "high": 0.3}, "{x:10.3f}"),
+        ({"low": 7e-9, "high": 9e-9}, "{x:.3E}"),
+    ],
+)
+def test_the_table_has_the_number_that_the_program_got(x, placeholder, algorithm):
+    objective = {"command": "cut -c 1-20 deck", "inputs": {"deck": placeholder}}
+    summary, rows = search(objective, x, algorithm)
+    assert {row["status"] for row in rows} == {"ok"}
+    assert [float(row["x"]) for row in rows] == [float(row["value"]) for row in rows]
+    assert x["low"] <= summary["best"]["x"] == summary["best_f"]
+    assert len(read_evaluations(Path("run"))[1]) == len(rows)
+
+
+def test_a_coarse_format_has_few_points_within_the_bounds():
+    summary, rows = search({"command": "echo {x:.1f}"}, {"low": 0.04, "high": 0.46})
+    assert sorted(row["x"] for row in rows) == ["0.1", "0.2", "0.3", "0.4"]
+    assert summary["reason"] == "exhausted"
+    assert Rounding(".1f", 0.01, 0.04)(0.025) == 0.025
+
+
+def test_a_table_with_all_digits_is_resumed():
+    search({"command": "echo {x:.2f}"}, evaluations=1)
+    table = Path("run/evaluations.csv")
+    header, row = table.read_text().splitlines()
+    cells = row.split(",")
+    table.write_text(f"{header}\n{','.join([*cells[:3], '0.123456789012345', *cells[4:]])}\n")
+    _, rows = search({"command": "echo {x:.2f}"}, evaluations=3, resume=True)
+    assert len(rows) == 3
+
+
+SOLVER = """awk -v k=$1 'BEGIN { if (k > 0.5) { print "ERROR: solver diverged" > "/dev/stderr"
+print 0 } else { print "Job finished"; print 1 + k } }'"""
+
+
+@pytest.mark.parametrize(
+    ("keys", "cause"),
+    [
+        ({"must_print": "Job finished"}, "has not printed 'Job finished'"),
+        ({"must_not_print": ["NaN", "diverged"]}, "has printed 'ERROR: solver diverged'"),
+    ],
+)
+def test_text_marks_a_failure(keys, cause):
+    Path("solve.sh").write_text(SOLVER)
+    summary, rows = search({"command": "sh solve.sh {x}", **keys})
+    assert summary["best_f"] > 1
+    assert all((row["status"] == "ok") == (float(row["x"]) <= 0.5) for row in rows)
+    assert cause in summary["causes"]["raised"]
+
+
+def test_text_is_found_in_the_output_file():
+    command = "sh -c 'echo diverged {x} > result'"
+    summary, _ = search({"command": command, "output": "result", "must_not_print": "diverged"})
+    assert summary["failures"] == {"raised": 12}
+
+
+def test_a_complaint_with_status_0_is_shown_once(caplog):
+    Path("solve.sh").write_text(SOLVER)
+    search({"command": "sh solve.sh {x}"})
+    assert caplog.text.count("status 0, but printed 'ERROR: solver diverged'") == 1
+
+
+@pytest.mark.parametrize(
+    ("line", "complains"),
+    [
+        (" *ERROR in e_c3d: nonpositive jacobian", True),
+        ("ERROR on proc 0: Lost atoms (src/thermo.cpp:439)", True),
+        (" Solve Did NOT Converge!", True),
+        ("doAnalyses: TRAN:  Timestep too small; time = 1e-9", True),
+        ("--> FOAM FATAL IO ERROR", True),
+        ("Error: iteration limit = 100", True),
+        ("Linear solve did not converge due to DIVERGED_ITS", True),
+        ("ValueError: math domain error", True),
+        ("L2 error: 0.003", False),
+        ("Error = 1.5e-07", False),
+        ("ERROR: 1.5D-07", False),
+        ("Error in energy = 3e-4 eV", False),
+        ("Step Error Time", False),
+        (" no convergence", False),
+        ("0 errors, no fatal messages", False),
+        ("time step continuity errors : sum local = 1e-9", False),
+    ],
+)
+def test_complaints_are_told_from_figures(line, complains, caplog):
+    (log := Path("log")).write_text(f"start\n{line}\n0.5\n")
+    Complaints((), ()).check([log], [log], "it")
+    assert bool(caplog.text) == complains
+
+
+OWN = {
+    "OMPI_MCA_btl_tcp_if_include": "lo",
+    "OMPI_MCA_orte_base_help_aggregate": "0",
+    "OMPI_ALLOW_RUN_AS_ROOT": "1",
+    "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
+    "HYDRA_IFACE": "lo",
+    "MPIR_CVAR_NOLOCAL": "1",
+    "PMIX_MCA_gds": "hash",
+    "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+}
+
+
+@pytest.mark.parametrize("launcher", ["mpiexec", "mpiexec.openmpi"])
+def test_only_what_a_launcher_has_set_is_removed(launcher):
+    if shutil.which(launcher) is None:
+        pytest.skip(f"needs {launcher}")
+    before = without_launcher(dict(os.environ)) | OWN
+    printed = subprocess.check_output([launcher, "-n", "1", "env", "-0"], env=before, text=True)
+    left = without_launcher(dict(one.split("=", 1) for one in printed.split("\0") if one))
+    assert OWN.items() <= left.items()
+    added = {name for name in left.keys() - before.keys() if "PMI" in name or "MPI" in name}
+    assert all("_MCA_" in name or name == "OMPI_VERSION" for name in added)
+    assert not [name for name in added if "_ess" in name or "uri" in name]
+
+
+def test_settings_of_mpi_reach_the_program(monkeypatch):
+    monkeypatch.setenv("OMPI_MCA_hwloc_base_binding_policy", "3")
+    monkeypatch.setenv("HYDRA_IFACE", "4")
+    Path("solve.sh").write_text("echo $OMPI_MCA_hwloc_base_binding_policy$HYDRA_IFACE")
+    assert search({"command": "sh solve.sh {x}"}, evaluations=1)[0]["best_f"] == 34
+
+
+def tool(name, script):
+    path = Path("bin", name).absolute()
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+    return str(path)
+
+
+@pytest.fixture
+def library(monkeypatch):
+    """Return the library of a program that a script names, where `ldd` reports Open MPI."""
+    linked = "libmpi.so.40 => /no/such/lib/libmpi.so.40 (0x1)"
+    tool("ldd", f'case $1 in */solver) echo "{linked}";; esac')
+    tool("mpiexec", "echo HYDRA build details")
+    shutil.copy(sys.executable, "bin/solver")
+    monkeypatch.setenv("PATH", str(Path("bin").absolute()))
+    monkeypatch.setenv("PAROPT_MPIEXEC", "mpiexec")
+    Path("run.sh").write_text("# all of it\nX=1 solver -in deck > log\n")
+    return mpi_programs.find_library(["sh", "run.sh"], {})
+
+
+def test_a_program_gets_the_launcher_of_its_library(library):
+    with pytest.raises(ConfigError, match=r"solver uses Open MPI.*objective\.launcher"):
+        mpi_programs.mpiexec_for(library, None)
+    own = tool("mpirun", "echo 'mpirun (Open MPI) 5.0.1'")
+    assert mpi_programs.mpiexec_for(library, None) == [own]
+    assert mpi_programs.mpiexec_for(library, "mpirun --bind-to none") == [own, "--bind-to", "none"]
+    with pytest.raises(ConfigError, match="belongs to MPICH"):
+        mpi_programs.mpiexec_for(library, "mpiexec")
+    with pytest.raises(ConfigError, match="is no program"):
+        mpi_programs.mpiexec_for(library, "aprun")
+
+
+def test_a_job_step_gets_the_plugin_of_the_library(library, monkeypatch):
+    monkeypatch.setenv("SLURM_MPI_TYPE", "cray_shasta")
+    srun = tool("srun", "echo none pmi2")
+    with pytest.raises(ConfigError, match=r"no plugin pmix.*objective\.launcher"):
+        mpi_programs.srun_for(library, None)
+    assert mpi_programs.srun_for(library, "srun --mpi=pmi2") == [srun, "--mpi=pmi2"]
+    tool("srun", "echo none pmi2 pmix")
+    assert mpi_programs.srun_for(library, None) == ["srun", "--mpi=pmix"]
+
+
+MELT = """lattice fcc 0.8
+region box block 0 3 0 3 0 3
+create_box 1 box
+create_atoms 1 box
+mass 1 1.0
+pair_style lj/cut 2.5
+pair_coeff 1 1 {x} 1.0
+run 0
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("lmp") is None, reason="needs lammps")
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_lammps_runs_on_two_ranks(monkeypatch):
+    for name in ("OMPI_ALLOW_RUN_AS_ROOT", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM"):
+        monkeypatch.setenv(name, "1")
+    objective = {"command": "lmp -in melt", "inputs": {"melt": MELT}, "ranks": 2}
+    summary, _ = search(objective | {"pattern": r"on (\d+) procs"}, evaluations=1)
+    assert summary["best_f"] == 2
