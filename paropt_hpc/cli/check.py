@@ -15,7 +15,8 @@ from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
 from paropt_hpc.metaheuristics.objectives.deck import Entry
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Rows
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
-from paropt_hpc.metaheuristics.objectives.program import STREAMS, Program
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
+from paropt_hpc.metaheuristics.objectives.program import STREAMS, Comparison, Program
 from paropt_hpc.metaheuristics.progress import plain
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Space
@@ -80,6 +81,8 @@ def _run(program: Program, row: Rows) -> None:
         command = program.prepare(row, folder)
         _show_files(program.deck.files, folder)
         _show("command", shlex.join(command))
+        if program.launcher:
+            _show("launcher", shlex.join(program.launcher))
         try:
             reading = program.run(command, row, folder)
         finally:
@@ -88,7 +91,36 @@ def _run(program: Program, row: Rows) -> None:
         raise EvaluationError(f"the evaluation has failed: {error}") from None
     if not all(map(math.isfinite, reading.values)):
         raise EvaluationError(f"the evaluation has failed: read {reading}")
-    _show("value", str(reading))
+    if isinstance(reading, Comparison) and program.measurements is not None:
+        _show_pairs(program.measurements, reading)
+        _show("value", f"{reading.values[0]!r}, the sum of (difference / uncertainty)^2")
+    else:
+        _show("value", str(reading))
+
+
+def _show_pairs(measurements: Measurements, comparison: Comparison) -> None:
+    """Print each measured value beside its counterpart; of a long curve both ends."""
+    for (measured, _, _, part), own in zip(
+        measurements.quantities, comparison.simulated, strict=True
+    ):
+        x, y = measured.columns
+        column = "" if measured.origin == "the settings" else f"column {y!r} of "
+        against = f" against {x!r}" * bool(column and measured.x is not None)
+        _show(
+            "measured", f"{measured.name}: {column}{measured.origin}{against}", f"with {own.origin}"
+        )
+        count = len(measured.y)
+        places = measured.labels or [
+            f"{at:.7g}" for at in (range(1, count + 1) if measured.x is None else measured.x)
+        ]
+        numbers = measured.y, own.values, own.values - measured.y, measurements.uncertainties[part]
+        rows = [
+            [at, *(f"{one:.7g}" for one in row)] for at, *row in zip(places, *numbers, strict=True)
+        ]
+        if count > 2 * _MAX_LINES + 1:
+            rows[_MAX_LINES:-_MAX_LINES] = [[f"{count - 2 * _MAX_LINES:,} more"]]
+        sigma = "assumed uncertainty" if measured.uncertainty is None else "uncertainty"
+        console.table(["at", "measured", "simulated", "difference", sigma], rows)
 
 
 def _train(config: SearchConfig, comm: Communicator) -> None:

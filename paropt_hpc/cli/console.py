@@ -318,6 +318,8 @@ def _search_rows(values: Mapping[str, Any]) -> list[list[str]]:
         rows = [[mean, f"{best_f:.10g}"], ["its standard error", f"{error:.2g}"]]
     else:
         rows = [["best value", "none" if best_f is None else f"{best_f:.10g}"]]
+    if not values.get("success", True):
+        rows.insert(0, ["success", "no"])
     if values["best_violation"]:
         rows.append(["constraint violation", f"{values['best_violation']:.4g}"])
     rows += [

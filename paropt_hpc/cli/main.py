@@ -26,7 +26,7 @@ from paropt_hpc.cli.experiment import experiment_command
 from paropt_hpc.cli.options import Assignments, ConfigFile, Resume
 from paropt_hpc.cli.predict import predict_command
 from paropt_hpc.cli.run import RunCommand, run_command
-from paropt_hpc.cli.search_results import show_results
+from paropt_hpc.cli.search_results import has_result, show_results
 from paropt_hpc.cli.submit import SubmitCommand, submit_command
 from paropt_hpc.cli.train import train_command
 from paropt_hpc.cluster import describe, in_job, inspect, preflight, run_selftest
@@ -238,9 +238,8 @@ def _search(config_file: Path, load: Callable[[], SearchConfig], *, check: bool 
         if comm.rank == 0:
             show_results(summary, config, folder)
             console.line(f"results in {config.run.dir}")
-        if summary["best_f"] is None and not summary["front"]:
-            causes = ", ".join(f"{cause} ({text})" for cause, text in summary["causes"].items())
-            raise on_every_rank(EvaluationError(f"no evaluation has returned a value: {causes}"))
+        if not has_result(summary):
+            raise on_every_rank(EvaluationError(summary["fault"]))
 
 
 @app.command(epilog="paropt dashboard runs/calibrate")

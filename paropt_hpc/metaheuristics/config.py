@@ -4,13 +4,15 @@ import logging
 import re
 import tomllib
 from collections.abc import Iterable
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 from pydantic import Field, model_validator
 
 from paropt_hpc._deprecation import old_members
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
@@ -20,10 +22,13 @@ from paropt_hpc.metaheuristics.objectives.build import build_objective
 from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
 from paropt_hpc.metaheuristics.objectives.functions import function
+from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.objectives.tsplib import Tour, read_tsplib
 from paropt_hpc.metaheuristics.record import Columns
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, Sampler, make_sampler
 from paropt_hpc.metaheuristics.sections import (
+    LEAST_SQUARES,
     AlgorithmConfig,
     BudgetConfig,
     IslandsConfig,
@@ -48,6 +53,8 @@ __all__ = ["SearchConfig", "VariableConfig", "build_space", "load_saved", "load_
 _LOG = logging.getLogger(__name__)
 _MAX_COMPLETE = 1000  # islands that are all neighbours
 _REPEATS, _MAX_REPEATS = 40, 200  # of a noisy objective: without a budget of evaluations, with one
+_REFINEMENTS, _LEAST_SQUARES = 20, 100  # Jacobians: after another algorithm, and without a budget
+_SELECTORS = {"label", "pattern", "json_key"}
 
 
 @old_members("tune")
@@ -56,6 +63,7 @@ class SearchConfig(Section):
 
     objective: ObjectiveConfig = ObjectiveConfig()
     space: dict[str, VariableConfig] = Field(default={})
+    measured: dict[str, MeasuredConfig] = Field(default={})
     algorithm: AlgorithmConfig = AlgorithmConfig()
     islands: IslandsConfig = IslandsConfig()
     budget: BudgetConfig = BudgetConfig()
@@ -115,9 +123,50 @@ class SearchConfig(Section):
             )
         return self
 
+    @model_validator(mode="after")
+    def _can_compare(self) -> "SearchConfig":
+        about, algorithm = self.objective, self.algorithm
+        if not self.measured:
+            if algorithm.is_least_squares or not algorithm.refine:
+                key = f"name = {LEAST_SQUARES!r}" if algorithm.refine else "refine"
+                raise ValueError(f"algorithm.{key} needs measurements; add a table [measured.NAME]")
+            return self
+        if about.command is None:
+            raise ValueError("[measured] needs objective.command, whose output it is compared with")
+        if about.outputs > 1 or about.constrained or about.maximize not in (False, [False]):
+            raise ValueError(
+                "[measured] gives one misfit to minimise; remove objective.outputs, constrained "
+                "and maximize"
+            )
+        for name, one in self.measured.items():
+            if fault := one.fault():
+                raise ValueError(f"measured.{name} {fault}")
+            for key in about.model_dump(include=_SELECTORS, exclude_none=True):
+                if len(self.measured) > 1 or one.selectors or one.output_y is not None:
+                    raise ValueError(f"objective.{key} belongs into the table of its quantity")
+        if algorithm.is_least_squares and (
+            about.noisy or self.run.parts > 1 or algorithm.pruner != "none" or not algorithm.refine
+        ):
+            raise ValueError(
+                f"algorithm.name = {LEAST_SQUARES!r} excludes objective.noisy, run.parts, a pruner "
+                "and refine = false; remove one"
+            )
+        return self
+
     @classmethod
     def prepare(cls, values: dict[str, Any]) -> None:
         """Refuse ``space.y.low=7`` without a variable y, which would fix a variable "y.low"."""
+        about, measured = values.get("objective"), values.get("measured")
+        for key in {"target", "measured"} & {*about} if isinstance(about, dict) else ():
+            raise ValueError(
+                f"objective.{key} is no key: a value to match is measured.NAME = 1.5, and a value "
+                "at which to stop is budget.target"
+            )
+        for key, value in measured.items() if isinstance(measured, dict) else ():
+            if key in ("value", "file") and not isinstance(value, dict):
+                raise ValueError(
+                    f"measured.{key} belongs into a table with a name: [measured.NAME]"
+                )
         space = values.get("space")
         for name, value in space.items() if isinstance(space, dict) else ():
             _, dot, key = str(name).rpartition(".")
@@ -135,6 +184,42 @@ class SearchConfig(Section):
         about, budget = self.objective, self.budget.evaluations
         default = _REPEATS if budget is None else min(max(2, budget // 5), _MAX_REPEATS)
         return (about.repeats or default) if about.noisy else 0
+
+    @property
+    def refines(self) -> bool:
+        """Whether least squares follows the algorithm, or is the algorithm."""
+        exact = not self.objective.noisy and self.run.parts == 1
+        return bool(self.measured and self.algorithm.refine and exact and find_spec("scipy"))
+
+    @property
+    def refinements(self) -> int:
+        """How many evaluations of the budget another algorithm leaves to the fit."""
+        if not self.measured or self.algorithm.is_least_squares or self.run.parts > 1:
+            return 0
+        most = _REFINEMENTS * self._jacobian if self.refines else 1
+        return min(most, ((self.budget.evaluations or 3 * most) - self.repeats) // 3)
+
+    @property
+    def default_evaluations(self) -> int:
+        """The budget of least squares, if none is set."""
+        return _LEAST_SQUARES * self._jacobian
+
+    @property
+    def _jacobian(self) -> int:
+        """The evaluations of a point and its Jacobian."""
+        return 1 + sum(one.size or 1 for one in self.space.values() if one.value is None)
+
+    def measurements(self) -> Measurements | None:
+        """Return the measured quantities, if there are any; local."""
+        about = self.objective
+        shared = about.model_dump(include=_SELECTORS, exclude_none=True)
+        tables = {name: one.model_copy(update=shared) for name, one in self.measured.items()}
+        return Measurements(tables, about.output, about.comma) if tables else None
+
+    def digests(self) -> dict[str, str]:
+        """Return checksums of the files that a resumed search must not change."""
+        measurements = self.measurements()
+        return self.objective.digests() | (measurements.digests() if measurements else {})
 
     @property
     def avoids_repeats(self) -> bool:
@@ -180,7 +265,7 @@ class SearchConfig(Section):
         settings, reason = default_algorithm(
             {*space.kinds},
             space.dimension,
-            evaluations=self.budget.evaluations,
+            evaluations=self.budget.evaluations and self.budget.evaluations - self.refinements,
             outputs=about.outputs,
             samplers=samplers and not (cheap or generations),
         )
@@ -189,6 +274,8 @@ class SearchConfig(Section):
             settings, reason = {"name": "mmas"}, "the objective is a tour"
         if options - options_of(settings["name"]) and options <= options_of("de"):
             settings, reason = {"name": "de"}, f"it has the options {', '.join(sorted(options))}"
+        if self.refines and not generations and np.isinf(space.levels).all():
+            settings, reason = {"name": LEAST_SQUARES}, "there are measurements, and real variables"
         if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":
             settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
         log = "algorithm %r, since %s; algorithm.name sets another one"
@@ -221,8 +308,20 @@ class SearchConfig(Section):
 
     def _sampler(self, space: Space) -> Sampler:
         about, name, options = self.objective, str(self.algorithm.name), self.algorithm.options()
+        if self.algorithm.is_least_squares:
+            name = self._checked_least_squares(space, options)
         options |= {"outputs": about.outputs, "constrained": about.constrained}
         return make_sampler(name, space, seed=self.run.seed, **options)
+
+    def _checked_least_squares(self, space: Space, options: dict[str, Any]) -> str:
+        """Return the sampler of the points from which least squares starts."""
+        if not self.refines:
+            raise ConfigError(f"{LEAST_SQUARES!r} needs SciPy: {install_hint('scipy')}")
+        if options:
+            raise ConfigError(f"algorithm {LEAST_SQUARES!r} has no option {next(iter(options))!r}")
+        if not np.isinf(space.levels).any():
+            raise ConfigError(f"{LEAST_SQUARES!r} needs a real variable without step; use 'auto'")
+        return "halton"
 
     def build(self) -> tuple[Objective, list[Algorithm]]:
         """Return the objective and an algorithm for each island; local."""
@@ -232,7 +331,7 @@ class SearchConfig(Section):
     def _islands(self, objective: Objective, space: Space, limit: int | None) -> list[Algorithm]:
         """Return the algorithms, whose first generations must not exceed `limit` evaluations."""
         options, name = self.algorithm.options(), self.algorithm.name
-        known = {*ALGORITHMS, *SAMPLERS}
+        known = {*ALGORITHMS, *SAMPLERS, LEAST_SQUARES}
         if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
             raise ConfigError(
                 f"algorithm.name must be one of {', '.join(sorted(known))}, got {unknown.pop()!r}"
@@ -279,7 +378,7 @@ class SearchConfig(Section):
 
     def identity(self) -> dict[str, Any]:
         """Return the settings that must not change when a run is resumed, by name."""
-        include = {"objective", "space"}
+        include = {"objective", "space", "measured"}
         if not self.algorithm.is_sampler:  # any sampler can use the evaluations of another
             include.add("algorithm")
         sections = self.model_dump(mode="json", include=include)
@@ -287,7 +386,7 @@ class SearchConfig(Section):
             f"{section}.{key}": value
             for section, values in sections.items()
             for key, value in values.items()
-            if f"{section}.{key}" not in MAY_CHANGE
+            if f"{section}.{key}" not in (*MAY_CHANGE, "algorithm.refine")
         }
 
     @classmethod
@@ -307,12 +406,15 @@ class SearchConfig(Section):
         return Migration(i.topology, i.interval, i.size, i.selection, i.replacement)
 
     def limits(self, evaluations: int | None = None) -> Budget:
-        """Return the budget before the `repeats`; `evaluations` is its default."""
+        """Return the budget before `repeats` and `refinements`; `evaluations` is its default."""
         given = self.budget.model_dump()
         if given["evaluations"]:
-            given["evaluations"] -= self.repeats
+            given["evaluations"] -= self.repeats + self.refinements
+        if given["seconds"] and self.refines and self.refinements:
+            given["seconds"] *= 0.8
         if not any(given.values()):
-            given["evaluations"] = evaluations
+            least_squares = self.algorithm.is_least_squares
+            given["evaluations"] = self.default_evaluations if least_squares else evaluations
         return Budget(**given)
 
     def columns(self, space: Space | None = None) -> Columns:
@@ -324,7 +426,7 @@ class SearchConfig(Section):
             about.constrained,
             reports,
             maximize=about.maximize,
-            noisy=about.noisy,
+            noisy=about.noisy or bool(self.measured),
         )
 
     def _space(self) -> Space:
@@ -360,7 +462,7 @@ class SearchConfig(Section):
         if not self.space:
             raise ConfigError("there are no variables; add a table [space.NAME] for each")
         space = build_space(self.space)
-        return build_objective(about, space, self.folder), space
+        return build_objective(about, space, self.folder, self.measurements()), space
 
 
 def load_search(path: Path, assignments: Iterable[str] = ()) -> SearchConfig:

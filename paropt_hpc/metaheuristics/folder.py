@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.metaheuristics.calibration.report import residuals_text
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.earlier import earlier_files
 from paropt_hpc.metaheuristics.progress import Moment, plain
@@ -51,7 +52,7 @@ class SearchFolder:
         run, path = config.run, config.folder
         assert path is not None
         self._path, self._config = path, config
-        self._identity = config.identity() | config.objective.digests() | dict(facts)
+        self._identity = config.identity() | config.digests() | dict(facts)
         part = run.part if run.parts > 1 else None
         self.table = path / ("evaluations.csv" if part is None else f"evaluations-{part}.csv")
         own = {file.resolve() for file in table_files(path)}
@@ -108,7 +109,9 @@ class SearchFolder:
         It warns if the `records` in the table lack the best value of that summary.
         """
         best = self._summary.get("best_f")
-        own = not (self._summary.get("earlier") or self._config.objective.noisy)
+        own = not (
+            self._summary.get("earlier") or self._config.objective.noisy or self._config.measured
+        )
         values = [record.values[0] for record in records if record.values]
         if best is not None and own and values and not np.isclose(values, best, 1e-5, 0).any():
             _log.warning(
@@ -125,6 +128,8 @@ class SearchFolder:
 
     def finish(self, summary: dict[str, Any]) -> None:
         """Write the summary, which marks the result as complete."""
+        if "fit" in summary:
+            write_atomically(self._path / "residuals.csv", residuals_text(summary["fit"]))
         self._files.write_summary(summary)
 
     def close(self) -> None:
@@ -156,9 +161,13 @@ def warn_of_other_objective(file: Path, config: SearchConfig) -> None:
         before = config.defaults() | (stored or load_saved(file.parent).identity())
     except (ConfigError, DataError):  # it is no run folder
         return
-    for name, value in (config.identity() | config.objective.digests()).items():
+    for name, value in (config.identity() | config.digests()).items():
         harmless = name in ("objective.maximize", "objective.noisy")
-        if name.startswith("objective.") and not harmless and before.get(name) != value:
+        if (
+            name.startswith(("objective.", "measured."))
+            and not harmless
+            and before.get(name) != value
+        ):
             _log.warning(
                 "%s was %r for %s and is %r now; remove run.earlier unless the values still hold",
                 name, before.get(name), file, value,

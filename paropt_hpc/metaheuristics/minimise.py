@@ -124,17 +124,24 @@ def _schedule(
     objective: Objective | None,
     training: TrialObjective | None,
 ) -> Ended:
-    """Run the scheduler of a method, and then the repeats of a noisy objective."""
+    """Run the scheduler of a method, then the repeats of a noisy objective and the fit."""
     trial = training if objective is None else trial_objective(objective)
     assert trial is not None
     threads = getattr(objective, "threads", 1)
     try:
-        if isinstance(method, Sampler):
+        if run.config.algorithm.is_least_squares:
+            ended = run.nothing()
+        elif isinstance(method, Sampler):
             ended = run.trials(trial, method, threads)
         else:
             assert objective is not None
             ended = run.islands(objective, method)
-        return run.repeat_best(trial, ended, threads) if run.config.objective.noisy else ended
+        if run.config.objective.noisy:
+            ended = run.repeat_best(trial, ended, threads)
+        if run.config.measured and run.config.run.parts == 1:  # no part knows that it ends last
+            assert isinstance(objective, Scalar)
+            ended = run.calibrate(objective, ended)
+        return ended
     except KeyboardInterrupt:
         if isinstance(objective, Scalar):
             objective.close()

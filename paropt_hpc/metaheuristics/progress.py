@@ -15,9 +15,11 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["Clock", "Moment", "Outcome", "count_failures", "plain", "summary_of"]
+__all__ = ["Clock", "Moment", "Outcome", "count_failures", "is_constant", "plain", "summary_of"]
 
 _PROGRESS = 0.1  # seconds between two reports
+#: values whose equality is suspicious
+MIN_EQUAL = 3
 
 
 class Moment(NamedTuple):
@@ -65,6 +67,45 @@ class Outcome:
     errors: Rows | None = None
     #: evaluations of which each of these values is the mean
     repeats: int = 1
+    #: whether several evaluations have succeeded, and all with the same value
+    constant: bool = False
+    #: of a search against measurements: residuals, standard errors and warnings, as plain values
+    fit: dict[str, Any] | None = None
+
+    @property
+    def has_values(self) -> bool:
+        """Whether any evaluation has returned a value."""
+        found = self.best_x is not None or (self.front is not None and len(self.front[0]) > 0)
+        succeeded = self.evaluations - self.reused - sum(self.failures.values())
+        return found or (self.front is not None and succeeded > 0)
+
+    @property
+    def is_feasible(self) -> bool:
+        """Whether there is a best point, or a front, that meets the constraints."""
+        if self.front is not None:
+            return len(self.front[0]) > 0
+        return self.best_x is not None and not self.best_violation
+
+    @property
+    def fault(self) -> str | None:
+        """Why this is no result; None if it is one."""
+        if not self.has_values:
+            causes = ", ".join(f"{cause} ({text})" for cause, text in self.causes.items())
+            return f"no evaluation has returned a value: {causes}"
+        if not self.is_feasible:
+            least = f", at least by {self.best_violation:.4g}" * (self.front is None)
+            return (
+                f"no point is feasible: all violate the constraints{least}; check constraints and "
+                "bounds, or start from a feasible point"
+            )
+        if self.constant:
+            return "all evaluations have the same value, so no point is better than another"
+        return None
+
+
+def is_constant(values: Sequence[Sequence[float]]) -> bool:
+    """Return whether there are several successes, and all have the same values and violation."""
+    return len(values) >= MIN_EQUAL and len({*map(tuple, values)}) == 1
 
 
 def count_failures(outcome: Outcome, records: Sequence[Record]) -> Outcome:
@@ -120,6 +161,8 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
         front = [{"f": f, "values": space.decode(row), "row": row}
                  for row, f in zip(*outcome.front, strict=True)]  # fmt: skip
     summary: dict[str, Any] = plain({
+        "success": outcome.fault is None,
+        "fault": outcome.fault,
         "ranks": ranks,
         "best_f": outcome.best_f,
         "best_violation": outcome.best_violation,
@@ -136,6 +179,8 @@ def summary_of(outcome: Outcome, space: Space, ranks: int, before: int = 0) -> d
         "evaluations_per_s": (outcome.evaluations - before) / max(outcome.seconds, 1e-9),
         "cores": os.cpu_count(),
     })  # fmt: skip
+    if outcome.fit is not None:
+        summary["fit"] = outcome.fit
     if outcome.errors is not None:
         errors = plain(outcome.errors.tolist())
         summary["best_repeats"] = outcome.repeats

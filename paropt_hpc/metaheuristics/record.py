@@ -44,7 +44,8 @@ class Record:
     reports: Sequence[tuple[int, float]] = ()
     island: int = 0
     generation: int = 0
-    #: "search"; repeats of a noisy objective "select" the best point and "estimate" its value
+    #: "search"; repeats of a noisy objective "select" the best point and "estimate" its value;
+    #: those of least squares "fit" measurements
     stage: str = "search"
 
     @property
@@ -73,7 +74,7 @@ class Columns(Header):
     maximize : bool or sequence of bool
         Whether larger values are better, for all objectives or for each.
     noisy : bool
-        Whether there may be repeats, see `Record.stage`.
+        Whether there may be stages after the search, see `Record.stage`.
 
     Attributes
     ----------

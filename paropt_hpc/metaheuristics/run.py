@@ -12,6 +12,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.calibration.stage import Calibration
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import SearchFolder
 from paropt_hpc.metaheuristics.front import pareto_front
@@ -21,7 +22,7 @@ from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.search import Search
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
-from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures
+from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures, is_constant
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
@@ -123,7 +124,9 @@ class Run:
         sign, value, violation = columns.signs[0], best.values[0], sum(best.values[1:], 0.0)
         if (violation, sign * value) >= (outcome.best_violation, sign * outcome.best_f):
             return outcome
-        return replace(outcome, best_x=best.row, best_f=value, best_violation=violation)
+        return replace(
+            outcome, best_x=best.row, best_f=value, best_violation=violation, constant=False
+        )
 
     def _begin(self, records: Sequence[Record]) -> None:
         with self.comm.raise_on_all_ranks():
@@ -236,8 +239,28 @@ class Run:
             seconds=seconds,
             history=[],
             front=None if columns.outputs == 1 else pareto_front(known, columns),
+            constant=is_constant([one.values for one in known if one.values]),
         )
         return count_failures(outcome, records)
+
+    def nothing(self) -> Ended:
+        """Begin a search without a scheduler; a sampler may have left evaluations in its folder."""
+        records = []
+        with self.comm.raise_on_all_ranks():
+            if self.folder is not None:
+                records = TrialTable(self.problem.columns, self.folder.table, resume=True).records
+        self._begin(records)
+        records = broadcast_records(self.comm, records)
+        return Ended(self._outcome(records, 0.0), records, len(records), len(records))
+
+    def calibrate(self, objective: Scalar, ended: Ended) -> Ended:
+        """Refine the best point by least squares, and describe its fit."""
+        keeps = self.config.keeps_evaluations
+        table = self.folder.table if self.folder is not None and keeps else None
+        parts = self.config, self.comm, self.problem, objective, table, self.observer
+        outcome, resumed = Calibration(*parts).run(ended.outcome)
+        added = (outcome.evaluations - ended.outcome.evaluations) * keeps
+        return Ended(outcome, ended.found, ended.before + resumed, ended.kept + added)
 
     def repeat_best(self, objective: TrialObjective, ended: Ended, threads: int) -> Ended:
         """Replace the luckiest value of a noisy objective by a mean."""
@@ -246,7 +269,7 @@ class Run:
         with self.comm.raise_on_all_ranks():
             if self.folder is not None and self.config.keeps_evaluations:
                 table = Table(columns, self.folder.table)
-                done = [record for record in table.open() if record.stage != "search"]
+                done = [record for record in table.open() if record.stage in ("select", "estimate")]
 
         def evaluate(rows: list[Rows], stage: str, first: int) -> list[Record]:
             def staged(record: Record) -> Record:

@@ -12,9 +12,17 @@ from paropt_hpc.metaheuristics.objectives.config import idle_setting
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS
 from paropt_hpc.settings import Positive, PositiveFloat, Section
 
-__all__ = ["AlgorithmConfig", "BudgetConfig", "IslandsConfig", "SearchRunConfig", "options_of"]
+__all__ = [
+    "LEAST_SQUARES",
+    "AlgorithmConfig",
+    "BudgetConfig",
+    "IslandsConfig",
+    "SearchRunConfig",
+    "options_of",
+]
 
 _MAX_ISLANDS = 10_000
+LEAST_SQUARES = "least-squares"
 
 
 class AlgorithmConfig(Section):
@@ -32,11 +40,17 @@ class AlgorithmConfig(Section):
     pruner: Literal["none", "median", "asha", "hyperband"] = "none"
     first: Positive = 1  # for a pruner: first step after which it may stop evaluations
     factor: Annotated[int, Field(ge=2)] = 3  # for `asha`, `hyperband`: one in `factor` continues
+    refine: bool = True  # with `[measured]`: least squares refines the best point at the end
+
+    @property
+    def is_least_squares(self) -> bool:
+        """Whether least squares is the whole search; it has no generations, like a sampler."""
+        return self.name == LEAST_SQUARES
 
     @property
     def is_sampler(self) -> bool:
         """Whether the algorithm is a sampler, which has no generations."""
-        return isinstance(self.name, str) and self.name in SAMPLERS
+        return isinstance(self.name, str) and self.name in (*SAMPLERS, LEAST_SQUARES)
 
     @property
     def guess(self) -> Any:

@@ -289,6 +289,10 @@ class Space:
                     rows[..., self.columns[name]] = variable.encode(rows[..., self.columns[name]])
         return self.clip(rows)
 
+    def snapped(self, rows: Rows) -> Rows:
+        """Return the rows of the values that an objective gets for rows."""
+        return self.rows_of(self.vectors(rows, fixed=False))
+
     def contains(self, vectors: Rows) -> NDArray[np.bool_]:
         """Return which numbers of vectors are values of their variables, apart from rounding."""
         nearest = self._exact_vectors(self.rows_of(vectors)).reshape(np.shape(vectors))

@@ -21,11 +21,13 @@ from paropt_hpc.metaheuristics.spreadsheet import Dialect, parse_sheet
 from paropt_hpc.metaheuristics.table_format import Layout, Reader, read_bytes
 from paropt_hpc.runs import replacing
 
-__all__ = ["Table", "has_values", "remove_tables"]
+__all__ = ["SIMULATED", "Table", "has_values", "remove_tables"]
 
 _log = logging.getLogger(__name__)
 _RECENT = 4_000_000  # numbers that the newest records may take in memory
 _ENDS = ("\n", "\r")
+#: the file beside the table in which a calibration keeps the simulated values of its evaluations
+SIMULATED = "simulated.jsonl"
 
 
 class Table:
@@ -215,5 +217,5 @@ def has_values(folder: Path) -> bool:
 def remove_tables(folder: Path) -> None:
     """Remove the tables of an earlier search."""
     LastResults(folder / "evaluations*.csv").remove()
-    for path in table_files(folder):
+    for path in (*table_files(folder), folder / SIMULATED):
         path.unlink(missing_ok=True)

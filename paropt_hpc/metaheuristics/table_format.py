@@ -35,7 +35,7 @@ _FIRST = ["number", "island", "generation"]
 _LAST = ["status", "cause", "seconds"]
 _STATUS = {status.label.casefold(): status for status in Status}
 _MISSING = {"", "-", "nan", "na", "n/a", "#n/a", "none", "null", "inf", "-inf"}
-_STAGES = ("search", "select", "estimate")
+_STAGES = ("search", "select", "estimate", "fit")
 
 
 class Header:

@@ -41,6 +41,8 @@ class Report(NamedTuple):
     best_violation: float
     median_f: float
     diversity: float
+    #: the sum of the values that all successes have; infinite if they differ, NaN without any
+    level: float
     #: evaluations by `Status`
     counts: Rows
     #: whether a checkpoint is due by the clock of rank 0
@@ -67,10 +69,10 @@ def unpacked_reports(numbers: Rows) -> list[Report]:
     reports = []
     for row in numbers.reshape(-1, _FIGURES):
         due, island, generation, evaluations, finished, stopped = row[:6].astype(int).tolist()
-        best_f, best_violation, median_f, diversity = row[6:10].tolist()
+        best_f, best_violation, median_f, diversity, level = row[6:11].tolist()
         report = Report(
             island, generation, evaluations, bool(finished), bool(stopped),
-            best_f, best_violation, median_f, diversity, row[10:].copy(), bool(due),
+            best_f, best_violation, median_f, diversity, level, row[11:].copy(), bool(due),
         )  # fmt: skip
         reports.append(report)
     return reports
@@ -92,6 +94,7 @@ class Island:
         self.found: tuple[float, float, list[float]] | None = None  # the best of them
         self.median_f = np.nan
         self.diversity = 1.0
+        self._level = np.nan
         columns = algorithm.space.upper - algorithm.space.lower
         self._uniform = columns / np.sqrt(12)
 
@@ -163,6 +166,7 @@ class Island:
             if last:
                 self._update_statistics(x, results.f)
             self._tell(x, results)
+            self._note_level(results)
             self.tally.add(fresh)
             if self.tally.exhausted:
                 self._give_up(evaluator.comm)
@@ -171,6 +175,14 @@ class Island:
                 return
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
+
+    def _note_level(self, results: Results) -> None:
+        """Follow whether all successes so far have the same values."""
+        if self._level == np.inf or not len(values := results.columns()[results.status == 0]):
+            return
+        level = float(values[0].sum())
+        same = (values == values[0]).all() and (np.isnan(self._level) or self._level == level)
+        self._level = level if same else np.inf
 
     def _leave(self, x: Rows, results: Results) -> None:
         """Record the best point of an interrupted generation, for the message to the user."""
@@ -280,7 +292,7 @@ class Island:
         a = self.algorithm
         return Report(
             self.number, a.generation, a.evaluations, self.finished(budget), self.stopped,
-            a.best_f, a.best_violation, self.median_f, self.diversity,
+            a.best_f, a.best_violation, self.median_f, self.diversity, self._level,
             self.tally.counts.astype(float),
         )  # fmt: skip
 
@@ -289,7 +301,11 @@ class Island:
         return {
             "algorithm": self.algorithm.state_dict(copy=False),
             "tally": self.tally.state_dict(),
-            "figures": {"median_f": self.median_f, "diversity": self.diversity},
+            "figures": {
+                "median_f": self.median_f,
+                "diversity": self.diversity,
+                "level": self._level,
+            },
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -300,3 +316,4 @@ class Island:
         self.tally.load_state_dict(state["tally"] | {"counts": padded})
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]
+        self._level = state["figures"].get("level", np.inf)

@@ -10,13 +10,19 @@ from paropt_hpc.metaheuristics.objectives.compiled import Compiled
 from paropt_hpc.metaheuristics.objectives.config import ObjectiveConfig
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Vectorised
 from paropt_hpc.metaheuristics.objectives.isolated import Isolated
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.runs.user_code import import_callable
 
 __all__ = ["build_objective"]
 
 
-def build_objective(about: ObjectiveConfig, space: Space, folder: Path | None) -> Objective:
+def build_objective(
+    about: ObjectiveConfig,
+    space: Space,
+    folder: Path | None,
+    measurements: Measurements | None = None,
+) -> Objective:
     """Return the objective of a function or a command; `folder` is the run folder."""
     shape: dict[str, Any] = {"outputs": about.outputs, "constrained": about.constrained}
     scalar = partial(
@@ -24,7 +30,8 @@ def build_objective(about: ObjectiveConfig, space: Space, folder: Path | None) -
     )
     if about.command is not None:
         folders = None if folder is None else folder / "evaluations"
-        program, threads = about.build_program(space, about.outputs + about.constrained, folders)
+        numbers = about.outputs + about.constrained
+        program, threads = about.build_program(space, numbers, folders, measurements)
         return scalar(program, repeatable=False, threads=threads)
     if about.function is None:
         raise ConfigError(

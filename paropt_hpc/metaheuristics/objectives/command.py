@@ -83,7 +83,7 @@ class Command:
     def _path(self, text: str, written: bool) -> str:
         deck, path, slash = self._deck, normal(text), "/" * text.endswith("/")
         is_file = Path(text).is_file()
-        holds_output = deck.output is not None and path in deck.output.parents
+        holds_output = any(path in file.parents for file in deck.results)
         if is_inside(path) and (deck.has(path) or (written and (is_file or holds_output))):
             deck.folders.update({path.parent if is_file else path} - {Path()})
             return text

@@ -17,7 +17,7 @@ _LAST_BLOCKS = 16  # of a file, in which a complaint is sought: 4 MiB
 _WORDS = ("error", "fatal", "diverg", "converge", "abort", "segmentation", "traceback", "too small")
 # Not "no convergence", which solvers print after each iteration, nor "L2 error: 0.003".
 _COMPLAINT = re.compile(
-    r"\b(?i:error) *+[:!]++ *+(?![-+]?\.?\d[-+.\deE]*+(?:\W|$)|$|(?i:none|false)\b)"
+    r"\b(?i:error) *+[:!]++ *+(?![-+]?\.?\d[-+.\deEdD]*+(?:\W|$)|$|(?i:none|false)\b)"
     r"|^\W*+(?:ERROR\b|Error (?:in|on|at|while)\b)(?![^:]*[=:]\s*+[-+.\d])"
     r"|\* ?ERROR\b|\wError: (?![-+.\d])|^Traceback \(|\bDIVERGED_"
     r"|(?i:(?<!non-)\bfatal\b|\bdiverged\b|\bdivergence detected|\babort(?:ed|ing)\b"

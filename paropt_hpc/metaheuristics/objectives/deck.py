@@ -47,10 +47,13 @@ class Deck:
         links: Paths = (),
         output: str | None = None,
         folder: Path | None = None,
+        results: Collection[Path] = (),
     ) -> None:
         self.files: dict[Path, Entry] = {}
         self.folders: set[Path] = set()
         self.output = None if output is None else normal(output)
+        #: all files that are read after the program has written them
+        self.results = {*results, *filter(None, [self.output])}
         self._places: dict[Path, Path] = {}  # by source
         self._evaluations = None if folder is None else folder.resolve()
         kinds = {"links": links, "copies": copies, "templates": templates}
@@ -80,7 +83,7 @@ class Deck:
             for file, inner in self._walk(source, place, ()):
                 entry = _template(file, file == source) if kind == "templates" else None
                 # The result of a run by hand must not pass for that of an evaluation.
-                if inner != self.output or (entry is not None and file == source):
+                if inner not in self.results or (entry is not None and file == source):
                     self._put(inner, entry or Entry(kind.replace("templates", "copies"), file))
         except OSError as error:
             raise ConfigError(
@@ -119,7 +122,7 @@ class Deck:
 
     def has(self, name: Path) -> bool:
         """Return whether a relative path means something in the folder of an evaluation."""
-        written = [] if self.output is None else [self.output, *self.output.parents[:-1]]
+        written = [one for file in self.results for one in (file, *file.parents[:-1])]
         return name in self.files or name in self.folders or name in written
 
     def templates(self, names: Collection[str]) -> dict[Path, Template]:

@@ -9,7 +9,7 @@ import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,8 +17,10 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.command import Command
 from paropt_hpc.metaheuristics.objectives.complaints import Complaints
+from paropt_hpc.metaheuristics.objectives.counterparts import Simulated
 from paropt_hpc.metaheuristics.objectives.deck import Deck, Paths, is_inside
 from paropt_hpc.metaheuristics.objectives.evaluation import NotFinite
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.objectives.mpi_programs import find_library
 from paropt_hpc.metaheuristics.objectives.numbering import evaluation_name
 from paropt_hpc.metaheuristics.objectives.originals import Originals, version
@@ -29,13 +31,29 @@ from paropt_hpc.metaheuristics.objectives.result import Reading, ResultReader
 from paropt_hpc.metaheuristics.objectives.template import Template, placeholder_values
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["FIRST_RESULT", "STREAMS", "Program"]
+__all__ = ["FIRST_RESULT", "STREAMS", "Comparison", "Program"]
 
 _LOG = logging.getLogger(__name__)
 #: logs the first result and the first failure of each process
 FIRST_RESULT = logging.getLogger("paropt_hpc.first_result")
 #: the files with standard output and error; a program's `*.txt` or `*.log` must not match them
 STREAMS = ("paropt.stdout", "paropt.stderr")
+
+
+_T = TypeVar("_T")
+
+
+class Comparison(NamedTuple):
+    """The result of a program that is compared with measurements."""
+
+    #: the misfit, as the only one
+    values: list[float]
+    #: of each quantity
+    simulated: list[Simulated]
+
+    def __str__(self) -> str:
+        origins = " and ".join(dict.fromkeys(one.origin for one in self.simulated))
+        return f"a misfit of {self.values[0]:.6g} from {origins}"
 
 
 class _Templates(NamedTuple):
@@ -74,6 +92,8 @@ class Program:
         such as ``fit.loss``. The last occurrence counts. A sequence has one for each number.
     comma : {"decimal", "thousands", "separator"}, optional
         What the comma in ``1,234`` means; by default such a result is a failure.
+    measurements : Measurements, optional
+        The result is then the misfit of the output.
     must_print, must_not_print : str or sequence of str, optional
         Texts that must all, or of which none may, be in standard output, standard error or
         `output`. Otherwise the program has failed, whatever its status.
@@ -116,6 +136,7 @@ class Program:
         pattern: str | Sequence[str] | None = None,
         json_key: str | Sequence[str] | None = None,
         comma: Comma | None = None,
+        measurements: Measurements | None = None,
         must_print: str | Sequence[str] = (),
         must_not_print: str | Sequence[str] = (),
         time_limit: float | None = None,
@@ -134,7 +155,11 @@ class Program:
         self._folder = Path(folder).absolute() if folder is not None else None
         self._keep, self._decode = keep, decode
         files = {"templates": templates, "copies": copies, "links": links}
-        self.deck = Deck(inputs or {}, **files, output=output, folder=self._folder)
+        self.measurements = measurements
+        results = (
+            [one.output for one in measurements.quantities if one.output] if measurements else []
+        )
+        self.deck = Deck(inputs or {}, **files, output=output, folder=self._folder, results=results)
         self._command = Command(command, self.deck)
         self._reader = ResultReader(
             outputs, label=label, pattern=pattern, json_key=json_key, comma=comma
@@ -199,6 +224,21 @@ class Program:
 
     def __call__(self, row: NDArray[np.float64]) -> Any:
         """Run the program for a row."""
+        reading, kept = self._evaluate(row)
+        values = [
+            value if math.isfinite(value) else NotFinite(value, f"read {reading}{kept}")
+            for value in reading.values
+        ]
+        return values[0] if len(values) == 1 else values
+
+    def simulate(self, row: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Run the program for a row, and return the counterparts of all measured values."""
+        comparison, _ = self._evaluate(row)
+        assert isinstance(comparison, Comparison)
+        return np.concatenate([one.values for one in comparison.simulated])
+
+    def _evaluate(self, row: NDArray[np.float64]) -> tuple[Reading | Comparison, str]:
+        """Return the result, and where the folder of a failure is kept."""
         folder, good = self.new_folder(evaluation_name()), False
         kept = "" if self._keep == "none" else f"; see {Path(*folder.parts[-2:])}"
         try:
@@ -211,11 +251,7 @@ class Program:
             if self._keep == "none" or (self._keep == "failed" and good):
                 shutil.rmtree(folder, ignore_errors=True)
         self._log_first("read", str(reading))
-        values = [
-            value if math.isfinite(value) else NotFinite(value, f"read {reading}{kept}")
-            for value in reading.values
-        ]
-        return values[0] if len(values) == 1 else values
+        return reading, kept
 
     def prepare(self, row: NDArray[np.float64], folder: Path) -> list[str]:
         """Write the input files for a row to an empty folder, and return the command."""
@@ -223,19 +259,26 @@ class Program:
         self.deck.write(folder, templates.files, values)
         return [word.fill(values) for word in templates.words]
 
-    def run(self, command: list[str], row: NDArray[np.float64], folder: Path) -> Reading:
+    def run(
+        self, command: list[str], row: NDArray[np.float64], folder: Path
+    ) -> Reading | Comparison:
         """Run what `prepare` has returned, and read the result."""
         output = self.deck.output
+        logs = [folder / name for name in reversed(STREAMS)]
         before = None if output is None or is_inside(output) else version(folder / output)
         with (folder / STREAMS[0]).open("w+b") as out, (folder / STREAMS[1]).open("w+b") as err:
             try:
                 with self._place(row) as (launcher, variables):
                     self._processes.run([*launcher, *command], folder, variables, (out, err))
-                logs = [folder / name for name in reversed(STREAMS)]
-                self._complaints.check([*logs, folder / output] if output else logs, logs, _name())
-                if output is not None:
-                    return self._read_file(folder, output, before)
-                return self._reader.read(out, "standard output")
+                results = [folder / name for name in self.deck.results]
+                self._complaints.check(logs + results, logs, _name())
+                if self.measurements is not None:
+                    return _compared(self.measurements, folder)
+                if before is not None and output and version(folder / output) == before:
+                    raise RuntimeError(
+                        f"the program has not written {output}, which is from an earlier run"
+                    )
+                return _read(self._reader.read, folder, output)
             except RuntimeError as error:
                 raise RuntimeError(f"{error}{self._hint(folder)}") from None
             finally:
@@ -244,15 +287,6 @@ class Program:
     def close(self) -> None:
         """Kill the running programs and their child processes."""
         self._processes.close()
-
-    def _read_file(self, folder: Path, name: Path, before: tuple[int, int] | None) -> Reading:
-        if before is not None and version(folder / name) == before:
-            raise RuntimeError(f"the program has not written {name}, which is from an earlier run")
-        try:
-            with (folder / name).open("rb") as file:
-                return self._reader.read(file, str(name))
-        except OSError as error:
-            raise RuntimeError(f"the program left no {name}: {error.strerror}") from None
 
     def _hint(self, folder: Path) -> str:
         missing = [name for name in self._command.left_behind if not (folder / name).exists()]
@@ -324,3 +358,21 @@ class Program:
 def _name(default: str = "the program") -> str:
     """Return the running evaluation as messages call it."""
     return (evaluation_name() or default).replace("-", " ")
+
+
+def _read(read: Callable[[BinaryIO, str], _T], folder: Path, name: Path | None) -> _T:
+    """Read a file that the program has written, or else its standard output."""
+    try:
+        with (folder / (name or STREAMS[0])).open("rb") as file:
+            return read(file, str(name or "standard output"))
+    except OSError as error:
+        raise RuntimeError(f"the program left no {name or STREAMS[0]}: {error.strerror}") from None
+
+
+def _compared(measurements: Measurements, folder: Path) -> Comparison:
+    simulated = [_read(one.counterpart.read, folder, one.output) for one in measurements.quantities]
+    misfit = measurements.misfit(np.concatenate([one.values for one in simulated]))
+    comparison = Comparison([misfit], simulated)
+    if not math.isfinite(misfit):
+        raise RuntimeError(f"read {comparison}")
+    return comparison

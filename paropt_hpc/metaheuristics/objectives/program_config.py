@@ -8,6 +8,7 @@ from pydantic import Field, field_validator
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.deck import Deck
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.objectives.placement import Shares, find_placement
 from paropt_hpc.metaheuristics.objectives.printed_numbers import Comma
 from paropt_hpc.metaheuristics.objectives.program import Program
@@ -51,7 +52,13 @@ class ProgramConfig(Section):
             raise ValueError('the name of a file needs quotes: { "deck.txt" = "deck.template" }')
         return [paths] if isinstance(paths, str) else paths
 
-    def build_program(self, space: Space, numbers: int, folder: Path | None) -> tuple[Program, int]:
+    def build_program(
+        self,
+        space: Space,
+        numbers: int,
+        folder: Path | None,
+        measurements: Measurements | None = None,
+    ) -> tuple[Program, int]:
         """Return the program, and how many runs of it the resources allow at once; local.
 
         Parameters
@@ -62,6 +69,8 @@ class ProgramConfig(Section):
             How many numbers its result has.
         folder : Path or None
             Where the folders of the evaluations are created.
+        measurements : Measurements, optional
+            With which its output is compared.
         """
         placement = find_placement()
         fewest, most = self._range_of_ranks(space)
@@ -79,6 +88,7 @@ class ProgramConfig(Section):
         program = Program(
             **self.model_dump(include={*ProgramConfig.model_fields} - resources),
             outputs=numbers,
+            measurements=measurements,
             folder=folder,
             decode=space.decode,
             placement=placement,

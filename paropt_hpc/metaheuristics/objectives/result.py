@@ -1,13 +1,16 @@
 """Selects the result in a program's output: the last number, or by label, pattern or JSON key."""
 
 import json
+import math
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import BinaryIO, NamedTuple, get_args
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.json_result import json_value
-from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
+from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards, lines_forwards
+from paropt_hpc.metaheuristics.objectives.output_tables import find_columns
 from paropt_hpc.metaheuristics.objectives.printed_numbers import (
     Comma,
     Number,
@@ -16,7 +19,7 @@ from paropt_hpc.metaheuristics.objectives.printed_numbers import (
     without_uncertainties,
 )
 
-__all__ = ["Reading", "ResultReader"]
+__all__ = ["Reading", "ResultReader", "ending"]
 
 _MAY_HAVE_NUMBER = re.compile(r"[\d*∞]|nan|inf", re.IGNORECASE)
 _NO_VALUE = re.compile(
@@ -38,13 +41,21 @@ class Reading(NamedTuple):
     #: such as "standard output"
     source: str
 
-    def __str__(self) -> str:
+    @property
+    def origin(self) -> str:
+        """The lines and their source."""
         lines = " and ".join(repr(excerpt(line)) for line in dict.fromkeys(self.lines))
-        return f"{', '.join(map(repr, self.values))} from {lines} in {self.source}"
+        return f"{lines} in {self.source}"
+
+    def __str__(self) -> str:
+        return f"{', '.join(map(repr, self.values))} from {self.origin}"
 
 
 class ResultReader:
-    """Reads `count` numbers from an output; see :class:`.Program` for the other parameters."""
+    """Reads `count` numbers from an output; see :class:`.Program` for the other parameters.
+
+    Messages name them as keys of a `table` of the settings.
+    """
 
     def __init__(
         self,
@@ -54,7 +65,9 @@ class ResultReader:
         pattern: str | Sequence[str] | None = None,
         json_key: str | Sequence[str] | None = None,
         comma: Comma | None = None,
+        table: str = "objective",
     ) -> None:
+        self._table = table
         selectors = {"label": label, "pattern": pattern, "json_key": json_key}
         given = {name: value for name, value in selectors.items() if value is not None}
         if len(given) > 1:
@@ -65,13 +78,13 @@ class ResultReader:
         self._keys = [keys] if isinstance(keys, str) else list(keys)
         if len(self._keys) not in (1, count) or not all(map(str.strip, self._keys)):
             raise ConfigError(
-                f"objective.{self.rule} must be a text, or a list of {count}, one for each "
+                f"{table}.{self.rule} must be a text, or a list of {count}, one for each "
                 f"number of the result, got {keys!r}"
             )
         self._count = count // len(self._keys)  # for each key
         self._comma = comma
         for key in self._keys if self.rule == "pattern" else ():
-            _check_pattern(key, self._count)
+            _check_pattern(key, self._count, table)
 
     def read(self, file: BinaryIO, source: str) -> Reading:
         """Return the result in a file, which messages call `source`.
@@ -89,7 +102,7 @@ class ResultReader:
             except ValueError as error:
                 raise RuntimeError(f"in {source}, {error}") from None
             if found is None:
-                raise RuntimeError(f"{source} has no {self._sought(key)}; {_ending(file)}")
+                raise RuntimeError(f"{source} has no {self._sought(key)}; {ending(file)}")
             numbers, line = found
             if fault := self._fault(numbers, key):
                 raise RuntimeError(f"{source} has the line {excerpt(line)!r}, where {fault}")
@@ -111,7 +124,7 @@ class ResultReader:
             if number.doubt:
                 return f"{excerpt(number.word)!r} {number.doubt}"
         if len(numbers) != self._count:
-            return f"objective.{self.rule} = {key!r} does not select {self._wanted}"
+            return f"{self._table}.{self.rule} = {key!r} does not select {self._wanted}"
         return ""
 
     def _numbers(self, text: str) -> list[Number]:
@@ -140,12 +153,7 @@ class ResultReader:
         return None
 
     def _labelled(self, file: BinaryIO, label: str) -> tuple[list[Number], str] | None:
-        words, below = label.split(), ""
-        whole = re.compile(
-            r"(?<!\w)(?<!\w[-/.])" * words[0][0].isalnum()
-            + r"\s*".join(map(re.escape, words))
-            + r"(?!\w|[-/.][^\W\d])" * words[-1][-1].isalnum()
-        )
+        words, below, whole = label.split(), "", _whole(label)
         for line in lines_backwards(file):
             if words[0] in line and (rests := whole.split(line)[1:]):
                 rests = [_after_gap(rest) for rest in rests]
@@ -154,8 +162,24 @@ class ResultReader:
                 found = [numbers for rest in rests if (numbers := self._leading(rest))]
                 if len(found) > 1:
                     return [Number(label, doubt="labels several numbers; lengthen it")], line
-                return found[0][: self._count] if found else [], line
+                return (found[0][: self._count], line) if found else self._below(file, label, line)
             below = line
+        return None
+
+    def _below(self, file: BinaryIO, label: str, line: str) -> tuple[list[Number], str]:
+        """Return the last number of a column, if the line of a label is the header of a table."""
+        found = find_columns(lines_forwards(file), None, label, comma=self._comma)
+        if found is None or found.header != line.strip() or self._count > 1:
+            return [], line
+        value = found.points[-1].y
+        doubt = "has no number in this row" * math.isnan(value)
+        return [Number(label, value, doubt)], " ".join(found.last.split())
+
+    def number_after(self, label: str, line: str) -> float | None:
+        """Return the number that a label has in a line, NaN if it is unclear; None without one."""
+        for rest in _whole(label).split(line)[1:]:
+            if numbers := self._leading(_after_gap(rest)):
+                return numbers[0].value
         return None
 
     def _leading(self, text: str) -> list[Number]:
@@ -188,6 +212,17 @@ class ResultReader:
         return numbers, " ".join(excerpt(text).split())
 
 
+@lru_cache(maxsize=256)
+def _whole(label: str) -> re.Pattern[str]:
+    """Return the pattern of a label that is no part of a longer name."""
+    words = label.split()
+    return re.compile(
+        r"(?<!\w)(?<!\w[-/.])" * words[0][0].isalnum()
+        + r"\s*".join(map(re.escape, words))
+        + r"(?!\w|[-/.][^\W\d])" * words[-1][-1].isalnum()
+    )
+
+
 def _after_gap(text: str) -> str:
     return _GAP.sub("", text, count=1)
 
@@ -204,18 +239,18 @@ def _cuts_number(match: re.Match[str], group: int, comma: Comma | None) -> bool:
     return text[-1] in "0123456789." and re.match(rest, after) is not None
 
 
-def _check_pattern(pattern: str, count: int) -> None:
+def _check_pattern(pattern: str, count: int, table: str) -> None:
     try:
         groups = re.compile(pattern).groups
     except re.error as error:
-        raise ConfigError(f"objective.pattern {pattern!r} is invalid: {error}") from None
+        raise ConfigError(f"{table}.pattern {pattern!r} is invalid: {error}") from None
     if groups > count:
         raise ConfigError(
-            f"objective.pattern {pattern!r} has {groups} groups, expected {count}, one for each "
+            f"{table}.pattern {pattern!r} has {groups} groups, expected {count}, one for each "
             "number; write others as (?:...)"
         )
     if re.search(r"\n|(?<![\\^])\\n", pattern):
-        raise ConfigError(f"objective.pattern must match within one line, got {pattern!r}")
+        raise ConfigError(f"{table}.pattern must match within one line, got {pattern!r}")
 
 
 def _commas_in_header(file: BinaryIO) -> int | None:
@@ -225,6 +260,7 @@ def _commas_in_header(file: BinaryIO) -> int | None:
     return first.count(",") if _CSV_HEADER.fullmatch(first) else None
 
 
-def _ending(file: BinaryIO) -> str:
+def ending(file: BinaryIO) -> str:
+    """Describe the end of an output, for a message."""
     last = next(lines_backwards(file), None)
     return "it is empty" if last is None else f"it ends with {excerpt(last)!r}"

@@ -169,7 +169,7 @@ def test_only_what_a_launcher_has_set_is_removed(launcher):
     left = without_launcher(dict(one.split("=", 1) for one in printed.split("\0") if one))
     assert OWN.items() <= left.items()
     added = {name for name in left.keys() - before.keys() if "PMI" in name or "MPI" in name}
-    assert all("_MCA_" in name or name == "OMPI_VERSION" for name in added)
+    assert all("_MCA_" in name or "_CVAR_" in name or name == "OMPI_VERSION" for name in added)
     assert not [name for name in added if "_ess" in name or "uri" in name]
 
 

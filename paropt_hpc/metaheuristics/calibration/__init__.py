@@ -1,0 +1,1 @@
+"""Least squares for a program whose output is compared with measurements."""

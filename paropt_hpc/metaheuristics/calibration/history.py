@@ -1,0 +1,166 @@
+"""The simulations of a calibration: it pays for no point twice, and saves each; on rank 0.
+
+Least squares takes the same way whenever it gets the same residuals. So it has no checkpoint: a
+resumed search starts anew, and finds the results of its earlier steps here.
+"""
+
+import json
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+import numpy as np
+
+from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.calibration.residuals import Spent
+from paropt_hpc.metaheuristics.calibration.simulations import Simulation, Simulations
+from paropt_hpc.metaheuristics.objectives.evaluation import Results, Tally
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
+from paropt_hpc.metaheuristics.problem import point_keys
+from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.metaheuristics.table import SIMULATED, Table
+from paropt_hpc.runs.files import append
+
+__all__ = ["History"]
+
+STAGE = "fit"
+
+
+class History:
+    """The `Residuals` of a program.
+
+    Parameters
+    ----------
+    space : Space
+    measurements : Measurements
+    simulations : Simulations
+    budget : Budget
+        Of this stage of the search.
+    table : Table or None
+    first : int
+        The number of the first evaluation.
+    max_failures : int
+
+    Attributes
+    ----------
+    records : list of Record
+        Of all simulations, also those before a resume.
+    best : Simulation or None
+    observer : callable, optional
+        Called after each new record.
+    """
+
+    observer: Callable[[], object] | None = None
+
+    def __init__(
+        self,
+        space: Space,
+        measurements: Measurements,
+        simulations: Simulations,
+        budget: Budget,
+        table: Table | None,
+        *,
+        first: int,
+        max_failures: int,
+    ) -> None:
+        self.space, self._measurements, self._simulations = space, measurements, simulations
+        self._budget, self._table, self._tally = budget, table, Tally(max_failures)
+        self._started, self._number = time.monotonic(), first
+        self._known: dict[bytes, Simulation] = {}
+        self._visited: set[bytes] = set()  # on the way of this run
+        self._lowest = math.inf  # misfit among these
+        self._repeats = 0  # calls in a row without a new point
+        self.records: list[Record] = []
+        self.best: Simulation | None = None
+        self.misfit = math.inf
+        if table is not None:
+            self._load(table)
+
+    @property
+    def left(self) -> float:
+        """How many more points the budget allows."""
+        return (self._budget.evaluations or math.inf) - len(self._visited)
+
+    @property
+    def has_reached_target(self) -> bool:
+        """Whether a misfit was good enough."""
+        return self._budget.target is not None and self._lowest <= self._budget.target
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the time is up."""
+        return time.monotonic() - self._started > (self._budget.seconds or math.inf)
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether there seem to be no further points, as with placeholders of few digits."""
+        return len(self._visited) >= self.space.count or self._repeats > 1000
+
+    def __call__(self, rows: Rows) -> Rows:
+        """Return the residuals of rows; raises `Spent`, or EvaluationError after many failures."""
+        keys = point_keys(self.space, rows)
+        fresh = {*keys} - self._visited
+        new = {key: row for key, row in zip(keys, rows, strict=True) if key not in self._known}
+        self._repeats = 0 if fresh else self._repeats + 1
+        if len(fresh) > self.left or self.is_exhausted or (new and self._visited and self.is_late):
+            raise Spent
+        if new:
+            self._simulations.run(
+                self.space.snapped(np.array([*new.values()])), self._number, self._keep
+            )
+            self._number += len(new)
+        if self._simulations.signal:
+            raise Spent
+        if self._tally.exhausted:
+            raise self._tally.error([self.records[-1].cause])
+        self._visited |= fresh
+        failed = [math.nan] * len(self._measurements.values)
+        simulated = np.array([self._known[key].values or failed for key in keys])
+        residuals = self._measurements.residuals(simulated)
+        self._lowest = float(np.fmin.reduce(np.square(residuals).sum(axis=1), initial=self._lowest))
+        return residuals
+
+    def _keep(self, simulation: Simulation) -> None:
+        record = self._add(simulation)
+        if self._table is not None:
+            # The newline first ends a line that a crash has cut off.
+            append(self._table.path.with_name(SIMULATED), "\n" + json.dumps(simulation._asdict()))
+            self._table.append([record], sync=True)
+        self._tally.add(Results(np.zeros(1), np.array([record.status], np.uint8), {}, 0.0))
+        if self.observer is not None:
+            self.observer()
+
+    def _add(self, simulation: Simulation) -> Record:
+        number, row, values, status, cause, seconds = simulation
+        misfit = [self._measurements.misfit(np.array(values))] if values else []
+        self._known[point_keys(self.space, np.array([row]))[0]] = simulation
+        if misfit and misfit[0] < self.misfit:
+            self.best, self.misfit = simulation, misfit[0]
+        self.records.append(
+            Record(number, np.array(row), misfit, status, cause, seconds, stage=STAGE)
+        )
+        return self.records[-1]
+
+    def _load(self, table: Table) -> None:
+        """Take the saved simulations, except for the last failures: their cause may be gone."""
+        listed = {one.number for one in table.open() if one.stage == STAGE and one.values}
+        path, saved = table.path.with_name(SIMULATED), {}
+        try:
+            lines = path.read_bytes().splitlines() if path.exists() else []
+        except OSError as error:
+            raise DataError(f"cannot read {path}: {error.strerror}") from None
+        for line in lines:
+            with suppress(ValueError, TypeError):  # cut off by a crash
+                one = Simulation(**json.loads(line))
+                saved[one.number] = one
+        ordered = [saved[number] for number in sorted(saved)]
+        while ordered and ordered[-1].status:
+            ordered.pop()
+        records = [*map(self._add, ordered)]
+        table.append([one for one in records if one.values and one.number not in listed])
+        self._number = max(
+            [self._number, *(n + 1 for n in (*listed, *(o.number for o in ordered)))]
+        )

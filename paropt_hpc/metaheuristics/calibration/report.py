@@ -1,0 +1,147 @@
+"""The result of a calibration as plain values: residuals, standard errors and warnings."""
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.metaheuristics.calibration.differences import is_logarithmic, real_columns
+from paropt_hpc.metaheuristics.calibration.least_squares import Minimum
+from paropt_hpc.metaheuristics.calibration.standard_errors import Errors, standard_errors
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements, Quantity
+from paropt_hpc.metaheuristics.record import Columns
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.spreadsheet import Dialect, as_text
+
+__all__ = ["chance_limit", "fit_report", "residuals_text"]
+
+_NEAR = 1e-6  # share of the range within which a parameter is at its bound
+_ROUGH = 0.3  # doubt of a derivative
+
+
+def chance_limit(count: int) -> float:
+    """Return the misfit that `count` residuals of variance 1 exceed once in a thousand times.
+
+    E. B. Wilson and M. M. Hilferty, "The distribution of chi-square", PNAS 17, 1931.
+    """
+    spread = 2 / (9 * count)
+    return count * (1 - spread + 3.09 * math.sqrt(spread)) ** 3
+
+
+def fit_report(
+    measurements: Measurements, simulated: Rows, columns: Columns, minimum: Minimum | None
+) -> dict[str, Any]:
+    """Return the entry ``fit`` of the summary; without a `minimum` it has no standard errors."""
+    quantities = {
+        one.measured.name: _of_quantity(one, simulated) for one in measurements.quantities
+    }
+    warnings = [*_misses(measurements, simulated)]
+    report: dict[str, Any] = {"standard_errors": {}, "correlations": [], "warnings": warnings}
+    if minimum is not None and len(real := real_columns(columns.space)):
+        if not minimum.converged:
+            warnings.append("least squares has not converged; raise the budget, and resume")
+        if minimum.jacobian is not None:
+            names = [columns.names[column] for column in real]
+            errors, units = _errors(measurements, columns, minimum)
+            report["standard_errors"] = dict(
+                zip(names, (errors.errors * units).tolist(), strict=True)
+            )
+            report["correlations"] = errors.correlations.tolist()
+            warnings += [
+                *_undetermined(names, errors),
+                *_unreliable(names, errors, columns, minimum),
+            ]
+    return report | {"quantities": quantities}
+
+
+def _of_quantity(quantity: Quantity, simulated: Rows) -> dict[str, Any]:
+    measured, own = quantity.measured, simulated[quantity.part]
+    return {
+        "rms": float(np.sqrt(np.square(own - measured.y).mean())),
+        "abscissa": measured.columns[0] if isinstance(measured.columns[0], str) else "abscissa",
+        "x": measured.x,
+        "labels": measured.labels,
+        "measured": measured.y,
+        "uncertainty": measured.uncertainty,
+        "simulated": own,
+    }
+
+
+def _errors(measurements: Measurements, columns: Columns, minimum: Minimum) -> tuple[Errors, Rows]:
+    """Return the errors of the real columns, and the factors to the user's units."""
+    assert minimum.jacobian is not None
+    space, real = columns.space, real_columns(columns.space)
+    values, log = space.vectors(minimum.row, fixed=False)[real], is_logarithmic(space)[real]
+    # Each curve has its own scatter. Single values have too few residuals for that.
+    groups = np.full(len(minimum.residuals), -1)
+    for number, (measured, _, _, part) in enumerate(measurements.quantities, 1):
+        if measured.uncertainty is None:
+            groups[part] = number * (measured.x is not None and len(measured.y) > 1)
+    unknown = [groups == number for number in np.unique(groups[groups >= 0])]
+    sizes = np.minimum(np.where(log, 1, np.abs(values)), (space.upper - space.lower)[real]) / 2
+    errors = standard_errors(minimum.jacobian, minimum.residuals, unknown, sizes)
+    return errors, np.where(log, values, 1)
+
+
+def _misses(measurements: Measurements, simulated: Rows) -> Iterator[str]:
+    residuals = measurements.residuals(simulated)
+    for measured, _, _, part in measurements.quantities:
+        misfit, count = float(np.square(residuals[part]).sum()), len(measured.y)
+        if measured.uncertainty is not None and misfit > chance_limit(count):
+            yield (
+                f"the fit misses {measured.name} by {math.sqrt(misfit / count):.3g} times its "
+                "uncertainty, so the standard errors are too small; check model, units and bounds"
+            )
+        elif measured.uncertainty is None and misfit > 50**2 * count:  # half of its size or spread
+            yield f"the fit explains little of {measured.name}; check model, units and bounds"
+
+
+def _undetermined(names: list[str], errors: Errors) -> Iterator[str]:
+    for group in errors.groups:
+        *others, last = (names[i] for i in group)
+        if others:
+            yield (
+                f"the data cannot tell {', '.join(others)} and {last} apart: a change of one is "
+                "offset by the rest; fix one of them, or measure another quantity"
+            )
+        else:
+            yield f"the data do not determine {last}: near the best point it has no effect on them"
+    if unknown := [name for name, one in zip(names, errors.errors, strict=True) if np.isnan(one)]:
+        yield (
+            f"there is no standard error of {', '.join(unknown)}: so few values show no scatter; "
+            "set their uncertainty"
+        )
+
+
+def _unreliable(
+    names: list[str], errors: Errors, columns: Columns, minimum: Minimum
+) -> Iterator[str]:
+    assert minimum.jacobian is not None
+    space, grouped = columns.space, {i for group in errors.groups for i in group}
+    for i, column in enumerate(real_columns(space)):
+        low, high, value = space.lower[column], space.upper[column], minimum.row[column]
+        if i in grouped:
+            continue
+        if errors.errors[i] > (high - low) / 2:
+            yield f"the data do not determine {names[i]}: its standard error spans its whole range"
+        elif min(value - low, high - value) <= _NEAR * (high - low):
+            yield f"{names[i]} is at its bound, where its standard error does not hold; widen it"
+        elif minimum.jacobian.doubt[i] > _ROUGH:
+            yield (
+                f"the output does not follow {names[i]} smoothly, so the fit may be rough; print "
+                "more digits, or set objective.noisy if the program is random"
+            )
+
+
+def residuals_text(report: dict[str, Any]) -> str:
+    """Return the table ``residuals.csv`` of a report."""
+    lines: list[list[Any]] = [
+        ["quantity", "x", "measured", "simulated", "difference", "uncertainty"]
+    ]
+    for name, one in report["quantities"].items():
+        blank = [""] * len(one["measured"])
+        x = one["x"] or [*map(as_text, one["labels"] or blank)]
+        rows = zip(x, one["measured"], one["simulated"], one["uncertainty"] or blank, strict=True)
+        lines += [[as_text(name), at, y, own, own - y, sigma] for at, y, own, sigma in rows]
+    return "".join(map(Dialect().line, lines))

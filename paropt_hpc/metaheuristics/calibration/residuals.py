@@ -1,0 +1,31 @@
+"""What least squares needs of a search: residuals of points, within a budget."""
+
+from typing import Protocol
+
+from paropt_hpc.metaheuristics.space import Rows, Space
+
+__all__ = ["Residuals", "Spent"]
+
+
+class Spent(Exception):
+    """The budget does not allow these evaluations."""
+
+
+class Residuals(Protocol):
+    """Evaluates points in parallel."""
+
+    space: Space
+
+    @property
+    def left(self) -> float:
+        """How many more points the budget allows."""
+        ...
+
+    @property
+    def has_reached_target(self) -> bool:
+        """Whether a misfit was good enough."""
+        ...
+
+    def __call__(self, rows: Rows) -> Rows:
+        """Return the residuals of rows, shape (m, n); NaN for a failure. Raises `Spent`."""
+        ...

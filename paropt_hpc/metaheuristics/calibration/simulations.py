@@ -1,0 +1,113 @@
+"""Runs the simulations that rank 0 asks for on all ranks, rank 0 included."""
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.patience import Patience
+from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
+from paropt_hpc.metaheuristics.objectives.numbering import numbered
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.runs import StopRequest
+
+__all__ = ["Simulation", "Simulations"]
+
+_T = TypeVar("_T")
+
+
+class Simulation(NamedTuple):
+    """A run of the program, as plain values."""
+
+    number: int
+    row: list[float]
+    #: the counterparts of all measured values; empty if it has failed
+    values: list[float]
+    status: int
+    cause: str
+    seconds: float
+
+
+class Simulations:
+    """Shares rows among the ranks, and on a single rank among the threads of the objective.
+
+    Parameters
+    ----------
+    comm : Communicator
+    objective : Scalar
+        Returns the simulated values.
+    request : StopRequest
+
+    Attributes
+    ----------
+    signal : int
+        That any rank has received; 0 for none.
+    """
+
+    def __init__(self, comm: Communicator, objective: Scalar, request: StopRequest) -> None:
+        self._comm, self._objective, self._request = comm, objective, request
+        self._patience = Patience(comm)
+        self.signal = 0
+
+    def led_by(self, lead: Callable[[], _T]) -> _T | None:
+        """Call `lead` on rank 0, while the others serve its calls of `run`; collective."""
+
+        def work() -> _T | None:
+            if self._comm.rank > 0:
+                while tasks := self._shared([]):
+                    self._wave(tasks, lambda _: None)
+                return None
+            try:
+                result = lead()
+            except CollectiveTimeout:
+                raise
+            except Exception:
+                self._shared([])
+                raise
+            self._shared([])
+            return result
+
+        return self._patience.raise_on_all_ranks(work)
+
+    def run(self, rows: Rows, first: int, keep: Callable[[Simulation], None]) -> None:
+        """Simulate rows, numbered from `first`, and `keep` each; after a signal some are left."""
+        tasks = [*enumerate(rows.tolist(), first)]
+        size = self._comm.size if self._comm.size > 1 else len(tasks)
+        for start in range(0, len(tasks), size):
+            if not self.signal:
+                self._wave(self._shared(tasks[start : start + size]), keep)
+
+    def _shared(self, tasks: Sequence[Any]) -> list[Any]:
+        """Return the tasks of rank 0; none mean the end."""
+        with self._patience.waiting():
+            shared: list[Any] = json.loads(self._comm.gather_texts(json.dumps(tasks))[0])
+        return shared
+
+    def _wave(self, tasks: list[Any], keep: Callable[[Simulation], None]) -> None:
+        """Run this rank's share of the tasks, and gather the results."""
+        alone, done = self._comm.size == 1, list[Simulation]()
+        self._here(tasks[self._comm.rank :: self._comm.size], keep if alone else done.append)
+        with self._patience.waiting():
+            texts = self._comm.gather_texts(json.dumps([self._request.number, done]))
+        gathered = [json.loads(text) for text in texts]
+        self.signal = max(signal for signal, _ in gathered)
+        for one in (Simulation(*fields) for _, own in gathered for fields in own):
+            self._patience.learn(0.0 if one.status else one.seconds)
+            if not (one.status and self.signal):
+                keep(one)
+
+    def _here(self, tasks: list[Any], keep: Callable[[Simulation], None]) -> None:
+        def observe(i: int, values: Rows, status: int, cause: str, seconds: float) -> bool:
+            if not (status and self._request.number):  # the signal may have ended the program too
+                found = [] if status else np.atleast_1d(values).tolist()
+                number, row = tasks[i]
+                keep(Simulation(number, row, found, int(status), cause, seconds))
+            return not self._request.number
+
+        if tasks and not self._request.number:
+            self._objective.observer = observe
+            with numbered([number for number, _ in tasks]):
+                self._objective(np.array([row for _, row in tasks]))

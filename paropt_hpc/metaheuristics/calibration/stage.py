@@ -1,0 +1,166 @@
+"""The last stage of a search against measurements, or its only one."""
+
+import contextlib
+import itertools
+import json
+import math
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.calibration.differences import Differences
+from paropt_hpc.metaheuristics.calibration.history import History
+from paropt_hpc.metaheuristics.calibration.least_squares import Minimum, refine, refine_many
+from paropt_hpc.metaheuristics.calibration.report import chance_limit, fit_report
+from paropt_hpc.metaheuristics.calibration.residuals import Spent
+from paropt_hpc.metaheuristics.calibration.simulations import Simulations
+from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
+from paropt_hpc.metaheuristics.objectives.program import Program
+from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
+from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures, is_constant, plain
+from paropt_hpc.metaheuristics.record import Record
+from paropt_hpc.metaheuristics.samplers.sequences import Halton
+from paropt_hpc.metaheuristics.table import Table
+from paropt_hpc.runs import StopRequest, stopped
+
+__all__ = ["Calibration"]
+
+
+@dataclass
+class Calibration:
+    """Refines the outcome of a search by least squares, and describes the fit."""
+
+    config: SearchConfig
+    comm: Communicator
+    problem: Problem
+    #: of a `Program` with measurements
+    objective: Scalar
+    #: on rank 0, if evaluations are saved
+    table: Path | None
+    observer: Callable[[Moment, float], object] | None
+
+    def __post_init__(self) -> None:
+        program = self.objective.function
+        assert isinstance(program, Program)
+        assert program.measurements is not None
+        self._measurements: Measurements = program.measurements
+        self._simulate = Scalar(
+            program.simulate,
+            outputs=len(self._measurements.values),
+            retries=self.objective.retries,
+            threads=self.objective.threads,
+        )
+        self._started = time.perf_counter()
+
+    def run(self, before: Outcome) -> tuple[Outcome, int]:
+        """Return the new outcome, and how many of its evaluations a resumed run had; collective."""
+        with StopRequest("the running evaluations") as request:
+            simulations = Simulations(self.comm, self._simulate, request)
+            records, news = simulations.led_by(lambda: self._lead(simulations, before)) or ([], {})
+        records = broadcast_records(self.comm, records)
+        news = json.loads(self.comm.gather_texts(json.dumps(news))[0])
+        outcome = self._outcome(before, records, news)
+        if simulations.signal:
+            where = f"after {outcome.evaluations} evaluations"
+            if outcome.best_x is not None:
+                point = self.problem.columns.space.decode(outcome.best_x)
+                where += f", the best value so far is {outcome.best_f:.6g} at {point}"
+            raise stopped(simulations.signal, where, self.config.folder)
+        return outcome, news["resumed"]
+
+    def _outcome(self, before: Outcome, records: list[Record], news: dict[str, Any]) -> Outcome:
+        values = [one.values for one in records if one.values]
+        outcome = replace(
+            before,
+            evaluations=before.evaluations + len(records),
+            seconds=before.seconds + time.perf_counter() - self._started,
+            reason=news["reason"],
+            fit=news["fit"],
+            constant=is_constant(values)
+            if before.best_x is None
+            else before.constant and all(one == [before.best_f] for one in values),
+        )
+        best = self.problem.columns.best(records)
+        # The value of a noisy objective stays its mean.
+        if best is not None and not self.config.objective.noisy and best.values[0] < before.best_f:
+            outcome = replace(outcome, best_x=best.row, best_f=best.values[0])
+        return count_failures(outcome, records)
+
+    def _lead(
+        self, simulations: Simulations, before: Outcome
+    ) -> tuple[list[Record], dict[str, Any]]:
+        columns = self.problem.columns
+        history = History(
+            columns.space, self._measurements, simulations, self._budget(before),
+            None if self.table is None else Table(columns, self.table),
+            first=before.evaluations + (before.generations > 0),  # islands count from 1
+            max_failures=self.config.run.max_failures,
+        )  # fmt: skip
+        history.observer = lambda: self._tell(history, before)
+        resumed = len(history.records)
+        minimum, reason = self._minimum(history, before)
+        fit = None
+        if history.best is not None:
+            if minimum is not None and history.misfit < 0.5 * minimum.misfit - 1e-6:
+                minimum = Minimum(minimum.row, minimum.residuals)  # its errors are of another point
+            fit = fit_report(self._measurements, np.array(history.best.values), columns, minimum)
+        return history.records, {"reason": reason, "fit": plain(fit), "resumed": resumed}
+
+    def _budget(self, before: Outcome) -> Budget:
+        """Return what the search has left, and at least what was reserved."""
+        given, reserved = self.config.budget, self.config.refinements
+        evaluations = None if self.config.algorithm.is_least_squares else reserved
+        if given.evaluations is not None:
+            evaluations = max(given.evaluations - before.evaluations, reserved, 1)
+        seconds = given.seconds and max(given.seconds - before.seconds, 1e-9)
+        if evaluations is None and seconds is None:
+            evaluations = self.config.default_evaluations
+        return Budget(evaluations, target=given.target, seconds=seconds)
+
+    def _minimum(self, history: History, before: Outcome) -> tuple[Minimum | None, str]:
+        """Return what least squares has found, and why the search has ended."""
+        if self.config.algorithm.is_least_squares:
+            minimum, confirmed = self._from_many_starts(history, before)
+            reason = "convergence" if confirmed else "evaluations"
+            if not confirmed and (history.is_late or history.is_exhausted):
+                reason = "seconds" if history.is_late else "exhausted"
+        else:
+            minimum, reason = None, before.reason
+            if before.best_x is not None and self.config.refines:
+                minimum = refine(history, before.best_x, Differences(history))
+            elif before.best_x is not None:
+                with contextlib.suppress(Spent):
+                    history(before.best_x[None])  # for the residuals
+        return minimum, "target" if history.has_reached_target else reason
+
+    def _from_many_starts(self, history: History, before: Outcome) -> tuple[Minimum | None, bool]:
+        space = history.space
+        starts = [row for row in (self.problem.guess, before.best_x) if row is not None]
+        sequence = map(Halton(space, seed=self.config.run.seed).suggest, itertools.count())
+        points = itertools.chain([(space.lower + space.upper) / 2], sequence)
+        good = poor = 0.0
+        for measured, _, _, part in self._measurements.quantities:
+            count, weights = len(measured.y), self._measurements.uncertainties[part] ** -2
+            # The assumed uncertainty of 1 % may be far too large.
+            good += 0.1 * count if measured.uncertainty is None else chance_limit(count)
+            is_curve = measured.x is not None and count > 1
+            level = np.average(measured.y, weights=weights) if is_curve else 0.0
+            poor += 0.1 * float(weights @ np.square(measured.y - level))
+        return refine_many(history, starts, points, good=good, poor=poor)
+
+    def _tell(self, history: History, before: Outcome) -> None:
+        if self.observer is not None:
+            count, best = (
+                before.evaluations + len(history.records),
+                min(before.best_f, history.misfit),
+            )
+            seconds = before.seconds + time.perf_counter() - self._started
+            self.observer(Moment(0, count, best, math.nan, math.nan), seconds)

@@ -1,0 +1,187 @@
+"""Measured quantities: their values, abscissae and uncertainties, from the settings or a table."""
+
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
+from paropt_hpc.metaheuristics.objectives.output_tables import Column, column_named
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.runs.text_tables import TextRow, TextTable, parse_number, read_table
+
+__all__ = ["Measured", "read_measured"]
+
+_MISSING = {"", "-", "--", "nan", "na", "n/a", "#n/a", "none", "null"}
+_DEFAULT_SHARE = 0.01
+
+
+class Measured(NamedTuple):
+    """What is known of a quantity before any simulation."""
+
+    name: str
+    #: shape (n,)
+    y: Rows
+    #: shape (n,); None for single values
+    x: Rows | None
+    #: shape (n,); None if the user has given none
+    uncertainty: Rows | None
+    #: for messages
+    origin: str
+    #: the columns of abscissae and values
+    columns: tuple[Column | None, Column]
+    #: of each row of a table that has names in place of abscissae
+    labels: list[str] | None = None
+
+    def assumed_uncertainty(self) -> Rows:
+        """Return 1 % of the spread of a curve, or of each value; 0 where there is none.
+
+        Neither depends on the unit, and the spread not even on its zero, as in kelvin and Celsius.
+        """
+        if self.x is not None and np.ptp(self.y) > 0:
+            return np.full(len(self.y), _DEFAULT_SHARE * float(self.y.std()))
+        return _DEFAULT_SHARE * np.where(self.y != 0, np.abs(self.y), np.abs(self.y).max())
+
+
+def read_measured(name: str, about: MeasuredConfig) -> Measured:
+    """Return a quantity; raises ConfigError, or DataError with file and line."""
+    measured = _from_settings(name, about) if about.file is None else _from_file(name, about)
+    given, count = about.uncertainty, len(measured.y)
+    if about.share is not None:
+        measured = measured._replace(uncertainty=about.share * np.abs(measured.y))
+    elif isinstance(given, float | list):
+        each = given if isinstance(given, list) else [given] * count
+        measured = measured._replace(uncertainty=_numbers(name, "uncertainty", each, count))
+    if measured.uncertainty is not None and not (measured.uncertainty > 0).all():
+        at = int(measured.uncertainty.argmin())
+        raise ConfigError(
+            f"measured.{name}.uncertainty must be above 0, got {measured.uncertainty[at]:g} for "
+            f"the value {measured.y[at]:g}; give a positive number, or a column of them"
+        )
+    return measured
+
+
+def _from_settings(name: str, about: MeasuredConfig) -> Measured:
+    if isinstance(about.uncertainty, str) and about.share is None:
+        raise ConfigError(
+            f'measured.{name}.uncertainty must be a number or a share such as "2%", '
+            f"got {about.uncertainty!r}"
+        )
+    y = _numbers(name, "value", about.value, None)
+    x = None if about.at is None else _numbers(name, "at", about.at, len(y))
+    return Measured(name, y, x, None, "the settings", (about.output_x, name))
+
+
+def _numbers(name: str, key: str, given: object, count: int | None) -> Rows:
+    numbers = np.atleast_1d(np.asarray(given, np.float64))
+    if not np.isfinite(numbers).all() or len(numbers) != (count or max(1, len(numbers))):
+        wanted = (
+            "finite numbers" if count is None else f"{count} finite numbers, one for each value"
+        )
+        raise ConfigError(f"measured.{name}.{key} must be {wanted}, got {given}")
+    return numbers
+
+
+def _from_file(name: str, about: MeasuredConfig) -> Measured:
+    path = Path(str(about.file)).expanduser()
+    column = (
+        about.uncertainty if isinstance(about.uncertainty, str) and about.share is None else None
+    )
+    wanted = [one for one in (about.x, about.y or name, column) if isinstance(one, str)]
+    sheet = _Sheet(read_table(path, wanted), path, name)
+    error = None if column is None else sheet.place("uncertainty", column)
+    x, y = sheet.places(about, error)
+    rows = sheet.rows_with(y)
+    labels = None
+    if x is not None and all(_cell(row, x)[:1].isalpha() for row in rows):
+        labels = [_cell(row, x) for row in rows]
+    left_out = len(sheet.table.rows) - len(rows)
+    return Measured(
+        name,
+        sheet.numbers(rows, y),
+        None if x is None or labels else sheet.numbers(rows, x),
+        None if error is None else sheet.numbers(rows, error),
+        str(path) + f" (rows without a value: {left_out:,})" * (left_out > 0),
+        (None if x is None else sheet.column(x, about.x), sheet.column(y, about.y)),
+        labels,
+    )
+
+
+class _Sheet(NamedTuple):
+    """The table of the quantity `name`."""
+
+    table: TextTable
+    path: Path
+    name: str
+
+    def find(self, column: Column) -> int | None:
+        if isinstance(column, int):
+            return column - 1 if column <= len(self.table.names) else None
+        place = self.table.find(column)
+        return column_named(column, self.table.names) if place is None else place
+
+    def place(self, key: str, column: Column) -> int:
+        place = self.find(column)
+        if place is None or self.table.names.count(self.table.names[place]) > 1 + (
+            len(self.table.names) * isinstance(column, int)
+        ):
+            raise DataError(
+                f"{self.path} must have one column {column!r}, but has "
+                f"{', '.join(self.table.names)[:300]}; set measured.{self.name}.{key}"
+            )
+        return place
+
+    def places(self, about: MeasuredConfig, error: int | None) -> tuple[int | None, int]:
+        """Return the columns of abscissae and values."""
+        x = None if about.x is None else self.place("x", about.x)
+        free = [i for i in range(len(self.table.names)) if i not in (x, error)]
+        if about.y is None and self.find(self.name) is None and 0 < len(free) <= 1 + (x is None):
+            y = free[-1]
+        else:
+            y = self.place("y", about.y or self.name)
+        if y in (x, error):
+            raise ConfigError(
+                f"measured.{self.name} uses {self.table.names[y]!r} twice; set x and y"
+            )
+        others = [i for i in free if i != y]
+        return (others[0] if x is None and others and not about.selectors else x), y
+
+    def column(self, place: int, given: Column | None) -> Column:
+        """Return how to ask the output for the same column."""
+        if isinstance(given, str):
+            return given
+        name = self.table.names[place]
+        return place + 1 if name == f"column {place + 1}" else name
+
+    def rows_with(self, place: int) -> list[TextRow]:
+        """Return the rows that have a value in a column; not gaps, remarks or a repeated header."""
+        names, rows = self.table.names, []
+        for row in self.table.rows:
+            if row.cells == names or not any(
+                cell.lstrip("+-.<>")[:1].isdigit() for cell in row.cells
+            ):
+                continue
+            if any(row.cells[len(names) :]):
+                raise self.fault(row, f"it has {len(row.cells)} cells, the header {len(names)}")
+            if _cell(row, place).casefold() not in _MISSING:
+                rows.append(row)
+        if not rows:
+            raise DataError(f"{self.path} has no number in its column {names[place]!r}")
+        return rows
+
+    def numbers(self, rows: list[TextRow], place: int) -> Rows:
+        numbers = np.empty(len(rows))
+        for i, row in enumerate(rows):
+            try:
+                numbers[i] = parse_number(_cell(row, place), self.table.decimal)
+            except ValueError as error:
+                raise self.fault(row, f"{self.table.names[place]} {error}") from None
+        return numbers
+
+    def fault(self, row: TextRow, text: str) -> DataError:
+        return DataError(f"{self.path}, line {row.line}: {text}; correct or remove this line")
+
+
+def _cell(row: TextRow, place: int) -> str:
+    return row.cells[place] if place < len(row.cells) else ""

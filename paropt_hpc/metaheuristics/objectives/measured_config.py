@@ -1,0 +1,71 @@
+"""The settings of a measured quantity."""
+
+import re
+from typing import Any
+
+from pydantic import model_validator
+
+from paropt_hpc.settings import Section
+
+__all__ = ["MeasuredConfig"]
+
+_PERCENT = re.compile(r"\s*(\d*\.?\d+(?:[eE][-+]?\d+)?)\s*%\s*")
+
+
+class MeasuredConfig(Section):
+    """A measured quantity that the output of a command should match.
+
+    ``name = 2.5`` is short for ``name = { value = 2.5 }``. A column is a name, or a number from 1.
+    """
+
+    value: float | list[float] | None = None  # what was measured
+    at: float | list[float] | None = None  # the abscissa of each `value`, such as a time
+    file: str | None = None  # a table of measurements, in place of `value`
+    x: str | int | None = None  # its column of abscissae; default: the first other one
+    y: str | int | None = None  # its column of values; default: NAME, or the second of two
+    # standard deviation: a number, one for each `value`, a share such as `"2%"`, or a column's name
+    uncertainty: float | list[float] | str | None = None
+    output: str | None = None  # file with the simulated values; default: `objective.output`
+    output_x: str | int | None = None  # column or label of the simulated abscissae; default: `x`
+    output_y: str | int | None = None  # column or label of the simulated values; default: `y`
+    below: str | None = None  # the table of the output follows this text
+    label: str | list[str] | None = None  # the simulated value follows this text; default: NAME
+    pattern: str | list[str] | None = None  # regular expression for the simulated value
+    json_key: str | list[str] | None = None  # key of the simulated value, or of a list of them
+    scale: float = 1.0  # factor from the simulator's unit of the values to the measured one
+    x_scale: float = 1.0  # the same for the abscissae
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_value(cls, values: Any) -> Any:
+        return {"value": values} if isinstance(values, int | float | list) else values
+
+    @property
+    def share(self) -> float | None:
+        """The uncertainty relative to each value, if it is given so."""
+        found = isinstance(self.uncertainty, str) and _PERCENT.fullmatch(self.uncertainty)
+        return float(found[1]) / 100 if found else None
+
+    @property
+    def selectors(self) -> dict[str, Any]:
+        """Those of label, pattern and JSON key that are set."""
+        return self.model_dump(include={"label", "pattern", "json_key"}, exclude_none=True)
+
+    def fault(self) -> str | None:
+        """Return what is wrong with the keys together, if anything."""
+        given = self.model_dump(exclude_defaults=True)
+        ways = [*self.selectors, *given.keys() & {"output_y"}]
+        if ("value" in given) == ("file" in given):
+            return "needs either value or file"
+        if len(ways) > 1:
+            return f"has {ways[0]} and {ways[1]}, which exclude each other"
+        for key, needed in (("at", "value"), ("x", "file"), ("y", "file"), ("at", "output_x")):
+            if key in given and needed not in given:
+                return f"has {key}, which needs {needed}"
+        for key in ("x", "y", "output_x", "output_y", "below"):
+            if (isinstance(one := given.get(key), int) and one < 1) or not str(one).strip():
+                return f"has {key} = {one!r}; it must be a text, or a column's number from 1"
+        for key in ("scale", "x_scale"):
+            if not 0 < abs(getattr(self, key)) < float("inf"):
+                return f"has {key} = {given[key]}; it must be finite and not 0"
+        return None
