@@ -11,7 +11,7 @@ from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
 from paropt_hpc.metaheuristics.folder import SearchFolder, warn_of_other_objective
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
-from paropt_hpc.metaheuristics.progress import Moment, Outcome, summary_of
+from paropt_hpc.metaheuristics.progress import Moment, Outcome, Watch, summary_of
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -83,6 +83,7 @@ def search(
     training: TrialObjective | None = None,
     facts: Mapping[str, Any] | None = None,
     given: tuple[Objective, Space, Rows | None] | None = None,
+    watch: Watch | None = None,
 ) -> tuple[Outcome, dict[str, Any]]:
     """Run a search as `sample` does, and return its outcome with the summary.
 
@@ -109,7 +110,7 @@ def search(
         with comm.raise_on_all_ranks():
             if comm.rank == 0 and config.folder is not None:
                 folder = held.enter_context(closing(SearchFolder(config, facts or {})))
-        run = Run(config, comm, problem, budget, folder, observer)
+        run = Run(config, comm, problem, budget, folder, observer, watch)
         ended = _schedule(run, method, objective, training)
         summary = _summary(run, ended)
         if folder is not None:

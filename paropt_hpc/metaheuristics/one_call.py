@@ -5,21 +5,30 @@ import math
 import os
 import re
 import zlib
-from collections.abc import Callable, Mapping, Sequence, Set
-from contextlib import nullcontext
-from dataclasses import fields
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, nullcontext, suppress
+from copy import deepcopy
+from dataclasses import dataclass, fields
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
-from paropt_hpc.metaheuristics.config import SearchConfig
+from paropt_hpc.metaheuristics.bounds import space_of, warn_of_other_readings
+from paropt_hpc.metaheuristics.callbacks import Callbacks
+from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import search
-from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
-from paropt_hpc.metaheuristics.progress import Outcome
-from paropt_hpc.metaheuristics.space import Categorical, Fixed, Integer, Real, Rows, Space, Variable
-from paropt_hpc.metaheuristics.variable_config import VariableConfig, guess_row
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.polishing import polished
+from paropt_hpc.metaheuristics.progress import Outcome, Standing
+from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.metaheuristics.table import has_values
+from paropt_hpc.metaheuristics.user_function import UserFunction
+from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.settings import validate
 
@@ -27,7 +36,12 @@ __all__ = ["OptimizeResult", "minimize"]
 
 _log = logging.getLogger(__name__)
 _PER_VARIABLE = 1000  # evaluations by default
+_MEMBERS = 15  # for each variable, in a generation of SciPy
+_MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
+_SHAPE = Status.SHAPE.label
 _MESSAGES = {
+    "generations": "maxiter generations have run",
+    "callback": "callback function requested stop early",
     "evaluations": "the budget of evaluations is spent",
     "target": "the target is reached",
     "convergence": "the algorithm has converged",
@@ -43,19 +57,24 @@ class OptimizeResult(dict[str, Any]):
     Attributes
     ----------
     x : ndarray or dict
-        The best point, as the function gets it.
-    fun : float
-        Its value; a mean if the function is noisy.
-    error : float or None
+        The best point, as the function gets it. With several objectives the n points of the Pareto
+        front: an array of n rows, or a list of dicts.
+    fun : float or ndarray
+        Its value, or shape (n, objectives); a mean if the function is noisy. Infinite if no point
+        is feasible.
+    error : float, ndarray or None
         The standard error of that mean.
     nfev, nit : int
         Calls of the function on all ranks together, and generations.
     success : bool
-        True; a search without any value raises.
+        False if no point is feasible, all have the same value, or `callback` has ended the search.
+        A search without any value raises.
     message, method : str
         Why the search has ended, and its algorithm.
     failures : dict of str to int
         Failed calls by cause.
+    constr, constr_violation, maxcv
+        With `constraints`: by how much `x` violates each, and the largest of these.
     """
 
     def __getattr__(self, name: str) -> Any:
@@ -76,21 +95,37 @@ def minimize(
     args: Any = (),
     options: Mapping[str, Any] | None = None,
     target: float | None = None,
-    maximize: bool = False,
+    maximize: bool | Sequence[bool] = False,
     noisy: bool = False,
     earlier: PathLike | Sequence[PathLike] = (),
     folder: PathLike | None = None,
     resume: bool = False,
     comm: Communicator | None = None,
+    outputs: int | None = None,
+    constraints: Any = (),
+    integrality: Any = None,
+    callback: Callable[..., Any] | None = None,
+    rng: int | np.random.Generator | None = None,
+    workers: int | Callable[..., Any] = 1,
+    vectorized: bool = False,
+    updating: str = "deferred",
+    polish: bool | Callable[..., Any] | None = None,
+    maxiter: int | None = None,
+    popsize: int | None = None,
+    tol: float | None = None,
+    atol: float | None = None,
+    disp: bool = False,
 ) -> OptimizeResult:
     """Minimise a function within bounds, without gradients.
 
-    Under ``mpiexec`` all ranks call it, share the evaluations, and get the same result.
+    Under ``mpiexec`` all ranks call it, share the evaluations, and get the same result. The
+    parameters from `constraints` on are those of `scipy.optimize.differential_evolution`.
 
     Parameters
     ----------
     f : callable
-        ``f(x, *args)`` returns a number. A call that raises or returns NaN ranks behind all others.
+        ``f(x, *args)`` returns a number, or one for each objective. A call that raises or returns
+        NaN ranks behind all others.
     bounds : sequence, scipy.optimize.Bounds, mapping or Space
         For each variable ``(low, high)``, a variable such as ``Real(1e-6, 1, log=True)``, a range,
         texts to choose from, or a fixed value. x is a vector, or a dict if they have names.
@@ -109,8 +144,8 @@ def minimize(
         Of the method, such as ``{"population": 50}``.
     target : float, optional
         End at this value or a better one.
-    maximize : bool
-        Search for the largest value.
+    maximize : bool or sequence of bool
+        Search for the largest value, of all objectives or of each.
     noisy : bool
         Whether `f` is random. Then the best points are repeated, and the result is a mean.
     earlier : path or sequence of paths
@@ -123,6 +158,38 @@ def minimize(
         another way than a single longer search.
     comm : Communicator, optional
         The ranks that search together; default: all.
+    outputs : int, optional
+        The number of objectives. By default the first generation shows it, if it is at most 5, and
+        the search then starts anew.
+    constraints : LinearConstraint, NonlinearConstraint, Bounds, or a sequence of them
+        `f` is not called where one is violated; such a point uses the budget, and has the value 0
+        in the table. An equality holds within 1e-6.
+    integrality : bool or sequence of bool, optional
+        Which variables take only the integers within their bounds.
+    callback : callable, optional
+        ``callback(intermediate_result)`` or ``callback(x, convergence)``, on rank 0 after each
+        generation, or each evaluation of a sampler. It ends the search on all ranks by returning
+        True or raising StopIteration.
+    rng : int or numpy.random.Generator, optional
+        Another name of `seed`.
+    workers : int or callable
+        Processes that share the evaluations of each rank, -1 for one on each core; or a function
+        like `map`.
+    vectorized : bool
+        `f` and the constraints take x of shape (n, m), and return m values. Not with `workers`.
+    updating : {"deferred", "immediate"}
+        A population is always updated once a generation, so that its points can run in parallel.
+    polish : bool or callable, optional
+        Leave a tenth of the budget to `scipy.optimize.minimize`, or to a function like it, which
+        improves the best point on rank 0. Default: only if there are equality constraints.
+    maxiter, popsize : int, optional
+        The most generations, and members for each variable. Without `evaluations`, the budget is
+        what SciPy would spend on them.
+    tol, atol : float, optional
+        End when the values of a generation have a standard deviation of at most
+        ``atol + tol * abs(mean)``. Default: spend the budget.
+    disp : bool
+        Print the best value of each generation.
 
     Raises
     ------
@@ -135,66 +202,204 @@ def minimize(
         with ranks.raise_on_all_ranks():
             if resume and folder is None:
                 raise ConfigError("resume needs the folder of the search")
-            if isinstance(seed, np.random.Generator):
-                seed = int(seed.integers(1 << 62))
-            space, point = _space(bounds)
-            function = _Function(f, args if isinstance(args, tuple) else (args,), point)
-            guess = None if x0 is None else guess_row(space, x0, "x0")
+            if updating not in ("immediate", "deferred"):
+                raise ConfigError(f"updating must be immediate or deferred, got {updating!r}")
+            if ranks.rank == 0:
+                warn_of_other_readings(bounds, integrality)
+            space, takes_vectors = space_of(bounds, integrality)
+            options = _plain(dict(options or {}))
+            function = UserFunction(
+                f, args if isinstance(args, tuple) else (args,), space, takes_vectors,
+                SciPyConstraints(constraints, space),
+                vectorized=vectorized and workers == 1,
+                skips=options.get("constraints") != "penalty",
+            )  # fmt: skip
+            if popsize is not None:
+                options = {"population": max(5, _plain(popsize) * space.dimension)} | options
+            if evaluations is None and maxiter is not None:
+                evaluations = (maxiter + 1) * options.get("population", _MEMBERS * space.dimension)
             paths = [earlier] if isinstance(earlier, str | os.PathLike) else earlier
             settings = {
-                "objective": {"function": _name(f), "maximize": maximize, "noisy": noisy},
+                "objective": {
+                    "function": _name(f), "maximize": _plain(maximize), "noisy": noisy,
+                    "constrained": bool(function.constraints),
+                },
                 "space": {name: _settings(space, name) for name in space.names},
-                "algorithm": {**_plain(dict(options or {})), "name": method},
-                "budget": {"evaluations": _budget(evaluations, space), "target": _plain(target)},
+                "algorithm": {**options, "name": method},
+                "budget": {
+                    "evaluations": _budget(evaluations, space), "target": _plain(target),
+                    "generations": _plain(maxiter),
+                },
                 "run": {
                     "dir": None if folder is None else os.fspath(folder),
-                    "seed": _plain(seed or 0),
+                    "seed": _seed(seed if rng is None else rng),
                     "resume": resume,
                     "earlier": [os.fspath(path) for path in paths],
                 },
-            }
-            config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
-        check_agreement(ranks, {"x0": _plain(guess)})
-        outcome = function.search(config, ranks, space, guess)
-    return _result(outcome, point, str(config.algorithm.name))
+            }  # fmt: skip
+            guess = None if x0 is None else guess_row(space, x0, "x0")
+            outputs = outputs or _known_outputs(settings)
+            describe = partial(_described, function)
+            watch = Callbacks(describe, callback, disp, tol, atol, doubts_outputs=outputs is None)
+        check_agreement(ranks, {"x0": _plain(guess), "outputs": outputs})
+        call = _Call(function, settings, guess, workers, watch, ranks)
+        return call.result(outputs or 1 + (method == "nsga2"), polish)
 
 
-class _Function:
-    """The user's function, called with rows."""
+@dataclass
+class _Call:
+    """The searches of one call of `minimize`; all methods are collective."""
 
-    def __init__(
-        self, f: Callable[..., Any], args: tuple[Any, ...], point: Callable[[Rows], Any]
-    ) -> None:
-        if not callable(f):
-            raise TypeError(f"f must be callable, got {type(f).__name__}")
-        self._f, self._args, self._point = f, args, point
-        self._first_error: Exception | None = None
+    function: UserFunction
+    settings: dict[str, Any]
+    guess: Rows | None
+    workers: Any
+    watch: Callbacks
+    comm: Communicator
+    _wasted: int = 0  # evaluations that have shown how many objectives there are
 
-    def __call__(self, row: Rows) -> Any:
-        try:
-            return self._f(self._point(row), *self._args)
-        except Exception as error:
-            self._first_error = self._first_error or error
-            raise
+    def result(self, outputs: int, polish: Any) -> OptimizeResult:
+        """Search, and search anew if the function has another number of objectives."""
+        function = self.function
+        if polish is None:  # a search finds points on an equality, but hardly the best one
+            polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
+        config, outcome = self._search(outputs, polish)
+        if self._doubts(outcome) and (found := _returned(outcome, function)) is not None:
+            self._wasted, self.watch.doubts_outputs = outcome.evaluations - outcome.reused, False
+            self.settings["run"] |= {"resume": False, "overwrite": True}
+            config, outcome = self._search(found, polish=False)
+        self._check(outcome)
+        if polish and outcome.front is None and outcome.reason != "target":
+            calls = self.settings["budget"]["evaluations"] - outcome.evaluations + outcome.reused
+            method, sign = (
+                polish if callable(polish) else None,
+                config.columns(function.space).signs[0],
+            )
+            outcome = polished(outcome, function, method, self.comm, calls=calls, sign=float(sign))
+        if outcome.fault is not None and self.comm.rank == 0:
+            _log.warning("%s", outcome.fault)
+        skipped = int(self.comm.gather_scalars(function.skipped).sum())
+        nfev = outcome.evaluations - outcome.reused + self._wasted - skipped
+        with self.comm.raise_on_all_ranks():
+            found = _described(function, outcome) | _ending(outcome)
+        return OptimizeResult(found, nfev=nfev, method=str(config.algorithm.name))
 
-    def search(
-        self, config: SearchConfig, comm: Communicator, space: Space, guess: Rows | None
-    ) -> Outcome:
-        """Return an outcome with a best point, or raise with the function's first traceback."""
-        # Not repeatable: no two ranks call it for the same point, however cheap it is.
-        given = Scalar(self, repeatable=False), space, guess
-        data = self._args, getattr(self._f, "args", ()), getattr(self._f, "keywords", {})
-        facts = {"args (their checksum)": _checksum(data)} if config.folder else {}
-        try:
-            outcome, _ = search(config, comm, facts=facts, given=given)
-        except EvaluationError as error:
-            raise error from self._first_error
-        if outcome.best_x is None:
-            text = f"no evaluation has returned a value: {_failures(outcome)}"
-            raise on_every_rank(EvaluationError(text)) from self._first_error
-        if outcome.failures and comm.rank == 0:
+    @property
+    def _is_noisy(self) -> bool:
+        return bool(self.settings["objective"]["noisy"])
+
+    def _doubts(self, outcome: Outcome) -> bool:
+        """Return whether the search has ended without showing how many objectives there are."""
+        doubts = self.comm.gather_scalars(self.watch.doubts_outputs)[0]
+        return bool(doubts) and outcome.evaluations < self.settings["budget"]["evaluations"]
+
+    def _search(self, outputs: int, polish: Any) -> tuple[SearchConfig, Outcome]:
+        function, settings = self.function, deepcopy(self.settings)
+        function.outputs = settings["objective"]["outputs"] = outputs
+        with ExitStack() as held:
+            with self.comm.raise_on_all_ranks():
+                if polish and (outputs > 1 or self._is_noisy):
+                    raise ConfigError("polish needs one objective without noise; remove it")
+                budget = validate(SearchConfig, settings, "minimize").budget.evaluations or 0
+                settings["budget"]["evaluations"] -= self._wasted + bool(polish) * (budget // 10)
+                config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
+                given = (
+                    held.enter_context(function.objective(self.workers)),
+                    function.space,
+                    self.guess,
+                )
+            facts = _facts(function) if config.folder else {}
+            try:
+                return config, search(
+                    config, self.comm, facts=facts, given=given, watch=self.watch
+                )[0]
+            except EvaluationError as error:
+                raise error from function.first_error
+
+    def _check(self, outcome: Outcome) -> None:
+        """Raise with the function's first traceback if no call has returned a value."""
+        misshapen = outcome.reason == "shape" or (
+            outcome.best_violation and outcome.failures.get(_SHAPE)
+        )
+        if not outcome.has_values or misshapen:
+            remedy = "; for several objectives set outputs" * (_SHAPE in outcome.failures)
+            text = f"no evaluation has returned a value: {_failures(outcome)}{remedy}"
+            raise on_every_rank(EvaluationError(text)) from self.function.first_error
+        if outcome.failures and self.comm.rank == 0:
             _log.warning("some evaluations have failed: %s", _failures(outcome))
-        return outcome
+
+
+def _known_outputs(settings: dict[str, Any]) -> int | None:
+    """Return the number of objectives if it follows from `maximize`, or from a resumed search."""
+    maximize, run = settings["objective"]["maximize"], settings["run"]
+    if isinstance(maximize, list):
+        return len(maximize)
+    if run["resume"] and has_values(folder := Path(run["dir"]).expanduser()):
+        with suppress(ConfigError):  # the search reports it
+            return load_saved(folder).objective.outputs
+    return None
+
+
+def _returned(outcome: Outcome, function: UserFunction) -> int | None:
+    """Return how many values the function has returned in place of the expected number."""
+    found = re.match(r"returned shape \((\d*),?\)", outcome.causes.get(_SHAPE, ""))
+    count = found and int(found[1] or 1) - bool(function.constraints)
+    return count if count and count <= _MAX_DETECTED else None
+
+
+def _facts(function: UserFunction) -> dict[str, int]:
+    """Return what must not change when the search is resumed, besides its settings."""
+    data = function.args, getattr(function.f, "args", ()), getattr(function.f, "keywords", {})
+    facts = {"args (their checksum)": _checksum(data)}
+    if function.constraints:
+        facts["constraints (their checksum)"] = _checksum(function.constraints.facts)
+    return facts
+
+
+def _seed(seed: Any) -> Any:
+    if isinstance(seed, np.random.RandomState):
+        return int(seed.randint(1 << 31))
+    return (
+        int(seed.integers(1 << 62)) if isinstance(seed, np.random.Generator) else _plain(seed or 0)
+    )
+
+
+def _described(function: UserFunction, found: Outcome | Standing) -> OptimizeResult:
+    """Return the best point or the front, and during the search also the population."""
+
+    def points(rows: Rows) -> Any:
+        listed = [*map(function.point, rows)]
+        return listed if function.space.named and not function.takes_vectors else np.array(listed)
+
+    if found.front is not None:
+        result = OptimizeResult(x=points(found.front[0]), fun=found.front[1])
+    else:
+        assert found.best_x is not None
+        result = OptimizeResult(x=function.point(found.best_x), fun=found.best_f)
+        if function.constraints:
+            excesses = function.excesses(found.best_x)
+            worst = max(float(one.max(initial=0)) for one in excesses)
+            result |= {"constr": excesses, "constr_violation": worst, "maxcv": worst}
+        if found.best_violation and function.skips:
+            result["fun"] = math.inf
+    if isinstance(found, Standing):
+        result |= {"nit": found.generation or found.evaluations, "nfev": found.evaluations}
+        result |= {"success": found.is_feasible, "message": "in progress"}
+        if found.population is not None:
+            result["population"] = points(found.population[0])
+            result["population_energies"] = found.population[1]
+    return result
+
+
+def _ending(outcome: Outcome) -> dict[str, Any]:
+    errors = outcome.errors
+    return {
+        "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),
+        "nit": outcome.generations,
+        "success": outcome.fault is None and outcome.reason != "callback",
+        "message": outcome.fault or _MESSAGES[outcome.reason],
+        "failures": outcome.failures,
+    }
 
 
 def _checksum(data: Any) -> int:
@@ -206,74 +411,9 @@ def _checksum(data: Any) -> int:
     return zlib.crc32(ascii(data if isinstance(data, str | int | float) else type(data)).encode())
 
 
-def _result(outcome: Outcome, point: Callable[[Rows], Any], method: str) -> OptimizeResult:
-    assert outcome.best_x is not None
-    return OptimizeResult(
-        x=point(outcome.best_x),
-        fun=outcome.best_f,
-        error=None if outcome.errors is None else float(outcome.errors[0, 0]),
-        nfev=outcome.evaluations - outcome.reused,
-        nit=outcome.generations,
-        success=True,
-        message=_MESSAGES[outcome.reason],
-        method=method,
-        failures=outcome.failures,
-    )
-
-
 def _failures(outcome: Outcome) -> str:
     counts = outcome.failures.items()
     return ", ".join(f"{n} {kind} ({outcome.causes.get(kind, 'earlier')})" for kind, n in counts)
-
-
-def _space(bounds: Any) -> tuple[Space, Callable[[Rows], Any]]:
-    """Return the space, and what turns its rows into the argument of the function."""
-    if isinstance(bounds, Mapping):
-        bounds = Space({name: _variable(one, name) for name, one in bounds.items()})
-    elif isinstance(bounds, Variable):
-        bounds = Space(bounds)
-    if isinstance(bounds, Space):
-        return bounds, bounds.decode
-    if hasattr(bounds, "lb") and hasattr(bounds, "ub"):
-        bounds = np.column_stack(np.broadcast_arrays(bounds.lb, bounds.ub))
-    listed = enumerate(bounds if np.iterable(bounds) else ())
-    variables = {f"x{i}": _variable(one, i) for i, one in listed}
-    if all(isinstance(one, Fixed) for one in variables.values()):
-        raise ConfigError(
-            "bounds must be a list of pairs (low, high), at least one with low < high, such as "
-            f"[(0, 1), (-5, 5)], got {bounds!r}; a starting guess is x0"
-        )
-    if any(isinstance(one, Categorical) for one in variables.values()):
-        raise ConfigError("a vector cannot hold choices; give bounds as a dict of named variables")
-    space = Space(variables)
-    return space, space.vectors
-
-
-def _variable(given: Any, name: object) -> Variable | Fixed:
-    if isinstance(given, Variable | Fixed):
-        return given
-    if isinstance(given, str) or not np.iterable(given):
-        return Fixed(given)
-    if isinstance(given, Mapping):
-        return validate(VariableConfig, dict(given), f"bounds[{name!r}]").build(str(name))
-    if isinstance(given, range) and given:
-        (first, last), step = sorted((given[0], given[-1])), abs(given.step)
-        return (
-            Integer(first, last, step=step if step > 1 else None) if first < last else Fixed(first)
-        )
-    if isinstance(given, Set):  # its order differs between processes
-        return Categorical(sorted(given, key=str))
-    values = list(given)
-    if values and all(isinstance(one, str | bool) for one in values):
-        return Categorical(values) if len(values) > 1 else Fixed(values[0])
-    try:
-        low, high = map(float, values)
-        return Fixed(low) if low == high and math.isfinite(low) else Real(low, high)
-    except (TypeError, ValueError):
-        raise ConfigError(
-            f"bounds[{name!r}] must be finite numbers (low, high) with low <= high, or a variable "
-            f"such as Integer(1, 9) or Categorical([1, 2, 4]), got {given!r}"
-        ) from None
 
 
 def _budget(evaluations: float | None, space: Space) -> Any:

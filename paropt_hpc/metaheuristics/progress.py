@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -15,7 +15,17 @@ from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
-__all__ = ["Clock", "Moment", "Outcome", "count_failures", "is_constant", "plain", "summary_of"]
+__all__ = [
+    "Clock",
+    "Moment",
+    "Outcome",
+    "Standing",
+    "Watch",
+    "count_failures",
+    "is_constant",
+    "plain",
+    "summary_of",
+]
 
 _PROGRESS = 0.1  # seconds between two reports
 #: values whose equality is suspicious
@@ -36,6 +46,40 @@ class Moment(NamedTuple):
     diversity: float
 
 
+class Standing(NamedTuple):
+    """Where a search stands after a generation, or with a sampler after an evaluation."""
+
+    generation: int
+    evaluations: int
+    best_x: Rows | None
+    best_f: float
+    best_violation: float
+    #: see `Outcome.front`
+    front: tuple[Rows, Rows] | None
+    #: rows and values of the members; None for a sampler
+    population: tuple[Rows, Rows] | None
+    #: whether any evaluation has returned another number of values than expected
+    has_wrong_shapes: bool
+
+    @property
+    def is_feasible(self) -> bool:
+        """Whether there is a best point, or a front, that meets the constraints."""
+        return _is_feasible(self)
+
+
+class Watch(Protocol):
+    """Follows a search on rank 0, and may end it."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it needs further calls."""
+        ...
+
+    def __call__(self, standing: Standing) -> str:
+        """Return why the search should end; empty if it should go on."""
+        ...
+
+
 @dataclass(frozen=True)
 class Outcome:
     """Result of a search; the same on every rank, except for `seconds`.
@@ -52,7 +96,7 @@ class Outcome:
     generations: int
     #: failed evaluations by cause
     failures: dict[str, int]
-    #: "evaluations", "generations", "target", "seconds", "convergence" or "exhausted"
+    #: "evaluations", "generations", "target", "seconds", "convergence", "exhausted", or a `Watch`'s
     reason: str
     seconds: float
     history: list[Moment]
@@ -80,19 +124,12 @@ class Outcome:
         return found or (self.front is not None and succeeded > 0)
 
     @property
-    def is_feasible(self) -> bool:
-        """Whether there is a best point, or a front, that meets the constraints."""
-        if self.front is not None:
-            return len(self.front[0]) > 0
-        return self.best_x is not None and not self.best_violation
-
-    @property
     def fault(self) -> str | None:
         """Why this is no result; None if it is one."""
         if not self.has_values:
             causes = ", ".join(f"{cause} ({text})" for cause, text in self.causes.items())
             return f"no evaluation has returned a value: {causes}"
-        if not self.is_feasible:
+        if not _is_feasible(self):
             least = f", at least by {self.best_violation:.4g}" * (self.front is None)
             return (
                 f"no point is feasible: all violate the constraints{least}; check constraints and "
@@ -101,6 +138,12 @@ class Outcome:
         if self.constant:
             return "all evaluations have the same value, so no point is better than another"
         return None
+
+
+def _is_feasible(found: Outcome | Standing) -> bool:
+    if found.front is not None:
+        return len(found.front[0]) > 0
+    return found.best_x is not None and not found.best_violation
 
 
 def is_constant(values: Sequence[Sequence[float]]) -> bool:

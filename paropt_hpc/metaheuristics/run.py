@@ -20,9 +20,16 @@ from paropt_hpc.metaheuristics.islands.evaluators import RowSplit
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.search import Search
-from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
-from paropt_hpc.metaheuristics.progress import Moment, Outcome, count_failures, is_constant
+from paropt_hpc.metaheuristics.progress import (
+    Moment,
+    Outcome,
+    Standing,
+    Watch,
+    count_failures,
+    is_constant,
+)
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
@@ -66,6 +73,8 @@ class Run:
     #: on rank 0, if there is one
     folder: SearchFolder | None
     observer: Observer | None
+    watch: Watch | None = None
+    _halt: str = ""  # why the watch has ended a sampler; on rank 0
 
     def islands(self, objective: Objective, algorithms: list[Algorithm]) -> Ended:
         """Search by generations."""
@@ -160,7 +169,13 @@ class Run:
 
         if not self.config.islands.asynchronous:
             every = self.config.run.checkpoint_every
-            return search.run(self.budget, checkpoints=checkpoints, every=every, observer=observe)
+            return search.run(
+                self.budget,
+                checkpoints=checkpoints,
+                every=every,
+                observer=observe,
+                watch=self.watch,
+            )
         whole = not any(search.evaluated.values())  # a replay needs the log from the start
         outcome, log = search.run_asynchronous(self.budget, observer=observe)
         with self.comm.raise_on_all_ranks():
@@ -195,8 +210,13 @@ class Run:
             max_failures=run.max_failures,
             observer=self._reporting(started),
             problem=self.problem,
+            should_end=lambda: bool(self._halt),
         )
         outcome = self._outcome(records, time.perf_counter() - started)
+        if self.watch is not None:
+            outcome = replace(
+                outcome, reason=self.comm.gather_texts(self._halt)[0] or outcome.reason
+            )
         return Ended(outcome, records, before, len(records))
 
     def _reporting(self, started: float) -> Callable[[list[Record], int], None]:
@@ -207,12 +227,23 @@ class Run:
         def tell(records: list[Record], running: int) -> None:
             nonlocal best, seen
             best, seen = columns.best(records[seen:] + ([best] if best else [])), len(records)
+            if self.watch is not None and self.watch.is_active and not self._halt:
+                self._halt = self.watch(self._standing(records, best))
             if self.observer is not None:
                 value = math.nan if best is None or any(best.values[1:]) else best.values[0]
                 moment = Moment(0, seen, value, math.nan, math.nan)
                 self.observer(moment, time.perf_counter() - started)
 
         return tell
+
+    def _standing(self, records: list[Record], best: Record | None) -> Standing:
+        columns = self.problem.columns
+        front = None
+        if columns.outputs > 1:
+            front = pareto_front([*self.problem.earlier, *records], columns)
+        row, (value, *violation) = (None, [math.inf]) if best is None else (best.row, best.values)
+        misshapen = records[-1].status == Status.SHAPE
+        return Standing(0, len(records), row, value, sum(violation), front, None, misshapen)
 
     def _outcome(self, records: list[Record], seconds: float) -> Outcome:
         columns, budget, known = (

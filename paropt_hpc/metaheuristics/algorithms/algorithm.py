@@ -33,6 +33,12 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, FeasibilityRules
+from paropt_hpc.metaheuristics.algorithms.plateaus import (
+    CONTRACTION,
+    contracted,
+    is_lost,
+    on_plateau,
+)
 from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
@@ -466,6 +472,7 @@ class PopulationAlgorithm(Algorithm):
         "violations": "_violation",
     }
     _min_population: ClassVar[int] = 2
+    _contracts = False  # from a good start on, as long as most members are on a plateau
 
     def __init__(
         self,
@@ -486,6 +493,39 @@ class PopulationAlgorithm(Algorithm):
     def population_size(self) -> int:
         """Return how many members `population` has."""
         return self._size
+
+    def tell(self, x: Rows, f: ArrayLike, violation: ArrayLike | None = None) -> None:
+        """Update the population; see `Algorithm.tell`.
+
+        After a guess or earlier results, members that only fail or return a penalty move towards
+        the best point, until a quarter of them has real values.
+        """
+        super().tell(x, f, violation)
+        if self.generation == 1:
+            self._contracts = self._guess is not None or self._earlier is not None
+        if self._contracts:
+            self._contracts = self._contract()
+
+    def _contract(self) -> bool:
+        """Move the members on a plateau, if these are most; they keep its value."""
+        if self.best_x is None:
+            return False
+        plateau = on_plateau(self._f, self._violation, self.best_f, self.best_violation)
+        if not is_lost(plateau):
+            return False
+        nearer = contracted(self.space, self._x, self.best_x, CONTRACTION)
+        self._x = np.where(plateau[:, None], nearer, self._x)
+        self._replaced(np.flatnonzero(plateau))
+        return True
+
+    def state_dict(self, *, copy: bool = True) -> State:
+        """Return the state; see `Algorithm.state_dict`. Amid a plateau it has ``contracts``."""
+        return super().state_dict(copy=copy) | ({"contracts": True} if self._contracts else {})
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore a state; see `Algorithm.load_state_dict`."""
+        super().load_state_dict(state)
+        self._contracts = bool(state.get("contracts"))
 
     def population(self) -> tuple[Rows, Rows]:
         """Return read-only views of the members and their values."""
@@ -546,7 +586,7 @@ class PopulationAlgorithm(Algorithm):
     def _is_plain(self, objective: Any) -> bool:
         """Return whether a native run is possible: see `Algorithm.is_native`."""
         native = getattr(objective, "native", None) is not None
-        return native and self._violation is None and self.space.is_plain
+        return native and self._violation is None and self.space.is_plain and not self._contracts
 
     def _run_native(self, objective: int, generations: int, target: float | None) -> int:
         best_x = np.zeros(self.space.dimension) if self.best_x is None else self.best_x

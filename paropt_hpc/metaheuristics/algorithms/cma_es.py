@@ -5,7 +5,8 @@ Equation numbers are those of N. Hansen, "The CMA evolution strategy: a tutorial
 (O. Krause, D. R. Arbones and C. Igel, "CMA-ES with optimal covariance update and storage
 complexity", NIPS 2016), and is therefore updated in every generation.
 
-The search runs in the unit cube. Samples outside it are reflected at the bounds.
+The search runs in the unit cube. Samples outside it are reflected at the bounds. A first run with a
+given start returns to its best point whenever its samples only fail or return a penalty.
 """
 
 import math
@@ -26,6 +27,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
     register,
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, worth_migrating
+from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION, is_lost, on_plateau
 from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
@@ -166,6 +168,7 @@ class CMAES(Algorithm):
         self._start = None if start is None else numbers("start", start)
         if self._start is not None and self._start.shape not in ((n,), (2, n)):
             raise ConfigError(f"start must be 1 or 2 rows of {n} columns, got {self._start.shape}")
+        self._has_start = self._start is not None and self._start.ndim == 1
         self._range = space.upper - space.lower
         self._streams = self._key()
         self._run = -1
@@ -214,6 +217,7 @@ class CMAES(Algorithm):
     def _center(self, row: Rows | None) -> None:
         if row is not None:
             self._mean, self._asked = (row - self.space.lower) / self._range, None
+            self._has_start = True
 
     def _loaded(self) -> None:
         self._rates = _Rates.of(self.space.dimension, self._samples, self._separable)
@@ -317,8 +321,16 @@ class CMAES(Algorithm):
         self._guests = self._guests[len(asked) // 2 :]
         order = np.argsort(keys, kind="stable")
         succeeded = int(np.isfinite(keys).sum())
-        if succeeded:
-            self._update(order, succeeded)
+        plateau = np.zeros(len(f), bool)
+        if self._has_start and self._run == 0:
+            plateau = on_plateau(f, violation, self.best_f, self.best_violation)
+        if is_lost(plateau):
+            self._center(self.best_x)
+            self._sigma *= CONTRACTION
+        elif succeeded:
+            # The order of equal values means nothing, so none of them may attract the mean.
+            better = len(f) - int(plateau.sum())
+            self._update(order, min(succeeded, better) if better < self._rates.mu else succeeded)
         self._age += 1
         self._spent[int(self._small_run)] += len(x)
         self._recent[:, :-1] = self._recent[:, 1:]

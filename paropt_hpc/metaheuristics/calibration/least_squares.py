@@ -19,7 +19,7 @@ from paropt_hpc.metaheuristics.space import Rows
 __all__ = ["Minimum", "refine", "refine_many"]
 
 _GAIN = 1e-6  # share of the misfit below which a further step is not worth its evaluations
-_SAME = 1e-3  # share by which the misfits of one minimum may differ
+_SAME = 1e-3  # share of the misfit below which another minimum is no better
 _CONFIRMATIONS = 8  # of a minimum that explains little of the measurements
 
 
@@ -167,10 +167,14 @@ def refine_many(
         rival = math.inf if best is None else best.misfit
         if (found := refine(residuals, start, differences, rival=rival)) is None:
             continue
-        if found.misfit < (1 - _SAME) * rival:
-            best, confirmations = found, 0
-        elif found.converged and found.misfit <= (1 + _SAME) * rival:
+        # The data do not prefer a minimum that is lower by the share of a single residual.
+        same = min(max(1 / len(found.residuals), _SAME), 0.05)
+        if found.misfit < (1 - same) * rival:
+            confirmations = 0
+        elif found.converged and found.misfit <= (1 + same) * rival:
             confirmations += 1
+        if found.misfit < (1 - _SAME) * rival:
+            best = found
         assert best is not None
         needed = 0 if best.misfit <= good else 1 if best.misfit <= poor else _CONFIRMATIONS
         if residuals.has_reached_target or (best.converged and confirmations >= needed):

@@ -50,7 +50,7 @@ from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints, part_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
 from paropt_hpc.metaheuristics.problem import Problem
-from paropt_hpc.metaheuristics.progress import MIN_EQUAL, Clock, Moment, Outcome
+from paropt_hpc.metaheuristics.progress import MIN_EQUAL, Clock, Moment, Outcome, Standing, Watch
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.resuming import check_unchanged
 from paropt_hpc.metaheuristics.space import Space
@@ -177,6 +177,7 @@ class Search:
         every: int | None = None,
         resume: bool = False,
         observer: Callable[[Moment, float], object] | None = None,
+        watch: Watch | None = None,
     ) -> Outcome:
         """Search until the budget is spent; collective.
 
@@ -192,6 +193,8 @@ class Search:
             the interruption, on any number of ranks.
         observer : callable, optional
             Called on rank 0, some times a second, with a `Moment` and the seconds since the start.
+        watch : callable, optional
+            Given on all ranks, and called on rank 0 after each generation; for one island.
 
         Raises
         ------
@@ -212,10 +215,13 @@ class Search:
         self._policy = SavePolicy()
         with self._requested() as request:
             while True:
-                until = self._next(every, budget)
+                until = self._next(every, budget) if watch is None else self._synced + 1
                 reports = self._advance(until, budget, lambda: clock.up or request.number > 0)
                 reason = self._reason(reports, budget)
                 stopped = any(report.stopped for report in reports)
+                if watch is not None and not stopped:
+                    halt, watch = self._watched(watch, reports[0])
+                    reason = reason or halt
                 moment = self._moment(reports)
                 clock.tell(moment, last=bool(stopped or reason))
                 if not stopped and not reason:
@@ -443,6 +449,21 @@ class Search:
         if self.groups == 1 and self._cache is not None and self._cache.is_full:
             return "exhausted"
         return "convergence"
+
+    def _watched(self, watch: Watch, report: Report) -> tuple[str, Watch | None]:
+        """Return why a watch ends the search, and the watch if it is still active; collective."""
+        algorithm, front, answer = self.algorithms[0], self._front(), None
+        with self._patience.waiting(), self.comm.raise_on_all_ranks():
+            if self.comm.rank == 0:
+                x, f = algorithm.population()
+                standing = Standing(
+                    report.generation, int(report.counts.sum()), algorithm.best_x,
+                    self._sign * report.best_f, report.best_violation, front,
+                    (x, f * self._columns().signs), bool(report.counts[Status.SHAPE]),
+                )  # fmt: skip
+                answer = watch(standing), watch.is_active
+        reason, is_active = json.loads(self.comm.gather_texts(json.dumps(answer))[0])
+        return reason, watch if is_active else None
 
     def _why(self, stopped: bool, clock: "Clock", request: StopRequest) -> tuple[int, bool]:
         """Return the signal that any rank has received, and whether time is up on any rank."""

@@ -118,17 +118,15 @@ class _Sheet(NamedTuple):
     def find(self, column: Column) -> int | None:
         if isinstance(column, int):
             return column - 1 if column <= len(self.table.names) else None
-        place = self.table.find(column)
-        return column_named(column, self.table.names) if place is None else place
+        place = column_named(column, self.table.names)
+        return self.table.find(column) if place is None and len(column) > 1 else place
 
     def place(self, key: str, column: Column) -> int:
-        place = self.find(column)
-        if place is None or self.table.names.count(self.table.names[place]) > 1 + (
-            len(self.table.names) * isinstance(column, int)
-        ):
+        place, names = self.find(column), self.table.names
+        if place is None or (isinstance(column, str) and names.count(names[place]) > 1):
             raise DataError(
                 f"{self.path} must have one column {column!r}, but has "
-                f"{', '.join(self.table.names)[:300]}; set measured.{self.name}.{key}"
+                f"{', '.join(names)[:300]}; set measured.{self.name}.{key}"
             )
         return place
 

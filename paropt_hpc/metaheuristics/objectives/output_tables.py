@@ -124,6 +124,8 @@ def find_columns(
         elif tables:
             tables[-1].interrupt(line, ends=below is not None and not named)
     whole = _joined([table for table in tables if table.points])
+    if whole and below is None and not tables[-1].points and tables[-1].header == whole[-1].header:
+        return None  # a later run has not come to its first row
     return whole[-1 if below is None else 0] if whole else None
 
 
@@ -149,10 +151,11 @@ def _goes_on(points: list[Point], point: Point) -> bool:
 def column_named(name: str, cells: Sequence[str]) -> int | None:
     """Return the only cell with a name; or else with it in any case, or with a unit in brackets."""
     key, bare = name.casefold(), _UNIT.sub("", name).casefold()
-    keys = [cell.casefold() for cell in cells]
+    keys = [cell.casefold() for cell in cells] if len(bare) > 1 else []  # t is not T
     for found in (
         [i for i, cell in enumerate(cells) if cell == name],
         [i for i, cell in enumerate(cells) if _UNIT.sub("", cell) == name],
+        [i for i, cell in enumerate(cells) if cell == _UNIT.sub("", name)],
         [i for i, cell in enumerate(keys) if key in (cell, _UNIT.sub("", cell)) or cell == bare],
     ):
         if found:

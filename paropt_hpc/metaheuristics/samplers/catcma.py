@@ -43,6 +43,7 @@ class CatCMA(Sampler):
         If the package cmaes is not installed.
     """
 
+    follows_start = True
     population: int | None = None
 
     def __post_init__(self) -> None:

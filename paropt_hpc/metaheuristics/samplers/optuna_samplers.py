@@ -120,6 +120,7 @@ class OptunaSampler(Sampler):
         If Optuna is not installed.
     """
 
+    follows_start = True
     startup: int = 10
 
     def __post_init__(self) -> None:

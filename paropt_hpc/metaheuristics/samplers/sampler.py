@@ -44,6 +44,8 @@ class Sampler(ABC):
     """
 
     name: ClassVar[str] = ""
+    #: whether its points may be moved towards a good start amid failures and penalties
+    follows_start: ClassVar[bool] = False
     space: Space = field(kw_only=False)
     seed: int = 0
     outputs: int = 1

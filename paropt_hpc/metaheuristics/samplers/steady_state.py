@@ -47,6 +47,7 @@ class SteadyState(Sampler):
         Probability for a column; default: 1 / dimension.
     """
 
+    follows_start = True
     population: int = 32
     crossover_rate: float = 0.9
     mutation_rate: float | None = None

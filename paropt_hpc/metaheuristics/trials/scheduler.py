@@ -70,6 +70,7 @@ def run_trials(
     observer: Callable[[list[Record], int], object] | None = None,
     threads: int = 1,
     problem: Problem | None = None,
+    should_end: Callable[[], bool] | None = None,
 ) -> list[Record]:
     """Evaluate the suggestions of a sampler until the budget is spent; collective.
 
@@ -104,6 +105,8 @@ def run_trials(
     problem : Problem, optional
         Direction, starting guess and earlier results; default: minimise, and evaluate every
         suggestion.
+    should_end : callable, optional
+        Returns on rank 0 whether no further evaluation should start.
 
     Returns
     -------
@@ -135,7 +138,7 @@ def run_trials(
             if comm.rank == 0:
                 table = table or TrialTable(problem.columns)
                 parts = sampler, budget, pruner, table, part, max_failures, observer, request
-                manager = Manager(*parts, problem)
+                manager = Manager(*parts, problem, should_end)
         if comm.size == 1:
             assert manager is not None
             if threads > 1:
@@ -221,8 +224,9 @@ class Manager:
         observer: Callable[[list[Record], int], object] | None,
         request: StopRequest,
         problem: Problem,
+        should_end: Callable[[], bool] | None = None,
     ) -> None:
-        self._tally = Tally(max_failures)
+        self._tally, self._should_end = Tally(max_failures), should_end
         first, step = part
         if not 0 <= first < step:
             raise ConfigError(f"part must be (k, n) with 0 <= k < n, got {part}")
@@ -351,6 +355,8 @@ class Manager:
 
     def _is_over(self) -> bool:
         """Return whether no more trials should start."""
+        if self._should_end is not None and self._should_end():
+            return True
         budget, best = self._budget, self._best
         late = budget.seconds is not None and time.monotonic() - self._started > budget.seconds
         good, spent = self._columns.reaches(best, budget.target), self._suggestions.spent

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.algorithms.plateaus import contracted, on_plateau
 from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
@@ -16,6 +17,35 @@ __all__ = ["Suggestions"]
 _ATTEMPTS = 3  # further suggestions of the sampler, which may be slow, before random points
 _DRAWS = 64  # random points at a time
 _MAX_DRAWS = 5_000_000  # without a new point, after which the space counts as exhausted
+_NEARER, _FARTHER = 0.8, 1.5  # after a point on a plateau and off it: a third is off it in the end
+_NEAR = 0.5  # so that a few failures change nothing
+
+
+class _Leash:
+    """Keeps the points near the best one while most of them fail or return the same penalty."""
+
+    def __init__(self, problem: Problem) -> None:
+        self._columns, self._length = problem.columns, 1.0
+        self._best = problem.columns.best(problem.earlier)
+        self._worst = [-math.inf, 0.0]  # value and violation
+
+    def tell(self, record: Record) -> None:
+        """Shorten or lengthen the leash."""
+        self._best = self._columns.best([record, *filter(None, [self._best])])
+        if self._best is None or not (record.failed or record.values):
+            return
+        best, own = ([*self._columns.minimized(one).values, 0.0] for one in (self._best, record))
+        f, violation = np.array([self._worst, [math.inf, 0.0] if record.failed else own[:2]]).T
+        lost = on_plateau(f, violation, best[0], best[1])[1]
+        self._length = min(1.0, self._length * (_NEARER if lost else _FARTHER))
+        if record.values and own[1::-1] > self._worst[::-1]:
+            self._worst = own[:2]
+
+    def pulled(self, row: Rows) -> Rows:
+        """Return a suggestion within the leash."""
+        if self._best is None or self._length >= _NEAR:
+            return row
+        return contracted(self._columns.space, row, self._best.row, self._length)
 
 
 class Suggestions:
@@ -47,6 +77,8 @@ class Suggestions:
         self._limit = min(own, evaluations or math.inf)
         self._seen: set[bytes] = set()
         self.exhausted = False
+        has_start = problem.guess is not None or problem.earlier
+        self._leash = _Leash(problem) if has_start and sampler.follows_start else None
         self._see(rows_of(problem.earlier, self._space))
         if problem.guess is not None:
             sampler.start_from(problem.guess)
@@ -64,6 +96,8 @@ class Suggestions:
             self._see(rows_of(records, self._space))
         for record in records:
             self._sampler.tell(self._problem.columns.minimized(record))
+            if self._leash is not None:
+                self._leash.tell(record)
 
     def take(self) -> tuple[int, Rows] | None:
         """Return a number and its row; None if `spent`, or if the sampler waits for results."""
@@ -73,6 +107,8 @@ class Suggestions:
                 row = self._sampler.suggest(number - self._offset)
             if row is None:
                 break
+            if self._leash is not None and row is not self._problem.guess:
+                row = self._leash.pulled(row)
             self._next = next(self._numbers)
             if not self._is_new(row):
                 row = self._instead_of(number, row) if self._sampler.limit is None else None

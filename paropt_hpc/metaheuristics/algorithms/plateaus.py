@@ -1,0 +1,45 @@
+"""Tells the points that have learned nothing: they failed, or returned the same penalty.
+
+Many models work only near a starting guess. Ranking such points would lead away from it at random,
+so searches contract towards their best point instead, like the shrink step of J. A. Nelder and R.
+Mead, "A simplex method for function minimization", Computer Journal 7, 1965.
+"""
+
+import math
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.metaheuristics.space import Rows, Space
+
+__all__ = ["CONTRACTION", "contracted", "is_lost", "on_plateau"]
+
+#: of the distance to the best point, after a generation that `is_lost`
+CONTRACTION = 0.5
+_FLAT = 1e-3  # share of their distance to the best value by which penalties may differ
+
+
+def on_plateau(
+    f: Rows, violation: Rows | None, best_f: float, best_violation: float
+) -> NDArray[np.bool_]:
+    """Return which points have failed, or share the worst value, which is not the best one."""
+    failed = ~np.isfinite(f)
+    if best_f == math.inf:
+        return np.zeros(len(f), bool)
+    if violation is not None and (violation[~failed] > 0).any():
+        f, best_f = violation, best_violation
+    worst = f[~failed].max(initial=-math.inf)
+    with np.errstate(invalid="ignore", over="ignore"):
+        tied = ~failed & (f >= worst - _FLAT * (worst - best_f)) & (worst > best_f)
+    return failed | tied if tied.sum() > 1 else failed
+
+
+def is_lost(plateau: NDArray[np.bool_]) -> bool:
+    """Return whether too few points are off the plateau to learn from."""
+    return 4 * int(plateau.sum()) > 3 * len(plateau)
+
+
+def contracted(space: Space, rows: Rows, best: Rows, factor: float) -> Rows:
+    """Return rows nearer to the best one; choices and permutations have no distance."""
+    numbers = np.isin(space.kinds, ("real", "integer"))
+    return np.where(numbers, best + factor * (rows - best), rows)

@@ -1,0 +1,75 @@
+"""What `minimize` does between two generations: SciPy's `callback`, `disp`, `tol` and `atol`."""
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from inspect import signature
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.metaheuristics.progress import Standing
+
+__all__ = ["Callbacks"]
+
+_TOL = 0.01  # SciPy's default
+
+
+@dataclass
+class Callbacks:
+    """The `Watch` of `minimize`."""
+
+    #: returns the intermediate result, as the user sees it
+    describe: Callable[[Standing], Any]
+    callback: Callable[..., Any] | None
+    disp: bool
+    tol: float | None
+    atol: float | None
+    #: whether to stop if the function returns another number of values than is assumed
+    doubts_outputs: bool
+
+    def __post_init__(self) -> None:
+        if self.callback is not None and not callable(self.callback):
+            raise TypeError(f"callback must be callable, got {type(self.callback).__name__}")
+        self._takes_result = False
+        with suppress(TypeError, ValueError):  # there is none, or it has no signature
+            self._takes_result = {*signature(self.callback).parameters} == {"intermediate_result"}  # type: ignore[arg-type]
+
+    @property
+    def is_active(self) -> bool:
+        """Whether it needs further calls."""
+        converges = self.tol is not None or self.atol is not None
+        return self.callback is not None or self.disp or converges or self.doubts_outputs
+
+    def __call__(self, standing: Standing) -> str:
+        """Return why the search should end; empty if it should go on."""
+        if self.doubts_outputs and standing.is_feasible:
+            self.doubts_outputs = False
+        elif self.doubts_outputs and standing.has_wrong_shapes:
+            return "shape"
+        has_point = standing.best_x is not None or standing.is_feasible
+        if not has_point or not self.is_active:
+            return ""
+        values = np.array([math.inf]) if standing.population is None else standing.population[1]
+        spread = float(values.std()) if values.ndim == 1 and np.isfinite(values).all() else math.inf
+        size = abs(float(values.mean())) if spread < math.inf else 0.0
+        tol = _TOL if self.tol is None else self.tol
+        result, eps = self.describe(standing), float(np.finfo(float).eps)
+        result["convergence"] = tol / (spread / (size + eps) + eps)
+        if self.disp:
+            print(f"minimize step {result.nit}: f(x)= {result.fun}")
+        if self._asks_to_stop(result):
+            return "callback"
+        converges = self.tol is not None or self.atol is not None
+        return "convergence" if converges and spread <= (self.atol or 0) + tol * size else ""
+
+    def _asks_to_stop(self, result: Any) -> bool:
+        if self.callback is None:
+            return False
+        try:
+            if self._takes_result:
+                return bool(self.callback(intermediate_result=result))
+            return bool(self.callback(result.x, result.convergence))
+        except StopIteration:
+            return True

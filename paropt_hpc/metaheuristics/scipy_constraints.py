@@ -1,0 +1,82 @@
+"""SciPy's `LinearConstraint`, `NonlinearConstraint` and `Bounds` as one violation."""
+
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.space import Rows, Space
+
+__all__ = ["SciPyConstraints"]
+
+_EQUAL = 1e-6  # no search hits an equality exactly; relative, for bounds above 1
+
+
+class SciPyConstraints:
+    """Some constraints ``lb <= g(x) <= ub``.
+
+    Parameters
+    ----------
+    given : constraint or sequence of them
+    space : Space
+    """
+
+    def __init__(self, given: Any, space: Space) -> None:
+        single = hasattr(given, "lb") or isinstance(given, dict) or not np.iterable(given)
+        self.each = [] if given is None else [given] if single else list(given)
+        for one in self.each:
+            if not (hasattr(one, "lb") and hasattr(one, "ub")):
+                raise ConfigError(
+                    "constraints must be LinearConstraint, NonlinearConstraint or Bounds of "
+                    f"scipy.optimize, got {one!r}; g(x) >= 0 is NonlinearConstraint(g, 0, np.inf)"
+                )
+            if hasattr(one, "A") and one.A.shape[-1] != (size := len(space.vectors(space.lower))):
+                raise ConfigError(
+                    f"a LinearConstraint needs a column for each of {size} variables, "
+                    f"got A of shape {one.A.shape}"
+                )
+            if not np.all(np.less_equal(one.lb, one.ub)):
+                raise ConfigError(f"a constraint needs lb <= ub, got {one.lb} and {one.ub}")
+
+    def __bool__(self) -> bool:
+        return bool(self.each)
+
+    @property
+    def has_equalities(self) -> bool:
+        """Whether any lower bound equals its upper one."""
+        return any(np.equal(one.lb, one.ub).any() for one in self.each)
+
+    @property
+    def facts(self) -> list[Any]:
+        """The numbers that define the constraints."""
+        return [[np.asarray(one.lb), np.asarray(one.ub), getattr(one, "A", 0)] for one in self.each]
+
+    def excesses(self, point: Any, vector: Rows) -> list[Rows]:
+        """Return by how much each component of each constraint is violated.
+
+        Parameters
+        ----------
+        point : object
+            What the functions of constraints get.
+        vector : ndarray, shape (n,), or (n, m) for m points at once
+        """
+        excesses = []
+        for one in self.each:
+            g = (
+                one.fun(point)
+                if hasattr(one, "fun")
+                else one.A @ vector
+                if hasattr(one, "A")
+                else vector
+            )
+            g = np.asarray(g, np.float64).reshape(-1, *vector.shape[1:]).T
+            lower, upper = (np.broadcast_to(end, g.shape[-1]) for end in (one.lb, one.ub))
+            slack = np.where(lower == upper, _EQUAL * np.maximum(1, np.abs(upper)), 0)
+            with np.errstate(invalid="ignore"):
+                excess = np.maximum(np.fmax(lower - g, g - upper), 0)
+            excesses.append(np.where(excess <= slack, 0, excess))
+        return excesses
+
+    def violation(self, point: Any, vector: Rows) -> Any:
+        """Return the sum of all `excesses`, for one point or for each."""
+        return sum(excess.sum(axis=-1) for excess in self.excesses(point, vector))

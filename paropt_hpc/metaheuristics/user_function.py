@@ -1,0 +1,157 @@
+"""The function of `minimize` as an objective: row by row, all at once, or in worker processes."""
+
+import multiprocessing as mp
+import os
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives.evaluation import (
+    Objective,
+    Results,
+    Scalar,
+    Vectorised,
+    from_columns,
+)
+from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.space import Rows, Space
+
+__all__ = ["UserFunction"]
+
+_in_worker: list[Objective] = []  # of a worker process, which has inherited it by fork
+
+
+@dataclass
+class UserFunction:
+    """Calls the user's function with the points of rows, if they meet the constraints."""
+
+    f: Callable[..., Any]
+    args: tuple[Any, ...]
+    space: Space
+    #: whether `f` takes `Space.vectors` rather than values
+    takes_vectors: bool
+    constraints: SciPyConstraints
+    #: whether `f` takes all points at once, one in each column
+    vectorized: bool = False
+    #: whether to leave out `f` where a constraint is violated, as SciPy does; its value is then 0
+    skips: bool = True
+    outputs: int = 1
+    #: evaluations without a call of `f`, on this rank
+    skipped: int = 0
+    first_error: Exception | None = None
+
+    def __post_init__(self) -> None:
+        if not callable(self.f):
+            raise TypeError(f"f must be callable, got {type(self.f).__name__}")
+
+    def point(self, row: Rows) -> Any:
+        """Return a row as the user sees it."""
+        return self.space.vectors(row) if self.takes_vectors else self.space.decode(row)
+
+    def _points(self, rows: Rows) -> Any:
+        points = self.space.vectors(rows) if self.takes_vectors else self.space.decode_batch(rows)
+        return points if isinstance(points, dict) else points.T
+
+    def argument(self, row: Rows) -> Any:
+        """Return `point`, or for a vectorized function the points of this row alone."""
+        return self._points(row[None]) if self.vectorized else self.point(row)
+
+    def value(self, row: Rows) -> Any:
+        """Return what the function returns for a row, whatever the constraints say."""
+        return self.f(self.argument(row), *self.args)
+
+    def excesses(self, row: Rows) -> list[Rows]:
+        """Return by how much a row violates each constraint."""
+        if not self.vectorized:
+            return self.constraints.excesses(self.point(row), self.space.vectors(row))
+        vectors = self.space.vectors(row[None]).T
+        return [one[0] for one in self.constraints.excesses(self._points(row[None]), vectors)]
+
+    @contextmanager
+    def objective(self, workers: Any) -> Iterator[Objective]:
+        """Return the objective; `workers` is a number of processes, or a function like `map`."""
+        shape: dict[str, Any] = {"outputs": self.outputs, "constrained": bool(self.constraints)}
+        # Not repeatable: no two ranks call it for the same point, however cheap it is.
+        if workers == 1:
+            kind, call = (Vectorised, self._of_rows) if self.vectorized else (Scalar, self._counted)
+            yield kind(call, **shape, repeatable=False)
+            return
+        single = Scalar(self._of_row, **shape, repeatable=False)
+        if callable(workers):
+            yield _Mapped(self, partial(workers, single))
+            return
+        if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
+            raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
+        count = len(os.sched_getaffinity(0)) if workers == -1 else int(workers)
+        # Forked processes need no importable function, and do not start MPI again.
+        with ProcessPoolExecutor(count, mp.get_context("fork"), _adopt, (single,)) as pool:
+            yield _Mapped(self, partial(pool.map, _evaluate_in_worker))
+
+    def _of_row(self, row: Rows) -> Any:
+        if not self.constraints:
+            return self.value(row)
+        violation = sum(excess.sum() for excess in self.excesses(row))
+        value = np.zeros(self.outputs) if self.skips and violation != 0 else self.value(row)
+        return None if value is None else np.append(value, violation)
+
+    def _counted(self, row: Rows) -> Any:
+        try:
+            values = self._of_row(row)
+        except Exception as error:
+            self.first_error = self.first_error or error
+            raise
+        if self.constraints and self.skips and values is not None:
+            self.skipped += bool(values[-1] != 0)
+        return values
+
+    def _of_rows(self, rows: Rows) -> Rows:
+        try:
+            if not self.constraints:
+                return np.transpose(self.f(self._points(rows), *self.args))
+            violation = self.constraints.violation(self._points(rows), self.space.vectors(rows).T)
+            called = (violation == 0) | (not self.skips)
+            found = np.zeros((self.outputs, 0))
+            if called.any():
+                found = np.atleast_2d(self.f(self._points(rows[called]), *self.args))
+        except Exception as error:
+            self.first_error = self.first_error or error
+            raise
+        values = np.zeros((len(rows), len(found)))
+        values[called] = found.T
+        self.skipped += int((~called).sum()) * (len(found) == self.outputs)
+        return np.column_stack([values, violation])
+
+
+class _Mapped:
+    """An objective that hands each row to a function like `map`."""
+
+    repeatable = False
+
+    def __init__(
+        self, function: UserFunction, map_rows: Callable[[Any], Iterable[Results]]
+    ) -> None:
+        self._function, self._map = function, map_rows
+        self.outputs, self.constrained = function.outputs, bool(function.constraints)
+
+    def __call__(self, x: Rows) -> Results:
+        each = list(self._map(list(x[:, None])))
+        columns = np.reshape([one.columns() for one in each], (-1, self.outputs + self.constrained))
+        status = np.array([one.status[0] for one in each], np.uint8)
+        texts = {i: one.texts[0] for i, one in enumerate(each) if one.texts}
+        if self.constrained and self._function.skips:
+            self._function.skipped += int((columns[:, -1] > 0).sum())
+        return from_columns(columns, status, texts, sum(one.seconds for one in each), self)
+
+
+def _adopt(objective: Objective) -> None:
+    _in_worker.append(objective)
+
+
+def _evaluate_in_worker(rows: Rows) -> Results:
+    return _in_worker[-1](rows)

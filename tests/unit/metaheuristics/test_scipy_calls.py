@@ -1,0 +1,230 @@
+"""`minimize` takes the calls of `scipy.optimize.differential_evolution`, and fails honestly."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+from scipy import optimize
+from scipy.optimize import Bounds, LinearConstraint, NonlinearConstraint, rosen
+
+import paropt_hpc
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import ConfigError, EvaluationError
+from paropt_hpc.metaheuristics import Real, Space, make
+
+minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
+BOX = [(0, 2), (0, 2)]
+BOTH = pytest.mark.parametrize("method", ["auto", "steady-ga"])
+WAYS = pytest.mark.parametrize("way", [{}, {"vectorized": True}, {"workers": map}])
+
+
+def bowl(x):
+    return (x[0] - 0.3) ** 2 + (x[1] - 1.4) ** 2
+
+
+def ackley(x):
+    radius, waves = np.sqrt(0.5 * (x**2).sum(axis=0)), 0.5 * np.cos(2 * np.pi * x).sum(axis=0)
+    return 20 + np.e - 20 * np.exp(-0.2 * radius) - np.exp(waves)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("keys", [{}, pytest.param({"workers": 2}, marks=pytest.mark.slow)])
+def test_scipys_rosenbrock(keys):
+    result = minimize(rosen, [(0, 2)] * 5, updating="deferred", **keys)
+    np.testing.assert_allclose(result.x, 1, atol=1e-6)
+    assert result.success
+
+
+@WAYS
+def test_scipys_constrained_example(way):
+    def checked(x):
+        assert (x[0] + x[1] <= 1.9).all()
+        calls.append(np.size(x[0]))
+        return rosen(x)
+
+    calls, line = [], LinearConstraint([[1, 1]], -np.inf, 1.9)
+    result = minimize(checked, Bounds([0.0, 0.0], [2.0, 2.0]), constraints=line, rng=1, **way)
+    np.testing.assert_allclose(result.x, [0.96632622, 0.93367155], atol=1e-4)
+    assert (result.success, result.maxcv, result.failures) == (True, 0, {})
+    assert result.nfev == sum(calls) < 2000
+
+
+@pytest.mark.parametrize("polish", [None, True, partial(optimize.minimize, method="SLSQP")])
+def test_scipys_ackley(polish):
+    result = minimize(ackley, [(-5, 5)] * 2, vectorized=True, rng=1, polish=polish)
+    assert result.fun < 1e-8
+    assert result.nfev <= 2000
+
+
+@WAYS
+def test_several_constraints_and_an_equality(way):
+    circle = NonlinearConstraint(lambda x: x[0] ** 2 + x[1] ** 2, 1, 1)
+    both = NonlinearConstraint(lambda x: [x[0], x[1]], [0.1, -np.inf], 5)
+    result = minimize(bowl, BOX, constraints=[circle, both, Bounds(0, 1.5)], **way)
+    np.testing.assert_allclose(result.x, np.array([0.3, 1.4]) / np.hypot(0.3, 1.4), atol=1e-4)
+    assert result.success
+
+
+def test_polishing_improves_a_short_search_and_keeps_integers():
+    keys = {"evaluations": 200, "method": "random", "integrality": [False, False, True]}
+    result = minimize(lambda x: -bowl(x) - x[2], [*BOX, (0, 1)], maximize=True, polish=True, **keys)
+    np.testing.assert_allclose(result.x, [0.3, 1.4, 0], atol=1e-5)
+
+
+@BOTH
+def test_integrality(method):
+    result = minimize(bowl, [(0, 2), (0.2, 2.9)], None, 400, method, integrality=[False, True])
+    assert result.x.tolist() == [pytest.approx(0.3, abs=0.02), 1]
+    assert minimize(bowl, [(0.5, 1.5), (0, 3)], integrality=True).x.tolist() == [1, 1]
+
+
+@BOTH
+def test_a_callback_sees_the_progress_and_stops(method):
+    def callback(intermediate_result):
+        seen.append(intermediate_result.fun)
+        assert intermediate_result.fun == bowl(intermediate_result.x)
+        if len(seen) == 5:
+            raise StopIteration
+
+    seen = []
+    result = minimize(bowl, BOX, method=method, callback=callback)
+    assert seen == sorted(seen, reverse=True)
+    assert (len(seen), result.fun, result.success) == (5, seen[-1], False)
+    assert "callback" in result.message
+
+
+def test_the_older_callback_is_called_in_every_generation():
+    seen = []
+    result = minimize(rosen, [(0, 2)] * 5, maxiter=600, callback=lambda x, c: seen.append(c))
+    assert len(seen) == result.nit == 600
+    assert minimize(bowl, BOX, callback=lambda xk, convergence: True).nit == 1
+    with pytest.raises(ZeroDivisionError):
+        minimize(bowl, BOX, callback=lambda x, convergence: 1 / 0)
+
+
+def test_sizes_and_tolerances(capsys):
+    assert minimize(bowl, BOX, maxiter=3, popsize=10, disp=True).nfev == 60
+    assert capsys.readouterr().out.count("f(x)=") == 3
+    result = minimize(lambda x: 1 + bowl(x), BOX, tol=1e-6)
+    assert result.fun == pytest.approx(1, abs=1e-5)
+    assert result.nfev < 500
+
+
+def two(x):
+    return x[0] ** 2 + x[1], (x[0] - 1) ** 2 + x[1]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {},
+        {"outputs": 2},
+        {"method": "nsga2"},
+        pytest.param({"method": "steady-ga"}, marks=pytest.mark.slow),
+        {"vectorized": True},
+        {"constraints": LinearConstraint([[1, 0]], 0, 1)},
+    ],
+)
+def test_several_objectives_return_a_front(keys):
+    result = minimize(two, BOX, evaluations=1500, **keys)
+    assert result.x.shape == result.fun.shape == (len(result.x), 2)
+    np.testing.assert_allclose(result.fun, np.transpose(two(result.x.T)))
+    assert np.ptp(result.x[:, 0]) > 0.8
+    assert np.median(result.x[:, 1]) < 0.05
+    assert result.success
+    assert result.nfev <= 1500
+
+
+def test_a_front_is_resumed(tmp_path):
+    run = partial(minimize, two, BOX, folder=tmp_path, resume=True)
+    assert run(evaluations=600).fun.shape[1] == run(evaluations=900).fun.shape[1] == 2
+
+
+def test_residuals_are_not_taken_for_objectives():
+    with pytest.raises(EvaluationError, match=r"shape \(20,\).*set outputs"):
+        minimize(lambda x: np.full(20, x[0]), BOX)
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"constraints": {"type": "ineq", "fun": sum}}, "NonlinearConstraint"),
+        ({"constraints": LinearConstraint([[1, 1, 1]], 0, 1)}, "a column for each of 2"),
+        ({"integrality": [True] * 3}, "one for each of the 2 bounds"),
+        ({"bounds": [(0.1, 0.9)], "integrality": True}, "no integer"),
+        ({"workers": 0}, "workers must be"),
+        ({"outputs": 2, "polish": True}, "polish needs one objective"),
+        ({"bounds": ([0, 0, 1], [5, 5, 9])}, r"\(lower, upper\), write \[\(0.0, 5.0\)"),
+        ({"bounds": ([0, 0], [5, 5])}, r"\(lower, upper\)"),
+        ({"bounds": ([3, 0], [5, 9])}, r"\(lower, upper\)"),
+    ],
+)
+def test_refusals(keys, message):
+    with pytest.raises(ConfigError, match=message):
+        minimize(bowl, **{"bounds": BOX} | keys)
+
+
+@pytest.mark.parametrize(
+    ("bounds", "hint"),
+    [
+        (([0, 1], [10, 10]), "[(0.0, 10.0), (1.0, 10.0)]"),
+        ((np.array([0, 1]), np.array([5, 9])), "(lower, upper)"),
+        ([[0, 1], [10, 10]], "(lower, upper)"),
+        ({"batch": [16, 32]}, "Categorical([16, 32])"),
+        ([(0, 1), (10, 20)], ""),
+        (((0, 1), (10, 20)), ""),
+        (([0, 1], [0, 1]), ""),
+        ({"batch": (16, 32), "x": [0, 1]}, ""),
+    ],
+)
+def test_bounds_with_another_reading_get_a_hint(bounds, hint, caplog):
+    minimize(lambda x: 1.0, bounds, evaluations=1)
+    assert hint in caplog.text if hint else not caplog.text
+
+
+@BOTH
+@pytest.mark.parametrize("f", [bowl, two])
+def test_no_feasible_point_is_no_success(f, method, caplog):
+    never = NonlinearConstraint(sum, 5, np.inf)
+    result = minimize(f, BOX, None, 200, method, constraints=never, outputs=1 + (f is two))
+    assert not result.success
+    assert "no point is feasible" in result.message
+    assert result.message in caplog.text
+    assert result.fun == np.inf if f is bowl else not len(result.x)
+
+
+@BOTH
+def test_one_value_everywhere_is_no_success(method):
+    result = minimize(lambda x: np.nan if x[0] < 1 else 1e10, BOX, None, 100, method)
+    assert (result.success, "same value" in result.message) == (False, True)
+    assert minimize(lambda x: float(x[0] < 1), BOX, None, 100, method).success
+    inside = NonlinearConstraint(sum, 3, 4)
+    assert minimize(lambda x: 0.0, BOX, None, 100, method, constraints=inside).success
+
+
+def island(x, penalty):
+    return penalty(x) if np.abs(x - 0.7).max() > 0.1 else float(((x - 0.7) ** 2).sum())
+
+
+@pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: np.nan, lambda x: 1e10 + x @ x])
+@pytest.mark.parametrize(
+    ("method", "evaluations", "share"),
+    [("auto", 2000, 1e-10), ("de", 3000, 0.1), ("catcma", 300, 0.1), ("steady-ga", 500, 0.1)],
+)
+def test_a_good_guess_amid_penalties_is_refined(penalty, method, evaluations, share):
+    result = minimize(island, [(0, 1)] * 6, [0.75] * 6, evaluations, method, args=(penalty,))
+    assert result.fun < share * 0.015
+
+
+def test_a_contraction_is_resumed():
+    def step(algorithm):
+        x = algorithm.ask()
+        algorithm.tell(x, [island(row, lambda _: 1e10) for row in x])
+
+    first, second = (make("de", Space(Real(0, 1, size=6)), population=20) for _ in range(2))
+    first.start_from([0.75] * 6)
+    step(first)
+    second.load_state_dict(first.state_dict())
+    for algorithm in (first, second) * 3:
+        step(algorithm)
+    np.testing.assert_array_equal(first.ask(), second.ask())
