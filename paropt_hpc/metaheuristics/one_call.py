@@ -264,13 +264,18 @@ class _Call:
         if polish is None:  # a search finds points on an equality, but hardly the best one
             polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
         config, outcome = self._search(outputs, polish)
-        if self._doubts(outcome) and (found := _returned(outcome, function)) is not None:
+        returned = _returned(outcome, function) or outputs
+        if (
+            outcome.reason == "shape"
+            and returned <= _MAX_DETECTED
+            and outcome.evaluations < self._budget
+        ):
             self._wasted, self.watch.doubts_outputs = outcome.evaluations - outcome.reused, False
             self.settings["run"] |= {"resume": False, "overwrite": True}
-            config, outcome = self._search(found, polish=False)
+            config, outcome = self._search(returned, polish and returned == 1)
         self._check(outcome)
         if polish and outcome.front is None and outcome.reason != "target":
-            calls = self.settings["budget"]["evaluations"] - outcome.evaluations + outcome.reused
+            calls = self._budget - outcome.evaluations + outcome.reused
             method, sign = (
                 polish if callable(polish) else None,
                 config.columns(function.space).signs[0],
@@ -285,13 +290,12 @@ class _Call:
         return OptimizeResult(found, nfev=nfev, method=str(config.algorithm.name))
 
     @property
+    def _budget(self) -> int:
+        return int(self.settings["budget"]["evaluations"] - self._wasted)
+
+    @property
     def _is_noisy(self) -> bool:
         return bool(self.settings["objective"]["noisy"])
-
-    def _doubts(self, outcome: Outcome) -> bool:
-        """Return whether the search has ended without showing how many objectives there are."""
-        doubts = self.comm.gather_scalars(self.watch.doubts_outputs)[0]
-        return bool(doubts) and outcome.evaluations < self.settings["budget"]["evaluations"]
 
     def _search(self, outputs: int, polish: Any) -> tuple[SearchConfig, Outcome]:
         function, settings = self.function, deepcopy(self.settings)
@@ -300,8 +304,10 @@ class _Call:
             with self.comm.raise_on_all_ranks():
                 if polish and (outputs > 1 or self._is_noisy):
                     raise ConfigError("polish needs one objective without noise; remove it")
-                budget = validate(SearchConfig, settings, "minimize").budget.evaluations or 0
-                settings["budget"]["evaluations"] -= self._wasted + bool(polish) * (budget // 10)
+                validate(SearchConfig, settings, "minimize")  # before the budget is divided
+                settings["budget"]["evaluations"] = self._budget - bool(polish) * (
+                    self._budget // 10
+                )
                 config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
                 given = (
                     held.enter_context(function.objective(self.workers)),
@@ -343,8 +349,7 @@ def _known_outputs(settings: dict[str, Any]) -> int | None:
 def _returned(outcome: Outcome, function: UserFunction) -> int | None:
     """Return how many values the function has returned in place of the expected number."""
     found = re.match(r"returned shape \((\d*),?\)", outcome.causes.get(_SHAPE, ""))
-    count = found and int(found[1] or 1) - bool(function.constraints)
-    return count if count and count <= _MAX_DETECTED else None
+    return int(found[1] or 1) - bool(function.constraints) if found else None
 
 
 def _facts(function: UserFunction) -> dict[str, int]:

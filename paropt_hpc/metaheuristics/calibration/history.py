@@ -43,6 +43,8 @@ class History:
     first : int
         The number of the first evaluation.
     max_failures : int
+    exact : bool
+        Whether the budget also counts saved simulations that are not on the way of this run.
 
     Attributes
     ----------
@@ -65,10 +67,12 @@ class History:
         *,
         first: int,
         max_failures: int,
+        exact: bool,
     ) -> None:
         self.space, self._measurements, self._simulations = space, measurements, simulations
         self._budget, self._table, self._tally = budget, table, Tally(max_failures)
         self._started, self._number = time.monotonic(), first
+        self._most = (budget.evaluations or math.inf) if exact else math.inf
         self._known: dict[bytes, Simulation] = {}
         self._visited: set[bytes] = set()  # on the way of this run
         self._lowest = math.inf  # misfit among these
@@ -106,6 +110,8 @@ class History:
         new = {key: row for key, row in zip(keys, rows, strict=True) if key not in self._known}
         self._repeats = 0 if fresh else self._repeats + 1
         if len(fresh) > self.left or self.is_exhausted or (new and self._visited and self.is_late):
+            raise Spent
+        if new and len(self.records) + len(new) > self._most:
             raise Spent
         if new:
             self._simulations.run(

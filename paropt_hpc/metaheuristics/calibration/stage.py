@@ -7,12 +7,14 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import install_hint
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.calibration.differences import Differences
 from paropt_hpc.metaheuristics.calibration.history import History
@@ -103,6 +105,7 @@ class Calibration:
             None if self.table is None else Table(columns, self.table),
             first=before.evaluations + (before.generations > 0),  # islands count from 1
             max_failures=self.config.run.max_failures,
+            exact=self.config.algorithm.is_least_squares,
         )  # fmt: skip
         history.observer = lambda: self._tell(history, before)
         resumed = len(history.records)
@@ -112,6 +115,14 @@ class Calibration:
             if minimum is not None and history.misfit < 0.5 * minimum.misfit - 1e-6:
                 minimum = Minimum(minimum.row, minimum.residuals)  # its errors are of another point
             fit = fit_report(self._measurements, np.array(history.best.values), columns, minimum)
+            if (
+                self.config.algorithm.refine
+                and not self.config.objective.noisy
+                and not find_spec("scipy")
+            ):
+                fit["warnings"].append(
+                    f"least squares and standard errors need {install_hint('scipy')}"
+                )
         return history.records, {"reason": reason, "fit": plain(fit), "resumed": resumed}
 
     def _budget(self, before: Outcome) -> Budget:

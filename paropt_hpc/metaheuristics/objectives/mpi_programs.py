@@ -4,12 +4,14 @@ Under the launcher of another library, each rank is rank 0 of 1: serial copies r
 and nothing fails.
 """
 
+import itertools
 import logging
 import os
 import re
 import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +23,11 @@ from paropt_hpc.errors import ConfigError
 __all__ = ["Library", "find_library", "mpiexec_for", "srun_for"]
 
 _LOG = logging.getLogger(__name__)
-_LINKED = re.compile(r"^\s*(libmpi(?:ch)?\.so[.\d]*) => (/.*) \(", re.MULTILINE)
+_LINKED = re.compile(r"(?<= )/.*/libmpi(?:ch)?\.so[.\d]*(?=\s)")
+_LOAD_MPI4PY = (
+    "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; "
+    "print(open('/proc/self/maps').read())"
+)
 _MAX_SCRIPT = 1 << 16  # bytes of a script in which programs are sought
 _MAX_PROGRAMS = 40  # that are examined
 _SECONDS = 20.0  # for a question to a tool
@@ -64,14 +70,26 @@ def find_library(words: Sequence[str], files: Mapping[Path, Path]) -> Library | 
     files : mapping of Path to Path
         The originals of the files in the folder in which it runs.
     """
-    for _, program in zip(range(_MAX_PROGRAMS), _programs(words, files, set()), strict=False):
-        linked = _answer("ldd", str(program))
-        if found := _LINKED.search(linked):
-            if re.search(r"libopen-pal|libmpi\.so\.[24]0", linked):
-                return Library(program, Path(found[2]), _OPEN_MPI)
-            # An MPICH that is built with PMIx also runs under the launcher of Open MPI.
-            return None if "libpmix" in linked else Library(program, Path(found[2]), _MPICH)
+    programs = [*itertools.islice(_programs(words, files, set()), _MAX_PROGRAMS)]
+    for program in programs:
+        if _LINKED.search(linked := _answer("ldd", str(program))):
+            return _library(program, linked)
+    # Python loads its library later. The mpi4py beside this package has the usual launcher.
+    for program in programs:
+        if program.name.startswith("python") and program.parent != Path(sys.executable).parent:
+            return _library(program, _answer(str(program), "-c", _LOAD_MPI4PY))
     return None
+
+
+def _library(program: Path, loaded: str) -> Library | None:
+    """Return the MPI library among the paths in a text; None if it may need another launcher."""
+    if (found := _LINKED.search(loaded)) is None:
+        return None
+    if re.search(r"libopen-pal|libmpi\.so\.[24]0", loaded):
+        return Library(program, Path(found[0]), _OPEN_MPI)
+    # Cray's MPICH, and one that is built with PMIx, also run under other launchers than Hydra.
+    other = "libpmix" in loaded or "cray" in found[0]
+    return None if other else Library(program, Path(found[0]), _MPICH)
 
 
 def _programs(words: Sequence[str], files: Mapping[Path, Path], seen: set[Path]) -> Iterator[Path]:
@@ -87,6 +105,8 @@ def _programs(words: Sequence[str], files: Mapping[Path, Path], seen: set[Path])
                         start = file.read(_MAX_SCRIPT)
             if start.startswith(b"\x7fELF"):
                 yield path
+            elif python := re.match(rb"#! ?(?:\S*/env +)?(\S*python[\d.]*)\s", start):
+                yield from _programs([os.fsdecode(python[1])], files, seen)
             elif path.suffix == ".sh" or re.match(rb"#!.*sh\b", start):
                 script = re.sub(r"(?m)(^|\s)#.*", "", start.decode(errors="replace"))
                 yield from _programs(script.split(), files, seen)

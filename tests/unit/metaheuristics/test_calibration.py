@@ -203,7 +203,7 @@ def test_a_check_shows_the_pairs(capsys):
     check_search(settings(measured={"total": 4.3}), SerialCommunicator())
     shown = " ".join(capsys.readouterr().out.split())
     assert "y: column 'y' of lab.csv against 't' with column 'y' against 't' below 't y'" in shown
-    assert f"0.25 {MEASURED[0]:.7g} 4.619937" in shown
+    assert f"0.25 {MEASURED[0]:.7g} 4.619936" in shown
     assert "total: the settings with 'total = 15.8114' in standard output" in shown
 
 

@@ -213,6 +213,14 @@ def test_a_program_gets_the_launcher_of_its_library(library):
         mpi_programs.mpiexec_for(library, "aprun")
 
 
+@pytest.mark.slow
+def test_another_python_is_asked_for_the_library_of_its_mpi4py(monkeypatch):
+    Path("solve").write_text(f"#!{sys.executable}\n")
+    assert mpi_programs.find_library(["./solve"], {}) is None
+    monkeypatch.setattr(sys, "executable", "/no/such/python")
+    assert mpi_programs.find_library(["./solve"], {}).path.name.startswith("libmpi")
+
+
 def test_a_job_step_gets_the_plugin_of_the_library(library, monkeypatch):
     monkeypatch.setenv("SLURM_MPI_TYPE", "cray_shasta")
     srun = tool("srun", "echo none pmi2")

@@ -140,6 +140,11 @@ def test_a_front_is_resumed(tmp_path):
     assert run(evaluations=600).fun.shape[1] == run(evaluations=900).fun.shape[1] == 2
 
 
+def test_a_wrong_shape_at_some_points_is_a_failure():
+    result = minimize(lambda x: bowl(x) if x[0] else [], BOX, [0, 0], 20, "random")
+    assert (result.success, result.failures, result.nfev) == (True, {"wrong shape": 1}, 20)
+
+
 def test_residuals_are_not_taken_for_objectives():
     with pytest.raises(EvaluationError, match=r"shape \(20,\).*set outputs"):
         minimize(lambda x: np.full(20, x[0]), BOX)
