@@ -29,18 +29,24 @@ def predict_command(
     sheet: Sheet = None,
     decimal: Decimal = None,
     encoding: Annotated[str | None, typer.Option(help="Of CSV, such as `cp1251`.")] = None,
+    probabilities: Annotated[
+        bool, typer.Option("--probabilities", help="Add the probability of each class.")
+    ] = False,
+    all_rows: Annotated[
+        bool, typer.Option("--all-rows", help="Also predict rows that look like totals or units.")
+    ] = False,
 ) -> None:
     """Apply a trained model to new samples, with the columns and scaling of its training.
 
-    Prints the table as CSV, with the predicted label as its last column.
+    Prints the table as CSV, with the predicted label in a further column.
     """
     if launched_rank(os.environ) > 0:
         return  # once is enough
     if output is not None:
         _check_new(output)
-    given = {"sheet": sheet, "decimal": decimal, "encoding": encoding}
+    given = {"sheet": sheet, "decimal": decimal, "encoding": encoding, "all_rows": all_rows or None}
     reading = {key: value for key, value in given.items() if value is not None}
-    parts = predict_file(load_model(run), str(samples), reading)
+    parts = predict_file(load_model(run), str(samples), reading, probabilities=probabilities)
     if output is None:
         _print(parts)
         return

@@ -69,8 +69,14 @@ def _quality(summary: Mapping[str, Any]) -> dict[str, str]:
     """Return the test figures of the task, and whether the loss has exploded."""
     texts = {"loss exploded": f"in epoch {epoch}"} if (epoch := summary.get("exploded")) else {}
     if (error := summary.get("test_rmse")) is None:
-        return texts | {"test accuracy": f"{summary['test_accuracy']:.4f}"}
-    return texts | {"test RMSE": quantity(error), "test R2": f"{summary['test_r2']:.4f}"}
+        texts["test accuracy"] = f"{summary['test_accuracy']:.4f}"
+        if (guess := summary.get("baseline_accuracy")) is not None:
+            texts["accuracy of a constant guess"] = f"{guess:.4f}"
+        return texts
+    texts["test RMSE"] = quantity(error)
+    if (guess := summary.get("baseline_rmse")) is not None:
+        texts["RMSE of a constant guess"] = quantity(guess)
+    return texts | {"test R2": f"{summary['test_r2']:.4f}"}
 
 
 def _split(summary: Mapping[str, Any]) -> dict[str, str]:

@@ -5,7 +5,7 @@ import re
 import statistics
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any, NamedTuple
 
 from paropt_hpc.errors import DataError
@@ -154,16 +154,16 @@ def split_lines(lines: Iterable[str], separator: str, *, exact: bool = False) ->
     return csv.reader(lines, delimiter=separator, skipinitialspace=skips, strict=exact)
 
 
-def find_layout(lines: Sequence[str], known: Known) -> Layout:
+def find_layout(lines: Sequence[str], known: Known, *, units: bool = True) -> Layout:
     """Return the layout under which the header has most of the `known` names.
 
     Among equals, that one wins whose rows are as wide as the header. Spaces come last, because
-    they also occur inside cells.
+    they also occur inside cells. Without `units`, all rows below the header are data.
     """
     present = [one for one in _SEPARATORS[1:] if any(one in line for line in lines)]
     if "\t" in present and SPACES not in present:
         present.append(SPACES)
-    found = (_layout(lines, separator, known) for separator in (",", *present))
+    found = (_layout(lines, separator, known, units) for separator in (",", *present))
     return max(found, key=lambda pair: pair[0])[1]
 
 
@@ -201,11 +201,15 @@ def find_units(row: Sequence[str], below: Sequence[Sequence[str]]) -> list[str]:
             votes -= 1
         elif cell in values:
             return []
-        elif _BRACKETED.fullmatch(cell) or (values and all(map(_AMOUNT.fullmatch, values))):
+        elif _BRACKETED.fullmatch(cell) or 2 * sum(map(_is_amount, values)) > len(values):
             votes += 1
         elif values:
             votes -= not _USUAL_UNIT.fullmatch(cell)
     return [c[1:-1].strip() if _BRACKETED.fullmatch(c) else c for c in cells] if votes > 0 else []
+
+
+def _is_amount(cell: str) -> bool:
+    return bool(_AMOUNT.fullmatch(cell))
 
 
 def _is_number(cell: str) -> bool:
@@ -232,7 +236,9 @@ def _rows(lines: Sequence[str], separator: str) -> list[_Row]:
     return rows
 
 
-def _layout(lines: Sequence[str], separator: str, known: Known) -> tuple[tuple[int, ...], Layout]:
+def _layout(
+    lines: Sequence[str], separator: str, known: Known, with_units: bool
+) -> tuple[tuple[int, ...], Layout]:
     """Return how well a separator fits, and the layout that it gives."""
     rows = _rows(lines, separator)
     if separator == SPACES:
@@ -247,7 +253,11 @@ def _layout(lines: Sequence[str], separator: str, known: Known) -> tuple[tuple[i
     row_names = _has_row_names(len(header), data, separator)
     header = [""] * row_names + header
     named = not lacks_names(header)
-    units, body = _units(len(header), row_names, top, below, separator) if named else ([], top.end)
+    units, body = (
+        _units(len(header), row_names, top, below, separator)
+        if named and with_units
+        else ([], top.end)
+    )
     widths = [len(row.cells) for row in data if row.first >= body]
     alike = widths.count(len(header))
     regular = 2 * alike >= len(widths)
@@ -268,7 +278,8 @@ def _units(
             continue
         cells = _spaced_names(row, width) if separator == SPACES else row.cells
         cells = [""] * (row_names and len(cells) < width) + cells
-        if units or not (units := find_units(cells, [one.cells for one in below[place + 1 :]])):
+        following = [*takewhile(header.cells.__ne__, (one.cells for one in below[place + 1 :]))]
+        if units or not (units := find_units(cells, following)):
             break
         if separator == SPACES and len(units) != width:  # nothing tells which columns have none
             if _COMMENT.match(row.text):

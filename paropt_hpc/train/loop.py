@@ -4,7 +4,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from inspect import isfunction
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,6 +29,7 @@ from paropt_hpc.runs import (
 )
 from paropt_hpc.runs.checkpoint import merge, only, without
 from paropt_hpc.train.asynchronous import Asynchronous
+from paropt_hpc.train.baseline import constant_guess, never_predicted, warn_if_useless
 from paropt_hpc.train.build import (
     build_early_stopping,
     build_model,
@@ -39,6 +40,7 @@ from paropt_hpc.train.build import (
 )
 from paropt_hpc.train.config import Config, check_identity, identity, with_defaults_of_then
 from paropt_hpc.train.data import Dataset, load_dataset, load_together
+from paropt_hpc.train.data.rows import is_precise
 from paropt_hpc.train.defaults import Defaults
 from paropt_hpc.train.delay import describe_compression
 from paropt_hpc.train.evaluation import (
@@ -62,6 +64,11 @@ __all__ = ["Summary", "Trainer", "train"]
 _progress = logging.getLogger("paropt_hpc.progress")
 SAVE = 1
 """The request for a checkpoint. Higher numbers are signals, which also end the run."""
+_READING = 2  # version of how data become features; a checkpoint without it has 1
+_READ_OTHERWISE = (
+    "an earlier release has begun this run, and may have read the data in another way; finish it "
+    "with that release, or start a new run in another run.dir"
+)
 
 
 class Position(NamedTuple):
@@ -97,6 +104,9 @@ class Summary:
     test_rmse: float | None = None  # regression: root mean squared error, in the label's units
     test_r2: float | None = None  # regression: share of the variance that the model explains
     exploded: int = 0  # first epoch with a loss far above the initial one, else 0
+    baseline_accuracy: float | None = None  # test_accuracy of always guessing the usual class
+    baseline_rmse: float | None = None  # test_rmse of always guessing the mean, whose R2 is 0
+    never_predicted: list[str] = field(default_factory=list, hash=False)  # classes
 
 
 def train(config: Config, comm: Communicator, observer: Observer | None = None) -> Summary:
@@ -131,7 +141,10 @@ def train(config: Config, comm: Communicator, observer: Observer | None = None) 
         trainer.defaults.announce()
         steps = trainer.config.train.epochs * trainer.sampler.steps_per_epoch
         describe_compression(trainer.config, trainer.model.size, comm.size, steps)
-    return trainer.run(observer)
+    summary = trainer.run(observer)
+    if comm.rank == 0:
+        warn_if_useless(vars(summary))
+    return summary
 
 
 @old_members("gradient", "step", "timeline")
@@ -388,6 +401,12 @@ class Trainer:
         params, part = self.strategy.consensus(self.params), self._own_batches(self.data.test)
         return regression_figures(self.comm, self.model, params, part, float(self.data.target[1]))
 
+    def _never_predicted(self) -> list[str]:
+        params, placed = self.strategy.consensus(self.params), self.step.placed
+        return never_predicted(
+            self.comm, self.data, lambda batch: self.model.predict(params, placed(batch).x)
+        )
+
     def _save(self, position: Position, request: int, *, over: bool) -> None:
         """Write a checkpoint, then raise StoppedError if the request is a signal."""
         if self.checkpoints is not None:
@@ -401,7 +420,7 @@ class Trainer:
             if self.comm.rank > 0:
                 state = without(state, self._shared)
             about = position._asdict() | {"meter": self.meter.state()}
-            about["config"] = identity(self.config)
+            about["config"], about["reading"] = identity(self.config), _READING
             if self.early is not None:
                 about["early_stopping"] = self.early.state_dict()
             with self._policy.saving() if self._policy else nullcontext():
@@ -422,6 +441,11 @@ class Trainer:
         with self.comm.raise_on_all_ranks():
             check_identity(found.position["config"], self.config)
             state = self._saved_state(found)
+            if (saved := len(state["params"])) != len(self.params):
+                raise DataError(
+                    f"the model in {found.folder} has {saved:,} parameters, but these data give "
+                    f"{len(self.params):,}; {self._why_changed(found)}"
+                )
             self.params[:] = like(state["params"], self.params)
             self.model.load_state_dict(state.get("model", {}))
             there = placed(state["strategy"], lambda host: like(host, self.params))
@@ -459,12 +483,24 @@ class Trainer:
 
     def _check_probe(self, found: Checkpoint, expected: float) -> None:
         got = self._probe()
-        if not np.isclose(got, expected, rtol=1e-5, atol=0):
-            why = found.updated or "the data or the program has changed since"
+        # Version 1 rounded to float32 before it scaled, which moves the loss a little.
+        rtol, atol = (0.05, 1e-3) if self._was_read_otherwise(found) else (1e-5, 0)
+        if not np.isclose(got, expected, rtol, atol):
             raise DataError(
                 f"the model restored from {found.folder} has loss {got} on a few samples where "
-                f"{expected} was stored; {why}"
+                f"{expected} was stored; {self._why_changed(found)}"
             )
+
+    def _was_read_otherwise(self, found: Checkpoint) -> bool:
+        changes = "columns" in (self.data.schema or ()) or is_precise(
+            (self.data.scale or (0, 1))[1]
+        )
+        return changes and found.position.get("reading", 1) < _READING
+
+    def _why_changed(self, found: Checkpoint) -> str:
+        if self._was_read_otherwise(found):
+            return _READ_OTHERWISE
+        return found.updated or "the data or the program has changed since"
 
     def _record(self, epoch: int) -> None:
         """Evaluate the model and record the figures of an epoch; collective."""
@@ -508,7 +544,7 @@ class Trainer:
     def _summarise(self, epochs: int) -> Summary:
         final_loss, _ = self.evaluate(self.data.train)
         self._watch.update(final_loss, epochs)
-        figures = self._test_figures()
+        figures, guess = self._test_figures(), constant_guess(self.data)
         meter, size, n = self.meter, self.comm.size, self.params.nbytes
         seconds = meter.gather()
         summary = Summary(
@@ -521,6 +557,9 @@ class Trainer:
             test_rmse=figures.get("test_rmse"),
             test_r2=figures.get("test_r2"),
             exploded=self._watch.epoch,
+            baseline_accuracy=guess.get("baseline_accuracy"),
+            baseline_rmse=guess.get("baseline_rmse"),
+            never_predicted=self._never_predicted(),
             wall_s=meter.wall_s,
             samples_per_s=epochs * self.sampler.n / meter.wall_s,
             comm_share=meter.comm_s / meter.wall_s,

@@ -125,6 +125,13 @@ class Model(ABC):
         """Return the most likely class, or the value, of each sample, shape (batch,); local."""
         raise ConfigError(f"{type(self).__name__} has no method predict(params, x)")
 
+    def predict_logits(self, params: Array, x: Array) -> Array:
+        """Return scores whose softmax gives probabilities, shape (batch, classes); local."""
+        raise ConfigError(
+            f"{type(self).__name__} has no method predict_logits(params, x), which probabilities "
+            "need"
+        )
+
     def named(self, params: Array) -> dict[str, Array]:
         """Return views of the parameters by name; by default one for each of `layers`."""
         return {f"layer{i}": params[place] for i, place in enumerate(self.layers, 1)}
@@ -245,6 +252,10 @@ class Network(Model):
         """Return the most likely class, or the value, of each sample, shape (batch,); local."""
         logits, _ = self._forward(list(self._views(params)), x, training=False)
         return one_output(logits) if self.regression else logits.argmax(axis=1)
+
+    def predict_logits(self, params: Array, x: Array) -> Array:
+        """Return the outputs of the last layer, shape (batch, classes); local."""
+        return self._forward(list(self._views(params)), x, training=False)[0]
 
     def named(self, params: Array) -> dict[str, Array]:
         """Return views of the parameters in their shapes, such as ``linear1.weight``."""

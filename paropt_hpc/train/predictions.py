@@ -3,7 +3,7 @@
 import logging
 import math
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -32,39 +32,41 @@ _READERS: dict[str, Callable[[str], Any]] = {
     "idx": read_idx_array,
 }
 # Spreadsheets compute a cell that begins like this; signed amounts and a bare sign are safe.
-_FORMULA = re.compile(r"[\t\r]|\s*(?:[=@]|[-+](?![\d.,\s$€£%]*(?:[eE][-+]?\d+)?$))")
+_FORMULA = re.compile(r"[\t\r]|\s*(?:[=@]|[-+](?![\d.,\s$€£%]*(?:[eEdD][-+]?\d+)?$))")
 
 
-def predict_file(model: TrainedModel, path: str, reading: Mapping[str, str]) -> Iterator[str]:
+def predict_file(
+    model: TrainedModel, path: str, reading: Mapping[str, Any], *, probabilities: bool = False
+) -> Iterator[str]:
     """Yield CSV with a prediction for each sample of a file; local.
 
-    The rows of a table are repeated, in its dialect, with the prediction as the last column.
-    `reading` may have the keys ``sheet``, ``decimal`` and ``encoding`` of ``[data]``.
+    All rows of a table are repeated, in its dialect, with the prediction as a further column, and
+    with `probabilities` one more for each class. `reading` may have the keys ``sheet``,
+    ``decimal``, ``encoding`` and ``all_rows`` of ``[data]``.
     """
-    values = {"train": path, **reading}
-    name = detect_format(path)
+    if probabilities and model.target is not None:
+        raise ConfigError("--probabilities needs a model of classes, but this is a regression")
+    name, trained = detect_format(path), model.config.data
     if name in TABLES:
         require("pyarrow", "pyarrow", "reading a table")
-        config = validate(DataConfig, values | {"format": name}, path)
-        yield from _of_table(
-            model, config.model_copy(update={"missing": model.config.data.missing})
-        )
+        config = validate(DataConfig, {"train": path, **reading, "format": name}, path)
+        kept = {"missing": trained.missing, "all_rows": config.all_rows or trained.all_rows}
+        yield from _of_table(model, config.model_copy(update=kept), probabilities)
         return
     if reading:
-        raise ConfigError(f"--{min(reading)} does nothing with {path}, which is no table")
+        flag = min(reading).replace("_", "-")
+        raise ConfigError(f"--{flag} does nothing with {path}, which is no table")
     x = _read_libsvm(model, path) if name == "libsvm" else _READERS[name](path)
     if "columns" in model.schema:
         x = x[:]
     elif len(x.shape) > 1:
-        check_numbers(path, x, model.config.model.dtype)
-    yield _as_csv([["predicted", *_predicted(model, x, path)]], ",")
-
-
-def _predicted(model: TrainedModel, x: Any, path: str) -> list[str]:
+        check_numbers(path, x, model.input_dtype)
     try:
-        return _texts(model.predict(x), model, ".")
+        (features,) = model.scaled(x)
+        answers = _answers(model, features, ".", probabilities)
     except DataError as error:
         raise DataError(f"{path}: {error}") from None
+    yield _as_csv([_names(model, "predicted", len(answers)), *zip(*answers, strict=True)], ",")
 
 
 def _read_libsvm(model: TrainedModel, path: str) -> SparseMatrix:
@@ -79,9 +81,9 @@ def _read_libsvm(model: TrainedModel, path: str) -> SparseMatrix:
     return SparseMatrix(ends, x.columns[known], x.values[known], model.features)
 
 
-def _of_table(model: TrainedModel, config: DataConfig) -> Iterator[str]:
-    from paropt_hpc.train.data.tables.cells import as_words
+def _of_table(model: TrainedModel, config: DataConfig, probabilities: bool) -> Iterator[str]:
     from paropt_hpc.train.data.tables.prediction import NewTable, by_position
+    from paropt_hpc.train.data.tables.stacked import as_rows
 
     named = "columns" in model.schema
     if named:
@@ -89,37 +91,64 @@ def _of_table(model: TrainedModel, config: DataConfig) -> Iterator[str]:
     else:
         new = by_position(config, model.features)
     table, name = new.table, f"predicted_{model.schema['label']}" if named else "predicted"
-    while name in table.header:
-        name += "_new"
-    separator = table.separator or ","
     mark = "," if table.decimal == "," and table.separator else "."
-    header = _as_csv(
-        [[cell] for cell in (*(table.header if any(table.header) else table.names), name)],
-        separator,
-    )
-    for x, cells in new.parts(model.config.model.dtype):
+    parts = new.parts(model.config.model.dtype if named else model.input_dtype)
+    for number, (x, piece) in enumerate(parts):
         if not named and np.isnan(x[:]).any():
             raise DataError(f"{table.path} has empty cells; only a model of a table can fill them")
-        found = model.predict_features(x) if named else model.predict(x[:])
-        columns = [as_words(column) for column in cells]
-        yield header + _as_csv([*columns, _texts(found, model, mark)], separator)
-        header = ""
+        answers = _answers(model, x if named else next(model.scaled(x[:])), mark, probabilities)
+        by_row = dict(zip(piece.rows.tolist(), zip(*answers, strict=True), strict=True))
+        none = [""] * len(answers)
+        rows = [[*row, *by_row.get(i, none)] for i, row in enumerate(as_rows(piece.whole))]
+        if number == 0:
+            header = table.header if any(table.header) else table.names
+            units = [*table.units, model.schema.get("label_unit", ""), *none[1:]]
+            names = _names(model, name, len(answers), header)
+            rows = [[*header, *names], *[units] * bool(table.units), *rows]
+        yield _as_csv(rows, table.separator or ",")
+
+
+def _names(model: TrainedModel, first: str, count: int, taken: Sequence[str] = ()) -> list[str]:
+    """Return names for the columns of `_answers` that the table does not have yet."""
+    classes = np.arange(count - 1) if model.labels is None else model.labels[: count - 1]
+    names = [first, *(f"probability_{text}" for text in _texts(classes, model, "."))]
+    while not {*names}.isdisjoint(taken):
+        names = [f"{name}_new" for name in names]
+    return names
+
+
+def _answers(model: TrainedModel, x: Any, mark: str, probabilities: bool) -> list[list[str]]:
+    """Return the column of predictions for some features, and those of their probabilities."""
+    columns = [_texts(model.predict_features(x), model, mark)]
+    for shares in model.probabilities_of_features(x).T.tolist() if probabilities else ():
+        columns.append([f"{share:.6g}".replace(".", mark) for share in shares])
+    return columns
 
 
 def _texts(found: NDArray[Any], model: TrainedModel, mark: str) -> list[str]:
-    """Return predictions as cells; quantities with the digits that the model can resolve."""
+    """Return predictions as the label was written; quantities with the digits that count."""
     if found.dtype.kind != "f":
-        return [*map(str, found.tolist())]
-    if model.target is not None:
-        found = found.round(5 - math.floor(math.log10(model.target[1])))
-    return [f"{float(str(value)):.15g}".replace(".", mark) for value in found]
+        texts = [*map(str, found.tolist())]
+    else:
+        if model.target is not None:
+            found = found.round(min(300, 5 - math.floor(math.log10(model.target[1]))))
+        texts = [f"{float(str(value)):.15g}".replace(".", mark) for value in found]
+    before, after = model.schema.get("label_affixes", ("", ""))
+    if not (before or after):
+        return texts
+    return [f"{'-' * (text[0] == '-')}{before}{text.removeprefix('-')}{after}" for text in texts]
 
 
-def _as_csv(columns: Sequence[Sequence[str]], separator: str) -> str:
-    quoted = re.compile(f'["\r\n{separator}]')
+def _as_csv(rows: Iterable[Sequence[str]], separator: str) -> str:
+    quoted = re.compile(f'["\r\n{separator}]' + "|\t|^$" * (separator == " "))
 
     def cell(text: str) -> str:
         text = "'" + text if _FORMULA.match(text) else text
         return '"' + text.replace('"', '""') + '"' if quoted.search(text) else text
 
-    return "".join(separator.join(map(cell, row)) + "\n" for row in zip(*columns, strict=True))
+    # Most rows need no look at each cell, which would dominate a wide table.
+    suspect = re.compile(f'["\r\n\t=@{separator}]|\0\0|[-+](?![\\d.]+\0)')
+    return "".join(
+        separator.join(map(cell, row) if suspect.search("\0".join(["", *row, ""])) else row) + "\n"
+        for row in rows
+    )

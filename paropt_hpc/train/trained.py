@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile
@@ -10,14 +11,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import silenced
-from paropt_hpc.errors import DataError, VersionError
+from paropt_hpc.errors import ConfigError, DataError, VersionError
 from paropt_hpc.runs import replacing
 from paropt_hpc.runs.checkpoint import flatten, unflatten, without
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.train.build import build_model
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.data import Dataset
-from paropt_hpc.train.data.rows import Rows, SparseMatrix, SparseRows
+from paropt_hpc.train.data.rows import Rows, SparseMatrix, SparseRows, is_precise
 from paropt_hpc.train.models import Model
 from paropt_hpc.train.ragged import Ragged
 
@@ -27,8 +28,19 @@ __all__ = ["MODEL_FILE", "TrainedModel", "load_model", "save_model"]
 MODEL_FILE = "model.npz"
 # Names of the entries beside the parameters.
 _ABOUT, _STATE = "about", "state/"
+
+
+def _with_early_columns(about: dict[str, Any]) -> dict[str, Any]:
+    """Mark the columns of a model that knows neither their notation nor their range."""
+    schema = json.loads(about.get("schema", "{}"))
+    for column in schema.get("columns", ()):
+        column["is_early"] = True
+    return about | {"schema": json.dumps(schema)}
+
+
 # Version 2 adds regression and the columns of tables, which a reader of version 1 would ignore.
-_FORMAT, _FIRST_FORMAT = Format("model", 2, {1: dict}), Format("model")
+# Version 3 adds notation and range of those columns. A model has the lowest version that holds it.
+_FORMAT = Format("model", 3, {1: dict, 2: _with_early_columns})
 
 
 class TrainedModel:
@@ -42,7 +54,7 @@ class TrainedModel:
         By name, such as ``linear1.weight``, each in its shape; views of one vector.
     config : Config
         Of the training.
-    features, schema, target
+    features, labels, schema, target
         As in the `Dataset` of the training.
     """
 
@@ -55,6 +67,12 @@ class TrainedModel:
         self.features: int = about.get("features", 0)
         self.schema: dict[str, Any] = json.loads(about.get("schema", "{}"))
         self.target: NDArray[Any] | None = about.get("target")
+        self.labels: NDArray[Any] | None = about.get("labels")
+
+    @property
+    def input_dtype(self) -> str:
+        """The dtype in which samples are scaled."""
+        return "float64" if is_precise(self._about.get("factor", 1)) else self.config.model.dtype
 
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the most likely label of each sample, or its value for regression; local.
@@ -70,8 +88,32 @@ class TrainedModel:
         ndarray, shape (samples,)
             Labels as in the data file.
         """
+        return np.concatenate([*map(self.predict_features, self.scaled(x))])
+
+    def predict_proba(self, x: Any) -> NDArray[np.float64]:
+        """Return the probability of each class, in the order of `labels`; local.
+
+        Parameters
+        ----------
+        x
+            As for `predict`.
+
+        Returns
+        -------
+        ndarray, shape (samples, classes)
+
+        Raises
+        ------
+        ConfigError
+            For a regression.
+        """
+        return np.concatenate([*map(self.probabilities_of_features, self.scaled(x))])
+
+    def scaled(self, x: Any) -> Iterator[Any]:
+        """Yield the features of what `predict` takes, in one or more parts."""
         if "columns" in self.schema:
-            return self._predict_columns(x)
+            yield from self._scaled_columns(x)
+            return
         x = SparseMatrix.from_scipy(x) if hasattr(x, "tocsr") else x
         x = x if hasattr(x, "dtype") or isinstance(x, Ragged) else np.asarray(x)
         self._check(x)
@@ -79,18 +121,29 @@ class TrainedModel:
             x = Rows(x, dtype=self._params.dtype)
             x.shift, x.factor = self._about["shift"], self._about["factor"]
             x = SparseRows(x) if x.sparse and self.model.takes_sparse else x
-        return self.predict_features(x)
+        yield x
 
     def predict_features(self, x: Any) -> NDArray[Any]:
         """Return what `predict` does, for samples that are scaled already; in batches."""
-        dense = not isinstance(x, SparseRows | Ragged)
-        step = max(1, min(256, 2**23 // max(1, self.features * dense)))
-        batches = (self._shaped(x[first : first + step]) for first in range(0, len(x), step))
-        parts = [self.model.predict(self._params, batch) for batch in batches]
+        parts = [self.model.predict(self._params, batch) for batch in self._batches(x)]
         found: NDArray[Any] = np.concatenate(parts or [np.empty(0, np.int64)])
         if self.target is not None:
             return found.astype(np.float64).ravel() * self.target[1] + self.target[0]
-        return self._about["labels"][found] if "labels" in self._about else found
+        return found if self.labels is None else self.labels[found]
+
+    def probabilities_of_features(self, x: Any) -> NDArray[np.float64]:
+        """Return what `predict_proba` does, for samples that are scaled already; in batches."""
+        if self.target is not None:
+            raise ConfigError("probabilities need a model of classes, but this is a regression")
+        parts = [self.model.predict_logits(self._params, batch) for batch in self._batches(x)]
+        logits = np.concatenate(parts or [np.empty((0, self._about["classes"]))], dtype=np.float64)
+        weights = np.exp(logits - logits.max(axis=1, keepdims=True, initial=-np.inf))
+        return weights / weights.sum(axis=1, keepdims=True)
+
+    def _batches(self, x: Any) -> Iterator[Any]:
+        dense = not isinstance(x, SparseRows | Ragged)
+        step = max(1, min(256, 2**23 // max(1, self.features * dense)))
+        return (self._shaped(x[first : first + step]) for first in range(0, len(x), step))
 
     def _shaped(self, batch: Any) -> Any:
         """Give flat rows the shape that the training samples had, such as that of images."""
@@ -111,13 +164,13 @@ class TrainedModel:
                 got = "sequences of tokens" if isinstance(x, Ragged) else f"shape {x.shape}"
                 raise DataError(f"the model takes samples of {self.features} features, got {got}")
 
-    def _predict_columns(self, x: Any) -> NDArray[Any]:
+    def _scaled_columns(self, x: Any) -> Iterator[Any]:
         from paropt_hpc.train.data.tables.in_memory import InMemory
         from paropt_hpc.train.data.tables.prediction import NewTable
 
         table = InMemory(x, [name for name in self.schema["names"] if name != self.schema["label"]])
         parts = NewTable(table, self.schema, self.config.data).parts(self.config.model.dtype)
-        return np.concatenate([self.predict_features(features) for features, _ in parts])
+        return (features for features, _ in parts)
 
 
 def save_model(
@@ -136,7 +189,8 @@ def save_model(
         about["target"] = np.array(data.target)
     if len(data.train.shape) > 2:
         about["shape"] = np.array(data.train.shape[1:])
-    about = (_FORMAT if data.schema or data.regression else _FIRST_FORMAT).stamped(about)
+    version = 3 if "columns" in (data.schema or ()) else 2 if data.schema or data.regression else 1
+    about = Format(_FORMAT.name, version).stamped(about)
     state = flatten(without(model.state_dict(), model.shared), _STATE)
     with replacing(path) as file:
         np.savez(file, **model.named(params), **state, **flatten({_ABOUT: about}))

@@ -18,7 +18,7 @@ from paropt_hpc.train.data.labels import (
 )
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
 from paropt_hpc.train.data.samples import Samples, check_numbers
-from paropt_hpc.train.data.scaling import UNSCALED, measure_scale
+from paropt_hpc.train.data.scaling import UNSCALED, loses_digits, measure_precisely, measure_scale
 from paropt_hpc.train.memory import check_memory
 from paropt_hpc.train.models import Batch
 from paropt_hpc.train.ragged import Ragged, bucket_edges
@@ -30,23 +30,30 @@ def prepare(
     config: DataConfig, seed: int, dtype: str, train: Samples, test: Samples | None
 ) -> Dataset:
     """Return the data set of some samples; without `test`, a part of them is held out."""
-    x, y = _checked(config, config.source, train, dtype)
+    x = train[0]
+    precise = dtype == "float32" and not isinstance(x, Ragged) and math.prod(x.shape) > 0
+    precise = precise and loses_digits(config.scale, x)
+    read_as = "float64" if precise else dtype
+    x, y = _checked(config, config.source, train, read_as)
     config.refuse("scale" if isinstance(x, Ragged) else "buckets", "samples of these lengths")
     regression = is_regression(config, y)
     if test is None:
         rows, test_rows = split(config, y, seed, regression)
-        x, x_test = _part(x, rows, dtype), _part(x, test_rows, dtype)
+        x, x_test = _part(x, rows, read_as), _part(x, test_rows, read_as)
         y, y_test = y[rows], y[test_rows]
     else:
         config.refuse("test_fraction", "data that have a test part")
         x_test, y_test = _checked(
-            config, config.test or f"test part of {config.source}", test, dtype
+            config, config.test or f"test part of {config.source}", test, read_as
         )
-        x, x_test = _part(x, None, dtype), _part(x_test, None, dtype)
+        x, x_test = _part(x, None, read_as), _part(x_test, None, read_as)
     _check_alike(x, x_test)
     labels, scale = encode_labels(config, y, y_test, regression, dtype), None
     if isinstance(x, Ragged):
         x, x_test = _bucketed(x, x_test, config.buckets)
+    elif precise:
+        scale = measure_precisely(config.scale, x if isinstance(x, Rows) else Rows(x))
+        x, x_test = (_scaled_and_rounded(part, scale, dtype) for part in (x, x_test))
     else:
         scale = measure_scale(config.scale, x)
         _scale(x, scale)
@@ -105,6 +112,14 @@ def _bucketed(x: Ragged, x_test: Ragged, buckets: int) -> tuple[Ragged, Ragged]:
     for part in parts:
         part.edges = edges
     return parts
+
+
+def _scaled_and_rounded(x: Any, scale: tuple[Any, Any], dtype: str) -> Any:
+    _scale(x, scale)
+    if isinstance(x, Rows):
+        x.dtype = np.dtype(dtype)
+        return x
+    return x.astype(dtype)
 
 
 def _scale(x: Any, scale: tuple[Any, Any]) -> None:

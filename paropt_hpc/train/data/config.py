@@ -13,6 +13,8 @@ __all__ = ["DataConfig"]
 # The keys that only some formats use.
 _FORMATS_OF: dict[str, tuple[str, ...]] = {
     **dict.fromkeys(("label", "ignore", "categorical", "numeric", "missing", "decimal"), TABLES),
+    **dict.fromkeys(("any_case", "max_categories"), TABLES),
+    "all_rows": ("csv", "tsv", "xlsx"),
     **dict.fromkeys(("train", "test"), (*TABLES, "libsvm", "idx", "npz", "npy", "hdf5")),
     **dict.fromkeys(("train_labels", "test_labels"), ("idx", "npy")),
     "encoding": ("csv", "tsv"),
@@ -55,6 +57,9 @@ class DataConfig(Section):
     decimal: Literal[".", ","] | None = None  # decimal mark; by default from the cells
     encoding: str | None = None  # of CSV; by default UTF-8, UTF-16 or Windows-1252
     sheet: str | None = None  # of a workbook; by default the one that has the label
+    all_rows: bool | None = None  # read every row as data, also what looks like totals or units
+    any_case: bool | None = None  # also join frequent categories that differ only in letter case
+    max_categories: Positive | None = None  # of a column; by default the 1,000 most frequent
 
     @classmethod
     def completed(cls, values: dict[str, Any]) -> dict[str, Any]:

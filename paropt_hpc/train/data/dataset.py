@@ -29,7 +29,7 @@ class Dataset(NamedTuple):
     target: tuple[float, float] | None = None
     #: how to read new samples like these, as JSON: the columns of a table, LIBSVM's first index
     schema: dict[str, Any] | None = None
-    #: one line on what was understood
+    #: a line on what was understood; below it, one for each thing that was not taken literally
     description: str = ""
 
     @property

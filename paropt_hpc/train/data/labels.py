@@ -1,6 +1,7 @@
 """Labels: classes or quantities, their numbers, and the split into training and test."""
 
 import logging
+import math
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -118,7 +119,10 @@ def encode_labels(
         raise DataError("the labels of data.train and data.test must both be text, or both numbers")
     if regression:
         y, y_test = y.astype(np.float64, copy=False), y_test.astype(np.float64, copy=False)
-        mean, deviation = float(y.mean()), float(y.std()) or 1.0
+        # In this unit the squares of 1e-200 and 1e200 exist; a power of two changes no digit.
+        unit = math.ldexp(1, math.frexp(max(y.max(), -y.min()))[1] - 1)
+        scaled = y / unit
+        mean, deviation = float(scaled.mean()) * unit, float(scaled.std()) * unit or 1.0
         y, y_test = (((part - mean) / deviation).astype(dtype) for part in (y, y_test))
         return Labels(y, y_test, 1, target=(mean, deviation))
     names = np.unique(y)

@@ -6,7 +6,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-__all__ = ["Rows", "SparseMatrix", "SparseRows"]
+__all__ = ["Rows", "SparseMatrix", "SparseRows", "is_precise"]
+
+
+def is_precise(factor: Any) -> bool:
+    """Return whether samples are scaled in float64 before they are rounded: this factor says so."""
+    return np.ndim(factor) > 0 and factor.dtype == np.float64
 
 
 class SparseMatrix:
@@ -107,10 +112,10 @@ class Rows:
         if not len(ascending):  # HDF5 refuses an empty selection
             return np.empty((0, self.shape[1]), self.dtype)
         found = np.asarray(self.source[ascending]).reshape(len(ascending), -1)
-        out = found[inverse].astype(self.dtype)
-        out -= np.asarray(self.shift, self.dtype)
-        out *= np.asarray(self.factor, self.dtype)
-        return out
+        out = found[inverse].astype(np.float64 if is_precise(self.factor) else self.dtype)
+        out -= np.asarray(self.shift, out.dtype)
+        out *= np.asarray(self.factor, out.dtype)
+        return out.astype(self.dtype, copy=False)
 
     @property
     def sparse(self) -> bool:

@@ -1,5 +1,6 @@
 """Measures how to scale features, on the training part alone."""
 
+import math
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -9,9 +10,19 @@ from numpy.typing import NDArray
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
 from paropt_hpc.train.memory import check_memory
 
-__all__ = ["UNSCALED", "Moments", "measure_scale"]
+__all__ = [
+    "UNSCALED",
+    "Moments",
+    "fits_float32",
+    "loses_digits",
+    "measure_precisely",
+    "measure_scale",
+    "origin_and_scale",
+]
 
 UNSCALED = (0, 1)
+_MAX_OFFSET = 32  # times the range of a column; it costs float32 five of its 24 bits
+_MAX_SIZE = 1e18  # and its inverse: float32 holds the square of such a number
 
 
 class Moments(NamedTuple):
@@ -47,6 +58,61 @@ class Moments(NamedTuple):
         """The standard deviation; 0 if it is only the rounding of the mean."""
         deviation = np.sqrt(self.squares / np.maximum(self.known, 1))
         return np.where(deviation > 1e-12 * np.abs(self.mean), deviation, 0)
+
+
+def fits_float32(low: Any, high: Any, origin: Any, scale: Any, *, shift: bool) -> NDArray[np.bool_]:
+    """Return for which columns ``(x - origin) * scale`` keeps the digits of `low` to `high`.
+
+    Without `shift` the columns will not be centred, so only their size matters.
+    """
+    with np.errstate(invalid="ignore", over="ignore"):
+        reach, width = np.maximum(np.abs(low - origin), np.abs(high - origin)), high - low
+        varies = width > 1e-14 * np.abs(high)  # by more than the rounding of float64
+        blurred = shift & varies & (reach > _MAX_OFFSET * width)
+        extreme = (reach > 0) & ((reach * scale > _MAX_SIZE) | (reach * scale < 1 / _MAX_SIZE))
+    return np.asarray((low > high) | ~(blurred | extreme))
+
+
+def origin_and_scale(low: float, high: float, *, shift: bool) -> tuple[float, float]:
+    """Return values for which a column `fits_float32`; the scale is a power of two, so exact."""
+    low, high = float(low), float(high)
+    origin = low if shift and 1e-14 * abs(high) < high - low < abs(low) else 0.0
+    reach = max(abs(low - origin), abs(high - origin))
+    if not reach or 1 / _MAX_SIZE < reach < _MAX_SIZE:
+        return origin, 1.0
+    return origin, math.ldexp(1, min(1023, -math.frexp(reach)[1]))
+
+
+def loses_digits(how: str, x: Any) -> bool:
+    """Return whether samples must be scaled before they become float32; this may read them all."""
+    if how == "none" or x.dtype.kind not in "iuf" or np.can_cast(x.dtype, np.float32):
+        return False
+    rows = Rows(x, dtype=np.float64)
+    low, high = _extremes(rows)
+    # A slip such as 1e99 among ordinary numbers is left to be refused, as NaN is.
+    usual = np.quantile(np.abs(next(rows.blocks())), 0.9, axis=0, method="lower")
+    if not (np.maximum(-low, high) / 1e30 <= np.maximum(usual, 1e8)).all():
+        return False
+    return not fits_float32(low, high, 0, 1, shift=how != "max").all()
+
+
+def measure_precisely(how: str, x: Rows) -> tuple[Any, Any]:
+    """Return what `measure_scale` does, as arrays of float64, for samples that `loses_digits`."""
+    rows = Rows(x.source, x.rows, np.float64)
+    low, high = _extremes(rows)
+    if how == "max":
+        return np.zeros(len(low)), np.full(len(low), 1 / (np.maximum(-low, high).max() or 1))
+    pairs = (origin_and_scale(*ends, shift=True) for ends in zip(low, high, strict=True))
+    rows.shift, rows.factor = origin, scale = np.array([*pairs]).T
+    shift, factor = measure_scale("standard", rows)
+    return origin + shift / scale, factor * scale
+
+
+def _extremes(x: Rows) -> tuple[NDArray[Any], NDArray[Any]]:
+    low, high = np.full(x.shape[1], np.inf), np.full(x.shape[1], -np.inf)
+    for block in x.blocks():
+        low, high = np.minimum(low, block.min(axis=0)), np.maximum(high, block.max(axis=0))
+    return low, high
 
 
 def measure_scale(how: str, x: Any) -> tuple[Any, Any]:

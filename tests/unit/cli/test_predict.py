@@ -146,3 +146,142 @@ def test_prices_of_many_towns_are_learnt_from_a_small_table(paropt):
     Path("towns.csv").write_text("town,area,price\n" + rows)
     paropt("train towns.csv --label price")
     assert read_summary(Path("runs/towns"))["test_r2"] > 0.97
+
+
+def train_on(paropt, a, y, head="a,y\n", options=""):
+    """Train on the numbers 10 to 90, as `a` and `y` write them."""
+    values = [10 + i * 7 % 81 for i in range(300)]
+    Path("t.csv").write_text(head + "".join(f"{a(v)},{y(v)}\n" for v in values))
+    return paropt(f"train t.csv --label y --set train.epochs=30 {options}")
+
+
+def ask(paropt, text, options="", status=0):
+    Path("new.csv").write_text(text)
+    out, err = paropt(f"predict runs/t new.csv {options}", status)
+    return [line.rpartition(",")[2] for line in out.splitlines()[1:]], err
+
+
+@pytest.mark.parametrize(
+    ("trained", "asked", "said"),
+    [
+        ("{}%".format, "50 %", ""),
+        ("{}%".format, "50", "1 cell without it, read 50 as 50%"),
+        ("{}%".format, "0.5", "1 cell without it, read 0.5 as 50%"),
+        (str, "50%", "read 50% as 50"),
+        (lambda v: v / 100, "50%", "read 50% as 0.5"),
+        ("${}".format, "50 USD", ""),
+        ("${}".format, "50", ""),
+        (str, "50 €", "written without €"),
+    ],
+)
+def test_another_notation_is_converted(paropt, trained, asked, said):
+    train_on(paropt, trained, lambda v: 2 * v + 0.5)
+    (found,), err = ask(paropt, f"a\n{asked}\n")
+    assert float(found) == pytest.approx(100.5, abs=5)
+    assert said in err if said else not err
+
+
+@pytest.mark.parametrize(
+    ("trained", "head", "asked", "cause"),
+    [
+        (
+            "${}".format,
+            "a,y\n",
+            "¥50",
+            "line 2: '¥50' in column 'a' is in ¥, but the column is in $",
+        ),
+        ("{} €".format, "a,y\n", "50%", "is in %"),
+        (lambda v: f"{v - 10}%", "a,y\n", "0.5", "may mean 0.5 % or 50 %"),
+        (str, "a,y\nkg,m\n", "g\n50\n60", "is in g, but the model was trained in kg"),
+        (str, "a,y\nkg,m\n", "50 kg\n60 g", "'60 g' where a number"),
+    ],
+)
+def test_what_cannot_be_converted_is_refused(paropt, trained, head, asked, cause):
+    train_on(paropt, trained, lambda v: v + 0.5, head)
+    assert cause in ask(paropt, f"a\n{asked}\n", status=2)[1]
+
+
+@pytest.mark.parametrize(("before", "after"), [("", "%"), ("$", ""), ("", " €"), ("", " m²")])
+def test_the_answer_is_written_like_the_label(paropt, before, after):
+    train_on(paropt, str, lambda v: f"{before}{v}.5{after}")
+    (found,), _ = ask(paropt, "a\n60\n")
+    number = found.removeprefix(before).removesuffix(after)
+    assert found == before + number + after
+    assert float(number) == pytest.approx(60.5, abs=3)
+    assert load_model("runs/t").predict({"a": [60]}) == pytest.approx([float(number)], rel=1e-4)
+
+
+def test_numbers_far_outside_are_counted_and_still_predicted(paropt):
+    train_on(paropt, lambda v: 100 * v, lambda v: v + 0.5)
+    assert not ask(paropt, "a\n500\n12000\n")[1]
+    found, err = ask(paropt, "a\n5000\n3.5\n-999\n4000000\n")
+    assert np.isfinite([*map(float, found)]).sum() == 4
+    assert "'a' has 3 values far outside the training's 1000 to 9000, such as 3.5" in err
+
+
+def test_short_years_are_those_of_the_training(paropt):
+    train_on(paropt, lambda v: f"{1900 + v}-03-25", lambda v: v + 0.5)
+    (found,), err = ask(paropt, "a\n03/25/55\n")
+    assert (float(found), err) == (pytest.approx(55.5, abs=3), "")
+    assert "1910-03-25 to 1990-03-25, such as 2155-03-25" in ask(paropt, "a\n2155-03-25\n")[1]
+
+
+def test_every_row_is_kept(paropt):
+    train_on(paropt, str, lambda v: v + 0.5)
+    text = "name,a\n,kg\nx,20\n,\nname,a\nSubtotal gastrectomy,35\ny,40\nTotal,95\n"
+    found, err = ask(paropt, text)
+    assert [bool(cell) for cell in found] == [False, True, False, False, True, True, False]
+    assert "no prediction for 3 rows" in err
+    assert all(ask(paropt, "name,a\nx,20\nTotal,20\n", "--all-rows")[0])
+
+
+def test_columns_between_spaces_are_answered_so(paropt):
+    train_on(paropt, str, lambda v: "ab"[v > 50])
+    Path("new.dat").write_text('"note" "a"\n"1" "very low" 12\n"2" "" 88\n')
+    assert (
+        paropt("predict runs/t new.dat").out
+        == '"" note a predicted_y\n1 "very low" 12 a\n2 "" 88 b\n'
+    )
+
+
+def test_probabilities(paropt):
+    assert "warning" not in train_on(paropt, str, lambda v: ("low", "high")[v > 50]).err
+    Path("new.csv").write_text("a\n12\n50.5\n88\n")
+    header, *rows = paropt("predict runs/t new.csv --probabilities").out.splitlines()
+    assert header == "a,predicted_y,probability_high,probability_low"
+    shares = np.array([row.split(",")[2:] for row in rows], float)
+    assert shares[0, 0] < 0.01 < shares[1, 0] < 0.99 < shares[2, 0]
+    np.testing.assert_allclose(shares.sum(axis=1), 1, rtol=1e-5)
+    found = load_model("runs/t").predict_proba({"a": [12, 50.5, 88]})
+    np.testing.assert_allclose(found, shares, rtol=1e-5)
+
+
+def test_a_useless_classifier_says_so(paropt):
+    rows = (
+        f"{i % 2},{'rare' if i % 50 < 2 else 'one' if i == 7 else 'usual'}\n" for i in range(500)
+    )
+    Path("t.csv").write_text("a,label\n" + "".join(rows))
+    out, err = paropt("train t.csv")
+    summary = read_summary(Path("runs/t"))
+    assert summary["test_accuracy"] == summary["baseline_accuracy"] == 0.96
+    assert "constant guess" in out
+    assert "warning: the model is no better than a constant guess" in err
+    assert "warning: the model never predicts the classes one, rare" in err
+
+
+def test_a_useless_regression_says_so(paropt):
+    assert "warning" not in train_on(paropt, str, lambda v: v + 0.5).err
+    assert "regression" in ask(paropt, "a\n5\n", "--probabilities", 2)[1]
+    Path("test.csv").write_text("a,y\n20,80\n80,20\n")
+    out, err = paropt("train t.csv --label y --set data.test=test.csv --set run.dir=other")
+    assert read_summary(Path("other"))["baseline_rmse"] == pytest.approx(30)
+    assert "constant guess" in out
+    assert "no better than a constant guess" in err
+
+
+def test_arrays_of_times_are_predicted_to_the_second(paropt):
+    x = 1.7e9 + np.arange(300.0)[:, None]
+    np.savez("t.npz", x=x, y=np.arange(300) + 0.5)
+    paropt("train t.npz")
+    found, _ = ask(paropt, "a\n1700000100\n1700000130\n")
+    assert [*map(float, found)] == pytest.approx([100, 130], abs=8)

@@ -80,6 +80,13 @@ FORMS = {
     "case": CLEAN.replace("price", " PRICE").replace("Bonn", "BONN ", 3),
     "footer": CLEAN + "Total,1,,2\n\nSource: our books\n",
     "unnamed total": CLEAN + f",,,{sum(row[3] for row in ROWS)}\n",
+    "units": CLEAN.replace("\n", "\n,m²,,€\n", 1),
+    "aligned": "# sales by price\n# "
+    + written("  \t ", gap="NA").replace("\nUlm", "\n # a\n  Ulm"),
+    "R": '"town" "area" "sold" "price"\n'
+    + "".join(
+        f'"{n}" {line}\n' for n, line in enumerate(written(" ", gap="NA").split("\n")[1:-1], 1)
+    ),
     "joined": CLEAN.replace("\nUlm", "\ntown,area,sold,price\nUlm", 1),
 }
 
@@ -114,7 +121,7 @@ def test_a_workbook_with_several_sheets():
     book = openpyxl.Workbook()
     book.active.append(["Read me"])
     sheet = book.create_sheet("2024")
-    for row in [[], ["Sales"], HEADER, *ROWS, ["Total", None, None, 5]]:
+    for row in [[], ["Sales"], HEADER, [None, "m²", None, "€"], *ROWS, ["Total", None, None, 5]]:
         sheet.append([None, *row])
     book.save("t.xlsx")
     assert_as_clean(load(train="t.xlsx"))
@@ -204,7 +211,7 @@ def test_numbers_and_dates():
     cells = {"(1,234.5)": -1234.5, "\u22125 %": -0.05, "1'000": 1000, "1,00,000": 1e5, "2-": -2}
     cells |= {"-$3": -3, "1.0D-03": 0.001, "1,5": np.nan, "1 2": np.nan, "1-2": np.nan}
     np.testing.assert_array_equal(parse_numbers(pa.array([*cells]), "."), [*cells.values()])
-    noon = ["1970-01-02T12:00:00.5Z", "2.1.70 12:00", "2 January 1970 12:00 PM"]
+    noon = ["1970-01-02T12:00:00.0Z", "2.1.70 12:00", "2 January 1970 12:00 PM"]
     assert parse_dates(pa.array(noon), "%d-%m").tolist() == [1.5] * 3
 
 

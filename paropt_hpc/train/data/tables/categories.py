@@ -1,43 +1,80 @@
-"""The categories of a column, each in one spelling."""
+"""The categories of a column. A spelling that is frequent is a category of its own."""
 
+import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.train.data.tables.cells import category_key, spelling
+from paropt_hpc.train.data.tables.cells import category_key, spelling, visible
+from paropt_hpc.train.data.tables.features import Column
 
-__all__ = ["count_categories", "look_up"]
+__all__ = ["Categories", "count_categories", "count_words", "is_frequent", "look_up"]
 
 
-def count_categories(words: Collection[str], codes: NDArray[Any]) -> Counter[str]:
-    """Count the cells of each category, under its most frequent spelling.
+class Categories(NamedTuple):
+    """What the cells of a column fall into."""
 
-    `codes` are indices into `words`, or NaN.
+    #: of cells, by category
+    counts: Counter[str]
+    #: of cells, by a spelling and the category that it has joined
+    merged: Counter[tuple[str, str]]
+    #: spellings that differ only in letter case, and stay apart
+    apart: list[str]
+
+
+def is_frequent(count: int, rows: int, rival: float = math.inf) -> bool:
+    """Return whether a value is too common to be a slip or a remark.
+
+    It fills a twentieth of the rows, or a fifth as many as the `rival` that it is compared with.
     """
-    counts = np.bincount(codes[~np.isnan(codes)].astype(np.intp), minlength=len(words))
-    groups: dict[str, Counter[str]] = {}
-    for word, count in sorted(zip(words, counts.tolist(), strict=True)):
+    return (count >= 5 and 20 * count >= rows) or (count >= 3 and 5 * count >= rival)
+
+
+def count_words(words: Collection[str], codes: NDArray[Any]) -> list[int]:
+    """Return how often each word occurs; `codes` are indices into `words`, or NaN."""
+    return np.bincount(codes[~np.isnan(codes)].astype(np.intp), minlength=len(words)).tolist()
+
+
+def count_categories(
+    words: Collection[str], codes: NDArray[Any], *, exact: bool = False, any_case: bool = False
+) -> Categories:
+    """Count the cells of each category; rare spellings join the usual one.
+
+    With `exact` none does, and with `any_case` all do.
+    """
+    groups: dict[str, dict[str, int]] = {}
+    for word, count in sorted(zip(words, count_words(words, codes), strict=True)):
         if count:
-            groups.setdefault(category_key(word), Counter())[spelling(word)] += count
-    found: Counter[str] = Counter()
-    for key, spellings in sorted(groups.items()):
-        name, most = spellings.most_common(1)[0]
-        # In short codes, such as the genotypes AA, Aa and aa, letter case may carry the meaning.
-        distinct = (
-            len(key) <= 2 and key not in ("no", "ok", "ja") and most < 0.8 * spellings.total()
-        )
-        found.update(spellings if distinct else {name: spellings.total()})
+            spellings, name = groups.setdefault(category_key(word), {}), visible(word)
+            spellings[name] = spellings.get(name, 0) + count
+    found = Categories(Counter(), Counter(), [])
+    for _, spellings in sorted(groups.items()):
+        name, *others = sorted(spellings, key=spellings.__getitem__, reverse=True)
+        frequent = any(is_frequent(spellings[one], len(codes), spellings[name]) for one in others)
+        # Where two spellings are frequent, as AA and Aa, the rare aa means something too.
+        if others and (exact or frequent) and not any_case:
+            found.counts.update(spellings)
+            found.apart.extend(spellings if not exact else ())
+            continue
+        found.counts[name] = sum(spellings.values())
+        for other in others:
+            found.merged[other, name] = spellings[other]
     return found
 
 
-def look_up(words: Iterable[str], categories: Sequence[str]) -> NDArray[np.intp]:
-    """Return the index of each word among the categories, or -1."""
-    exact = {name: index for index, name in enumerate(categories)}
-    # A spreadsheet saves the code 01234 as 1234.
-    similar = {name.lstrip("0"): index for name, index in exact.items() if name.isdigit()}
-    similar |= {category_key(name): index for name, index in exact.items()}
-    found = [exact.get(spelling(word), similar.get(category_key(word), -1)) for word in words]
+def look_up(words: Iterable[str], column: Column) -> NDArray[np.intp]:
+    """Return the index of each word among the categories of a column, or -1."""
+    exact = {name: index for index, name in enumerate(column.categories)}
+    spell = spelling if column.is_early else visible
+    found = [exact.get(spell(word), word) for word in words]
+    if any(isinstance(one, str) for one in found):
+        key = spelling if column.exact else category_key
+        # A spreadsheet saves the code 01234 as 1234.
+        similar = {name.lstrip("0"): index for name, index in exact.items() if name.isdigit()}
+        keys = Counter(map(key, exact))
+        similar |= {key(n): i for n, i in exact.items() if keys[key(n)] == 1 or column.is_early}
+        found = [similar.get(key(one), -1) if isinstance(one, str) else one for one in found]
     return np.array(found, np.intp)

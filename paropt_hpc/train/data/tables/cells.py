@@ -4,6 +4,7 @@ import re
 import unicodedata
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -13,9 +14,11 @@ from numpy.typing import NDArray
 
 __all__ = [
     "AMBIGUOUS",
+    "CENTURY",
     "ISO",
     "NO_NUMBER",
     "NO_TEXT",
+    "SHORT_YEAR",
     "Cells",
     "as_floats",
     "as_text",
@@ -26,10 +29,15 @@ __all__ = [
     "decimal_mark",
     "first_match",
     "is_text",
+    "looks_empty",
     "matches",
+    "may_be_quantities",
+    "middle_of_dates",
+    "parse_amounts",
     "parse_dates",
     "parse_numbers",
     "spelling",
+    "visible",
     "without",
 ]
 
@@ -59,11 +67,17 @@ NO_NUMBER = (
 AMBIGUOUS = r"^[^\d.,]*[1-9]\d{0,2}[.,]\d{3}\D*$"
 #: In place of an order of day and month, for dates that need none.
 ISO = "iso"
+CENTURY = 36525  # days
+#: A date whose year has two digits.
+SHORT_YEAR = r"^(\d\d?[-./ ]+(\d\d?|\pL+)|\pL+[-./ ]+\d\d?,?)[-./ ]+\d\d(\D|$)"
+_EMPTY = {*NO_TEXT, *map(str.upper, NO_TEXT), "NaN", "NaT", "n/A", "N/a"}
 
-_CURRENCY = r"(US|R|A|C)?\p{Sc}|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|PLN|kr\.?|zł"
+_CURRENCY = r"(?:US|R|A|C)?\p{Sc}|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|SEK|NOK|DKK|PLN|kr\.?|zł"
 _TRUTH = dict.fromkeys(("wahr", "vrai", "verdadero"), "true")
 _TRUTH |= dict.fromkeys(("falsch", "faux", "falso"), "false")  # codespell:ignore
 _DATE = r"^(\d{4}-\d\d$|\d{8}T\d|\d{1,4}[-./ ]+(\d\d?|\pL{3,9})[-./ ]+\d|\pL{3,9} \d\d?,? \d{4})"
+_WITH_UNIT = r"^[-+]?\d[\d.,\pZ]*([\pL°][\pL°²³/. ]*[23]?)?$"
+_WHOLE = re.compile(r"-?\d+[.,]0")
 _YEARS = ("%y", "%Y")  # %Y would take 24 for the year 24
 _TIMES = ("", "-%H:%M:%S", "-%H:%M", "-%I:%M:%S-%p", "-%I:%M-%p")
 
@@ -114,12 +128,26 @@ def first_match(text: Cells, pattern: str) -> int | None:
     return int(found.argmax()) if found.any() else None
 
 
+def looks_empty(word: str) -> bool:
+    """Return whether programs write this for a missing text: ``NA``, but not ``Na``."""
+    return word in _EMPTY
+
+
+@lru_cache(1 << 12)
+def visible(text: str) -> str:
+    """Return text without the differences that nobody sees."""
+    if not text.isascii():
+        text = re.sub("[\ufeff\u200b]", "", unicodedata.normalize("NFC", text))
+    return " ".join(text.split())
+
+
 def spelling(text: str) -> str:
-    """Return a name or category without the differences that nobody sees."""
-    text = " ".join(re.sub("[\ufeff\u200b]", "", unicodedata.normalize("NFC", text)).split())
-    return re.sub(r"^(-?\d+)[.,]0$", r"\1", text)
+    """Return a name or category as `visible` does, and a whole number without its ``.0``."""
+    text = visible(text)
+    return text[:-2] if text.endswith("0") and _WHOLE.fullmatch(text) else text
 
 
+@lru_cache(1 << 12)
 def category_key(text: str) -> str:
     """Return what all ways to write a category have in common."""
     key = spelling(text).casefold().replace("\u2019", "'").removeprefix("'")
@@ -127,31 +155,50 @@ def category_key(text: str) -> str:
 
 
 def parse_numbers(text: Cells, mark: str) -> NDArray[np.float64]:
-    """Return the number in each cell, or NaN; `mark` is the decimal mark.
+    """Return what `parse_amounts` does, without the signs: ``5 %`` is 0.05."""
+    values, signs = parse_amounts(text, mark)
+    return values if signs is None else np.where(signs == "%", values / 100, values)
 
-    Currency signs and separators of thousands are dropped; ``(5)`` is -5, and ``5 %`` is 0.05.
+
+def parse_amounts(text: Cells, mark: str) -> tuple[NDArray[np.float64], NDArray[np.str_] | None]:
+    """Return the number in each cell or NaN, and its currency or ``%``; None if no cell has one.
+
+    `mark` is the decimal mark. Separators of thousands are dropped, and ``(5)`` is -5.
     """
     if mark == ".":
         with suppress(pa.ArrowInvalid):
             text[:16].cast(pa.float64())  # a cast is slow to fail on many cells
-            return as_floats(text)
+            return as_floats(text), None
     coded = text.dictionary_encode(null_encoding="encode")
-    text = coded.dictionary
-    percent = matches(text, "%")
+    text, places = coded.dictionary, np.asarray(coded.indices)
+    found = pc.struct_field(pc.extract_regex(text, f"(?P<sign>{_CURRENCY}|%)"), 0)
+    signs = None
+    if found.null_count < len(found):
+        signs = np.array(found.fill_null("").to_pylist())[places]
     text = pc.replace_substring_regex(text, rf"^'|\pZ*({_CURRENCY}|%)\pZ*", "")
     text = pc.replace_substring_regex(text, "[\u2212\u2013]", "-")
     text = pc.replace_substring_regex(text, r"^\((.*)\)$|^(.*\d)-$", r"-\1\2")
     group = "[" + ("," if mark == "." else ".") + "\\pZ'\u2019]"
     whole = rf"(\d+|[1-9]\d{{0,2}}({group}\d{{3}})+|[1-9]\d?({group}\d\d)+{group}\d{{3}})"
-    valid = matches(text, rf"^[-+]?({whole}([{mark}]\d*)?|[{mark}]\d+)([eED][-+]?\d+)?$")
+    valid = matches(text, rf"^[-+]?({whole}([{mark}]\d*)?|[{mark}]\d+)([eEdD][-+]?\d+)?$")
     text = pc.replace_substring_regex(pc.if_else(valid, text, None), group, "")
-    values = as_floats(pc.replace_substring(pc.replace_substring(text, mark, "."), "D", "e"))
-    return np.where(percent, values / 100, values)[np.asarray(coded.indices)]
+    values = as_floats(
+        pc.replace_substring(pc.utf8_lower(pc.replace_substring(text, mark, ".")), "d", "e")
+    )
+    return values[places], signs
+
+
+def may_be_quantities(text: Cells) -> NDArray[np.bool_]:
+    """Return which cells may be numbers, with any decimal mark or unit, or dates."""
+    found = matches(text, f"{_DATE}|{_WITH_UNIT}")
+    for mark in ".,":
+        found = found | np.isfinite(parse_numbers(text, mark))
+    return found
 
 
 def common_unit(text: Cells) -> str:
     """Return the word that follows the number in all cells, as in ``72 m²``; else ``""``."""
-    if not matches(text, r"^[-+]?\d[\d.,\pZ]*([\pL°][\pL°²³/. ]*[23]?)?$").all():
+    if not matches(text, _WITH_UNIT).all():
         return ""
     units = {*pc.replace_substring_regex(text, r"^[-+\d.,\pZ]+", "").unique().to_pylist()} - {""}
     return units.pop() if len(units) == 1 else ""
@@ -167,14 +214,21 @@ def decimal_mark(text: Cells) -> str | None:
     return None if point == comma else "." if point > comma else ","
 
 
-def parse_dates(text: Cells, order: str) -> NDArray[np.float64]:
-    """Return days since 1970 by the clock in each cell, or NaN; `order` is %d-%m or %m-%d."""
-    with suppress(pa.ArrowInvalid):
-        text[:16].cast(pa.timestamp("s"))
-        return as_floats(text.cast(pa.timestamp("s")).cast(pa.int64())) / 86400
+def parse_dates(text: Cells, order: str, *, fractions: bool = True) -> NDArray[np.float64]:
+    """Return days since 1970 by the clock in each cell, or NaN; `order` is %d-%m or %m-%d.
+
+    A year of two digits is one of 1969 to 2068. `fractions` are those of seconds.
+    """
+    for unit, per_day in [("s", 86400), ("us", 86400e6)][: 1 + fractions]:
+        with suppress(pa.ArrowInvalid):
+            text[:16].cast(pa.timestamp(unit))
+            return as_floats(text.cast(pa.timestamp(unit)).cast(pa.int64())) / per_day
     days, rest = np.full(len(text), np.nan), np.flatnonzero(matches(text, _DATE))
     compact = r"^(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)(\d\d)"
     text = pc.replace_substring_regex(text, compact, r"\1-\2-\3T\4:\5:\6")
+    digits = pc.struct_field(pc.extract_regex(text, r":\d\d:\d\d[.,](?P<digits>\d+)"), 0)
+    seconds = as_floats(pc.binary_join_element_wise("0", digits.fill_null("0"), "."))
+    text = pc.replace_substring_regex(text, r"(:\d\d)[.,]\d+( ?[AaPp][Mm])$", r"\1\2")
     text = pc.replace_substring_regex(text, r"(:\d\d)([.,]\d+)? ?(Z|UTC|[-+][\d:]+)?$", r"\1")
     text = pc.replace_substring_regex(text, r"(\d)T|[-./, ]+", r"\1-")
     dates = [f"{start}-{year}" for start in (order, "%d-%b", "%b-%d") for year in _YEARS]
@@ -184,7 +238,18 @@ def parse_dates(text: Cells, order: str) -> NDArray[np.float64]:
             found = as_floats(stamps.cast(pa.int64())) / 86400
             valid = found > -350_000  # the year has four digits
             days[rest[valid]], rest = found[valid], rest[~valid]
-    return days
+    return days + seconds / 86400 if fractions else days
+
+
+def middle_of_dates(days: NDArray[Any], short: NDArray[np.bool_]) -> float:
+    """Return the day in whose century the dates with `short` years lie closest together."""
+    if not short.all():
+        return float(np.median(days[~short]))
+    days = np.sort(days)
+    gaps = np.diff(days, append=days[0] + CENTURY)
+    widest = int(gaps.argmax())
+    middle = float(days[widest] - (CENTURY - gaps[widest]) / 2)
+    return middle - CENTURY * (middle > 60 * 365.25)  # tables are rarely about the years after 2030
 
 
 def date_orders(text: Cells) -> list[str]:

@@ -1,5 +1,6 @@
 """Reads the cells of one column as numbers, dates or categories."""
 
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -13,8 +14,10 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.tables.cells import (
     AMBIGUOUS,
+    CENTURY,
     NO_NUMBER,
     NO_TEXT,
+    SHORT_YEAR,
     Cells,
     as_floats,
     as_text,
@@ -24,17 +27,41 @@ from paropt_hpc.train.data.tables.cells import (
     decimal_mark,
     first_match,
     is_text,
+    looks_empty,
     matches,
+    middle_of_dates,
+    parse_amounts,
     parse_dates,
     parse_numbers,
     without,
 )
+from paropt_hpc.train.data.tables.notation import SignError, converted, usual_sign
 from paropt_hpc.train.data.tables.pieces import map_pieces
+from paropt_hpc.train.data.tables.stacked import survey
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["ColumnReader", "Converted", "make_readers"]
+__all__ = ["FEW", "ColumnReader", "Converted", "Tally", "are_measured", "make_readers"]
 
 MAX_WORDS = 100_000  # a column with more different texts is no category
+FEW = 20  # different values
+
+
+@dataclass
+class Tally:
+    """Counts the cells of a column that were not taken as they are written."""
+
+    #: that mean nothing, by their text
+    empty: Counter[str] = field(default_factory=Counter)
+    #: with another sign than the column, by that sign and the factor that converts them
+    signs: Counter[tuple[str, float]] = field(default_factory=Counter)
+    #: dates whose year has two digits
+    short_years: int = 0
+
+    def add(self, other: "Tally") -> None:
+        """Count the cells of a further piece."""
+        self.empty.update(other.empty)
+        self.signs.update(other.signs)
+        self.short_years += other.short_years
 
 
 class Converted(NamedTuple):
@@ -46,6 +73,7 @@ class Converted(NamedTuple):
     words: Any = None
     #: of the first cell that could not be read
     row: int = 0
+    tally: Tally | None = None
 
 
 @dataclass
@@ -56,20 +84,31 @@ class ColumnReader:
     index: int
     kind: str = "number"  # or "date", "category"
     form: str | None = None  # the decimal mark, or the order of day and month; None if in doubt
+    looks: str = ""  # "numbers" or "words" if the first rows leave no doubt of the kind
     plain: bool = False  # whether the parser of the file can read the numbers
     stated: bool = False  # whether the user has set the kind
     trained: bool = False  # whether a training has set it
-    origin: float = 0.0  # is subtracted, to keep the digits of large and close numbers in float32
+    is_early: bool = False  # as in `Column`
+    origin: float = 0.0  # as in `Column`
+    scale: float = 1.0
     unit: str = ""  # may follow each number
-    missing: Sequence[str] = ()
+    sign: str = ""  # the currency or % of the numbers
+    usual: tuple[float, ...] = ()  # lowest, mean and highest value, as far as they are known
+    missing: Sequence[str] = ()  # texts that the user has called empty
+    kept: frozenset[str] = frozenset()  # texts that look empty, and are categories
     codes: dict[str, int] = field(default_factory=dict)  # of categories, by first appearance
+    tally: Tally = field(default_factory=Tally)
     unread: list[str] = field(default_factory=list)  # the first cells that are not of the kind
     unread_count: int = 0
     unread_row: int = 0
 
+    def forget(self) -> None:
+        """Prepare for reading the file again."""
+        self.codes, self.tally, self.unread, self.unread_count = {}, Tally(), [], 0
+
     def text(self, cells: Cells) -> Cells:
-        """Return cells as text, with null for those that mean nothing."""
-        text = without(as_text(cells), self._nothing())
+        """Return numbers or dates as text, with null for the cells that mean nothing."""
+        text = without(as_text(cells), {*NO_NUMBER, *map(str.lower, self.missing)})
         if self.unit and self.kind == "number":
             return pc.replace_substring_regex(text, rf"(\d)\pZ*\Q{self.unit}\E$", r"\1")
         return text
@@ -77,24 +116,48 @@ class ColumnReader:
     def use_unit(self, unit: str, cells: Cells) -> None:
         """Read numbers without a unit, which has hidden their decimal mark so far."""
         self.unit = unit
-        if unit and self.kind == "number":
+        if unit and self.kind == "number" and self.looks != "numbers":
             self.form = decimal_mark(self.text(cells)) or self.form
 
-    def _nothing(self) -> set[str]:
-        words = NO_NUMBER if self.kind != "category" else [""] if self.stated else NO_TEXT
-        return {*words, *map(str.lower, self.missing)}
-
     def guess(self, cells: Cells) -> None:
-        """Choose the kind that most of these cells have."""
-        if not is_text(cells) or not len(text := self.text(cells).drop_null()):
+        """Choose the kind that these cells have."""
+        if self.looks == "words":
+            self.kind = "category"
+        if self.looks or not is_text(cells):
             return
-        numbers = np.isfinite(parse_numbers(text, self.form or "."))
-        if numbers.mean() < 0.5 and len(text.unique()) > 5 and (unit := common_unit(text)):
+        if not len(text := self.text(cells).drop_null()):
+            words = {*map(str.lower, as_text(cells).unique().to_pylist())}
+            if len(words) > 1 and words - {*NO_TEXT, *map(str.lower, self.missing)}:
+                self.kind = "category"  # such as "none" and "unknown"
+            return
+        values = parse_numbers(text, self.form or ".")
+        numbers = np.isfinite(values)
+        if numbers.mean() >= 0.5:
+            return
+        if len(text.unique()) > 5 and (unit := common_unit(text)):
             self.use_unit(unit, cells)
-        elif numbers.mean() < 0.5 or matches(text, r"^0\d{2,}$").any():  # 007 is a code
-            orders = date_orders(text)
-            self.kind = "date" if orders else "category"
-            self.form = orders[0] if len(orders) == 1 else None
+        elif orders := date_orders(text):
+            self.kind, self.form = "date", orders[0] if len(orders) == 1 else None
+        elif not are_measured(values[numbers], len(text.filter(~numbers).unique())):
+            self.kind = "category"
+
+    def learn_notation(self, cells: Cells) -> None:
+        """Take the sign of numbers, or the century of dates, from these cells."""
+        if self.looks or not is_text(cells) or self.kind == "category":
+            return
+        text = self.text(cells)
+        if self.kind == "date":
+            days = parse_dates(text, self.form or "%d-%m")
+            known = ~np.isnan(days)
+            if known.any():
+                self.usual = (middle_of_dates(days[known], matches(text, SHORT_YEAR)[known]),) * 3
+            return
+        values, signs = parse_amounts(text, self.form or ".")
+        if (known := np.isfinite(values)).any() and signs is not None:
+            self.sign = usual_sign(signs[known])
+            known &= signs == self.sign
+            if known.any():
+                self.usual = values[known].min(), values[known].mean(), values[known].max()
 
     def date_order(self, table: Table) -> str | None:
         """Read on until a date tells day from month; in a sorted table the first ones may not."""
@@ -105,22 +168,68 @@ class ColumnReader:
     def convert(self, cells: Cells, rows: NDArray[np.int64]) -> Converted:
         """Convert the cells of a piece, which has them in `rows`. Thread-safe."""
         if self.kind == "category":
-            coded = cells.dictionary_encode(null_encoding="encode")
-            # For the few words of most columns, Python is faster than further calls of pyarrow.
-            words, nothing = [*map(str.strip, as_words(coded.dictionary))], self._nothing()
-            known = [None if word.lower() in nothing else word for word in words]
-            return Converted(np.asarray(coded.indices), known)
+            return self._categories(cells)
         if self.kind == "number" and not is_text(cells):
-            return Converted(self._finished(as_floats(cells)))
+            return self._numbers(as_floats(cells), None, cells, rows)
         text = self.text(cells)
         if self.kind == "date":
-            values = parse_dates(text, self.form or "%d-%m")
+            part = self._dates(text)
+            unread = np.isnan(part.values)
         else:
-            values = parse_numbers(text, self._mark(text, rows))
-        unread = np.isnan(values) & np.asarray(text.is_valid())
+            values, signs = parse_amounts(text, self._mark(text, rows))
+            part, unread = self._numbers(values, signs, text, rows), np.isnan(values)
+        if text.null_count:
+            found = as_text(cells.filter(text.is_null())).value_counts().to_pylist()
+            part = part._replace(tally=(tally := part.tally or Tally()))
+            tally.empty.update({one["values"]: one["counts"] for one in found})
+            unread &= np.asarray(text.is_valid())
         if not unread.any():
-            return Converted(self._finished(values))
-        return Converted(self._finished(values), text.filter(unread), int(rows[unread.argmax()]))
+            return part
+        return part._replace(words=text.filter(unread), row=int(rows[unread.argmax()]))
+
+    def _categories(self, cells: Cells) -> Converted:
+        coded = cells.dictionary_encode(null_encoding="encode")
+        # For the few words of most columns, Python is faster than further calls of pyarrow.
+        words, indices = [*map(str.strip, as_words(coded.dictionary))], np.asarray(coded.indices)
+        known = [None if self._means_nothing(word) else word for word in words]
+        if None not in known:
+            return Converted(indices, known)
+        tally = Tally()
+        for word, kept, count in zip(words, known, np.bincount(indices).tolist(), strict=True):
+            if kept is None:
+                tally.empty[word] += count
+        return Converted(indices, known, tally=tally)
+
+    def _means_nothing(self, word: str) -> bool:
+        if word in self.kept:
+            return False
+        if not word or (self.missing and word.lower() in map(str.lower, self.missing)):
+            return True
+        return not self.stated and (word.lower() in NO_TEXT if self.is_early else looks_empty(word))
+
+    def _dates(self, text: Cells) -> Converted:
+        days = parse_dates(text, self.form or "%d-%m", fractions=not self.is_early)
+        if not self.usual or not (short := matches(text, SHORT_YEAR)).any():
+            return Converted(days)
+        middle = (self.usual[0] + self.usual[-1]) / 2
+        days = np.where(short, days - CENTURY * np.round((days - middle) / CENTURY), days)
+        return Converted(days, tally=Tally(short_years=int(short.sum())))
+
+    def _numbers(
+        self, values: NDArray[Any], signs: NDArray[Any] | None, cells: Cells, rows: NDArray[Any]
+    ) -> Converted:
+        if self.is_early and signs is not None:
+            values, signs = np.where(signs == "%", values / 100, values), None
+        values = self.without_missing(values)
+        if signs is None and self.sign != "%":
+            return Converted(values)
+        try:
+            values, counts = converted(values, signs, self.sign, self.usual)
+        except SignError as error:
+            at, cause = error.args
+            cell = as_words(cells[at : at + 1])[0]
+            raise RowError(rows[at], f"{cell!r} in column {self.name!r} {cause}") from None
+        return Converted(values, tally=Tally(signs=counts))
 
     def _mark(self, text: Cells, rows: NDArray[np.int64]) -> str:
         mark = self.form or decimal_mark(text)
@@ -132,11 +241,12 @@ class ColumnReader:
             )
         return mark or "."
 
-    def _finished(self, values: NDArray[Any]) -> NDArray[Any]:
+    def without_missing(self, values: NDArray[Any]) -> NDArray[Any]:
+        """Return numbers with NaN for those that the user has called empty."""
         for word in self.missing:
             with suppress(ValueError):
                 values = np.where(values == float(word.replace(",", ".")), np.nan, values)
-        return values.astype(np.float64) - self.origin if self.origin else values
+        return values
 
     def coded(self, part: Converted) -> NDArray[np.float64]:
         """Return the categories of a piece by their codes in the whole file."""
@@ -160,10 +270,21 @@ class ColumnReader:
 
     def fault(self, table: Table, remedy: str) -> DataError:
         """Return the error about the first cell that could not be read."""
+        more = f" ({self.unread_count:,} cells are none)" if self.unread_count > 1 else ""
         return DataError(
             f"{table.where(self.unread_row)}: column {self.name!r} has {self.unread[0][:40]!r} "
-            f"where a {self.kind} is expected; {remedy}"
+            f"where a {self.kind} is expected{more}; {remedy}"
         )
+
+
+def are_measured(numbers: NDArray[Any], words: int) -> bool:
+    """Return whether numbers are too varied for categories, beside so many different words.
+
+    How many cells the words fill does not matter: most of a column may read ``<6``.
+    """
+    different = np.unique(numbers).size
+    scattered = 2 * different > max(10, numbers.size) and bool((numbers % 1).any())
+    return different > words and (different > FEW or scattered)
 
 
 def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[ColumnReader]:
@@ -174,14 +295,24 @@ def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[
     readers = [
         ColumnReader(name, i, missing=config.missing or ()) for i, name in enumerate(table.names)
     ]
-    texts = {i: readers[i].text(c).drop_null() for i, c in enumerate(sample) if is_text(c)}
-    marks = {i: config.decimal or decimal_mark(text) for i, text in texts.items()}
-    if seen := {*marks.values()} - {None}:
+    texts = [reader for reader in readers if is_text(sample[reader.index])]
+    found = survey([sample[reader.index] for reader in texts], config.missing or ())
+    table.empty_words |= found.empty_words
+    for place, reader in enumerate(texts):
+        if marks := [mark for mark in ".," if found.plain[mark][place]]:
+            reader.form = marks[0] if found.decisive[place] else None
+        elif not found.words[place]:
+            reader.form = decimal_mark(reader.text(sample[reader.index]).drop_null())
+        reader.form = config.decimal or reader.form
+    if seen := {reader.form for reader in texts} - {None}:
         table.decimal = seen.pop() if len(seen) == 1 else None
-    elif table.separator != "," and any(matches(t, r"\d,\d{3}").any() for t in texts.values()):
+    elif table.separator != "," and found.grouped.any():
         table.decimal = None if table.decimal == "." else table.decimal
     for reader in readers:
-        reader.form = marks.get(reader.index) or table.decimal
-        if reader.index in texts and reader.form and reader.form == table.decimal:
-            reader.plain = not matches(texts[reader.index], rf"[^-+\deE{reader.form}]").any()
+        reader.form = reader.form or table.decimal
+    for place, reader in enumerate(texts):
+        bare = bool(found.plain[reader.form or "."][place])
+        reader.plain = bare and reader.form is not None and reader.form == table.decimal
+        if found.words[place] or (bare and not found.padded[place]):
+            reader.looks = "numbers" if bare else "words"
     return readers

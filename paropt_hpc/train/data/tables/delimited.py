@@ -1,10 +1,9 @@
-"""CSV and TSV in any dialect and encoding, parsed by pyarrow."""
+"""Tables of text in any dialect and encoding, parsed by pyarrow."""
 
-import codecs
 import csv
 import io
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
@@ -14,21 +13,27 @@ import pyarrow as pa
 from pyarrow import csv as arrow_csv
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs.text_encoding import marked_encoding, to_utf8
+from paropt_hpc.runs.text_layout import (
+    MAX_LINE,
+    SPACES,
+    check_length,
+    count_names,
+    find_layout,
+    first_lines,
+    is_comment,
+    lacks_names,
+    split_lines,
+    within_limits,
+)
 from paropt_hpc.train.data.files import existing, opened
 from paropt_hpc.train.data.tables.cells import Cells
-from paropt_hpc.train.data.tables.table import MAX_TITLE, RowError, Table, find_header
+from paropt_hpc.train.data.tables.table import RowError, Table
 
 __all__ = ["Delimited"]
 
 PIECE_BYTES = 1 << 21
-_MAX_ROW_BYTES = 1 << 26
-_SEPARATORS = ",;\t|"
-_STARTS = {
-    rb"\xff\xfe\0\0|\0\0\xfe\xff": "utf-32",
-    rb"\xff\xfe|\xfe\xff": "utf-16",
-    rb"[^\0]\0[^\0]\0": "utf-16-le",
-    rb"\0[^\0]\0[^\0]": "utf-16-be",
-}
+_SPACED_CELL = re.compile(rb'"(?:[^"]|"")*+"(?!\S)|\S+')
 
 
 class Delimited(Table):
@@ -40,27 +45,35 @@ class Delimited(Table):
         wanted: Collection[str],
         encoding: str | None = None,
         code_page: str | None = None,
+        *,
+        units: bool = True,
     ) -> None:
         self.path, self._code_page = path, code_page or "cp1252"
         with opened(path) as file:
             start = file.read(1 << 16)
-        marked = next((name for mark, name in _STARTS.items() if re.match(mark, start)), None)
-        self._encoding = marked or (None if start.startswith(codecs.BOM_UTF8) else encoding)
+        marked = marked_encoding(start)
+        self._encoding = None if marked == "utf-8" else marked or encoding
         self._transcodes = bool(self._encoding or re.search(rb"\r[^\r\n]", start))
-        lines = list(islice(self._lines(), MAX_TITLE))
+        lines = first_lines(within_limits(self._lines(), path))
         if any("\0" in line for line in lines):
             raise DataError(f"{path} is no text file; save it as CSV, Parquet or xlsx")
         if not any(line.strip() for line in lines):
             raise DataError(f"{path} is empty")
-        found = {separator: _header(lines, separator, wanted) for separator in _SEPARATORS}
-        self.separator = max(found, key=lambda separator: found[separator][0])
-        _, header, self._skipped = found[self.separator]
+        layout = find_layout(lines, count_names(wanted), units=units)
+        self.separator, self.units, self.row_names = (
+            layout.separator,
+            layout.units,
+            layout.row_names,
+        )
+        self._first, self._skipped = layout.first, layout.body
         self.decimal = None if self.separator == ";" else "."
-        super().__init__(path, header, existing(path).stat().st_size / max(map(len, lines)))
+        first_words = [word for line in lines[layout.body :] for word in line[:99].split()[:1]]
+        self._numbered = lacks_names(first_words)  # whether rows begin with a number
+        super().__init__(path, layout.header, existing(path).stat().st_size / max(map(len, lines)))
 
     def read_header_as_data(self) -> None:
         """Take the header for the first row, and name the columns by number."""
-        self._skipped -= 1
+        self._skipped = self._first
         super().__init__(self.path, [""] * len(self.names), self.rows)
 
     @contextmanager
@@ -78,20 +91,17 @@ class Delimited(Table):
                 raise DataError(f"{self.path}: {error}; check data.encoding") from None
 
     def _utf8(self, content: bytes) -> bytes:
-        try:
-            if not content.isascii():
-                content.decode()
-        except UnicodeDecodeError:
+        if (transcoded := to_utf8(content, self._code_page)) is not content:
             self.remark = "read as Windows-1252, else set data.encoding"
-            lines = content.splitlines(keepends=True)
-            if len(lines) > 1:  # files that were joined may differ
-                return b"".join(map(self._utf8, lines))
-            return content.decode(self._code_page, "replace").encode()
-        return content
+        return transcoded
+
+    def _line(self, file: Any) -> Any:
+        check_length(line := file.readline(MAX_LINE + 1), self.path)
+        return line
 
     def _lines(self) -> Iterator[str]:
         with self._open() as file:
-            while line := file.readline(_MAX_ROW_BYTES):
+            while line := self._line(file):
                 yield self._utf8(_bytes(line)).decode().lstrip("\ufeff")
 
     def pieces(self) -> Iterator[bytes]:
@@ -109,15 +119,33 @@ class Delimited(Table):
                 yield last
 
     def _piece(self, file: Any, size: int) -> bytes:
-        piece = _bytes(file.read(size) + file.readline(_MAX_ROW_BYTES))
+        piece = self._unescaped(file.read(size) + self._line(file))
         if self._open_quote(piece) is None:
             return piece
         rest = bytearray()
-        while len(rest) < _MAX_ROW_BYTES and (line := _bytes(file.readline(_MAX_ROW_BYTES))):
+        while len(rest) < MAX_LINE and (line := self._unescaped(self._line(file))):
             rest += line
             if b'"' in line and self._open_quote(b'"' + line) is None:
                 break
         return piece + rest
+
+    def _unescaped(self, content: str | bytes) -> bytes:
+        """Return bytes, with the quotation marks that R has escaped written as in CSV."""
+        content = _bytes(content)
+        return content.replace(b'\\"', b'""') if self.separator == SPACES else content
+
+    def _single_spaced(self, line: bytes) -> bytes:
+        """Return a row with one space between its cells; a comment is all in the first."""
+        cells = _SPACED_CELL.findall(line) if b'"' in line else line.split()
+        if cells and not cells[0].lstrip(b'-+."')[:1].isdigit():
+            text = line.decode().strip()
+            remark = self._numbered and len(cells) != len(self.names) and text[:1].isalpha()
+            if remark or is_comment(text):
+                note = text if text.startswith("#") else f"# {text}"
+                cells = [b'"%b"' % note.replace('"', '""').encode()] + [b'""'] * (
+                    len(self.names) - 1
+                )
+        return b" ".join(cells)
 
     def _open_quote(self, piece: bytes) -> int | None:
         """Return where a quoted cell begins that the piece does not close."""
@@ -130,10 +158,12 @@ class Delimited(Table):
 
     def cells(self, piece: bytes, plain: Collection[int]) -> list[Cells]:
         """Parse a piece, the fastest way that succeeds."""
-        piece = self._utf8(piece)
+        piece, spaced = self._utf8(piece), self.separator == SPACES
+        if spaced:
+            piece = b"\n".join(map(self._single_spaced, piece.splitlines()))
         if (start := self._open_quote(piece)) is not None:
             raise RowError(len(self._rows(piece[: start + 1])) - 1, "a quotation is not closed")
-        if b'"' not in piece or f'{self.separator} "'.encode() not in piece[: 1 << 16]:
+        if spaced or b'"' not in piece or f'{self.separator} "'.encode() not in piece[: 1 << 16]:
             for numbers in (plain, ()):
                 with suppress(pa.ArrowInvalid):
                     return self._parse(piece, numbers)
@@ -151,7 +181,7 @@ class Delimited(Table):
             arrow_csv.ParseOptions(delimiter=self.separator, newlines_in_values=b'"' in piece),
             arrow_csv.ConvertOptions(
                 column_types=types,
-                null_values=["", "NA", "N/A", "#N/A", "NULL", "null", "None", "?", "-"],
+                null_values=["", *self.empty_words],
                 decimal_point=self.decimal or ".",
                 check_utf8=False,
             ),
@@ -161,7 +191,9 @@ class Delimited(Table):
     def _rows(self, piece: bytes) -> list[list[str]]:
         rows: list[list[str]] = []
         try:
-            rows.extend(filter(None, _reader(io.StringIO(piece.decode(), None), self.separator)))
+            rows.extend(
+                filter(None, split_lines(io.StringIO(piece.decode(), None), self.separator))
+            )
         except csv.Error as error:
             raise RowError(len(rows), f"{error}; check its quotation marks") from None
         return rows
@@ -172,18 +204,20 @@ class Delimited(Table):
         if len(row) == width:
             return row
         if len(row) < width and re.match(r"#(\s|\D|$)", row[0]):
-            return [""] * width
+            return [self.separator.join(row)] + [""] * (width - 1)
         note = not "".join(row[1:]).strip() and not re.fullmatch(r"[-+\d.,]+", row[0])
         if note or not "".join(row[width:] + self.header[len(row) :]).strip():
             return (row + [""] * width)[:width]
-        remedy = f"quote cells that contain {self.separator!r}" if row[width:] else "complete it"
+        remedy = "complete it"
+        if row[width:]:
+            remedy = f"quote cells that contain {self.separator!r}, or name every column"
         raise RowError(number, f"the row has {len(row)} cells, the header {width}; {remedy}")
 
     def where(self, row: int) -> str:
         """Read the file again up to a row, and return its line."""
-        reader, before = _reader(islice(self._lines(), self._skipped, None), self.separator), 0
         if row < 0:
-            return f"{self.path}, line {self._skipped}"
+            return f"{self.path}, line {self._first + 1}"
+        reader, before = split_lines(islice(self._lines(), self._skipped, None), self.separator), 0
         with suppress(csv.Error):
             for cells in reader:
                 if (row := row - bool(cells)) < 0:
@@ -194,24 +228,3 @@ class Delimited(Table):
 
 def _bytes(content: str | bytes) -> bytes:
     return content.encode(errors="surrogateescape") if isinstance(content, str) else content
-
-
-def _reader(lines: Iterable[str], separator: str) -> Any:
-    return csv.reader(lines, delimiter=separator, skipinitialspace=True)
-
-
-def _header(
-    lines: list[str], separator: str, wanted: Collection[str]
-) -> tuple[tuple[int, ...], list[str], int]:
-    """Return how well a separator fits, the header that it gives, and the header's last line."""
-    reader, rows, ends = _reader(lines, separator), [], []
-    with suppress(csv.Error):
-        for row in reader:
-            rows.append([] if row[:1] == ["sep="] else row)
-            ends.append(reader.line_num)
-    if not rows:
-        return (), [""], 1
-    index, hits = find_header(rows, wanted)
-    width = len(rows[index])
-    alike = sum(len(row) == width for row in rows)
-    return (hits, width > 1, alike, width), rows[index] or [""], ends[index]

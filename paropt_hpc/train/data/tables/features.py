@@ -21,13 +21,28 @@ class Column:
     kind: str  # "number", "date" or "category"
     form: str | None = None  # the order of day and month
     stated: bool = False  # whether the user has set the kind
-    origin: float = 0.0  # the matrix holds the number minus this
+    origin: float = 0.0  # the matrix holds (number - origin) * scale, so float32 keeps its digits
     fill: float = 0.0  # stands in for an empty cell
     shift: float = 0.0
     factor: float = 1.0
     gaps: bool = False  # whether a feature marks its empty cells
     categories: Sequence[str] = ()
     unit: str = ""  # may follow each number
+    scale: float = 1.0
+    sign: str = ""  # the currency or % of its cells
+    low: float = 0.0  # the range of its numbers as they are written; of dates, in days since 1970
+    high: float = 0.0
+    exact: bool = False  # whether letter case always tells categories apart
+    # Models before format 3 know neither sign nor range. They read 5 % as 0.05, `Na` as empty, and
+    # whole seconds only.
+    is_early: bool = False
+
+    @property
+    def usual(self) -> tuple[float, ...]:
+        """Lowest, mean and highest value of the training; empty if there are none."""
+        if self.is_early or self.kind == "category":
+            return ()
+        return self.low, self.fill / self.scale + self.origin, self.high
 
 
 class Features:
@@ -63,7 +78,7 @@ class Features:
         # One table takes the codes of all columns to features; each part begins with "empty".
         width, parts = len(numbers) + len(self._gaps), []
         for place, lookup in lookups.items():
-            parts.append(np.r_[-1, np.where(lookup < 0, -1, lookup + width)])
+            parts.append(np.concatenate([[-1], np.where(lookup < 0, -1, lookup + width)]))
             width += len(columns[place].categories)
         self._coded = np.array([*lookups], np.intp)
         self._starts = np.cumsum([1, *map(len, parts)])[:-1]

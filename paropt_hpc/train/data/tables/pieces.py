@@ -1,25 +1,25 @@
 """Opens a table of any format, and works through its rows of data on several threads."""
 
 import os
-import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import chain, islice, pairwise
+from itertools import chain, pairwise
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
-import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES, detect_format
-from paropt_hpc.train.data.tables.cells import Cells, as_text, category_key, is_text, matches
+from paropt_hpc.train.data.tables.cells import Cells
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.parquet import Parquet
+from paropt_hpc.train.data.tables.stacked import rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
+from paropt_hpc.train.data.tables.totals import data_rows
 from paropt_hpc.train.data.tables.workbook import Workbook
 
 __all__ = ["Piece", "in_threads", "map_pieces", "open_table", "sample"]
@@ -27,13 +27,6 @@ __all__ = ["Piece", "in_threads", "map_pieces", "open_table", "sample"]
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _SAMPLE_ROWS = 1000
-_MAX_FOOTER = 12  # rows
-_SUBTOTAL = "sub-?total|grand total|zwischensumme|gesamtergebnis"
-_TOTAL = re.compile(
-    rf"({_SUBTOTAL}|total[es]?|sum(me|a)?|gesamt(summe)?|insgesamt|average|mean|mittelwert|median)"
-    r"\W*(\(.*\))?",
-    re.IGNORECASE,
-)
 
 
 class Piece(NamedTuple):
@@ -42,8 +35,10 @@ class Piece(NamedTuple):
     columns: list[Cells]
     #: the number of each row among those that were read
     rows: NDArray[np.int64]
-    #: how many rows were totals, notes or repeated headers
-    others: int
+    #: how many rows were totals, notes or repeated headers, by their first text
+    others: Counter[str]
+    #: the columns with all rows that were read
+    whole: list[Cells]
 
 
 def open_table(
@@ -54,11 +49,16 @@ def open_table(
     name = config.format if stated else detect_format(path)
     if name not in TABLES:
         raise DataError(f"{path} has the format {name!r}; expected a table with named columns")
-    if name == "xlsx":
-        return Workbook(path, wanted, config.sheet)
-    return (
-        Parquet(path) if name == "parquet" else Delimited(path, wanted, config.encoding, code_page)
+    if name == "parquet":
+        return Parquet(path)
+    units = not config.all_rows
+    table = (
+        Workbook(path, wanted, config.sheet, units=units)
+        if name == "xlsx"
+        else Delimited(path, wanted, config.encoding, code_page, units=units)
     )
+    table.all_rows = bool(config.all_rows)
+    return table
 
 
 def in_threads(work: Callable[[_T], _R], items: Iterable[_T]) -> Iterator[_R]:
@@ -99,41 +99,11 @@ def sample(table: Table) -> list[Cells]:
     for _, piece in map_pieces(table, (), lambda piece: piece, ahead=False):
         if count := len(piece.rows):
             rows = np.sort(rng.philox(0, "split").permutation(count)[:_SAMPLE_ROWS])
-            return [cells.take(rows) for cells in piece.columns]
+            return piece.columns if count <= _SAMPLE_ROWS else rows_of(piece.columns, rows)
     raise DataError(f"{table.where(-1)}: there are no rows below the header")
 
 
 def _data_rows(table: Table, columns: list[Cells], *, last: bool) -> Piece:
-    """Drop empty rows, subtotals, repeated headers and a footer."""
-    if table.only_data:
-        return Piece(columns, np.arange(len(columns[0])), 0)
-    keep = np.zeros(len(columns[0]), bool)
-    for cells in columns:
-        keep |= np.asarray(pc.not_equal(as_text(cells), "") if is_text(cells) else cells.is_valid())
-        if keep.all():
-            break
-    filled = int(keep.sum())
-    if is_text(columns[0]):
-        text = pc.utf8_ltrim(as_text(columns[0]), "\ufeff")
-        keep &= ~matches(text, f"(?i)^({_SUBTOTAL})")
-        if is_text(columns[-1]):
-            ends = pc.equal(text, table.header[0]), pc.equal(as_text(columns[-1]), table.header[-1])
-            keep &= ~(np.asarray(pc.and_(*ends)) & bool(table.header[0] or table.header[-1]))
-    for row in np.flatnonzero(keep)[:0:-1][:_MAX_FOOTER] if last else ():
-        if not _is_footer(table, columns, row):
-            break
-        keep[row] = False
-    if not keep.all():
-        columns = [cells.filter(keep) for cells in columns]
-    return Piece(columns, np.flatnonzero(keep), filled - int(keep.sum()))
-
-
-def _is_footer(table: Table, columns: list[Cells], row: int) -> bool:
-    """Return whether a row begins with a word for totals, or is a remark in one cell."""
-    texts = ((cells, as_text(cells[row : row + 1])[0].as_py()) for cells in columns)
-    (cells, text), *others = islice((pair for pair in texts if pair[1]), 2)
-    if category_key(text) in table.categories:
-        return False
-    remark = not others and len(columns) > 1 and re.search(r"[^\W\d]{3}\W+\w", text)
-    # "Average" is also a category, but then other rows have it too.
-    return bool(remark or _TOTAL.fullmatch(text)) and pc.equal(as_text(cells), text).true_count == 1
+    keep, others = data_rows(table, columns, last=last)
+    kept = columns if keep.all() else rows_of(columns, np.flatnonzero(keep))
+    return Piece(kept, np.flatnonzero(keep), others, columns)

@@ -1,7 +1,8 @@
-"""Reads further tables with the columns and the scaling of a training."""
+"""Reads further tables with the columns, the notation and the scaling of a training."""
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any
@@ -11,15 +12,17 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.categories import look_up
-from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders
+from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders, looks_empty
 from paropt_hpc.train.data.tables.columns import ColumnReader, make_readers
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.features import Column, Features
-from paropt_hpc.train.data.tables.pieces import open_table, sample
+from paropt_hpc.train.data.tables.notation import same_sign
+from paropt_hpc.train.data.tables.pieces import Piece, open_table, sample
+from paropt_hpc.train.data.tables.report import counted, with_counts
 from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table
+from paropt_hpc.train.data.tables.unusual import Unusual
 
 __all__ = ["NewTable", "by_position"]
 
@@ -44,10 +47,11 @@ class NewTable:
         self.table = table = (
             open_table(source, names, config, code_page) if isinstance(source, str) else source
         )
+        further = {*table.names} - {*schema["names"]}
         for name in names:
             table.index(name, "that the model was trained with")
             twice = f"{name} (2)"
-            if table.find(twice) is not None and twice not in schema["names"]:
+            if further and table.find(twice) is not None and twice not in schema["names"]:
                 raise DataError(f"{table.where(-1)}: two columns are named {name!r}; rename one")
         if table.separator == schema["separator"]:
             table.decimal = schema["decimal"]
@@ -58,13 +62,19 @@ class NewTable:
         self._lookups = {
             i: np.empty(0, np.intp) for i, c in enumerate(self._columns) if c.categories
         }
+        self._unusual = Unusual(self._columns, self.readers)
 
     def reader(self, column: Column) -> ColumnReader:
         """Return the reader of a column, which reads it as the training did."""
         reader = self._all[self.table.index(column.name, "that the model was trained with")]
-        reader.kind, reader.stated, reader.origin = column.kind, column.stated, column.origin
-        reader.trained = True
+        reader.kind, reader.stated, reader.trained = column.kind, column.stated, True
+        reader.origin, reader.scale, reader.is_early = column.origin, column.scale, column.is_early
+        reader.sign, reader.usual = column.sign, column.usual
+        words = column.categories if reader.missing else filter(looks_empty, column.categories)
+        reader.kept = frozenset(() if column.is_early else words)
         reader.use_unit(column.unit, self._sample[reader.index])
+        if column.kind == "number" and (unit := self.table.unit(reader.index)):
+            self._check_unit(reader, unit)
         if column.kind == "date":
             orders = date_orders(reader.text(self._sample[reader.index]))
             own = reader.date_order(self.table) if len(orders) > 1 else next(iter(orders), None)
@@ -76,50 +86,63 @@ class NewTable:
                 )
         return reader
 
+    def _check_unit(self, reader: ColumnReader, unit: str) -> None:
+        """Compare the row of units with the training."""
+        if (trained := reader.unit or reader.sign) and not same_sign(unit, trained):
+            raise DataError(
+                f"{self.table.path}: column {reader.name!r} is in {unit}, but the model was "
+                f"trained in {trained}; convert it"
+            )
+        if reader.sign == "%":  # the bare numbers below are no fractions
+            reader.sign, reader.unit = "", "%"
+
     def features(self, matrix: NDArray[Any]) -> Features:
         """Return the features of rows that `readers` have read; raise DataError if they failed."""
         for reader in self.readers:
             if reader.unread:
-                raise reader.fault(self.table, "correct or empty it")
+                unit = f", or convert it to {reader.unit}" if reader.unit else ""
+                raise reader.fault(self.table, f"correct or empty it{unit}")
         for place, known in self._lookups.items():
             if words := [*islice(self.readers[place].codes, len(known), None)]:
-                self._lookups[place] = np.r_[known, look_up(words, self._columns[place].categories)]
+                self._lookups[place] = np.r_[known, look_up(words, self._columns[place])]
+        self._unusual.add(matrix)
         return Features(
             matrix, np.arange(len(matrix)), dict(enumerate(self._columns)), self._lookups
         )
 
-    def parts(self, dtype: str) -> Iterator[tuple[Features, list[Any]]]:
-        """Yield features and cells of all rows, piece by piece; then warn of what was unusual."""
-        gaps, others, path = np.zeros(len(self.readers), bool), 0, self.table.path
+    def warn(self) -> None:
+        """Warn of all that has differed from the training."""
+        for text in self._unusual.remarks(self._lookups):
+            _log.warning("%s: %s", self.table.path, text)
+
+    def parts(self, dtype: str) -> Iterator[tuple[Features, Piece]]:
+        """Yield the features of all samples and their cells, piece by piece; then `warn`."""
+        others = Counter[str]()
         for reader in self.readers:
             reader.plain = False  # keeps the text of the cells
         for block in blocks(self.table, self.readers, None, dtype):
-            gaps, others = gaps | np.isnan(block.x).any(axis=0), others + block.piece.others
-            yield self.features(block.x), block.piece.columns
+            others += block.piece.others
+            if empty := len(block.piece.whole[0]) - len(block.x) - block.piece.others.total():
+                others[""] += empty
+            yield self.features(block.x), block.piece
         if others:
-            _log.warning("%s: rows of totals or notes are left out: %d", path, others)
-        if new := [
-            c.name for c, has in zip(self._columns, gaps, strict=True) if has and not c.gaps
-        ]:
             _log.warning(
-                "%s: empty cells in %s count as the mean, or no category", path, listed(new)
+                "%s: no prediction for %s of totals, notes or nothing: %s; --all-rows makes one",
+                *(self.table.path, counted(others.total(), "row"), with_counts(others)),
             )
-        for place, lookup in self._lookups.items():
-            reader = self.readers[place]
-            if unseen := [repr(word) for word, code in reader.codes.items() if lookup[code] < 0]:
-                text = "%s: column %r has values that the model does not know, and ignores: %s"
-                _log.warning(text, path, reader.name, listed(unseen, 5))
+        self.warn()
 
 
 def by_position(config: DataConfig, features: int) -> NewTable:
     """Open a table of numbers for a model of arrays, whose features have no names."""
     table = open_table(config.source, (), config)
-    numbered = table.header == [*map(str, range(len(table.header)))]  # as pandas names them
+    header = table.header[table.row_names :]
+    numbered = header == [*map(str, range(len(header)))]  # as pandas names them
     if table.lacks_header and not (numbered and features > 2) and not table.only_data:
         if not isinstance(table, Delimited):
             raise DataError(f"{table.where(-1)}: add a first row that names the columns")
         table.read_header_as_data()
-    names = table.names
+    names = table.names[table.row_names :]
     if len(names) > features:
         names = [name for name in names if name.lower() not in ("label", "target", "class", "y")]
     if len(names) != features:
@@ -127,5 +150,5 @@ def by_position(config: DataConfig, features: int) -> NewTable:
             f"{table.path} has {len(table.names):,} columns; the model was trained on arrays, so "
             f"it needs exactly their {features:,} features, in their order"
         )
-    columns = [{"name": name, "kind": "number", "fill": math.nan} for name in names]
+    columns = [{"name": n, "kind": "number", "fill": math.nan, "is_early": True} for n in names]
     return NewTable(table, {"columns": columns, "names": names, "separator": None}, config)

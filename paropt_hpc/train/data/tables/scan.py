@@ -2,20 +2,45 @@
 
 import functools
 import math
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
-import pyarrow as pa
 from numpy.typing import NDArray
 
 from paropt_hpc.train.data.shared import Store
+from paropt_hpc.train.data.tables.cells import Cells, is_text
 from paropt_hpc.train.data.tables.columns import ColumnReader, Converted
 from paropt_hpc.train.data.tables.pieces import Piece, map_pieces
+from paropt_hpc.train.data.tables.stacked import plain_numbers, rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 from paropt_hpc.train.memory import check_memory
 
-__all__ = ["Block", "Scan", "blocks", "scan"]
+__all__ = ["Block", "Extent", "Scan", "blocks", "numbers_of", "scan"]
+
+
+class Extent(NamedTuple):
+    """Of each column of numbers or dates: its extremes as written, and how many cells are empty."""
+
+    low: NDArray[np.float64]
+    high: NDArray[np.float64]
+    gaps: NDArray[np.intp]
+
+    @classmethod
+    def of(cls, columns: NDArray[np.float64]) -> "Extent":
+        """Measure an array that has one row for each column of the table."""
+        low, high = columns.min(axis=1, initial=np.inf), columns.max(axis=1, initial=-np.inf)
+        gaps, some = np.zeros(len(columns), np.intp), np.isnan(low)
+        low[some] = np.fmin.reduce(rest := columns[some], axis=1, initial=np.inf)
+        high[some] = np.fmax.reduce(rest, axis=1, initial=-np.inf)
+        gaps[some] = np.isnan(rest).sum(axis=1)
+        return cls(low, high, gaps)
+
+    def merged(self, other: "Extent") -> "Extent":
+        """Return the extent of the rows of both."""
+        low, high = np.minimum(self.low, other.low), np.maximum(self.high, other.high)
+        return Extent(low, high, self.gaps + other.gaps)
 
 
 class Block(NamedTuple):
@@ -25,6 +50,8 @@ class Block(NamedTuple):
     y: NDArray[Any]
     piece: Piece
     unlabelled: int
+    #: of all rows but the last, which may turn out to be a total; and of that
+    extents: tuple[Extent, Extent]
 
 
 class Scan(NamedTuple):
@@ -33,14 +60,17 @@ class Scan(NamedTuple):
     x: NDArray[Any]
     y: NDArray[Any]
     unlabelled: int
-    others: int
+    others: Counter[str]
+    extent: Extent
 
 
 def scan(
     table: Table, readers: Sequence[ColumnReader], label: ColumnReader, dtype: str, store: Store
 ) -> Scan:
     """Read a table into `store`."""
-    offset, labels, count, unlabelled, others, checked = store.begin(), [], 0, 0, 0, table.rows
+    offset, labels, count, unlabelled, checked = store.begin(), [], 0, 0, table.rows
+    others, extent = Counter[str](), Extent.of(np.empty((len(readers), 0)))
+    last = extent
     _check_size(table, checked, len(readers), dtype)
     for block in blocks(table, readers, label, dtype):
         count += len(block.y)
@@ -48,11 +78,17 @@ def scan(
             _check_size(table, checked := 1.1 * count, len(readers), dtype)
         store.file.write(block.x.ravel().data)
         labels.append(block.y)
-        unlabelled, others = unlabelled + block.unlabelled, others + block.piece.others
-    x, y = store.array(offset, (count, len(readers)), dtype), np.concatenate(labels)
-    if label.kind == "number" and _ends_with_total(y):
-        x, y, others = store.array(offset, (count - 1, len(readers)), dtype), y[:-1], others + 1
-    return Scan(x, y, unlabelled, others)
+        unlabelled += block.unlabelled
+        others += block.piece.others
+        if len(block.y):
+            extent, last = extent.merged(last).merged(block.extents[0]), block.extents[1]
+    y = np.concatenate(labels)
+    if label.kind == "number" and not table.all_rows and _ends_with_total(y):
+        others[f"{y[-1]:.15g}, the sum of {label.name}"] += 1
+        y = y[:-1]
+    else:
+        extent = extent.merged(last)
+    return Scan(store.array(offset, (len(y), len(readers)), dtype), y, unlabelled, others, extent)
 
 
 def _check_size(table: Table, rows: float, columns: int, dtype: str) -> None:
@@ -75,36 +111,67 @@ def blocks(
 ) -> Iterator[Block]:
     """Yield the rows of a table; with `label`, those that have one. The readers take notes."""
     every = [*readers, label] if label else readers
-    plain = {reader.index for reader in every if reader.plain and reader.kind == "number"}
-    work = functools.partial(_convert, readers, label, dtype)
+    plain = {reader.index for reader in readers if reader.plain and reader.kind == "number"}
+    work = functools.partial(_convert, table, readers, label, dtype)
     for first, (block, parts) in map_pieces(table, plain, work):
         for place, part in parts.items():
+            if part.tally is not None:
+                every[place].tally.add(part.tally)
             if every[place].kind == "category":
                 column = block.x[:, place] if place < len(readers) else block.y
                 column[:] = every[place].coded(part)
-            else:
+            elif part.words is not None:
                 every[place].note_unread(part, first)
         yield block
 
 
+def numbers_of(
+    table: Table, readers: Sequence[ColumnReader], cells: list[Cells], rows: NDArray[np.int64]
+) -> tuple[NDArray[np.float64], dict[int, Converted]]:
+    """Return one row of values for each reader, and the columns of which there is more to note."""
+    columns, parts = np.empty((len(readers), len(rows))), {}
+    bare: dict[str | None, list[int]] = {}
+    for place, reader in enumerate(readers):
+        simple = reader.looks == "numbers" and reader.kind == "number" and reader.sign != "%"
+        if simple and is_text(cells[reader.index]):
+            bare.setdefault(reader.form, []).append(place)
+    done = np.zeros(len(readers), bool)
+    for mark, places in bare.items():
+        texts = [cells[readers[place].index] for place in places]
+        values, done[places], words = plain_numbers(texts, mark)
+        columns[places] = readers[places[0]].without_missing(values)
+        table.empty_words |= words
+    for place in np.flatnonzero(~done).tolist():
+        part = readers[place].convert(cells[readers[place].index], rows)
+        columns[place] = part.values
+        if part.words is not None or part.tally is not None:
+            parts[place] = part
+    return columns, parts
+
+
 def _convert(
-    readers: Sequence[ColumnReader], label: ColumnReader | None, dtype: str, piece: Piece
+    table: Table,
+    readers: Sequence[ColumnReader],
+    label: ColumnReader | None,
+    dtype: str,
+    piece: Piece,
 ) -> tuple[Block, dict[int, Converted]]:
-    """Return a block, and the columns that have words, which `blocks` handles in order."""
-    count, y, parts = len(piece.rows), np.empty(0), {}
+    """Return a block, and the columns with more to note, which `blocks` handles in order."""
+    count, y, of_label = len(piece.rows), np.empty(0), {}
     if label is not None:
-        piece, parts[len(readers)] = _labelled(label, piece)
-        y = parts[len(readers)].values.astype(np.float64)
-        _check_finite([label], y[None], piece)
-    columns = np.empty((len(readers), len(piece.rows)), dtype)
+        piece, of_label[len(readers)] = _labelled(label, piece)
+        y = of_label[len(readers)].values.astype(np.float64)
+        _check_finite([label], y[:, None], piece)
+    columns, parts = numbers_of(table, readers, piece.columns, piece.rows)
+    extents = Extent.of(columns[:, :-1]), Extent.of(columns[:, -1:])
     with np.errstate(over="ignore"):
         for place, reader in enumerate(readers):
-            parts[place] = reader.convert(piece.columns[reader.index], piece.rows)
-            columns[place] = parts[place].values
-    _check_finite(readers, columns, piece)
-    kept = piece._replace(columns=[]) if label else piece  # only predictions repeat the cells
-    block = Block(np.ascontiguousarray(columns.T), y, kept, count - len(piece.rows))
-    return block, {place: part for place, part in parts.items() if part.words is not None}
+            if reader.origin or reader.scale != 1:
+                columns[place] = (columns[place] - reader.origin) * reader.scale
+        x = np.ascontiguousarray(columns.astype(dtype, copy=False).T)
+    _check_finite(readers, x, piece)
+    kept = piece._replace(columns=[], whole=[]) if label else piece  # predictions repeat the cells
+    return Block(x, y, kept, count - len(piece.rows), extents), parts | of_label
 
 
 def _labelled(label: ColumnReader, piece: Piece) -> tuple[Piece, Converted]:
@@ -115,15 +182,16 @@ def _labelled(label: ColumnReader, piece: Piece) -> tuple[Piece, Converted]:
         keep = ~np.isnan(part.values)
     if keep.all():
         return piece, part
-    mask = pa.array(keep)
-    piece = Piece([cells.filter(mask) for cells in piece.columns], piece.rows[keep], piece.others)
+    columns = rows_of(piece.columns, np.flatnonzero(keep))
+    piece = piece._replace(columns=columns, rows=piece.rows[keep])
     return piece, part._replace(values=part.values[keep])
 
 
-def _check_finite(readers: Sequence[ColumnReader], columns: NDArray[Any], piece: Piece) -> None:
-    if (infinite := np.isinf(columns)).any():
-        row, place = np.argwhere(infinite.T)[0]
+def _check_finite(readers: Sequence[ColumnReader], x: NDArray[Any], piece: Piece) -> None:
+    if (infinite := np.isinf(x)).any():
+        row, place = np.argwhere(infinite)[0]
         raise RowError(
             piece.rows[row],
-            f"column {readers[place].name!r} is infinite as {columns.dtype}; correct or empty it",
+            f"column {readers[place].name!r} is infinite, or so large beside its other numbers "
+            f"that {x.dtype} cannot hold both; correct or empty it, or list it in data.missing",
         )

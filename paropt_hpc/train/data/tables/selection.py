@@ -1,8 +1,8 @@
 """Decides which columns of a table a model uses, and as what."""
 
 import functools
-import re
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -12,35 +12,33 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.scaling import Moments
-from paropt_hpc.train.data.tables.categories import count_categories
+from paropt_hpc.train.data.scaling import Moments, fits_float32, origin_and_scale
+from paropt_hpc.train.data.tables.categories import (
+    Categories,
+    count_categories,
+    count_words,
+    is_frequent,
+)
 from paropt_hpc.train.data.tables.cells import (
+    NO_TEXT,
     Cells,
-    as_floats,
     common_unit,
-    is_text,
     matches,
     parse_numbers,
+    visible,
 )
-from paropt_hpc.train.data.tables.columns import ColumnReader, make_readers
+from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured, make_readers
 from paropt_hpc.train.data.tables.features import Column
+from paropt_hpc.train.data.tables.identifiers import is_quantity, looks_like_codes, numbers_the_rows
+from paropt_hpc.train.data.tables.notation import affixes
 from paropt_hpc.train.data.tables.pieces import in_threads, sample
-from paropt_hpc.train.data.tables.table import Table
+from paropt_hpc.train.data.tables.scan import Extent, Scan, numbers_of
+from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["Selection"]
+__all__ = ["IDENTIFIER", "ROW_NUMBER", "Selection"]
 
-MAX_CATEGORIES = 1000  # of a column; rarer ones count as unknown
-_FEW = 20  # different values
-# Names of columns whose whole numbers are no quantities, and of those that may number the rows.
-_CODE = re.compile(r"(?i:(^|[\W_])(id|zip|zip.?code|post(al)?.?code|plz)$|^id[\W_])|[a-z]I[dD]$")
-_SERIAL = re.compile(
-    r"(?i)^(column 1|unnamed: 0.*|__index_level_\d+__|#|index|idx|row.?(names|number)?|key)$"
-    r"|(^|[\W_])(no|nr)\.?$"
-)
-_AXIS = re.compile(
-    r"(?i)([a-z]\d*$|time|day|week|month|year|hour|min|sec|step|age|cycle"
-    r"|level|dose|size|temp|depth|jahr|monat|woche|alter)"
-)
+MAX_CATEGORIES = 1000  # of a column, by default; rarer ones count as unknown
+IDENTIFIER, ROW_NUMBER = "identifier or free text", "row number"
 
 
 class Selection:
@@ -49,10 +47,20 @@ class Selection:
     Attributes
     ----------
     label : ColumnReader
+    affixes : tuple of str
+        What the label's cells have before and after the number.
     readers : list of ColumnReader
         Of the columns that may become features.
     left_out : dict
         The reason, by the name of the column.
+    codes : set of str
+        Columns whose whole numbers are read as categories.
+    mixed : dict
+        For the columns of numbers that are read as categories because of words: those words.
+    categories : dict
+        What `count` has found, by the name of the column.
+    rare : dict
+        How many cells, and different values, are too rare for a category.
     """
 
     def __init__(self, table: Table, label: int, config: DataConfig) -> None:
@@ -60,19 +68,27 @@ class Selection:
         readers, stated = make_readers(table, cells, config), self._stated(label)
         self.label = readers[label]
         self.left_out: dict[str, str] = {}
+        self.codes: set[str] = set()
+        self.mixed: dict[str, Counter[str]] = {}
+        self.categories: dict[str, Categories] = {}
+        self.rare: dict[str, tuple[int, int]] = {}
         for reader, some in zip(readers, cells, strict=True):
             if stated.get(reader.index) == "ignore":
                 self.left_out[reader.name] = "ignored"
-            elif reader.index in stated:
+                continue
+            if reader.index in stated:
                 reader.stated = True
                 reader.kind = "number" if stated[reader.index] == "numeric" else "category"
                 reader.use_unit(common_unit(reader.text(some).drop_null()), some)
             else:
                 self._guess(reader, some)
+            reader.learn_notation(some)
+        self.affixes = affixes(cells[label], self.label.unit or self.label.sign)
+        for reader in readers if table.units else ():
+            if reader.kind == "number" and not (reader.unit or reader.sign):
+                reader.unit = table.unit(reader.index)
         self.readers = [r for r in readers if r is not self.label and r.name not in self.left_out]
-        for reader in self.readers:
-            if reader.kind == "number" and config.scale in ("auto", "standard"):
-                reader.origin = _origin(reader, cells[reader.index])
+        self._keep_digits_of(cells)
 
     def _stated(self, label: int) -> dict[int, str]:
         """Return the key of the settings that names a column, for those that one does."""
@@ -90,90 +106,211 @@ class Selection:
         reader.guess(cells)
         if reader is self.label:
             # Classes such as 01 or "6 months" are predicted as the user writes them.
-            spelled = reader.unit or matches(reader.text(cells), r"^0\d$").any()
-            if reader.kind != "number" or (spelled and len(cells.unique()) <= _FEW):
+            text = reader.text(cells).drop_null()
+            different = len(cells.unique())
+            spelled = reader.unit or matches(text, r"^0\d+$").any()
+            coded = matches(text, r"^0\d{2,}$").any() and 5 * different <= len(cells)
+            if reader.kind != "number" or coded or (spelled and different <= FEW):
                 reader.kind = "category"
             return
-        named_code = reader.kind == "number" and _CODE.search(reader.name)
-        if named_code and not matches(reader.text(cells), r"[.,]\d*[1-9]$").any():
+        if looks_like_codes(reader, cells):
             reader.kind = "category"
+            self.codes.add(reader.name)
+        elif reader.kind == "category" and len(cells) >= 1000 and len(cells.unique()) == len(cells):
+            self.left_out[reader.name] = IDENTIFIER
         if reader.kind == "date" and reader.form is None:
             reader.form = reader.date_order(self._table)
         if reader.kind == "date" and reader.form is None:
             self.left_out[reader.name] = "day or month first? write dates as 2024-12-31"
-        elif reader.kind == "category" and len(cells.unique()) == len(cells) >= 1000:
-            self.left_out[reader.name] = "identifier or free text"
 
-    def revise(self, x: NDArray[Any], y: NDArray[Any]) -> bool:
-        """Change the kinds that later rows contradict; return whether to read the table again.
+    def _keep_digits_of(self, cells: list[Cells]) -> None:
+        """Choose origin and scale by the first rows, so that one pass usually suffices."""
+        readers = [reader for reader in self.readers if reader.kind != "category"]
+        with suppress(RowError):  # the pass over all rows names its line
+            values, _ = numbers_of(self._table, readers, cells, np.arange(len(cells[0])))
+            values[np.isinf(values)] = np.nan
+            low, high, _ = Extent.of(values)
+            for place in self._losing_digits(readers, low, high):
+                # A slip such as 1e99 must not set the scale; the pass refuses it.
+                known = values[place][np.abs(values[place]) > 0]
+                usual = known[
+                    np.abs(known) / 1e30 < np.quantile(np.abs(known), 0.9, method="lower")
+                ]
+                ends = (
+                    (low[place], high[place]) if usual.size == known.size else (0, abs(usual).max())
+                )
+                self._keep_digits(readers[place], *ends)
+
+    def _losing_digits(
+        self, readers: list[ColumnReader], low: NDArray[Any], high: NDArray[Any]
+    ) -> list[int]:
+        """Return the places of the readers whose numbers float32 would not tell apart."""
+        if self._config.scale == "none":
+            return []
+        origins, scales = np.array([(r.origin, r.scale) for r in readers]).reshape(-1, 2).T
+        fits = fits_float32(low, high, origins, scales, shift=self._config.scale != "max")
+        return [
+            place for place in np.flatnonzero(~fits).tolist() if readers[place].kind != "category"
+        ]
+
+    def _keep_digits(self, reader: ColumnReader, low: float, high: float) -> None:
+        reader.origin, reader.scale = origin_and_scale(low, high, shift=self._config.scale != "max")
+
+    def revise(self, found: Scan) -> bool:
+        """Change what the whole table contradicts; return whether to read it again.
 
         Raises
         ------
         DataError
             A column of numbers or dates has some other cells.
         """
-        pairs = [(self.label, y), *zip(self.readers, x.T, strict=True)]
-        wrong = [(reader, values[~np.isnan(values)]) for reader, values in pairs if reader.unread]
-        for reader, values in wrong:
-            if reader.stated or not _is_mixed(reader, values):
-                remedy = "correct it, or list it in data.missing or the column in data.categorical"
-                raise reader.fault(
-                    self._table, remedy + " or data.ignore" * (reader is not self.label)
-                )
-            was_empty = reader.kind == "number" and not values.size and reader is not self.label
-            if was_empty:
-                reader.guess(pa.array(reader.unread))
-            if not (was_empty and reader.kind == "date" and reader.form):
-                reader.kind = "category"
-            reader.unread, reader.unread_count, reader.origin = [], 0, 0.0
-        return bool(wrong)
+        pairs = [(self.label, found.y), *zip(self.readers, found.x.T, strict=True)]
+        losing = self._losing_digits(self.readers, found.extent.low, found.extent.high)
+        for place in losing:
+            self._keep_digits(
+                self.readers[place], found.extent.low[place], found.extent.high[place]
+            )
+        changed = [self._revise(reader, values, found) for reader, values in pairs]
+        if not (losing or any(changed)):
+            return False
+        for reader, _ in pairs:
+            reader.forget()
+        return True
 
-    def columns(self, x: NDArray[Any], rows: NDArray[Any]) -> dict[int, Column]:
-        """Return the columns to use, by their place in `x`, as measured on its training `rows`."""
+    def _revise(self, reader: ColumnReader, values: NDArray[Any], found: Scan) -> bool:
+        if reader.unread:
+            self._revise_kind(reader, values[~np.isnan(values)])
+            return True
+        if (
+            reader.name in self.codes
+            and not self.label.unread
+            and is_quantity(reader, values, found.y)
+        ):
+            self.codes.remove(reader.name)
+            reader.kind = "number"
+            return True
+        words = _unlisted(reader)
+        if not words.keys() - {""} or reader.stated:
+            return False
+        if reader.kind == "category":
+            return self._keep_frequent(reader, words, values, len(values) + found.unlabelled)
+        if reader is not self.label or np.unique(values).size > FEW:
+            return False
+        # Beside the classes 1 and 2, "none" is a third.
+        others = {w: n for w, n in words.items() if w.lower() not in NO_TEXT and w[0] != "#"}
+        if not any(is_frequent(n, len(values) + found.unlabelled) for n in others.values()):
+            return False
+        reader.kind, self.mixed[reader.name] = "category", Counter(others)
+        return True
+
+    def _keep_frequent(
+        self, reader: ColumnReader, words: Counter[str], codes: NDArray[Any], rows: int
+    ) -> bool:
+        """Make categories of the frequent `words` that look empty; return whether there are any."""
+        if reader is not self.label and not words[""] and words == reader.tally.empty:
+            del words[
+                max(words, key=words.__getitem__)
+            ]  # a feature marks the gaps: nothing is lost
+        rival = float(np.median(count_words(reader.codes, codes) or [0]))
+        kept = {word for word, count in words.items() if word and is_frequent(count, rows, rival)}
+        reader.kept |= kept
+        return bool(kept)
+
+    def _revise_kind(self, reader: ColumnReader, values: NDArray[Any]) -> None:
+        numbers = values / np.float64(reader.scale) + reader.origin
+        if reader.stated or not _is_mixed(reader, numbers):
+            remedy = "correct it, or list it in data.missing or the column in data.categorical"
+            raise reader.fault(self._table, remedy + " or data.ignore" * (reader is not self.label))
+        was_empty = reader.kind == "number" and not values.size and reader is not self.label
+        reader.looks, reader.origin, reader.scale = "", 0.0, 1.0
+        if was_empty:
+            reader.guess(pa.array(reader.unread))
+            reader.learn_notation(pa.array(reader.unread))
+        if not (was_empty and reader.kind == "date" and reader.form):
+            reader.kind = "category"
+        if values.size:
+            self.mixed[reader.name] = Counter(reader.unread)
+
+    def count(self, reader: ColumnReader, codes: NDArray[Any]) -> Counter[str]:
+        """Return the number of cells in each category of a column."""
+        any_case = bool(self._config.any_case)
+        found = count_categories(reader.codes, codes, exact=reader.stated, any_case=any_case)
+        self.categories[reader.name] = found
+        return found.counts
+
+    def column(self, reader: ColumnReader, **fields: Any) -> Column:
+        """Return what a model remembers of how a column is read, with further `fields`."""
+        return Column(
+            reader.name,
+            reader.kind,
+            reader.form if reader.kind == "date" else None,
+            reader.stated,
+            origin=reader.origin,
+            scale=reader.scale,
+            unit=reader.unit,
+            sign=reader.sign,
+            exact=reader.stated and not self._config.any_case,
+            **fields,
+        )
+
+    def columns(self, found: Scan, rows: NDArray[Any]) -> dict[int, Column]:
+        """Return the columns to use, by place in the matrix, scaled by the training `rows`."""
+        x, columns = found.x, {}
         parts = np.array_split(rows, min(len(rows), 1 + x.size // 2**18))
         each = in_threads(lambda part: Moments.of(x.take(part, axis=0)), parts)
-        moments, found = functools.reduce(Moments.merged, each), {}
-        figures = zip(self.readers, moments.known, moments.mean, moments.deviation, strict=True)
-        for place, (reader, known, mean, deviation) in enumerate(figures):
-            form = reader.form if reader.kind == "date" else None
-            gaps = bool(known < len(rows))
-            column = Column(
-                reader.name, reader.kind, form, reader.stated, gaps=gaps, unit=reader.unit
-            )
-            if not deviation and not (known and column.gaps):
+        moments = functools.reduce(Moments.merged, each)
+        figures = (moments.known, moments.mean, moments.deviation, *found.extent[:2])
+        for place, one in enumerate(zip(*(array.tolist() for array in figures), strict=True)):
+            reader, (known, mean, deviation, low, high) = self.readers[place], one
+            gaps = known < len(rows)
+            if not deviation and not (known and gaps):
                 if known or self._table.header[reader.index]:
                     self.left_out[reader.name] = "constant" if known else "no values"
             elif reader.kind == "category":
-                if categories := self._categories(reader, x[rows, place]):
-                    found[place] = replace(column, categories=categories)
-            elif len(self.readers) > 1 and _numbers_the_rows(reader, x[:, place]):
-                self.left_out[reader.name] = "row number"
+                if categories := self._categories(reader, x[:, place], rows):
+                    columns[place] = self.column(reader, gaps=gaps, categories=categories)
+            elif len(self.readers) > 1 and numbers_the_rows(reader, x[:, place]):
+                self.left_out[reader.name] = ROW_NUMBER
             else:
-                found[place] = replace(
-                    column, origin=reader.origin, fill=mean, shift=mean, factor=1 / (deviation or 1)
-                )
-        return _rescaled(found, self._config.scale, x, parts)
+                scaling = {"fill": mean, "shift": mean, "factor": 1 / (deviation or 1)}
+                columns[place] = self.column(reader, gaps=gaps, low=low, high=high, **scaling)
+        return _rescaled(columns, self._config.scale, x, parts)
 
-    def _categories(self, reader: ColumnReader, codes: NDArray[Any]) -> list[str]:
-        counts = Counter[str]() if reader.overflows else count_categories(reader.codes, codes)
-        unique = len(counts) == counts.total() or len(counts) > max(_FEW, counts.total() / 2)
-        if unique and not reader.stated:
-            self.left_out[reader.name] = "identifier or free text"
+    def _categories(
+        self, reader: ColumnReader, codes: NDArray[Any], rows: NDArray[Any]
+    ) -> list[str]:
+        """Return the categories that the training `rows` have; spellings follow all rows."""
+        counts = Counter[str]()
+        if not reader.overflows:
+            counts = Counter(dict.fromkeys(self.count(reader, codes), 0))
+            joins = dict(self.categories[reader.name].merged.keys())
+            for word, count in zip(
+                reader.codes, count_words(reader.codes, codes[rows]), strict=True
+            ):
+                counts[joins.get(name := visible(word), name)] += count
+            counts = +counts
+        most, total = self._config.max_categories or MAX_CATEGORIES, counts.total()
+        if (len(counts) == total or len(counts) > max(FEW, total / 2)) and not reader.stated:
+            most = sum(is_frequent(count, len(rows)) for count in counts.values())
+        if not most:
+            self.left_out[reader.name] = IDENTIFIER
             return []
-        if len(counts) > MAX_CATEGORIES:
-            self.left_out[f"{len(counts) - MAX_CATEGORIES:,} values of {reader.name}"] = "rare"
-        frequent = dict(counts.most_common(MAX_CATEGORIES))
+        frequent = dict(counts.most_common(most))
+        if len(counts) > most:
+            self.rare[reader.name] = total - sum(frequent.values()), len(counts) - most
         return [name for name in counts if name in frequent]
 
 
-def _origin(reader: ColumnReader, cells: Cells) -> float:
-    values = (
-        parse_numbers(reader.text(cells), reader.form or ".")
-        if is_text(cells)
-        else as_floats(cells)
+def _unlisted(reader: ColumnReader) -> Counter[str]:
+    """Count the empty cells by their text, but for those that ``data.missing`` means.
+
+    It means any letter case, unless the column also has the word just as it is listed.
+    """
+    found = reader.tally.empty
+    loose = {word.lower() for word in reader.missing if word not in found}
+    return Counter(
+        {w: n for w, n in found.items() if w not in reader.missing and w.lower() not in loose}
     )
-    values = values[np.isfinite(values)].astype(np.float64)
-    return float(values[0]) if values.size and 0 < np.ptp(values) < 1e-3 * abs(values[0]) else 0.0
 
 
 def _is_mixed(reader: ColumnReader, numbers: NDArray[Any]) -> bool:
@@ -182,20 +319,9 @@ def _is_mixed(reader: ColumnReader, numbers: NDArray[Any]) -> bool:
     if any(np.isfinite(parse_numbers(words, mark)).all() for mark in ".,"):
         return False
     different, count = len(words.unique()), reader.unread_count
-    if np.unique(numbers).size <= _FEW:
+    if np.unique(numbers).size <= FEW and not are_measured(numbers, different):
         return count >= min(3 * different, numbers.size)
     return different > 5 and count > 0.1 * numbers.size and not (numbers % 1).any()
-
-
-def _numbers_the_rows(reader: ColumnReader, values: NDArray[Any]) -> bool:
-    """Return whether a column only numbers the rows: in a sorted table it gives the label away."""
-    if reader.stated or reader.kind != "number":
-        return False
-    values = values[:100_000]
-    if _SERIAL.search(reader.name):
-        return not (values % 1).any() and np.unique(values).size == values.size
-    first = reader.index == 0 and values.size >= _FEW and not _AXIS.match(reader.name)
-    return bool(first and (np.diff(values) == 1).mean() > 0.9)
 
 
 def _rescaled(
@@ -205,6 +331,10 @@ def _rescaled(
     if how in ("auto", "standard"):
         return columns
     places, largest = [place for place, c in columns.items() if c.kind != "category"], 0.0
+    scales = np.array([columns[place].scale for place in places])
     for part in parts if how == "max" else ():
-        largest = float(np.nanmax(np.abs(x[part][:, places]), initial=largest))
-    return {place: replace(c, shift=0.0, factor=1 / (largest or 1)) for place, c in columns.items()}
+        largest = float(np.nanmax(np.abs(x[part][:, places]) / scales, initial=largest))
+    return {
+        place: replace(c, shift=0.0, factor=1 / (largest or 1) / c.scale)
+        for place, c in columns.items()
+    }

@@ -1,21 +1,17 @@
 """What the readers of tables have in common: pieces of cells, and the header."""
 
 import difflib
-import re
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs.text_layout import check_width, lacks_names, name_keys
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells, spelling
 
-__all__ = ["MAX_TITLE", "RowError", "Table", "find_header", "name_key"]
-
-MAX_TITLE = 200  # rows in which the header is looked for
+__all__ = ["RowError", "Table", "name_key"]
 
 
 class RowError(Exception):
@@ -32,12 +28,21 @@ class Table(ABC):
     remark = ""
     #: whether a program has made it, so that no row is a spacer, a total or a note
     only_data = False
+    #: whether the user has said so
+    all_rows = False
     #: keys of the categories that a model knows; a row that begins with one is data
     categories: Collection[str] = ()
+    #: of each column, if a row below the header has them
+    units: Sequence[str] = ()
+    #: whether the first column has the names of the rows, and none in the file's header
+    row_names = False
 
     def __init__(self, path: str, header: Sequence[str], rows: float) -> None:
+        check_width(len(header), path)
         self.path, self.header = path, [*map(spelling, header)]
         self.rows = rows  # an estimate
+        #: that have been seen in place of numbers, such as NA
+        self.empty_words: set[str] = set()
         self.names: list[str] = []
         seen: Counter[str] = Counter()
         for number, given in enumerate(self.header, 1):
@@ -46,8 +51,8 @@ class Table(ABC):
             self.names.append(name if seen[name] == 1 else f"{name} ({seen[name]})")
         self._exact = {name: index for index, name in enumerate(self.names)}
         self._similar: dict[str, list[int]] = {}
-        for index, name in enumerate(self.names):
-            self._similar.setdefault(name_key(name), []).append(index)
+        for index, key in enumerate(name_keys(self.names)):
+            self._similar.setdefault(key, []).append(index)
 
     @abstractmethod
     def pieces(self) -> Iterator[Any]:
@@ -64,14 +69,19 @@ class Table(ABC):
     @property
     def lacks_header(self) -> bool:
         """Whether most names are numbers."""
-        return 2 * sum(bool(re.fullmatch(r"[-+.]*\d[-+\d.,eE]*", c)) for c in self.header) > len(
-            self.header
-        )
+        return lacks_names(self.header)
 
     def find(self, name: str) -> int | None:
         """Return the column of this name, or else the only one that is spelled like it."""
+        if (exact := self._exact.get(spelling(name))) is not None:
+            return exact
         similar = self._similar.get(name_key(name), [])
-        return self._exact.get(spelling(name), similar[0] if len(similar) == 1 else None)
+        return similar[0] if len(similar) == 1 else None
+
+    def unit(self, index: int) -> str:
+        """Return what the row of units says about a column; ``""`` for a pure number."""
+        unit = spelling(self.units[index]) if self.units else ""
+        return "" if unit in ("1", "-", "\u2013") else unit
 
     def index(self, name: str, purpose: str) -> int:
         """Return the column of this name, or raise DataError."""
@@ -82,7 +92,7 @@ class Table(ABC):
         if self.lacks_header:
             hint = "; add a first row that names the columns"
         elif len(self.names) == 1:
-            hint = "; separate columns by commas, semicolons or tabs"
+            hint = "; separate columns by commas, semicolons, tabs or spaces"
         raise DataError(
             f"{self.where(-1)}: there is no column {name!r} {purpose}; the columns are "
             f"{listed(self.names, 30)}{hint}"
@@ -91,23 +101,4 @@ class Table(ABC):
 
 def name_key(name: str) -> str:
     """Return a column's name without letter case and what separates its words."""
-    return re.sub(r"^[#']|[-_ ]", "", spelling(name).casefold())
-
-
-def find_header(rows: Sequence[Sequence[str]], wanted: Collection[str]) -> tuple[int, int]:
-    """Return the index of the header among the first rows, and how many `wanted` names it has.
-
-    It is the first row with the most such names. A title may have one too, but fills few cells.
-    """
-    keys = {*map(name_key, wanted)}
-    filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
-    usual = np.median([count for count in filled if count] or [0])
-    best = 0, -1
-    for index, row in enumerate(rows):
-        unnamed_index = filled[index] == len(row) - 1 > 0 and not row[0]
-        if filled[index] + unnamed_index > usual / 2:
-            hits = len(keys.intersection(map(name_key, row)))
-            best = (index, hits) if hits > best[1] else best
-            if hits == len(keys):
-                break
-    return best[0], max(0, best[1])
+    return name_keys([name])[0]

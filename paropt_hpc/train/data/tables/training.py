@@ -2,8 +2,6 @@
 
 import logging
 import re
-from collections import Counter
-from dataclasses import asdict
 from typing import Any
 
 import numpy as np
@@ -13,14 +11,15 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset
-from paropt_hpc.train.data.labels import Labels, describe_task, encode_labels, listed, split
+from paropt_hpc.train.data.labels import Labels, encode_labels, listed, split
 from paropt_hpc.train.data.shared import Store
-from paropt_hpc.train.data.tables.categories import count_categories, look_up
+from paropt_hpc.train.data.tables.categories import look_up
 from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.features import Column, Features
 from paropt_hpc.train.data.tables.pieces import open_table
 from paropt_hpc.train.data.tables.prediction import NewTable
-from paropt_hpc.train.data.tables.scan import Scan, scan
+from paropt_hpc.train.data.tables.report import about_rows, about_signs, describe, left_out
+from paropt_hpc.train.data.tables.scan import scan
 from paropt_hpc.train.data.tables.selection import Selection
 from paropt_hpc.train.data.tables.table import Table
 from paropt_hpc.train.models import Batch
@@ -29,7 +28,7 @@ __all__ = ["load_table"]
 
 _log = logging.getLogger(__name__)
 _USUAL_LABELS = ("label", "target", "class")
-_CLASSES = re.compile(r"(?i)label|class|category|species|(\b|_)(type|id|code)$")
+_CLASSES = re.compile(r"(?i)(label|class|category|^species|^labels|(\b|_)(type|id|idx|code))$")
 _QUANTITY = re.compile(r"(?i)(price|preis|cost|amount|salary|revenue|sales|weight|(\b|_)age)$")
 _FEW_CLASSES = 20
 
@@ -40,24 +39,26 @@ def load_table(config: DataConfig, seed: int, dtype: str, store: Store) -> Datas
     selection = Selection(table, _label_column(table, config.label), config)
     label, readers = selection.label, selection.readers
     found = scan(table, readers, label, dtype, store)
-    while selection.revise(found.x, found.y):
+    while selection.revise(found):
         del found
         store.clear()
         found = scan(table, readers, label, dtype, store)
-    classes = _classes(config, label, found.y)
-    y = _numbered(table, label, found.y, classes)
+    classes = _classes(config, selection, found.y)
+    target = _target(selection, found.y, classes)
+    y = _numbered(table, label, target, found.y, classes)
     rows, test_rows = (
         (np.arange(len(y)), None) if config.test else split(config, y, seed, classes is None)
     )
-    columns = selection.columns(found.x, rows)
+    columns = selection.columns(found, rows)
     if not columns:
-        raise DataError(f"{table.path} has no column to learn from; {_left_out(selection, found)}")
-    lookups = {
-        i: look_up(readers[i].codes, c.categories) for i, c in columns.items() if c.categories
-    }
-    x, schema = Features(found.x, rows, columns, lookups), _schema(table, label, columns)
+        raise DataError(
+            f"{table.path} has no column to learn from; {left_out(selection, found)}; "
+            "data.categorical or data.numeric make a column count"
+        )
+    lookups = {i: look_up(readers[i].codes, c) for i, c in columns.items() if c.categories}
+    x, schema = Features(found.x, rows, columns, lookups), _schema(table, selection, columns)
     if test_rows is None:
-        test = _test_table(config, schema, label, classes, dtype, store)
+        test = _test_table(config, schema, target, classes, dtype, store)
     else:
         test = Batch(Features(found.x, test_rows, columns, lookups), y[test_rows])
     if classes is None:
@@ -65,9 +66,9 @@ def load_table(config: DataConfig, seed: int, dtype: str, store: Store) -> Datas
     else:
         labels = Labels(y[rows], test.y, len(classes), classes)
     pa.default_memory_pool().release_unused()
-    line = f"{_describe(table, label, columns, labels)}; {_left_out(selection, found)}"
+    text = describe(table, selection, found, columns, labels)
     parts = Batch(x, labels.train), Batch(test.x, labels.test)
-    return Dataset(*parts, labels.classes, classes, None, labels.target, schema, line)
+    return Dataset(*parts, labels.classes, classes, None, labels.target, schema, text)
 
 
 def _label_column(table: Table, name: str | None) -> int:
@@ -83,11 +84,12 @@ def _label_column(table: Table, name: str | None) -> int:
     return index
 
 
-def _classes(config: DataConfig, label: ColumnReader, y: NDArray[Any]) -> NDArray[Any] | None:
+def _classes(config: DataConfig, selection: Selection, y: NDArray[Any]) -> NDArray[Any] | None:
     """Return the classes in the user's own terms, or None for regression."""
+    label = selection.label
     about = f"{config.source}: column {label.name!r}"
     if label.kind == "category":
-        names = np.array([*count_categories(label.codes, y)])
+        names = np.array([*selection.count(label, y)])
         if label.overflows or (names.size > max(_FEW_CLASSES, len(y) / 2) and not config.task):
             raise DataError(
                 f"{about} has {names.size:,} different texts ({listed(names, 3)}), too many for "
@@ -103,21 +105,30 @@ def _classes(config: DataConfig, label: ColumnReader, y: NDArray[Any]) -> NDArra
     whole = not (names % 1).any() and np.abs(names).max() < 2**53
     few = names.size <= _FEW_CLASSES or _CLASSES.search(label.name)
     recurring = (2 if names[-1] <= names.size else 3) * names.size <= len(y)
-    quantity = label.stated or (names.size > 2 and _QUANTITY.search(label.name))
+    quantity = (
+        label.stated or label.sign == "%" or (names.size > 2 and _QUANTITY.search(label.name))
+    )
     likely = whole and few and recurring and not quantity
     if config.task == "classification" or (likely and not config.task):
         return names.astype(np.int64) if whole else names
     return None
 
 
+def _target(selection: Selection, y: NDArray[Any], classes: NDArray[Any] | None) -> Column:
+    """Return how further tables must read the label."""
+    if selection.label.kind == "category" and classes is not None:
+        return selection.column(selection.label, categories=classes.tolist())
+    return selection.column(selection.label, low=y.min(), fill=np.median(y), high=y.max())
+
+
 def _numbered(
-    table: Table, label: ColumnReader, y: NDArray[Any], classes: NDArray[Any] | None
+    table: Table, label: ColumnReader, target: Column, y: NDArray[Any], classes: NDArray[Any] | None
 ) -> NDArray[Any]:
     """Return labels as indices into `classes`, if there are any."""
     if classes is None:
         return y
     if label.kind == "category":
-        lookup = look_up(label.codes, classes.tolist())
+        lookup = look_up(label.codes, target)
         numbers, unknown = lookup[y.astype(np.intp)], np.array([*label.codes])[lookup < 0]
     else:
         numbers, unknown = np.searchsorted(classes, y), np.setdiff1d(y, classes)
@@ -129,11 +140,13 @@ def _numbered(
     return numbers
 
 
-def _schema(table: Table, label: ColumnReader, columns: dict[int, Column]) -> dict[str, Any]:
+def _schema(table: Table, selection: Selection, columns: dict[int, Column]) -> dict[str, Any]:
     return {
-        "label": label.name,
+        "label": selection.label.name,
+        "label_affixes": [*selection.affixes] if selection.label.kind == "number" else ["", ""],
+        "label_unit": selection.label.unit or selection.label.sign,
         "names": table.names,
-        "columns": [asdict(column) for column in columns.values()],
+        "columns": [dict(vars(column)) for column in columns.values()],
         "separator": table.separator,
         "decimal": table.decimal,
     }
@@ -142,13 +155,13 @@ def _schema(table: Table, label: ColumnReader, columns: dict[int, Column]) -> di
 def _test_table(
     config: DataConfig,
     schema: dict[str, Any],
-    label: ColumnReader,
+    target: Column,
     classes: NDArray[Any] | None,
     dtype: str,
     store: Store,
 ) -> Batch:
     new = NewTable(str(config.test), schema, config)
-    label = new.reader(Column(label.name, label.kind, stated=label.stated, unit=label.unit))
+    label = new.reader(target)
     found = scan(new.table, new.readers, label, dtype, store)
     if label.unread:
         raise label.fault(new.table, "correct or empty it")
@@ -156,38 +169,8 @@ def _test_table(
         raise DataError(
             f"{config.test} has no labels in {label.name!r}; use it with paropt predict"
         )
-    if count := found.unlabelled + found.others:
-        _log.warning("%s: rows of totals or without a label are left out: %d", config.test, count)
-    return Batch(new.features(found.x), _numbered(new.table, label, found.y, classes))
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'s' * (count != 1)}"
-
-
-def _describe(table: Table, label: ColumnReader, columns: dict[int, Column], labels: Labels) -> str:
-    kinds = Counter(column.kind for column in columns.values())
-    kinds["gaps"] = sum(column.gaps for column in columns.values())
-    words = {
-        "number": "numeric",
-        "category": "categorical",
-        "date": "of dates",
-        "gaps": "with empty cells",
-    }
-    return (
-        f"{table.path}{f' ({table.remark})' if table.remark else ''}: "
-        f"{len(labels.train) + len(labels.test):,} rows ({len(labels.test):,} for testing), "
-        f"{_counted(len(columns), 'column')} "
-        f"({', '.join(f'{kinds[kind]:,} {word}' for kind, word in words.items() if kinds[kind])}); "
-        f"label {label.name}: {describe_task(labels)}"
-    )
-
-
-def _left_out(selection: Selection, found: Scan) -> str:
-    names: dict[str, list[str]] = {}
-    for name, reason in selection.left_out.items():
-        names.setdefault(reason, []).append(name)
-    parts = [f"{listed(some)} ({reason})" for reason, some in names.items()]
-    rows = {"without a label": found.unlabelled, "of totals or notes": found.others}
-    parts += [f"{_counted(count, 'row')} {why}" for why, count in rows.items() if count]
-    return f"left out: {', '.join(parts) or 'nothing'}"
+    x = new.features(found.x)
+    new.warn()
+    for text in (*about_rows(new.table, label, found), *about_signs(label)):
+        _log.warning("%s: %s", config.test, text)
+    return Batch(x, _numbered(new.table, label, target, found.y, classes))

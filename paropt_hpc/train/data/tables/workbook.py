@@ -9,10 +9,11 @@ from typing import Any
 import pyarrow as pa
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs.text_layout import MAX_TITLE, count_names, find_header, find_units
 from paropt_hpc.train.data.files import existing, require
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells
-from paropt_hpc.train.data.tables.table import MAX_TITLE, Table, find_header, name_key
+from paropt_hpc.train.data.tables.table import Table, name_key
 from paropt_hpc.train.memory import check_memory
 
 __all__ = ["Workbook"]
@@ -21,7 +22,9 @@ __all__ = ["Workbook"]
 class Workbook(Table):
     """The sheet named `sheet`, or else the visible one that has the `wanted` columns."""
 
-    def __init__(self, path: str, wanted: Collection[str], sheet: str | None = None) -> None:
+    def __init__(
+        self, path: str, wanted: Collection[str], sheet: str | None = None, *, units: bool = True
+    ) -> None:
         calamine = require("python_calamine", "python-calamine", "reading a workbook")
         with suppress(zipfile.BadZipFile), zipfile.ZipFile(existing(path)) as archive:
             check_memory(3 * sum(part.file_size for part in archive.infolist()), path, "use CSV")
@@ -45,6 +48,10 @@ class Workbook(Table):
         header, *self._rows = chosen.to_python()[self._first :]
         self._first += chosen.start[0]
         super().__init__(path, [*map(_text, header)], len(self._rows))
+        if units and self._rows:
+            first, *below = ([*map(_text, row)] for row in self._rows[:20])
+            self.units = find_units(first, below)
+            del self._rows[: bool(self.units)]
 
     def pieces(self) -> Iterator[Any]:
         """Yield all rows at once: the library has read them all."""
@@ -57,7 +64,8 @@ class Workbook(Table):
 
     def where(self, row: int) -> str:
         """Return the row as a spreadsheet numbers it."""
-        return f"{self.path}, {self._sheet}, row {self._first + row + 2}"
+        number = self._first + row + 2 + bool(self.units and row >= 0)
+        return f"{self.path}, {self._sheet}, row {number}"
 
 
 def _choose(path: str, sheets: list[Any], wanted: Collection[str]) -> tuple[Any, int]:
@@ -65,7 +73,7 @@ def _choose(path: str, sheets: list[Any], wanted: Collection[str]) -> tuple[Any,
     found = []
     for sheet in sheets:
         if rows := [[*map(_text, row)] for row in sheet.to_python(nrows=MAX_TITLE)]:
-            first, hits = find_header(rows, wanted)
+            first, hits = find_header(rows, count_names(wanted))
             found.append((hits, sheet, first))
     if not found:
         raise DataError(f"{path} is empty")
