@@ -12,10 +12,13 @@ def texts() -> dict[str, str]:
     cases = {text: result["cases"][name] for name, text in NAMES.items()}
     times = (f"{text} {c['load_s']:.1f} s ({c['library_s']:.1f})" for text, c in cases.items())
     share = max(max(c["peak_bytes"], c["held_bytes"]) / c["float32_bytes"] for c in cases.values())
+    wide = ""
+    if case := result["cases"].get("wide.csv"):
+        wide = f" 100 rows of 20,000 columns take {case['load_s']:.1f} s ({case['library_s']:.1f})."
     return {
         "tables": wrapped(
             f"Loading {cases['Parquet']['file_bytes'] / 1e9:.1f} GB (pyarrow's time in brackets): "
             f"{', '.join(times)}. {result['provenance']['ranks']} ranks peak at {share:.1f} times "
-            f"its float32 numbers (`bench_tables.py`; {hardware(result)})."
+            f"its float32 numbers (`bench_tables.py`; {hardware(result)}).{wide}"
         )
     }

@@ -29,7 +29,8 @@ from paropt_hpc.train.config import DataConfig
 from paropt_hpc.train.data import load_together
 
 COLUMNS, BLOCK_ROWS = 50, 20_000
-CASES = {"numbers.csv": 1, "tenth.csv": 0.1, "mixed.csv": 1, "numbers.parquet": 1}
+CASES = {"numbers.csv": 1, "tenth.csv": 0.1, "mixed.csv": 1, "numbers.parquet": 1, "wide.csv": 0}
+WIDE_COLUMNS, WIDE_ROWS = 20_000, 100
 
 
 def write_table(path: Path, nbytes: float) -> None:
@@ -38,6 +39,11 @@ def write_table(path: Path, nbytes: float) -> None:
     from pyarrow import csv, parquet
 
     draw = np.random.default_rng(0)
+    if path.stem == "wide":  # as a table of genes; its size is fixed
+        header = ",".join([*(f"x{i}" for i in range(1, WIDE_COLUMNS)), "price"])
+        values = draw.normal(size=(WIDE_ROWS, WIDE_COLUMNS))
+        np.savetxt(path, values, "%.2f", ",", header=header, comments="")
+        return
     columns = [*draw.normal(size=(COLUMNS, BLOCK_ROWS)).round(6)]
     if path.stem == "mixed":
         columns[:10] = draw.choice(["north", "south", "east", "west"], (10, BLOCK_ROWS))
@@ -100,7 +106,8 @@ def measure(path: Path, ranks: int, repeats: int) -> Result:
         for _ in range(repeats)
     ]
     found = {key: statistics.median(run[key] for run in runs) for key in runs[0]}
-    return found | {"file_bytes": path.stat().st_size, "float32_bytes": 4 * COLUMNS * found["rows"]}
+    cells = found["rows"] * (WIDE_COLUMNS if path.stem == "wide" else COLUMNS)
+    return found | {"file_bytes": path.stat().st_size, "float32_bytes": 4 * cells}
 
 
 def main() -> None:

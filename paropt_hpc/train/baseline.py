@@ -1,15 +1,12 @@
 """Compares a trained model with a constant guess, so that a useless one says so."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.evaluation import batches, quantity
@@ -18,7 +15,6 @@ from paropt_hpc.train.models import Batch
 __all__ = ["constant_guess", "never_predicted", "warn_if_useless"]
 
 _log = logging.getLogger(__name__)
-_MAX_UNTESTED = 4096  # training samples of the classes that the test part lacks
 
 
 def constant_guess(data: Dataset) -> dict[str, float]:
@@ -36,37 +32,27 @@ def constant_guess(data: Dataset) -> dict[str, float]:
 
 
 def never_predicted(
-    comm: Communicator, data: Dataset, predict: Callable[[Batch], Array]
+    comm: Communicator, data: Dataset, correct: Callable[[Batch], float]
 ) -> list[str]:
-    """Return the classes that are predicted for no test sample; collective.
+    """Return the classes that are predicted for none of their test samples; collective.
 
-    A class that is too rare for the test part is judged on its training samples.
+    `correct` counts the correctly labelled samples of a batch. A class that is too rare for the
+    test part is judged on its training samples.
     """
     train, test = data.train, data.test
     if data.labels is None or not (isinstance(train, Batch) and isinstance(test, Batch)):
         return []
     classes = np.union1d(np.unique(train.y), test.y)
     untested = np.flatnonzero(~np.isin(train.y, test.y))
-    _, first = np.unique(train.y[untested], return_index=True)
-    untested = np.union1d(untested[first], untested[:_MAX_UNTESTED])
-    seen = np.zeros(len(classes))
-    for part, rows, judged in (
-        (test, np.arange(len(test.y)), classes),
-        (train, untested, train.y[untested]),
-    ):
+    found = np.zeros(len(data.labels))
+    for part, rows in ((test, np.arange(len(test.y))), (train, untested)):
         own = np.array_split(rows, comm.size)[comm.rank]
-        found = _predicted(map(predict, batches(part, own)))
-        seen += np.isin(classes, classes if found is None else np.intersect1d(found, judged))
-    seen = comm.gather_vectors(seen.tolist()).sum(axis=0)
-    return [str(label) for label in data.labels[classes[seen == 0]].tolist()]
-
-
-def _predicted(parts: Iterable[Array]) -> NDArray[Any] | None:
-    """Return the different predictions; None if the user's model makes none, or no classes."""
-    # Training does not need `predict`, so its failure must not cost the result of a long run.
-    with suppress(Exception):
-        return np.unique(np.concatenate([np.empty(0), *(to_host(p).ravel() for p in parts)]))
-    return None
+        own = own[np.argsort(part.y[own], kind="stable")]
+        labels, starts = np.unique(part.y[own], return_index=True)
+        for label, members in zip(labels, np.split(own, starts)[1:], strict=True):
+            found[label] = any(map(correct, batches(part, members)))
+    found = comm.gather_vectors(found[classes].tolist()).sum(axis=0)
+    return [str(label) for label in data.labels[classes[found == 0]].tolist()]
 
 
 def warn_if_useless(summary: Mapping[str, Any]) -> None:
@@ -84,7 +70,7 @@ def warn_if_useless(summary: Mapping[str, Any]) -> None:
         )
     if missed := summary["never_predicted"]:
         _log.warning(
-            "the model never predicts the class%s %s on the test part; add samples, or rank them "
+            "the model never predicts the class%s %s where it should; add samples, or rank them "
             "with paropt predict --probabilities",
             *("es" * (len(missed) > 1), listed(missed)),
         )

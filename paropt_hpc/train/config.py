@@ -3,7 +3,9 @@
 Every key is checked before anything else happens: its name, its type and its range.
 """
 
+import json
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -229,6 +231,14 @@ def predates_defaults(folder: Path) -> bool:
     return (folder / "config.toml").is_file() and not (folder / DEFAULTS_FILE).exists()
 
 
+def _read_early(folder: Path) -> bool:
+    """Return whether the checkpoints of a run are of data that `DataConfig.is_early`."""
+    for path in sorted(folder.glob("checkpoints/step-*/manifest.json"), reverse=True):
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            return bool(json.loads(path.read_bytes())["position"].get("early_data", True))
+    return False
+
+
 def stored_config(folder: Path) -> Config:
     """Return the settings in a run folder of any release."""
     with silenced():
@@ -241,6 +251,12 @@ def with_defaults_of_then(config: Config) -> Config:
     Where they leave a key to a default that has changed since, the run keeps its value.
     """
     folder, now = config.run.dir, config.strategy
+    if (
+        folder is not None
+        and (config.data.files or config.data.factory)
+        and _read_early(Path(folder))
+    ):
+        config = config.model_copy(update={"data": config.data.as_early()})
     affected = now.name == "localsgd" or config.data.scale == "auto"
     if not affected or folder is None or not Path(folder, "config.toml").exists():
         return config

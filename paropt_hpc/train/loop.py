@@ -40,7 +40,6 @@ from paropt_hpc.train.build import (
 )
 from paropt_hpc.train.config import Config, check_identity, identity, with_defaults_of_then
 from paropt_hpc.train.data import Dataset, load_dataset, load_together
-from paropt_hpc.train.data.rows import is_precise
 from paropt_hpc.train.defaults import Defaults
 from paropt_hpc.train.delay import describe_compression
 from paropt_hpc.train.evaluation import (
@@ -64,11 +63,6 @@ __all__ = ["Summary", "Trainer", "train"]
 _progress = logging.getLogger("paropt_hpc.progress")
 SAVE = 1
 """The request for a checkpoint. Higher numbers are signals, which also end the run."""
-_READING = 2  # version of how data become features; a checkpoint without it has 1
-_READ_OTHERWISE = (
-    "an earlier release has begun this run, and may have read the data in another way; finish it "
-    "with that release, or start a new run in another run.dir"
-)
 
 
 class Position(NamedTuple):
@@ -404,7 +398,7 @@ class Trainer:
     def _never_predicted(self) -> list[str]:
         params, placed = self.strategy.consensus(self.params), self.step.placed
         return never_predicted(
-            self.comm, self.data, lambda batch: self.model.predict(params, placed(batch).x)
+            self.comm, self.data, lambda batch: self.model.evaluate(params, placed(batch))[1]
         )
 
     def _save(self, position: Position, request: int, *, over: bool) -> None:
@@ -420,7 +414,8 @@ class Trainer:
             if self.comm.rank > 0:
                 state = without(state, self._shared)
             about = position._asdict() | {"meter": self.meter.state()}
-            about["config"], about["reading"] = identity(self.config), _READING
+            about["config"] = identity(self.config)
+            about["early_data"] = self.config.data.is_early
             if self.early is not None:
                 about["early_stopping"] = self.early.state_dict()
             with self._policy.saving() if self._policy else nullcontext():
@@ -441,11 +436,6 @@ class Trainer:
         with self.comm.raise_on_all_ranks():
             check_identity(found.position["config"], self.config)
             state = self._saved_state(found)
-            if (saved := len(state["params"])) != len(self.params):
-                raise DataError(
-                    f"the model in {found.folder} has {saved:,} parameters, but these data give "
-                    f"{len(self.params):,}; {self._why_changed(found)}"
-                )
             self.params[:] = like(state["params"], self.params)
             self.model.load_state_dict(state.get("model", {}))
             there = placed(state["strategy"], lambda host: like(host, self.params))
@@ -483,24 +473,12 @@ class Trainer:
 
     def _check_probe(self, found: Checkpoint, expected: float) -> None:
         got = self._probe()
-        # Version 1 rounded to float32 before it scaled, which moves the loss a little.
-        rtol, atol = (0.05, 1e-3) if self._was_read_otherwise(found) else (1e-5, 0)
-        if not np.isclose(got, expected, rtol, atol):
+        if not np.isclose(got, expected, rtol=1e-5, atol=0):
+            why = found.updated or "the data or the program has changed since"
             raise DataError(
                 f"the model restored from {found.folder} has loss {got} on a few samples where "
-                f"{expected} was stored; {self._why_changed(found)}"
+                f"{expected} was stored; {why}"
             )
-
-    def _was_read_otherwise(self, found: Checkpoint) -> bool:
-        changes = "columns" in (self.data.schema or ()) or is_precise(
-            (self.data.scale or (0, 1))[1]
-        )
-        return changes and found.position.get("reading", 1) < _READING
-
-    def _why_changed(self, found: Checkpoint) -> str:
-        if self._was_read_otherwise(found):
-            return _READ_OTHERWISE
-        return found.updated or "the data or the program has changed since"
 
     def _record(self, epoch: int) -> None:
         """Evaluate the model and record the figures of an epoch; collective."""

@@ -249,3 +249,46 @@ def test_the_old_example_of_a_model(tmp_path, monkeypatch):
     given = ["--set=model.name=own_model:make", "--set=train.epochs=4", "--set=run.dir=run"]
     python("-m", "paropt_hpc", "train", EXAMPLES / "digits_dense.toml", *given)
     assert read_summary(Path("run"))["test_accuracy"] > 0.9
+
+
+def as_release_2e68fe8_left_it(folder):
+    """Remove what later releases store in addition."""
+    for path in folder.glob("checkpoints/*/manifest.json"):
+        manifest = json.loads(path.read_text())
+        del manifest["position"]["early_data"]
+        path.write_text(json.dumps(manifest))
+    with np.load(folder / "model.npz") as file:
+        arrays = dict(file)
+    schema = json.loads(arrays["about/schema"].item())
+    del schema["label_affixes"], schema["label_unit"]
+    for column in schema["columns"]:
+        for key in ("scale", "sign", "low", "high", "exact", "is_early"):
+            del column[key]
+    np.savez(
+        folder / "model.npz", **arrays | {"about/schema": json.dumps(schema), "about/version": 2}
+    )
+
+
+def test_a_table_is_read_by_the_rules_that_its_run_has_begun_with(tmp_path):
+    rows = (
+        f"{i % 90}%,{('AABB', 'aabb', 'Na', 'K')[i % 4]},{i % 90 + i % 4}.5\n" for i in range(200)
+    )
+    (tmp_path / "t.csv").write_text("share,gene,label\n" + "".join(rows))
+    folder = tmp_path / "run"
+
+    def settings(epochs):
+        given = [f"run.dir={folder}", "run.resume=true", f"train.epochs={epochs}"]
+        return load_config(tmp_path / "t.csv", given)
+
+    first = settings(5)
+    begun = train(first.model_copy(update={"data": first.data.as_early()}), SerialCommunicator())
+    as_release_2e68fe8_left_it(folder)
+    new = {"share": ["50%", "0.5", "50%", "50%"], "gene": ["AABB", "aabb", "Na", ""]}
+    for epochs in (6, 7):
+        model = load_model(folder)
+        assert model.features == 4  # the share, whether the gene is empty, aabb and K
+        found = model.predict(new)
+        assert found[0] == pytest.approx(found[1])
+        assert found[2] == pytest.approx(found[3])
+        summary = train(settings(epochs), SerialCommunicator())
+        assert (summary.epochs, summary.parameters) == (epochs, begun.parameters)

@@ -32,7 +32,7 @@ def prepare(
     """Return the data set of some samples; without `test`, a part of them is held out."""
     x = train[0]
     precise = dtype == "float32" and not isinstance(x, Ragged) and math.prod(x.shape) > 0
-    precise = precise and loses_digits(config.scale, x)
+    precise = precise and not config.is_early and loses_digits(config.scale, x)
     read_as = "float64" if precise else dtype
     x, y = _checked(config, config.source, train, read_as)
     config.refuse("scale" if isinstance(x, Ragged) else "buckets", "samples of these lengths")

@@ -2,7 +2,7 @@
 
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field, PrivateAttr, model_validator
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.settings import Positive, Section
@@ -61,6 +61,8 @@ class DataConfig(Section):
     any_case: bool | None = None  # also join frequent categories that differ only in letter case
     max_categories: Positive | None = None  # of a column; by default the 1,000 most frequent
 
+    _early: bool = PrivateAttr(default=False)
+
     @classmethod
     def completed(cls, values: dict[str, Any]) -> dict[str, Any]:
         """Let format and scaling follow from the user's own data."""
@@ -112,6 +114,17 @@ class DataConfig(Section):
     def source(self) -> str:
         """Where the training samples come from, for messages."""
         return self.files[0] if self.files else self.factory or "the built-in digits"
+
+    @property
+    def is_early(self) -> bool:
+        """Whether the data are read as the earlier release did that has begun the run."""
+        return self._early
+
+    def as_early(self) -> "DataConfig":
+        """Return a copy that `is_early`."""
+        copy = self.model_copy()
+        copy._early = True
+        return copy
 
     def with_format(self) -> "DataConfig":
         """Return these settings with the format of the file in place of ``auto``, checked."""

@@ -14,6 +14,7 @@ __all__ = [
     "UNSCALED",
     "Moments",
     "fits_float32",
+    "is_slip",
     "loses_digits",
     "measure_precisely",
     "measure_scale",
@@ -73,6 +74,11 @@ def fits_float32(low: Any, high: Any, origin: Any, scale: Any, *, shift: bool) -
     return np.asarray((low > high) | ~(blurred | extreme))
 
 
+def is_slip(size: Any, usual: Any) -> Any:
+    """Return whether a number is beyond float32 and out of all proportion, as 1e99 beside 40."""
+    return (size > np.finfo(np.float32).max.item()) & (size / 1e30 > usual)
+
+
 def origin_and_scale(low: float, high: float, *, shift: bool) -> tuple[float, float]:
     """Return values for which a column `fits_float32`; the scale is a power of two, so exact."""
     low, high = float(low), float(high)
@@ -89,9 +95,9 @@ def loses_digits(how: str, x: Any) -> bool:
         return False
     rows = Rows(x, dtype=np.float64)
     low, high = _extremes(rows)
-    # A slip such as 1e99 among ordinary numbers is left to be refused, as NaN is.
+    # Slips and NaN are left to be refused.
     usual = np.quantile(np.abs(next(rows.blocks())), 0.9, axis=0, method="lower")
-    if not (np.maximum(-low, high) / 1e30 <= np.maximum(usual, 1e8)).all():
+    if not np.isfinite([low, high]).all() or is_slip(np.maximum(-low, high), usual).any():
         return False
     return not fits_float32(low, high, 0, 1, shift=how != "max").all()
 

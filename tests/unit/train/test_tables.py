@@ -219,6 +219,8 @@ def test_a_table_that_cannot_fit_is_refused(monkeypatch):
     monkeypatch.setattr(memory, "_cgroup_limit", lambda: 1000)
     with pytest.raises(ConfigError, match=r"t\.csv, with about .* data\.ignore"):
         load(CLEAN)
+    with pytest.raises(ConfigError, match=r"t\.csv, with 2,001 columns, needs"):
+        load("a," * 2000 + "price\n")
 
 
 def test_damaged_tables_give_finite_features_or_a_message():

@@ -127,7 +127,11 @@ class ColumnReader:
             return
         if not len(text := self.text(cells).drop_null()):
             words = {*map(str.lower, as_text(cells).unique().to_pylist())}
-            if len(words) > 1 and words - {*NO_TEXT, *map(str.lower, self.missing)}:
+            if (
+                len(words) > 1
+                and not self.is_early
+                and words - {*NO_TEXT, *map(str.lower, self.missing)}
+            ):
                 self.kind = "category"  # such as "none" and "unknown"
             return
         values = parse_numbers(text, self.form or ".")
@@ -138,12 +142,14 @@ class ColumnReader:
             self.use_unit(unit, cells)
         elif orders := date_orders(text):
             self.kind, self.form = "date", orders[0] if len(orders) == 1 else None
-        elif not are_measured(values[numbers], len(text.filter(~numbers).unique())):
+        elif self.is_early or not are_measured(
+            values[numbers], len(text.filter(~numbers).unique())
+        ):
             self.kind = "category"
 
     def learn_notation(self, cells: Cells) -> None:
         """Take the sign of numbers, or the century of dates, from these cells."""
-        if self.looks or not is_text(cells) or self.kind == "category":
+        if self.looks or self.is_early or not is_text(cells) or self.kind == "category":
             return
         text = self.text(cells)
         if self.kind == "date":
@@ -270,7 +276,7 @@ class ColumnReader:
 
     def fault(self, table: Table, remedy: str) -> DataError:
         """Return the error about the first cell that could not be read."""
-        more = f" ({self.unread_count:,} cells are none)" if self.unread_count > 1 else ""
+        more = f" ({self.unread_count:,} such cells)" if self.unread_count > 1 else ""
         return DataError(
             f"{table.where(self.unread_row)}: column {self.name!r} has {self.unread[0][:40]!r} "
             f"where a {self.kind} is expected{more}; {remedy}"

@@ -9,10 +9,12 @@ from numpy.typing import NDArray
 from paropt_hpc.train.data.tables.cells import Cells, as_floats, is_text, matches, parse_numbers
 from paropt_hpc.train.data.tables.columns import FEW, ColumnReader
 
-__all__ = ["is_quantity", "looks_like_codes", "numbers_the_rows"]
+__all__ = ["CODE_NAMES", "is_quantity", "looks_like_codes", "numbers_the_rows"]
 
 # Names of columns whose whole numbers may be no quantities, and of those that may number the rows.
-_CODE = re.compile(r"(?i:(^|[\W_])(id|zip|zip.?code|post(al)?.?code|plz)$|^id[\W_])|[a-z]I[dD]$")
+CODE_NAMES = re.compile(
+    r"(?i:(^|[\W_])(id|zip|zip.?code|post(al)?.?code|plz)$|^id[\W_])|[a-z]I[dD]$"
+)
 _SERIAL = re.compile(
     r"(?i)^(column 1|unnamed: 0.*|__index_level_\d+__|#|index|idx|row.?(names|number)?|key)$"
     r"|(^|[\W_])(no|nr)\.?$"
@@ -29,7 +31,8 @@ def looks_like_codes(reader: ColumnReader, cells: Cells) -> bool:
         return False
     may_be_padded = is_text(cells) and not reader.looks
     if not (
-        _CODE.search(reader.name) or (may_be_padded and matches(cells, r"^\s*0\d\d+\s*$").any())
+        CODE_NAMES.search(reader.name)
+        or (may_be_padded and matches(cells, r"^\s*0\d\d+\s*$").any())
     ):
         return False
     text = is_text(cells)
@@ -51,7 +54,7 @@ def is_quantity(reader: ColumnReader, codes: NDArray[Any], y: NDArray[Any]) -> b
     except ValueError:
         return False
     different, places = np.unique(values, return_inverse=True)
-    steps, named = np.diff(values), bool(_CODE.search(reader.name))
+    steps, named = np.diff(values), bool(CODE_NAMES.search(reader.name))
     in_order, unique = (steps >= 0).all() or (steps <= 0).all(), different.size == values.size
     consecutive = np.ptp(values) < (1.5 if named else 1) * values.size
     if (in_order and (named or unique)) or (unique and consecutive):

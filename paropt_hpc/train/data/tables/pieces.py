@@ -21,12 +21,15 @@ from paropt_hpc.train.data.tables.stacked import rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 from paropt_hpc.train.data.tables.totals import data_rows
 from paropt_hpc.train.data.tables.workbook import Workbook
+from paropt_hpc.train.memory import check_memory
 
 __all__ = ["Piece", "in_threads", "map_pieces", "open_table", "sample"]
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _SAMPLE_ROWS = 1000
+_WIDE = 1000  # columns
+_COLUMN_BYTES = 20_000  # of address space, however short it is; pyarrow aborts without them
 
 
 class Piece(NamedTuple):
@@ -49,14 +52,17 @@ def open_table(
     name = config.format if stated else detect_format(path)
     if name not in TABLES:
         raise DataError(f"{path} has the format {name!r}; expected a table with named columns")
-    if name == "parquet":
-        return Parquet(path)
     units = not config.all_rows
     table = (
-        Workbook(path, wanted, config.sheet, units=units)
+        Parquet(path)
+        if name == "parquet"
+        else Workbook(path, wanted, config.sheet, units=units)
         if name == "xlsx"
         else Delimited(path, wanted, config.encoding, code_page, units=units)
     )
+    if (width := len(table.names)) > _WIDE:
+        what = f"{path}, with {width:,} columns,"
+        check_memory(_COLUMN_BYTES * width, what, "save the numbers as .npy or HDF5")
     table.all_rows = bool(config.all_rows)
     return table
 

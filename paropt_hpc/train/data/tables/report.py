@@ -126,6 +126,8 @@ def about_rows(table: Table, label: ColumnReader, found: Scan) -> Iterator[str]:
 
 
 def _header(table: Table) -> Iterator[str]:
+    if table.is_early:
+        yield "an earlier release has begun this run, so its rules apply; a new run has today's"
     if table.units:
         units = listed([unit for unit in table.units if unit])
         yield f"1 row below the header has units: {units}; data.all_rows = true reads it as data"

@@ -1,6 +1,7 @@
 """Decides which columns of a table a model uses, and as what."""
 
 import functools
+import re
 from collections import Counter
 from contextlib import suppress
 from dataclasses import replace
@@ -12,7 +13,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train.data.config import DataConfig
-from paropt_hpc.train.data.scaling import Moments, fits_float32, origin_and_scale
+from paropt_hpc.train.data.scaling import Moments, fits_float32, is_slip, origin_and_scale
 from paropt_hpc.train.data.tables.categories import (
     Categories,
     count_categories,
@@ -35,7 +36,7 @@ from paropt_hpc.train.data.tables.pieces import in_threads, sample
 from paropt_hpc.train.data.tables.scan import Extent, Scan, numbers_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["IDENTIFIER", "ROW_NUMBER", "Selection"]
+__all__ = ["IDENTIFIER", "MAX_CATEGORIES", "ROW_NUMBER", "Selection"]
 
 MAX_CATEGORIES = 1000  # of a column, by default; rarer ones count as unknown
 IDENTIFIER, ROW_NUMBER = "identifier or free text", "row number"
@@ -63,6 +64,12 @@ class Selection:
         How many cells, and different values, are too rare for a category.
     """
 
+    is_early = False  # as in `Column`
+    #: of labels whose whole numbers are classes, however many there are
+    names_of_classes = re.compile(
+        r"(?i)(label|class|category|^species|^labels|(\b|_)(type|id|idx|code))$"
+    )
+
     def __init__(self, table: Table, label: int, config: DataConfig) -> None:
         self._table, self._config, cells = table, config, sample(table)
         readers, stated = make_readers(table, cells, config), self._stated(label)
@@ -73,6 +80,7 @@ class Selection:
         self.categories: dict[str, Categories] = {}
         self.rare: dict[str, tuple[int, int]] = {}
         for reader, some in zip(readers, cells, strict=True):
+            reader.is_early = self.is_early
             if stated.get(reader.index) == "ignore":
                 self.left_out[reader.name] = "ignored"
                 continue
@@ -83,7 +91,8 @@ class Selection:
             else:
                 self._guess(reader, some)
             reader.learn_notation(some)
-        self.affixes = affixes(cells[label], self.label.unit or self.label.sign)
+        notation = "" if self.is_early else self.label.unit or self.label.sign
+        self.affixes = affixes(cells[label], notation)
         for reader in readers if table.units else ():
             if reader.kind == "number" and not (reader.unit or reader.sign):
                 reader.unit = table.unit(reader.index)
@@ -104,16 +113,12 @@ class Selection:
 
     def _guess(self, reader: ColumnReader, cells: Cells) -> None:
         reader.guess(cells)
+        are_codes = self._are_codes(reader, cells)
         if reader is self.label:
-            # Classes such as 01 or "6 months" are predicted as the user writes them.
-            text = reader.text(cells).drop_null()
-            different = len(cells.unique())
-            spelled = reader.unit or matches(text, r"^0\d+$").any()
-            coded = matches(text, r"^0\d{2,}$").any() and 5 * different <= len(cells)
-            if reader.kind != "number" or coded or (spelled and different <= FEW):
+            if are_codes or reader.kind != "number":
                 reader.kind = "category"
             return
-        if looks_like_codes(reader, cells):
+        if are_codes:
             reader.kind = "category"
             self.codes.add(reader.name)
         elif reader.kind == "category" and len(cells) >= 1000 and len(cells.unique()) == len(cells):
@@ -122,6 +127,16 @@ class Selection:
             reader.form = reader.date_order(self._table)
         if reader.kind == "date" and reader.form is None:
             self.left_out[reader.name] = "day or month first? write dates as 2024-12-31"
+
+    def _are_codes(self, reader: ColumnReader, cells: Cells) -> bool:
+        """Return whether numbers seem to name things."""
+        if reader is not self.label:
+            return looks_like_codes(reader, cells)
+        # Classes such as 01 or "6 months" are predicted as the user writes them.
+        text, different = reader.text(cells), len(cells.unique())
+        if different <= FEW:
+            return bool(reader.unit or matches(text, r"^0\d+$").any())
+        return bool(5 * different <= len(cells) and matches(text, r"^0\d{2,}$").any())
 
     def _keep_digits_of(self, cells: list[Cells]) -> None:
         """Choose origin and scale by the first rows, so that one pass usually suffices."""
@@ -132,13 +147,9 @@ class Selection:
             low, high, _ = Extent.of(values)
             for place in self._losing_digits(readers, low, high):
                 # A slip such as 1e99 must not set the scale; the pass refuses it.
-                known = values[place][np.abs(values[place]) > 0]
-                usual = known[
-                    np.abs(known) / 1e30 < np.quantile(np.abs(known), 0.9, method="lower")
-                ]
-                ends = (
-                    (low[place], high[place]) if usual.size == known.size else (0, abs(usual).max())
-                )
+                sizes = np.abs(values[place][~np.isnan(values[place])])
+                slips = is_slip(sizes, np.quantile(sizes[sizes > 0], 0.9, method="lower"))
+                ends = (0, sizes[~slips].max()) if slips.any() else (low[place], high[place])
                 self._keep_digits(readers[place], *ends)
 
     def _losing_digits(
@@ -249,7 +260,8 @@ class Selection:
             scale=reader.scale,
             unit=reader.unit,
             sign=reader.sign,
-            exact=reader.stated and not self._config.any_case,
+            exact=reader.stated and not (self._config.any_case or self.is_early),
+            is_early=self.is_early,
             **fields,
         )
 
@@ -319,7 +331,7 @@ def _is_mixed(reader: ColumnReader, numbers: NDArray[Any]) -> bool:
     if any(np.isfinite(parse_numbers(words, mark)).all() for mark in ".,"):
         return False
     different, count = len(words.unique()), reader.unread_count
-    if np.unique(numbers).size <= FEW and not are_measured(numbers, different):
+    if np.unique(numbers).size <= FEW and (reader.is_early or not are_measured(numbers, different)):
         return count >= min(3 * different, numbers.size)
     return different > 5 and count > 0.1 * numbers.size and not (numbers % 1).any()
 

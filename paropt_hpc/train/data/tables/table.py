@@ -30,6 +30,8 @@ class Table(ABC):
     only_data = False
     #: whether the user has said so
     all_rows = False
+    #: as in `DataConfig`
+    is_early = False
     #: keys of the categories that a model knows; a row that begins with one is data
     categories: Collection[str] = ()
     #: of each column, if a row below the header has them

@@ -101,7 +101,7 @@ def _subtotals(table: Table, columns: list[Cells], first: Cells) -> NDArray[Any]
     texts = first.take(rows).to_pylist()
     if not texts or any(_is_known(table, text) for text in {*texts}):
         return rows[:0]
-    if any(_adds_up(cells, rows) for cells in columns[1:][-_MAX_SUMMED:]):
+    if table.is_early or any(_adds_up(cells, rows) for cells in columns[1:][-_MAX_SUMMED:]):
         return rows
     counts = Counter(texts)
     return rows[

@@ -8,6 +8,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import compat
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset
@@ -28,7 +29,6 @@ __all__ = ["load_table"]
 
 _log = logging.getLogger(__name__)
 _USUAL_LABELS = ("label", "target", "class")
-_CLASSES = re.compile(r"(?i)(label|class|category|^species|^labels|(\b|_)(type|id|idx|code))$")
 _QUANTITY = re.compile(r"(?i)(price|preis|cost|amount|salary|revenue|sales|weight|(\b|_)age)$")
 _FEW_CLASSES = 20
 
@@ -36,7 +36,9 @@ _FEW_CLASSES = 20
 def load_table(config: DataConfig, seed: int, dtype: str, store: Store) -> Dataset:
     """Read the tables that the settings name into `store`; local."""
     table = open_table(config.source, [config.label] if config.label else _USUAL_LABELS, config)
-    selection = Selection(table, _label_column(table, config.label), config)
+    table.is_early = config.is_early
+    kind = compat("early_tables:EarlySelection") if config.is_early else Selection
+    selection: Selection = kind(table, _label_column(table, config.label), config)
     label, readers = selection.label, selection.readers
     found = scan(table, readers, label, dtype, store)
     while selection.revise(found):
@@ -103,7 +105,7 @@ def _classes(config: DataConfig, selection: Selection, y: NDArray[Any]) -> NDArr
     if label.kind == "category":
         return names
     whole = not (names % 1).any() and np.abs(names).max() < 2**53
-    few = names.size <= _FEW_CLASSES or _CLASSES.search(label.name)
+    few = names.size <= _FEW_CLASSES or selection.names_of_classes.search(label.name)
     recurring = (2 if names[-1] <= names.size else 3) * names.size <= len(y)
     quantity = (
         label.stated or label.sign == "%" or (names.size > 2 and _QUANTITY.search(label.name))

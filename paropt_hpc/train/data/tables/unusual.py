@@ -80,7 +80,10 @@ class Unusual:
                 f"{with_counts(unknown)}"
             )
         if similar:
-            yield f"column {column.name!r}: read {read_as(similar)}"
+            yield (
+                f"column {column.name!r}: read {read_as(similar)}; "
+                "a model that is trained with data.categorical tells letter case apart"
+            )
 
 
 def _bounds(column: Column) -> tuple[float, float, float]:
