@@ -31,7 +31,9 @@ from torch.optim import Optimizer
 
 from paropt_hpc.exchange.few_bits import RATE
 from paropt_hpc.kernels import few_bits
-from paropt_hpc.torch.muon import muon_and_adamw
+from paropt_hpc.torch.hooks.few_bits.state import WHITENED
+from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
+from paropt_hpc.torch.muon import Muon, muon_and_adamw
 
 PRETRAINED = "distilbert/distilgpt2"
 
@@ -168,15 +170,22 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
         for one in optimizers
     ]
     states = Ranks(sum(map(torch.numel, params)), ranks, bits) if ranks > 1 else None
+    muons = [one for one in optimizers if isinstance(one, Muon) and states and bits in WHITENED]
+    matrices = [param for one in muons for param in one.param_groups[0]["params"]]
+    whiteners = {param: Whitener(param.shape, param.device) for param in matrices}
     for _ in range(steps):
         starts = torch.randint(len(text.train) - LENGTH, (kind.windows,), generator=draws)
         for rank, loss in enumerate(losses_of_ranks(model, text.train, starts, ranks)):
             model.zero_grad()
             loss.backward(retain_graph=ranks > kind.windows)
+            for param, whitener in whiteners.items():
+                whitener.whiten(param.grad)
             if states:
                 states.encode(rank, [param.grad for param in params])
         if states:
             states.decode([param.grad for param in params])
+        for param, whitener in whiteners.items():
+            whitener.restore(param.grad)
         for one in (*optimizers, *rates):
             one.step()
     with torch.no_grad():
@@ -205,9 +214,13 @@ def main() -> None:
     parser.add_argument("--bits", nargs="+", type=int, choices=few_bits.BITS, default=[4, 2])
     parser.add_argument("--seeds", type=int, help="default: 3, and 1 for the pretrained model")
     parser.add_argument("--most-ranks", type=int, default=16, help="leave out runs with more")
+    parser.add_argument("--forget", action="store_true", help="replace their runs, but not DDP's")
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
+    if options.forget:  # of these tasks and bits, after a change of the method
+        stale = set(itertools.product(options.tasks, options.bits))
+        runs.keep_only([run for run in runs.runs if (run["task"], run["bits"]) not in stale])
     context = multiprocessing.get_context("spawn")
     with (
         ProcessPoolExecutor(options.processes, context) as pool,

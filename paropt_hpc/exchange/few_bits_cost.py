@@ -1,11 +1,12 @@
 """Which number of bits reaches a loss soonest, from the times of a step and of a link; pure."""
 
 import math
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
-__all__ = ["STEPS", "WHOLE", "Costs"]
+__all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
 
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
@@ -13,6 +14,9 @@ WHOLE = 32
 STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.1, 2: 1.2}
 """Steps to a loss, over those of whole gradients: AdamW's in the benchmarks, and below 4 bits more
 than those, since the cost then depends much on model and optimizer."""
+
+MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.15, 2: 1.35}
+"""The same for a model whose matrices Muon trains."""
 
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
@@ -31,6 +35,7 @@ class Costs(NamedTuple):
     latency: float
     parts: int = 1  # that travel one after the other
     whole_overlaps: bool = False  # whether whole gradients use the window too
+    steps: Mapping[int, float] = STEPS
 
     def nbytes(self, bits: float) -> float:
         """Return the bytes that a rank sends in a step."""
@@ -50,11 +55,11 @@ class Costs(NamedTuple):
 
     def to_loss(self, bits: int) -> float:
         """Predict the seconds for the progress of one step with whole gradients."""
-        return self.step(bits) * STEPS[bits]
+        return self.step(bits) * self.steps[bits]
 
     def best(self) -> int:
         """Return the bits that reach a loss soonest; the most of equally good ones."""
-        return min(STEPS, key=self.to_loss)
+        return min(self.steps, key=self.to_loss)
 
     def accumulation(self) -> tuple[int, float] | None:
         """Return the batches in a step at which 2 bits hardly wait, and the seconds of a batch.

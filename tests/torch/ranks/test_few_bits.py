@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError, DataError
-from paropt_hpc.torch import Checkpointer, compress_gradients
+from paropt_hpc.torch import Checkpointer, Muon, MuonAdamW, compress_gradients
 from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
 from paropt_hpc.torch.hooks.few_bits import ddp, lanes, trial
 
@@ -443,3 +443,57 @@ def test_the_old_hook_sends_no_more_than_its_name_says(monkeypatch, size, values
         model(torch.randn(4, WIDTH)).square().mean().backward()
     monkeypatch.undo()
     assert 0 < sum(counted) <= 2 * (size - 1) / size * (bits + 0.3) / 8 * len(vector(model))
+
+
+def with_muon(bits=4, make=lambda model: MuonAdamW(model, 0.01), **options):
+    model, state = compressed(bits, **options)
+    return model, state, make(model)
+
+
+def test_the_weak_directions_of_muons_matrices_get_less_error(passes):
+    def error_after_steps_of(make):
+        model, _, optimizer = with_muon(make=make)
+        exact = DistributedDataParallel(network())
+        train(model, optimizer, range(12))
+        gradient(exact, 12), gradient(model, 12)
+        assert equal_on_all_ranks(vector(model))
+        found, expected = (one.module[4].weight.grad for one in (model, exact))
+        weak = torch.linalg.svd(expected).U[:, 8:]
+        return (weak.T @ (found - expected)).norm()
+
+    adam = error_after_steps_of(lambda model: torch.optim.AdamW(model.parameters(), 0))
+    assert error_after_steps_of(lambda model: MuonAdamW(model, 0)) < 0.5 * adam
+
+
+def test_only_the_matrices_of_muon_are_whitened_also_if_one_rank_trains_them(rank):
+    def on_one_rank(model):
+        layer = model.module[2]
+        return Muon([layer.weight]) if rank == 1 else torch.optim.SGD([layer.bias])
+
+    hidden = {f"{number}.weight" for number in (0, 2, 4, 6)}
+    for make, expected in (MuonAdamW, hidden), (on_one_rank, {"2.weight"}):
+        model, state, optimizer = with_muon(make=make)
+        for step in range(3):  # accumulated
+            loss(model, step).backward()
+        train(model, optimizer, range(5))
+        assert state._muon.whiteners.keys() == expected
+
+
+@pytest.mark.parametrize("before", [1, 5])
+def test_a_run_with_muon_resumes_to_the_bit(before):
+    (model, state, optimizer), others = with_muon(), with_muon()
+    train(model, optimizer, range(before))
+    for new, old in zip(others, (model, state, optimizer), strict=True):
+        new.load_state_dict(copy.deepcopy(old.state_dict()))
+    steps = range(before, before + 4)
+    assert torch.equal(train(others[0], others[2], steps), train(model, optimizer, steps))
+
+
+def test_with_muon_a_nan_poisons_no_state_and_a_dead_input_stays_zero(rank):
+    layers = network()
+    layers.register_forward_pre_hook(lambda _, x: x[0] * (torch.arange(WIDTH) != 3))
+    model, _, optimizer = with_muon(model=layers)
+    train(model, optimizer, range(4))
+    assert gradient(model, 4, math.nan if rank == 1 else 1).isnan().any()
+    assert gradient(model, 5).isfinite().all()
+    assert not layers[0].weight.grad[:, 3].any()

@@ -27,8 +27,7 @@ def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCo
         ``fully_shard`` on a mesh of two dimensions, whose replicas then exchange few bits.
     bits : {"auto", 2, 3, 4, 8, 32}
         For each entry; 32 sends gradients whole. ``"auto"`` sends 4 bits in the first steps,
-        measures step and link, and then keeps what reaches a loss soonest with AdamW. Muon needs
-        about a fifth more steps at 4 bits; give it 8.
+        measures step and link, and then keeps what reaches a loss soonest.
 
     Returns
     -------

@@ -26,6 +26,7 @@ from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.hooks.few_bits.lanes import streams_of
+from paropt_hpc.torch.hooks.few_bits.muon_matrices import MuonMatrices
 from paropt_hpc.torch.hooks.few_bits.state import GradientCompression
 from paropt_hpc.torch.hooks.plan import Plan
 from paropt_hpc.torch.work import as_torch
@@ -53,6 +54,7 @@ def attach(ddp: DistributedDataParallel, bits: Any) -> GradientCompression:
         nbytes = each * sum(one.nbytes for one in dense) // entries
         plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, min(nbytes, _MAX_BYTES)))
         parts = parts_of(plan, {plan.names[one] for one in dense}, min(each, _MAX_BYTES // 4))
+        state._muon = MuonMatrices({plan.names[one]: one for one in dense})
         check = functools.partial(_private_ddp.check_join, weakref.proxy(ddp))
         ddp.register_comm_hook(Reducer(state, plan.names, parts, check), few_bits_hook)
     return state
@@ -86,6 +88,7 @@ class _Bucket:
     def __init__(self, buffer: Tensor, parts: int) -> None:
         self.buffer, self.missing = buffer, parts
         self.error: Exception | None = None
+        self.restores: list[Callable[[], None]] = []  # for when all parts are there
         self.ended: Future[Tensor] = Future(
             devices=[buffer.device] * bool(streams_of(buffer.device))
         )
@@ -93,6 +96,15 @@ class _Bucket:
     def future(self) -> Future[Tensor]:
         """Return the future; C++ sees an error only if a callback raises it."""
         return self.ended.then(self._outcome)
+
+    def end(self) -> None:
+        """Complete the future, whatever fails: DDP would wait for it for ever."""
+        try:
+            for restore in self.restores:
+                restore()
+        except Exception as error:
+            self.error = self.error or error
+        self.ended.set_result(self.buffer)
 
     def _outcome(self, _: object) -> Tensor:
         if self.error is not None:
@@ -170,6 +182,9 @@ class Reducer:
     ) -> Future[Tensor]:
         self._gradients.update(zip(names, given.gradients(), strict=True))
         bucket = _Bucket(given.buffer(), len(numbers))
+        for name, whitener in self._state._whiteners(names).items():
+            whitener.whiten(self._gradients[name])
+            bucket.restores.append(functools.partial(whitener.restore, self._gradients[name]))
         for number in numbers:
             part = self._parts[number]
             self._buckets[number].append(bucket)
@@ -193,7 +208,7 @@ class Reducer:
                 bucket.missing -= 1
                 complete = bucket.missing == 0
             if complete:
-                bucket.ended.set_result(bucket.buffer)
+                bucket.end()
 
     def _begin(self, waiting_since: float = 0.0) -> None:
         with self._lock:

@@ -2,7 +2,7 @@
 
 import logging
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -11,17 +11,20 @@ from torch import Tensor
 
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange.few_bits import VECTORS, FewBitMean
-from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs
+from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, WHOLE, Costs
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.torch._private import keys_being_loaded
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.hooks.few_bits import lanes, trial
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane, Nodes
+from paropt_hpc.torch.hooks.few_bits.muon_matrices import MuonMatrices
+from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
 
 _log = logging.getLogger(__name__)
 
 _FORMAT = Format("state of compress_gradients")
+WHITENED = (2, 3, 4)  # at 8 bits Muon needs no help
 
 
 def check_bits(bits: Any) -> None:
@@ -68,6 +71,7 @@ class GradientCompression:
         self.bits: int = trial.BITS if self._automatic else operator.index(bits)
         self.bytes_sent, self.seconds_waited = 0, 0.0
         self._lanes: list[Lane] = []
+        self._muon = MuonMatrices({})
         self._means: dict[str, FewBitMean | None] = {}
         self._sizes: dict[str, tuple[int, int]] = {}  # entries and bytes of each part
         self._loaded: dict[str, Any] | None = {}  # until the next step takes it over
@@ -84,6 +88,7 @@ class GradientCompression:
             "layout": self._layout(),
             "counters": (self.bytes_sent, self.seconds_waited),
             "parts": parts,
+            "muon": self._muon.state_dict(),
         }
         # torch.distributed.checkpoint stores a tuple whole, so its content may change.
         return {key: (_FORMAT.stamped(record),)}
@@ -118,10 +123,17 @@ class GradientCompression:
         if self._loaded is not None:
             self._take_over(self._loaded)
             self._loaded = None
+        if self.bits in WHITENED:
+            self._muon.begin_step(self._largest_of_ranks)
         if self._trial is not None:
             self._lanes[0].wait()
             if self._trial.begin_step(self.seconds_waited):
                 self._choose(*self._trial.seconds())
+
+    def _whiteners(self, names: list[str]) -> dict[str, Whitener]:
+        """Return those that the gradients of some parameters pass through."""
+        found = self._muon.whiteners if self.bits in WHITENED else {}
+        return {name: found[name] for name in names if name in found}
 
     def _job(self, name: str, number: int, pieces: list[Tensor]) -> tuple[Lane, Callable[[], int]]:
         """Return the lane of a part, and the function that averages it and returns the bytes."""
@@ -140,6 +152,11 @@ class GradientCompression:
 
     # ---- once at the start ------------------------------------------------------------------
 
+    def _largest_of_ranks(self, values: Sequence[float]) -> list[float]:
+        self._pause()
+        largest: list[float] = self._all.comm.gather_vectors(values).max(0).tolist()
+        return largest
+
     def _layout(self) -> list[Any]:
         return [self._all.comm.size, *self._members, *self._nodes.firsts]
 
@@ -151,6 +168,7 @@ class GradientCompression:
         fits = parts is not None and len({*marks[self._nodes.alike(self._nodes.places)]}) == 1
         facts = self._all.comm.gather_vectors([fits, bool(record), record.get("bits") or 0])
         self._means, self._saved = {}, dict(parts or {}) if facts[:, 0].all() else {}
+        self._muon.load_state_dict(record.get("muon", {}) if facts[:, :2].all() else {})
         if facts[:, 1].any() and not facts[:, 0].all():
             self._say("the loaded state is of other ranks, or some lack theirs; it starts afresh")
         if self._automatic and (bits := int(facts[:, 2].max())):
@@ -178,6 +196,7 @@ class GradientCompression:
             latency=latency,
             parts=len(self._sizes),
             whole_overlaps=not lanes.is_host(self._device),
+            steps=MUON_STEPS if self._muon.whiteners else STEPS,
         )
         self.bits, self._trial = int(comm.gather_scalars(costs.best())[0]), None
         self._say(trial.explanation(costs, self.bits))

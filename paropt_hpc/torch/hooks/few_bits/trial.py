@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs
+from paropt_hpc.exchange.few_bits_cost import WHOLE, Costs
 from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane
 
@@ -95,7 +95,7 @@ def explanation(costs: Costs, bits: int) -> str:
     if bits != WHOLE:
         text += f" ({_ms(costs.step(WHOLE))} with whole gradients)"
     if bits < 8:
-        text += f", for about {STEPS[bits] - 1:.0%} more steps (far more with Muon: give it 8 bits)"
+        text += f", for about {costs.steps[bits] - 1:.0%} more steps"
     text += f"; pin it with bits={bits}"
     if accumulation := costs.accumulation():
         seconds, steps = costs.periodic_sync()

@@ -1,0 +1,99 @@
+"""Finds the matrices that Muon trains, and keeps a `Whitener` for each.
+
+`compress_gradients` is not shown the optimizers, which may not exist yet. So it watches all of
+them until the first has stepped.
+"""
+
+import functools
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
+
+_LAST_STEP = 64  # a scaler or accumulation may put off the first step of the optimizers until then
+_MIN_SIDE = 4
+
+
+class MuonMatrices:
+    """Of the parameters of one model, by name.
+
+    Attributes
+    ----------
+    whiteners : dict
+    """
+
+    def __init__(self, params: dict[str, Tensor]) -> None:
+        self._params = {name: one for name, one in params.items() if _is_matrix(one)}
+        self._names = {one: name for name, one in self._params.items()}
+        self._unwatch: Callable[[], object] = lambda: None
+        self.load_state_dict({})
+
+    def begin_step(self, largest_of_ranks: Callable[[Sequence[float]], Sequence[float]]) -> None:
+        """Count a step; in the second, or a later power of two, the ranks pool what they saw."""
+        if self._seen is None:
+            return
+        self._steps += 1
+        if self._steps > 1 and self._steps.bit_count() == 1:
+            found = largest_of_ranks([self._seen.get(name, -1) for name in self._params])
+            if max(found) >= 0 or self._steps == _LAST_STEP:
+                self._decide(
+                    [name for name, one in zip(self._params, found, strict=True) if one > 0]
+                )
+
+    def note(self, optimizer: Optimizer) -> None:
+        """Note which matrices an optimizer trains, and whether by Muon."""
+        if (seen := self._seen) is None:
+            return
+        for group in optimizer.param_groups:
+            for name in filter(None, map(self._names.get, group["params"])):
+                seen[name] = seen.get(name, False) or _is_muon(optimizer, group)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the state, on the host."""
+        whiteners = {
+            name: [tensor.to("cpu", copy=True) for tensor in one.tensors()]
+            for name, one in self.whiteners.items()
+        }
+        seen = None if self._seen is None else dict(self._seen)
+        return {"steps": self._steps, "seen": seen, "whiteners": whiteners}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state; with an empty one the search begins again."""
+        self._decide([name for name in state.get("whiteners", ()) if name in self._params])
+        for name, one in self.whiteners.items():
+            for own, saved in zip(one.tensors(), state["whiteners"][name], strict=True):
+                if own.shape == saved.shape:  # else the model has changed
+                    own.copy_(saved)
+        self._steps: int = state.get("steps", 0)
+        if self._params and (seen := state.get("seen", {})) is not None:
+            self._seen = dict(seen)
+            hook = functools.partial(torch.compiler.disable(_before_step), weakref.ref(self))
+            self._unwatch = weakref.finalize(self, register_optimizer_step_pre_hook(hook).remove)
+
+    def _decide(self, names: list[str]) -> None:
+        self._unwatch()
+        self._seen: dict[str, bool] | None = None  # None once the ranks have decided
+        params = self._params
+        self.whiteners = {name: Whitener(params[name].shape, params[name].device) for name in names}
+
+
+def _before_step(owner: "weakref.ref[MuonMatrices]", optimizer: Optimizer, *_: object) -> None:
+    if (matrices := owner()) is not None:
+        matrices.note(optimizer)
+
+
+def _is_matrix(param: Tensor) -> bool:
+    return param.ndim > 1 and min(len(param), param.shape[1:].numel()) >= _MIN_SIDE
+
+
+def _is_muon(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    """Go by the name of the class; one that also holds AdamW says which groups are Muon's."""
+    if not any("muon" in kind.__name__.lower() for kind in type(optimizer).__mro__):
+        return False
+    return bool(group.get("use_muon", True)) and group.get("algorithm", "muon") == "muon"
