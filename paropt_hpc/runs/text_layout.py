@@ -45,6 +45,7 @@ _FEW = 8  # rows that tell what a table looks like below a line
 _LONG = 1 << 13  # characters; no title has many such lines
 _NUMBER = re.compile(r"\s*[-+]?(\d+(\.\d*|,\d+)?|\.\d+)([eEdD][-+]?\d+)?\s*")
 _AMOUNT = re.compile(r"\W*+\d[\d\W]*+([eEdD][-+]?\d+)?")  # also <6, $5, 50 % and dates
+_WITH_UNIT = re.compile(r"[-+]?\d[\d.,]*+\s*([^\W\d]|°)")
 _NOTHING = re.compile(r"(?i)\W?n\W?[ad]\W?|[-+]?(nan|inf)|null|none|missing|[-?.\u2013\u2014]*")
 _COMMENT = re.compile(r"\s*(#+|%+|!|//)")
 _RULE = re.compile(r"[-=+|:#\s]*[-=]{3}[-=+|:#\s]*")
@@ -178,7 +179,8 @@ def find_header(rows: Sequence[list[str]], known: Known) -> tuple[int, int]:
     for index, row in enumerate(rows):
         unnamed_index = 0 < filled[index] == len(row) - 1 and not row[0]
         hits, full = known(row), filled[index] + unnamed_index > usual / 2
-        if (full or hits > 1) and (hits, full) > best:
+        without_row_names = hits and len(row) + 1 == usual
+        if (full or hits > 1 or without_row_names) and (hits, full) > best:
             best, found = (hits, full), index
     return found, max(0, best[0])
 
@@ -189,7 +191,7 @@ def find_units(row: Sequence[str], below: Sequence[Sequence[str]]) -> list[str]:
     Units are words above columns of numbers. A word that recurs in its column is data.
     """
     cells = [cell.strip() for cell in row]
-    if any(cell != "1" and _AMOUNT.fullmatch(cell) for cell in cells):
+    if any(cell != "1" and (_is_amount(cell) or _WITH_UNIT.match(cell)) for cell in cells):
         return []
     votes = 0
     for index, cell in enumerate(cells):
@@ -202,7 +204,7 @@ def find_units(row: Sequence[str], below: Sequence[Sequence[str]]) -> list[str]:
         elif cell in values:
             return []
         elif _BRACKETED.fullmatch(cell) or 2 * sum(map(_is_amount, values)) > len(values):
-            votes += 1
+            votes += 1 + bool(_USUAL_UNIT.fullmatch(cell))
         elif values:
             votes -= not _USUAL_UNIT.fullmatch(cell)
     return [c[1:-1].strip() if _BRACKETED.fullmatch(c) else c for c in cells] if votes > 0 else []

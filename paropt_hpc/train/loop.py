@@ -100,7 +100,8 @@ class Summary:
     exploded: int = 0  # first epoch with a loss far above the initial one, else 0
     baseline_accuracy: float | None = None  # test_accuracy of always guessing the usual class
     baseline_rmse: float | None = None  # test_rmse of always guessing the mean, whose R2 is 0
-    never_predicted: list[str] = field(default_factory=list, hash=False)  # classes
+    # classes that are predicted for none of their samples
+    never_predicted: list[str] = field(default_factory=list, hash=False)
 
 
 def train(config: Config, comm: Communicator, observer: Observer | None = None) -> Summary:

@@ -232,7 +232,9 @@ def test_every_row_is_kept(paropt):
     found, err = ask(paropt, text)
     assert [bool(cell) for cell in found] == [False, True, False, False, True, True, False]
     assert "no prediction for 3 rows" in err
-    assert all(ask(paropt, "name,a\nx,20\nTotal,20\n", "--all-rows")[0])
+    assert all(ask(paropt, "name,a\nx,20\ny,30\nTotal,50\n", "--all-rows")[0])
+    assert all(ask(paropt, "name,a\nShell,20\nEni,30\nTotal,45\n")[0])
+    assert [*map(bool, ask(paropt, "a\n20\n\n30\n\n")[0])] == [True, False, True]
 
 
 def test_columns_between_spaces_are_answered_so(paropt):

@@ -87,12 +87,18 @@ def test_without_a_header_columns_are_numbered(form):
         ("a,b\nlow,\n1,2\nlow,4\n", ["low", ""]),
         ("a,b\n7,2,5\n3,4,5\n", ["7", "2", "5"]),
         ("a,b\n1,2,\n2,4,\n", ["1", "2", ""]),
+        ("a\n2.5 kg\n1\n2\n", ["2.5 kg"]),
         ("a\nvery good\nnot bad\n", ["very good"]),
     ],
 )
 def test_data_are_neither_units_nor_row_names(text, first):
     table = parse_table(text, ["a"])
     assert (table.names[0], table.rows[0].cells) == ("a", first)
+
+
+def test_one_column_of_r():
+    table = parse_table('"a"\n"1";0,5\n"2";0,25\n', ["a"])
+    assert columns(table, ["a"]) == [[0.5], [0.25]]
 
 
 def test_limits(monkeypatch, tmp_path):

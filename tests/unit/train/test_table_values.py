@@ -232,8 +232,9 @@ def test_the_largest_number_scales_all():
 
 def test_the_output_of_a_simulator():
     rows = "".join(f" {i / 8:9.4f}\t{i * i:.5E} {-i - 0.5:7.1f}\n" for i in range(50))
+    end = "99.8% use with 1 task\nPairs found: 7\n" * 8
     head = "# Run 5 of the model of y\n# time  e  y\n# [s] [-] [kN]\n"
-    text = f"{head}{rows}-----\n{head[26:]}{rows}Loop time of 3 s on 1 core\n".replace("E", "D")
+    text = f"{head}{rows}-----\n{head[26:]}{rows}Loop time of 3 s\n{end}".replace("E", "D")
     data = read(text, test="t.csv", scale="none")
     np.testing.assert_array_equal(data.train.x[:][[3, 53]], [[0.375, 9]] * 2)
     assert [column["unit"] for column in data.schema["columns"]] == ["s", ""]

@@ -27,7 +27,7 @@ from paropt_hpc.runs.text_layout import (
     within_limits,
 )
 from paropt_hpc.train.data.files import existing, opened
-from paropt_hpc.train.data.tables.cells import Cells
+from paropt_hpc.train.data.tables.cells import NO_NUMBER, Cells
 from paropt_hpc.train.data.tables.table import RowError, Table
 
 __all__ = ["Delimited"]
@@ -60,16 +60,19 @@ class Delimited(Table):
         if not any(line.strip() for line in lines):
             raise DataError(f"{path} is empty")
         layout = find_layout(lines, count_names(wanted), units=units)
-        self.separator, self.units, self.row_names = (
-            layout.separator,
-            layout.units,
-            layout.row_names,
-        )
+        self.separator, self.units = layout.separator, layout.units
+        self.row_names = layout.row_names
         self._first, self._skipped = layout.first, layout.body
         self.decimal = None if self.separator == ";" else "."
-        first_words = [word for line in lines[layout.body :] for word in line[:99].split()[:1]]
-        self._numbered = lacks_names(first_words)  # whether rows begin with a number
+        rows = [line[:999].split() for line in lines[layout.body :][:20] if line.strip()]
+        self._numbered = lacks_names([row[0] for row in rows if row])  # rows begin with a number
+        self._words = min(map(_count_words, rows), default=0)  # of a row
         super().__init__(path, layout.header, existing(path).stat().st_size / max(map(len, lines)))
+
+    @property
+    def _blank_is_row(self) -> bool:
+        """Whether an empty line is a row: in a single column, it is an empty cell."""
+        return len(self.names) == 1
 
     def read_header_as_data(self) -> None:
         """Take the header for the first row, and name the columns by number."""
@@ -115,8 +118,8 @@ class Delimited(Table):
             while len(following := self._piece(file, size)) > size // 8:
                 yield piece
                 piece = following
-            if last := (piece + following).rstrip(b"\x1a"):
-                yield last
+            if last := (piece + following).rstrip(b"\x1a\r\n"):
+                yield last + b"\n"
 
     def _piece(self, file: Any, size: int) -> bytes:
         piece = self._unescaped(file.read(size) + self._line(file))
@@ -137,15 +140,21 @@ class Delimited(Table):
     def _single_spaced(self, line: bytes) -> bytes:
         """Return a row with one space between its cells; a comment is all in the first."""
         cells = _SPACED_CELL.findall(line) if b'"' in line else line.split()
-        if cells and not cells[0].lstrip(b'-+."')[:1].isdigit():
-            text = line.decode().strip()
-            remark = self._numbered and len(cells) != len(self.names) and text[:1].isalpha()
-            if remark or is_comment(text):
-                note = text if text.startswith("#") else f"# {text}"
-                cells = [b'"%b"' % note.replace('"', '""').encode()] + [b'""'] * (
-                    len(self.names) - 1
-                )
+        usual = len(cells) == len(self.names) and cells[0].lstrip(b'-+."')[:1].isdigit()
+        if cells and not (usual or self.all_rows) and self._is_remark(line.decode(), len(cells)):
+            note = line.strip() if cells[0].startswith(b"#") else b"# " + line.strip()
+            cells = [b'"%b"' % note.replace(b'"', b'""')] + [b'""'] * (len(self.names) - 1)
         return b" ".join(cells)
+
+    def _is_remark(self, line: str, width: int) -> bool:
+        """Return whether a line between spaces is a comment, or a message among rows of numbers."""
+        if is_comment(line) or not self._numbered:
+            return is_comment(line)
+        cells = line.split()
+        words = _count_words(cells)
+        if width != len(self.names):
+            return bool(_count_words(cells[:1])) or words > self._words + 1
+        return self._words + 1 < words < len(cells)  # words alone may head another table
 
     def _open_quote(self, piece: bytes) -> int | None:
         """Return where a quoted cell begins that the piece does not close."""
@@ -178,7 +187,11 @@ class Delimited(Table):
             arrow_csv.ReadOptions(
                 use_threads=False, block_size=len(piece) + 1, column_names=[*types]
             ),
-            arrow_csv.ParseOptions(delimiter=self.separator, newlines_in_values=b'"' in piece),
+            arrow_csv.ParseOptions(
+                delimiter=self.separator,
+                newlines_in_values=b'"' in piece,
+                ignore_empty_lines=not self._blank_is_row,
+            ),
             arrow_csv.ConvertOptions(
                 column_types=types,
                 null_values=["", *self.empty_words],
@@ -191,9 +204,8 @@ class Delimited(Table):
     def _rows(self, piece: bytes) -> list[list[str]]:
         rows: list[list[str]] = []
         try:
-            rows.extend(
-                filter(None, split_lines(io.StringIO(piece.decode(), None), self.separator))
-            )
+            found = split_lines(io.StringIO(piece.decode(), None), self.separator)
+            rows.extend(row or [""] for row in found if row or self._blank_is_row)
         except csv.Error as error:
             raise RowError(len(rows), f"{error}; check its quotation marks") from None
         return rows
@@ -220,10 +232,14 @@ class Delimited(Table):
         reader, before = split_lines(islice(self._lines(), self._skipped, None), self.separator), 0
         with suppress(csv.Error):
             for cells in reader:
-                if (row := row - bool(cells)) < 0:
+                if (row := row - bool(cells or self._blank_is_row)) < 0:
                     break
                 before = reader.line_num
         return f"{self.path}, line {self._skipped + before + 1}"
+
+
+def _count_words(cells: list[str]) -> int:
+    return sum(cell[0].isalpha() and cell.lower() not in (*NO_NUMBER, "inf") for cell in cells)
 
 
 def _bytes(content: str | bytes) -> bytes:

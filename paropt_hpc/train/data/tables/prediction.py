@@ -91,7 +91,7 @@ class NewTable:
         if (trained := reader.unit or reader.sign) and not same_sign(unit, trained):
             raise DataError(
                 f"{self.table.path}: column {reader.name!r} is in {unit}, but the model was "
-                f"trained in {trained}; convert it"
+                f"trained in {trained}; convert it, or spell the unit alike"
             )
         if reader.sign == "%":  # the bare numbers below are no fractions
             reader.sign, reader.unit = "", "%"
@@ -118,6 +118,7 @@ class NewTable:
     def parts(self, dtype: str) -> Iterator[tuple[Features, Piece]]:
         """Yield the features of all samples and their cells, piece by piece; then `warn`."""
         others = Counter[str]()
+        self.table.numeric = {reader.index for reader in self.readers if reader.kind != "category"}
         for reader in self.readers:
             reader.plain = False  # keeps the text of the cells
         for block in blocks(self.table, self.readers, None, dtype):

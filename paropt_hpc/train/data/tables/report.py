@@ -47,7 +47,9 @@ def read_as(pairs: Mapping[tuple[str, str], int]) -> str:
 
 def shown(column: Column, value: float) -> str:
     """Return a value of a column as a number or a date."""
-    return str(np.datetime64(int(value // 1), "D")) if column.kind == "date" else f"{value:.10g}"
+    if column.kind != "date":
+        return f"{value:.10g}"
+    return str(np.datetime64(round(86400 * value), "s")).replace("T", " ").removesuffix(" 00:00:00")
 
 
 def some_of(remarks: Iterable[str]) -> list[str]:

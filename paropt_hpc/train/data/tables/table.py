@@ -34,6 +34,8 @@ class Table(ABC):
     is_early = False
     #: keys of the categories that a model knows; a row that begins with one is data
     categories: Collection[str] = ()
+    #: in a table to predict, the columns that the model reads as numbers or dates
+    numeric: Collection[int] | None = None
     #: of each column, if a row below the header has them
     units: Sequence[str] = ()
     #: whether the first column has the names of the rows, and none in the file's header

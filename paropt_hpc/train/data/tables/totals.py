@@ -131,11 +131,16 @@ def _is_known(table: Table, text: str) -> bool:
 
 def _footer(table: Table, columns: list[Cells], row: int) -> str:
     """Return the first text of a row if that is a word for totals, or a remark and all it has."""
-    texts = ((cells, as_text(cells[row : row + 1])[0].as_py()) for cells in columns)
-    cells, text = next((pair for pair in texts if pair[1]), (None, ""))
+    texts = enumerate(as_text(cells[row : row + 1])[0].as_py() for cells in columns)
+    index, text = next((pair for pair in texts if pair[1]), (0, ""))
+    rows = np.array([row])
     remark = len(columns) > 1 and re.search(r"[^\W\d]{3}\W+\w", text)
-    if not (_TOTAL.fullmatch(text) or (remark and filled(columns, np.array([row]))[0] == 1)):
+    if not (_TOTAL.fullmatch(text) or (remark and filled(columns, rows)[0] == 1)):
         return ""
     # "Average" is also a category, but then other rows have it too.
-    recurs = _is_known(table, text) or pc.equal(as_text(cells), text).true_count > 1
-    return "" if recurs else text
+    if _is_known(table, text) or pc.equal(as_text(columns[index]), text).true_count > 1:
+        return ""
+    # A needless prediction harms less than a missing one, so there the word does not suffice.
+    if table.numeric is None or index in table.numeric or filled(columns, rows)[0] < len(columns):
+        return text
+    return text if any(_adds_up(cells, rows) for cells in columns[-_MAX_SUMMED:]) else ""

@@ -59,7 +59,9 @@ class Unusual:
     def _about_range(self, place: int) -> str:
         column = self._columns[place]
         value = self._examples[place] / column.scale + column.origin
-        example = shown(column, value if column.origin else float(f"{value:.6g}"))
+        example = shown(
+            column, value if column.origin or column.kind == "date" else float(f"{value:.6g}")
+        )
         return (
             f"column {column.name!r} has {counted(self._far[place], 'value')} far outside the "
             f"training's {shown(column, column.low)} to {shown(column, column.high)}, such as "
