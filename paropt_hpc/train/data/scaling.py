@@ -95,11 +95,13 @@ def loses_digits(how: str, x: Any) -> bool:
         return False
     rows = Rows(x, dtype=np.float64)
     low, high = _extremes(rows)
-    # Slips and NaN are left to be refused.
-    usual = np.quantile(np.abs(next(rows.blocks())), 0.9, axis=0, method="lower")
-    if not np.isfinite([low, high]).all() or is_slip(np.maximum(-low, high), usual).any():
+    if (
+        not np.isfinite([low, high]).all()
+        or fits_float32(low, high, 0, 1, shift=how != "max").all()
+    ):
         return False
-    return not fits_float32(low, high, 0, 1, shift=how != "max").all()
+    usual = np.quantile(np.abs(next(rows.blocks())), 0.9, axis=0, method="lower")
+    return not is_slip(np.maximum(-low, high), usual).any()  # which is left to be refused
 
 
 def measure_precisely(how: str, x: Rows) -> tuple[Any, Any]:

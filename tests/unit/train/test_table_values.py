@@ -69,6 +69,7 @@ def test_the_setting_for_missing_words_takes_any_case_unless_both_occur():
 
 
 def test_words_among_few_numbers_are_classes():
+    assert "because of '3+' (100); list" in load(cycle(1, 2, "3+")).description
     assert load(y=cycle("none", 1, 2)).labels.tolist() == ["1", "2", "none"]
     assert "'none' (100); data.categorical" in load(y=lambda i: i if i % 3 else "none").description
 

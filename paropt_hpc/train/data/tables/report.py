@@ -92,7 +92,7 @@ def describe(
     remarks = [*_header(table), *about_rows(table, selection.label, found)]
     remarks += _kinds(selection, used, labels)
     remarks += _gaps(table, selection, found, columns)
-    for about in (_empty_words, _spellings):
+    for about in (_mixed, _empty_words, _spellings):
         remarks += some_of(text for reader in used for text in about(selection, reader))
     remedy = "; write all alike, or use data.categorical"
     remarks += some_of(text + remedy for reader in used for text in about_signs(reader))
@@ -155,12 +155,6 @@ def _kinds(selection: Selection, used: list[ColumnReader], labels: Labels) -> It
     if selection.label.kind == "number" and labels.classes > 2:
         yield "if the label's numbers are quantities, set data.task = 'regression'"
     yield from some_of(
-        f"column {name!r} has numbers, but is categorical because of {with_counts(words)}; "
-        "list these in data.missing to read the others as numbers"
-        for name, words in selection.mixed.items()
-        if name not in selection.left_out
-    )
-    yield from some_of(
         f"column {name!r}: {counted(cells, 'training cell')} with rare values count as unknown; "
         "data.categorical and data.max_categories keep more"
         for name, (cells, _) in selection.rare.items()
@@ -178,6 +172,16 @@ def _gaps(
         yield (
             f"cells that are empty or say {listed([*map(repr, sorted(words))], 5)} count as "
             f"missing numbers in {with_counts(counts)}; data.categorical keeps such words"
+        )
+
+
+def _mixed(selection: Selection, reader: ColumnReader) -> Iterator[str]:
+    if words := selection.mixed.get(reader.name):
+        counts = selection.categories[reader.name].counts
+        yield (
+            f"column {reader.name!r} has numbers, but is categorical because of "
+            f"{with_counts({word: n for word, n in counts.items() if word in words})}; "
+            "list these in data.missing to read the others as numbers"
         )
 
 

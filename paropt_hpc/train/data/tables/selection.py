@@ -76,7 +76,7 @@ class Selection:
         self.label = readers[label]
         self.left_out: dict[str, str] = {}
         self.codes: set[str] = set()
-        self.mixed: dict[str, Counter[str]] = {}
+        self.mixed: dict[str, set[str]] = {}
         self.categories: dict[str, Categories] = {}
         self.rare: dict[str, tuple[int, int]] = {}
         for reader, some in zip(readers, cells, strict=True):
@@ -176,12 +176,11 @@ class Selection:
             A column of numbers or dates has some other cells.
         """
         pairs = [(self.label, found.y), *zip(self.readers, found.x.T, strict=True)]
-        losing = self._losing_digits(self.readers, found.extent.low, found.extent.high)
-        for place in losing:
-            self._keep_digits(
-                self.readers[place], found.extent.low[place], found.extent.high[place]
-            )
         changed = [self._revise(reader, values, found) for reader, values in pairs]
+        low, high, _ = found.extent
+        losing = self._losing_digits(self.readers, low, high)
+        for place in losing:
+            self._keep_digits(self.readers[place], low[place], high[place])
         if not (losing or any(changed)):
             return False
         for reader, _ in pairs:
@@ -192,11 +191,8 @@ class Selection:
         if reader.unread:
             self._revise_kind(reader, values[~np.isnan(values)])
             return True
-        if (
-            reader.name in self.codes
-            and not self.label.unread
-            and is_quantity(reader, values, found.y)
-        ):
+        in_doubt = reader.name in self.codes and not self.label.unread
+        if in_doubt and is_quantity(reader, values, found.y):
             self.codes.remove(reader.name)
             reader.kind = "number"
             return True
@@ -211,7 +207,7 @@ class Selection:
         others = {w: n for w, n in words.items() if w.lower() not in NO_TEXT and w[0] != "#"}
         if not any(is_frequent(n, len(values) + found.unlabelled) for n in others.values()):
             return False
-        reader.kind, self.mixed[reader.name] = "category", Counter(others)
+        reader.kind, self.mixed[reader.name] = "category", {*others}
         return True
 
     def _keep_frequent(
@@ -219,9 +215,8 @@ class Selection:
     ) -> bool:
         """Make categories of the frequent `words` that look empty; return whether there are any."""
         if reader is not self.label and not words[""] and words == reader.tally.empty:
-            del words[
-                max(words, key=words.__getitem__)
-            ]  # a feature marks the gaps: nothing is lost
+            # A feature marks the gaps, so one word for them loses nothing.
+            del words[max(words, key=words.__getitem__)]
         rival = float(np.median(count_words(reader.codes, codes) or [0]))
         kept = {word for word, count in words.items() if word and is_frequent(count, rows, rival)}
         reader.kept |= kept
@@ -240,7 +235,7 @@ class Selection:
         if not (was_empty and reader.kind == "date" and reader.form):
             reader.kind = "category"
         if values.size:
-            self.mixed[reader.name] = Counter(reader.unread)
+            self.mixed[reader.name] = {*map(visible, reader.unread)}
 
     def count(self, reader: ColumnReader, codes: NDArray[Any]) -> Counter[str]:
         """Return the number of cells in each category of a column."""
