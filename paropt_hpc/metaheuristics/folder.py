@@ -119,6 +119,8 @@ class SearchFolder:
                 best, str(self._summary.get("best"))[:300], self.table,
             )  # fmt: skip
         self._files.begin()
+        for name in ("residuals.csv", "fit.png") if "fit" in self._summary else ():
+            (self._path / name).unlink(missing_ok=True)  # they belong to the old summary
         text = json.dumps(_IDENTITY.stamped(self._identity), indent=1)
         write_atomically(self._path / "objective.json", text + "\n")
 

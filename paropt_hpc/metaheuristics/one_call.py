@@ -1,87 +1,32 @@
 """`minimize`: a search in one call, as in SciPy."""
 
-import logging
-import math
 import os
 import re
-import zlib
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext, suppress
-from copy import deepcopy
-from dataclasses import dataclass, fields
+from contextlib import nullcontext
+from dataclasses import fields
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator, world
-from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.bounds import space_of, warn_of_other_readings
+from paropt_hpc.metaheuristics.call import Call, OptimizeResult, described, known_outputs
 from paropt_hpc.metaheuristics.callbacks import Callbacks
-from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
-from paropt_hpc.metaheuristics.minimise import search
-from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.polishing import polished
-from paropt_hpc.metaheuristics.progress import Outcome, Standing
 from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
-from paropt_hpc.metaheuristics.space import Rows, Space
-from paropt_hpc.metaheuristics.table import has_values
+from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.user_function import UserFunction
 from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
-from paropt_hpc.settings import validate
 
 __all__ = ["OptimizeResult", "minimize"]
 
-_log = logging.getLogger(__name__)
 _PER_VARIABLE = 1000  # evaluations by default
 _MEMBERS = 15  # for each variable, in a generation of SciPy
-_MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
-_SHAPE = Status.SHAPE.label
-_MESSAGES = {
-    "generations": "maxiter generations have run",
-    "callback": "callback function requested stop early",
-    "evaluations": "the budget of evaluations is spent",
-    "target": "the target is reached",
-    "convergence": "the algorithm has converged",
-    "exhausted": "all points have been evaluated",
-}
 
 PathLike = str | os.PathLike[str]
-
-
-class OptimizeResult(dict[str, Any]):
-    """The result of `minimize`: a dict whose entries are also attributes, as in SciPy.
-
-    Attributes
-    ----------
-    x : ndarray or dict
-        The best point, as the function gets it. With several objectives the n points of the Pareto
-        front: an array of n rows, or a list of dicts.
-    fun : float or ndarray
-        Its value, or shape (n, objectives); a mean if the function is noisy. Infinite if no point
-        is feasible.
-    error : float, ndarray or None
-        The standard error of that mean.
-    nfev, nit : int
-        Calls of the function on all ranks together, and generations.
-    success : bool
-        False if no point is feasible, all have the same value, or `callback` has ended the search.
-        A search without any value raises.
-    message, method : str
-        Why the search has ended, and its algorithm.
-    failures : dict of str to int
-        Failed calls by cause.
-    constr, constr_violation, maxcv
-        With `constraints`: by how much `x` violates each, and the largest of these.
-    """
-
-    def __getattr__(self, name: str) -> Any:
-        try:
-            return self[name]
-        except KeyError:
-            raise AttributeError(name) from None
 
 
 def minimize(
@@ -181,7 +126,8 @@ def minimize(
         A population is always updated once a generation, so that its points can run in parallel.
     polish : bool or callable, optional
         Leave a tenth of the budget to `scipy.optimize.minimize`, or to a function like it, which
-        improves the best point on rank 0. Default: only if there are equality constraints.
+        improves the best point on rank 0; the run folder does not get these calls. Default: only
+        if there are equality constraints.
     maxiter, popsize : int, optional
         The most generations, and members for each variable. Without `evaluations`, the budget is
         what SciPy would spend on them.
@@ -238,127 +184,12 @@ def minimize(
                 },
             }  # fmt: skip
             guess = None if x0 is None else guess_row(space, x0, "x0")
-            outputs = outputs or _known_outputs(settings)
-            describe = partial(_described, function)
+            outputs = outputs or known_outputs(settings)
+            describe = partial(described, function)
             watch = Callbacks(describe, callback, disp, tol, atol, doubts_outputs=outputs is None)
         check_agreement(ranks, {"x0": _plain(guess), "outputs": outputs})
-        call = _Call(function, settings, guess, workers, watch, ranks)
+        call = Call(function, settings, guess, workers, watch, ranks)
         return call.result(outputs or 1 + (method == "nsga2"), polish)
-
-
-@dataclass
-class _Call:
-    """The searches of one call of `minimize`; all methods are collective."""
-
-    function: UserFunction
-    settings: dict[str, Any]
-    guess: Rows | None
-    workers: Any
-    watch: Callbacks
-    comm: Communicator
-    _wasted: int = 0  # evaluations that have shown how many objectives there are
-
-    def result(self, outputs: int, polish: Any) -> OptimizeResult:
-        """Search, and search anew if the function has another number of objectives."""
-        function = self.function
-        if polish is None:  # a search finds points on an equality, but hardly the best one
-            polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
-        config, outcome = self._search(outputs, polish)
-        returned = _returned(outcome, function) or outputs
-        if (
-            outcome.reason == "shape"
-            and returned <= _MAX_DETECTED
-            and outcome.evaluations < self._budget
-        ):
-            self._wasted, self.watch.doubts_outputs = outcome.evaluations - outcome.reused, False
-            self.settings["run"] |= {"resume": False, "overwrite": True}
-            config, outcome = self._search(returned, polish and returned == 1)
-        self._check(outcome)
-        if polish and outcome.front is None and outcome.reason != "target":
-            calls = self._budget - outcome.evaluations + outcome.reused
-            method, sign = (
-                polish if callable(polish) else None,
-                config.columns(function.space).signs[0],
-            )
-            outcome = polished(outcome, function, method, self.comm, calls=calls, sign=float(sign))
-        if outcome.fault is not None and self.comm.rank == 0:
-            _log.warning("%s", outcome.fault)
-        skipped = int(self.comm.gather_scalars(function.skipped).sum())
-        nfev = outcome.evaluations - outcome.reused + self._wasted - skipped
-        with self.comm.raise_on_all_ranks():
-            found = _described(function, outcome) | _ending(outcome)
-        return OptimizeResult(found, nfev=nfev, method=str(config.algorithm.name))
-
-    @property
-    def _budget(self) -> int:
-        return int(self.settings["budget"]["evaluations"] - self._wasted)
-
-    @property
-    def _is_noisy(self) -> bool:
-        return bool(self.settings["objective"]["noisy"])
-
-    def _search(self, outputs: int, polish: Any) -> tuple[SearchConfig, Outcome]:
-        function, settings = self.function, deepcopy(self.settings)
-        function.outputs = settings["objective"]["outputs"] = outputs
-        with ExitStack() as held:
-            with self.comm.raise_on_all_ranks():
-                if polish and (outputs > 1 or self._is_noisy):
-                    raise ConfigError("polish needs one objective without noise; remove it")
-                validate(SearchConfig, settings, "minimize")  # before the budget is divided
-                settings["budget"]["evaluations"] = self._budget - bool(polish) * (
-                    self._budget // 10
-                )
-                config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
-                given = (
-                    held.enter_context(function.objective(self.workers)),
-                    function.space,
-                    self.guess,
-                )
-            facts = _facts(function) if config.folder else {}
-            try:
-                return config, search(
-                    config, self.comm, facts=facts, given=given, watch=self.watch
-                )[0]
-            except EvaluationError as error:
-                raise error from function.first_error
-
-    def _check(self, outcome: Outcome) -> None:
-        """Raise with the function's first traceback if no call has returned a value."""
-        misshapen = outcome.reason == "shape" or (
-            outcome.best_violation and outcome.failures.get(_SHAPE)
-        )
-        if not outcome.has_values or misshapen:
-            remedy = "; for several objectives set outputs" * (_SHAPE in outcome.failures)
-            text = f"no evaluation has returned a value: {_failures(outcome)}{remedy}"
-            raise on_every_rank(EvaluationError(text)) from self.function.first_error
-        if outcome.failures and self.comm.rank == 0:
-            _log.warning("some evaluations have failed: %s", _failures(outcome))
-
-
-def _known_outputs(settings: dict[str, Any]) -> int | None:
-    """Return the number of objectives if it follows from `maximize`, or from a resumed search."""
-    maximize, run = settings["objective"]["maximize"], settings["run"]
-    if isinstance(maximize, list):
-        return len(maximize)
-    if run["resume"] and has_values(folder := Path(run["dir"]).expanduser()):
-        with suppress(ConfigError):  # the search reports it
-            return load_saved(folder).objective.outputs
-    return None
-
-
-def _returned(outcome: Outcome, function: UserFunction) -> int | None:
-    """Return how many values the function has returned in place of the expected number."""
-    found = re.match(r"returned shape \((\d*),?\)", outcome.causes.get(_SHAPE, ""))
-    return int(found[1] or 1) - bool(function.constraints) if found else None
-
-
-def _facts(function: UserFunction) -> dict[str, int]:
-    """Return what must not change when the search is resumed, besides its settings."""
-    data = function.args, getattr(function.f, "args", ()), getattr(function.f, "keywords", {})
-    facts = {"args (their checksum)": _checksum(data)}
-    if function.constraints:
-        facts["constraints (their checksum)"] = _checksum(function.constraints.facts)
-    return facts
 
 
 def _seed(seed: Any) -> Any:
@@ -367,58 +198,6 @@ def _seed(seed: Any) -> Any:
     return (
         int(seed.integers(1 << 62)) if isinstance(seed, np.random.Generator) else _plain(seed or 0)
     )
-
-
-def _described(function: UserFunction, found: Outcome | Standing) -> OptimizeResult:
-    """Return the best point or the front, and during the search also the population."""
-
-    def points(rows: Rows) -> Any:
-        listed = [*map(function.point, rows)]
-        return listed if function.space.named and not function.takes_vectors else np.array(listed)
-
-    if found.front is not None:
-        result = OptimizeResult(x=points(found.front[0]), fun=found.front[1])
-    else:
-        assert found.best_x is not None
-        result = OptimizeResult(x=function.point(found.best_x), fun=found.best_f)
-        if function.constraints:
-            excesses = function.excesses(found.best_x)
-            worst = max(float(one.max(initial=0)) for one in excesses)
-            result |= {"constr": excesses, "constr_violation": worst, "maxcv": worst}
-        if found.best_violation and function.skips:
-            result["fun"] = math.inf
-    if isinstance(found, Standing):
-        result |= {"nit": found.generation or found.evaluations, "nfev": found.evaluations}
-        result |= {"success": found.is_feasible, "message": "in progress"}
-        if found.population is not None:
-            result["population"] = points(found.population[0])
-            result["population_energies"] = found.population[1]
-    return result
-
-
-def _ending(outcome: Outcome) -> dict[str, Any]:
-    errors = outcome.errors
-    return {
-        "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),
-        "nit": outcome.generations,
-        "success": outcome.fault is None and outcome.reason != "callback",
-        "message": outcome.fault or _MESSAGES[outcome.reason],
-        "failures": outcome.failures,
-    }
-
-
-def _checksum(data: Any) -> int:
-    """Return a checksum of numbers, texts and arrays; of other objects only the type counts."""
-    if isinstance(data, np.ndarray | np.generic) and data.dtype != object:
-        return zlib.crc32(data.tobytes())
-    if isinstance(data, dict | list | tuple):
-        data = str([_checksum(one) for one in (data.items() if isinstance(data, dict) else data)])
-    return zlib.crc32(ascii(data if isinstance(data, str | int | float) else type(data)).encode())
-
-
-def _failures(outcome: Outcome) -> str:
-    counts = outcome.failures.items()
-    return ", ".join(f"{n} {kind} ({outcome.causes.get(kind, 'earlier')})" for kind, n in counts)
 
 
 def _budget(evaluations: float | None, space: Space) -> Any:

@@ -111,7 +111,7 @@ class Outcome:
     errors: Rows | None = None
     #: evaluations of which each of these values is the mean
     repeats: int = 1
-    #: whether several evaluations have succeeded, and all with the same value
+    #: whether there are several feasible points, and all have the same value
     constant: bool = False
     #: of a search against measurements: residuals, standard errors and warnings, as plain values
     fit: dict[str, Any] | None = None
@@ -124,12 +124,17 @@ class Outcome:
         return found or (self.front is not None and succeeded > 0)
 
     @property
+    def is_feasible(self) -> bool:
+        """Whether there is a best point, or a front, that meets the constraints."""
+        return _is_feasible(self)
+
+    @property
     def fault(self) -> str | None:
         """Why this is no result; None if it is one."""
         if not self.has_values:
             causes = ", ".join(f"{cause} ({text})" for cause, text in self.causes.items())
             return f"no evaluation has returned a value: {causes}"
-        if not _is_feasible(self):
+        if not self.is_feasible:
             least = f", at least by {self.best_violation:.4g}" * (self.front is None)
             return (
                 f"no point is feasible: all violate the constraints{least}; check constraints and "
@@ -146,9 +151,10 @@ def _is_feasible(found: Outcome | Standing) -> bool:
     return found.best_x is not None and not found.best_violation
 
 
-def is_constant(values: Sequence[Sequence[float]]) -> bool:
-    """Return whether there are several successes, and all have the same values and violation."""
-    return len(values) >= MIN_EQUAL and len({*map(tuple, values)}) == 1
+def is_constant(records: Sequence[Record], outputs: int = 1) -> bool:
+    """Return whether there are several feasible records, and all have the same values."""
+    values = [tuple(one.values) for one in records if one.values and not any(one.values[outputs:])]
+    return len(values) >= MIN_EQUAL and len({*values}) == 1
 
 
 def count_failures(outcome: Outcome, records: Sequence[Record]) -> Outcome:

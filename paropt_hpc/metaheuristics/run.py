@@ -270,7 +270,7 @@ class Run:
             seconds=seconds,
             history=[],
             front=None if columns.outputs == 1 else pareto_front(known, columns),
-            constant=is_constant([one.values for one in known if one.values]),
+            constant=is_constant(known, columns.outputs),
         )
         return count_failures(outcome, records)
 

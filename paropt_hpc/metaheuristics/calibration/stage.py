@@ -79,16 +79,14 @@ class Calibration:
         return outcome, news["resumed"]
 
     def _outcome(self, before: Outcome, records: list[Record], news: dict[str, Any]) -> Outcome:
-        values = [one.values for one in records if one.values]
+        same = all(one.values[0] == before.best_f for one in records if one.values)
         outcome = replace(
             before,
             evaluations=before.evaluations + len(records),
             seconds=before.seconds + time.perf_counter() - self._started,
             reason=news["reason"],
             fit=news["fit"],
-            constant=is_constant(values)
-            if before.best_x is None
-            else before.constant and all(one == [before.best_f] for one in values),
+            constant=is_constant(records) if before.best_x is None else before.constant and same,
         )
         best = self.problem.columns.best(records)
         # The value of a noisy objective stays its mean.

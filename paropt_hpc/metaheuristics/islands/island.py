@@ -12,6 +12,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
+from paropt_hpc.metaheuristics.islands.level import Level
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
@@ -41,7 +42,7 @@ class Report(NamedTuple):
     best_violation: float
     median_f: float
     diversity: float
-    #: the sum of the values that all successes have; infinite if they differ, NaN without any
+    #: see `Level.value`
     level: float
     #: evaluations by `Status`
     counts: Rows
@@ -94,7 +95,7 @@ class Island:
         self.found: tuple[float, float, list[float]] | None = None  # the best of them
         self.median_f = np.nan
         self.diversity = 1.0
-        self._level = np.nan
+        self._level = Level(algorithm.space)
         columns = algorithm.space.upper - algorithm.space.lower
         self._uniform = columns / np.sqrt(12)
 
@@ -166,7 +167,7 @@ class Island:
             if last:
                 self._update_statistics(x, results.f)
             self._tell(x, results)
-            self._note_level(results)
+            self._level.add(x, results)
             self.tally.add(fresh)
             if self.tally.exhausted:
                 self._give_up(evaluator.comm)
@@ -175,14 +176,6 @@ class Island:
                 return
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
-
-    def _note_level(self, results: Results) -> None:
-        """Follow whether all successes so far have the same values."""
-        if self._level == np.inf or not len(values := results.columns()[results.status == 0]):
-            return
-        level = float(values[0].sum())
-        same = (values == values[0]).all() and (np.isnan(self._level) or self._level == level)
-        self._level = level if same else np.inf
 
     def _leave(self, x: Rows, results: Results) -> None:
         """Record the best point of an interrupted generation, for the message to the user."""
@@ -292,7 +285,7 @@ class Island:
         a = self.algorithm
         return Report(
             self.number, a.generation, a.evaluations, self.finished(budget), self.stopped,
-            a.best_f, a.best_violation, self.median_f, self.diversity, self._level,
+            a.best_f, a.best_violation, self.median_f, self.diversity, self._level.value,
             self.tally.counts.astype(float),
         )  # fmt: skip
 
@@ -304,7 +297,7 @@ class Island:
             "figures": {
                 "median_f": self.median_f,
                 "diversity": self.diversity,
-                "level": self._level,
+                "level": self._level.value,
             },
         }
 
@@ -316,4 +309,4 @@ class Island:
         self.tally.load_state_dict(state["tally"] | {"counts": padded})
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]
-        self._level = state["figures"].get("level", np.inf)
+        self._level.restore(state["figures"].get("level", np.inf))

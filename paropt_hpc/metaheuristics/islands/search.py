@@ -50,7 +50,7 @@ from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints, part_of
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
 from paropt_hpc.metaheuristics.problem import Problem
-from paropt_hpc.metaheuristics.progress import MIN_EQUAL, Clock, Moment, Outcome, Standing, Watch
+from paropt_hpc.metaheuristics.progress import Clock, Moment, Outcome, Standing, Watch
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.resuming import check_unchanged
 from paropt_hpc.metaheuristics.space import Space
@@ -639,15 +639,15 @@ class Search:
             causes=self._causes() if counts[1:].any() else {},
             front=self._front(),
             reused=int(sum(r.evaluations for r in reports) - counts.sum()) if self._cache else 0,
-            constant=bool(counts[0] >= MIN_EQUAL) and self._is_level(reports),
+            constant=_is_level(reports),
         )
 
-    def _is_level(self, reports: list[Report]) -> bool:
-        """Return whether all successes have the same values; native code reports only the best."""
-        seen = [report for report in reports if not math.isnan(report.level)]
-        levels = {report.level for report in seen}
-        levels |= {r.best_f + r.best_violation for r in seen if r.best_f < math.inf}
-        return len(levels) == 1 and math.inf not in levels
+
+def _is_level(reports: list[Report]) -> bool:
+    """Return whether all feasible points have one value; native code reports only its best."""
+    levels = {report.level for report in reports if not math.isnan(report.level)}
+    best = {_feasible(report) for report in reports} - {math.inf}
+    return len(levels) == 1 and math.inf not in levels and best <= levels
 
 
 def _feasible(report: Report) -> float:

@@ -21,7 +21,7 @@ _COMPLAINT = re.compile(
     r"|^\W*+(?:ERROR\b|Error (?:in|on|at|while)\b)(?![^:]*[=:]\s*+[-+.\d])"
     r"|\* ?ERROR\b|\wError: (?![-+.\d])|^Traceback \(|\bDIVERGED_"
     r"|(?i:(?<!non-)\bfatal\b|\bdiverged\b|\bdivergence detected|\babort(?:ed|ing)\b"
-    r"|\b(?:did|does|could) ?n[o']t converge|\bfail(?:ed|s|ure) to converge"
+    r"|\b(?:did|does|could) ?n[o']t converge|\b(?:fails?|failed|failure) to converge"
     r"|\bconvergence fail|segmentation fault|time ?step too small)"
 )
 _DENIAL = re.compile(r"(?i)\b(?:no|not|0|without) (?:error|fatal|diverged|aborted)")

@@ -9,6 +9,7 @@ _OF_LAUNCHERS = (
     *("PMI_", "PMIX_", "PRTE_", "MPI_LOCAL", "HYDI_", "MPIR_CVAR_CH3_INTERFACE_HOSTNAME"),
     *("OMPI_COMM_WORLD_", "OMPI_WORLD_", "OMPI_UNIVERSE_SIZE", "OMPI_APP_CTX_", "OMPI_NUM_APP_CTX"),
     *("OMPI_ARGV", "OMPI_COMMAND", "OMPI_FILE_LOCATION", "OMPI_FIRST_RANKS", "OMPI_TOOL_NAME"),
+    *("OMPI_VERSION", "OMPI_LIBDIR_LOC", "OMPI_MCA_PREFIXES"),
     *("MV2_COMM_WORLD_", "FLUX_TASK_", "SLURM_PROC"),
     "SLURM_GPUS",  # by which srun would give each job step all GPUs of a node
     *(name for one in LAUNCHERS for name in (one.rank, one.size, one.local_size) if name),

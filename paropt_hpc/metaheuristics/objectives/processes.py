@@ -127,7 +127,11 @@ class Processes:
 def _cause(stdout: BinaryIO, stderr: BinaryIO) -> str:
     """Return the last line of a failed program, after the last one that names an error."""
     errors, printed = (
-        [excerpt(line) for line in itertools.islice(lines_backwards(file), _LAST_LINES)]
+        [
+            excerpt(line)
+            for line in itertools.islice(lines_backwards(file), _LAST_LINES)
+            if line.strip(" -=")  # Open MPI draws rules around its messages
+        ]
         for file in (stderr, stdout)
     )
     own = [line for line in errors if not line.startswith(_SLURM)]

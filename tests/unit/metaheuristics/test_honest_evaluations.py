@@ -115,6 +115,11 @@ def test_text_is_found_in_the_output_file():
     assert summary["failures"] == {"raised": 12}
 
 
+def test_the_cause_of_a_failure_is_no_rule_of_dashes():
+    command = 'sh -c \'printf "%s\\n" ---- "no slots for {x:.0f}" ---- >&2; exit 1\''
+    assert "status 1: no slots" in search({"command": command}, evaluations=1)[0]["fault"]
+
+
 def test_a_complaint_with_status_0_is_shown_once(caplog):
     Path("solve.sh").write_text(SOLVER)
     search({"command": "sh solve.sh {x}"})
@@ -160,7 +165,10 @@ OWN = {
 }
 
 
-@pytest.mark.parametrize("launcher", ["mpiexec", "mpiexec.openmpi"])
+@pytest.mark.parametrize(
+    "launcher",
+    ["mpiexec", pytest.param("mpiexec.openmpi", marks=[pytest.mark.slow, pytest.mark.full])],
+)
 def test_only_what_a_launcher_has_set_is_removed(launcher):
     if shutil.which(launcher) is None:
         pytest.skip(f"needs {launcher}")
@@ -169,7 +177,7 @@ def test_only_what_a_launcher_has_set_is_removed(launcher):
     left = without_launcher(dict(one.split("=", 1) for one in printed.split("\0") if one))
     assert OWN.items() <= left.items()
     added = {name for name in left.keys() - before.keys() if "PMI" in name or "MPI" in name}
-    assert all("_MCA_" in name or "_CVAR_" in name or name == "OMPI_VERSION" for name in added)
+    assert all("_MCA_" in name or "_CVAR_" in name for name in added)
     assert not [name for name in added if "_ess" in name or "uri" in name]
 
 
@@ -243,6 +251,7 @@ run 0
 
 
 @pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.skipif(shutil.which("lmp") is None, reason="needs lammps")
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
 def test_lammps_runs_on_two_ranks(monkeypatch):

@@ -193,7 +193,7 @@ def test_a_bad_table_is_refused(text, keys, message):
         ({"measured": {"file": "a.csv"}}, r"\[measured\.NAME\]"),
         ({"measured": {"f": {"label": "f"}}}, "either value or file"),
         ({"measured": {"f": {"value": 1, "at": 2}}}, "at, which needs output_x"),
-        ({"measured": {"f": {"value": 1, "lable": "f"}}}, "did you mean measured.f.label"),
+        ({"measured": {"f": {"value": 1, "labels": "f"}}}, "did you mean measured.f.label"),
         ({"measured": {"f": 1}, "objective": {"function": "a:b"}}, "needs objective.command"),
         ({"algorithm": {"name": "least-squares"}}, "needs measurements"),
     ],

@@ -204,7 +204,16 @@ def test_one_value_everywhere_is_no_success(method):
     assert (result.success, "same value" in result.message) == (False, True)
     assert minimize(lambda x: float(x[0] < 1), BOX, None, 100, method).success
     inside = NonlinearConstraint(sum, 3, 4)
-    assert minimize(lambda x: 0.0, BOX, None, 100, method, constraints=inside).success
+    assert (
+        "same value" in minimize(lambda x: 5.0, BOX, None, 200, method, constraints=inside).message
+    )
+    corner = {"constraints": NonlinearConstraint(sum, 4, 9), "integrality": True}
+    assert minimize(bowl, BOX, None, 200, method, **corner).success  # its only feasible point
+
+
+def test_a_function_that_fails_wherever_it_is_called_raises():
+    with pytest.raises(EvaluationError, match="ZeroDivisionError"):
+        minimize(lambda x: 1 // 0, BOX, None, 100, constraints=NonlinearConstraint(sum, 2, 9))
 
 
 def island(x, penalty):

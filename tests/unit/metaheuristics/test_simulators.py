@@ -38,6 +38,7 @@ def test_the_parameters_of_a_diode_are_recovered(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.skipif(shutil.which("ccx") is None, reason="needs calculix-ccx")
 def test_the_constants_of_a_metal_are_recovered(monkeypatch):
     monkeypatch.chdir(EXAMPLES / "cantilever")

@@ -1,0 +1,231 @@
+"""Runs the search of `minimize`, and turns its outcome into a result as SciPy has it."""
+
+import logging
+import math
+import re
+import zlib
+from contextlib import ExitStack, suppress
+from copy import deepcopy
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.metaheuristics.callbacks import Callbacks
+from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.minimise import search
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.polishing import polished
+from paropt_hpc.metaheuristics.progress import Outcome, Standing
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.table import has_values
+from paropt_hpc.metaheuristics.user_function import UserFunction
+from paropt_hpc.settings import validate
+
+__all__ = ["Call", "OptimizeResult", "described", "known_outputs"]
+
+_log = logging.getLogger(__name__)
+_MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
+_SHAPE = Status.SHAPE.label
+_MESSAGES = {
+    "generations": "maxiter generations have run",
+    "callback": "callback function requested stop early",
+    "evaluations": "the budget of evaluations is spent",
+    "target": "the target is reached",
+    "convergence": "the algorithm has converged",
+    "exhausted": "all points have been evaluated",
+}
+
+
+class OptimizeResult(dict[str, Any]):
+    """The result of `minimize`: a dict whose entries are also attributes, as in SciPy.
+
+    Attributes
+    ----------
+    x : ndarray or dict
+        The best point, as the function gets it. With several objectives the n points of the Pareto
+        front: an array of n rows, or a list of dicts.
+    fun : float or ndarray
+        Its value, or shape (n, objectives); a mean if the function is noisy. Infinite if no point
+        is feasible.
+    error : float, ndarray or None
+        The standard error of that mean.
+    nfev, nit : int
+        Calls of the function on all ranks together, and generations.
+    success : bool
+        False if no point is feasible, all have the same value, or `callback` has ended the search.
+        A search without any value raises.
+    message, method : str
+        Why the search has ended, and its algorithm.
+    failures : dict of str to int
+        Failed calls by cause.
+    constr, constr_violation, maxcv
+        With `constraints`: by how much `x` violates each, and the largest of these.
+    """
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return self[name]
+        except KeyError:
+            raise AttributeError(name) from None
+
+
+@dataclass
+class Call:
+    """The searches of one call of `minimize`; all methods are collective."""
+
+    function: UserFunction
+    settings: dict[str, Any]
+    guess: Rows | None
+    workers: Any
+    watch: Callbacks
+    comm: Communicator
+    _wasted: int = 0  # evaluations that have shown how many objectives there are
+
+    def result(self, outputs: int, polish: Any) -> OptimizeResult:
+        """Search, and search anew if the function has another number of objectives."""
+        function = self.function
+        if polish is None:  # a search finds points on an equality, but hardly the best one
+            polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
+        config, outcome = self._search(outputs, polish)
+        returned = _returned(outcome, function) or outputs
+        if (
+            outcome.reason == "shape"
+            and returned <= _MAX_DETECTED
+            and outcome.evaluations < self._budget
+        ):
+            self._wasted, self.watch.doubts_outputs = outcome.evaluations - outcome.reused, False
+            self.settings["run"] |= {"resume": False, "overwrite": True}
+            config, outcome = self._search(returned, polish and returned == 1)
+        self._check(outcome)
+        if polish and outcome.front is None and outcome.reason != "target":
+            calls = self._budget - outcome.evaluations + outcome.reused
+            sign = float(config.columns(function.space).signs[0])
+            method = polish if callable(polish) else None
+            outcome = polished(outcome, function, method, self.comm, calls=calls, sign=sign)
+        if outcome.fault is not None and self.comm.rank == 0:
+            _log.warning("%s", outcome.fault)
+        skipped = int(self.comm.gather_scalars(function.skipped).sum())
+        nfev = outcome.evaluations - outcome.reused + self._wasted - skipped
+        with self.comm.raise_on_all_ranks():
+            found = described(function, outcome) | _ending(outcome)
+        return OptimizeResult(found, nfev=nfev, method=str(config.algorithm.name))
+
+    @property
+    def _budget(self) -> int:
+        return int(self.settings["budget"]["evaluations"] - self._wasted)
+
+    @property
+    def _is_noisy(self) -> bool:
+        return bool(self.settings["objective"]["noisy"])
+
+    def _search(self, outputs: int, polish: Any) -> tuple[SearchConfig, Outcome]:
+        function, settings = self.function, deepcopy(self.settings)
+        function.outputs = settings["objective"]["outputs"] = outputs
+        with ExitStack() as held:
+            with self.comm.raise_on_all_ranks():
+                if polish and (outputs > 1 or self._is_noisy):
+                    raise ConfigError("polish needs one objective without noise; remove it")
+                validate(SearchConfig, settings, "minimize")  # before the budget is divided
+                reserved = self._budget // 10 if polish else 0
+                settings["budget"]["evaluations"] = self._budget - reserved
+                config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
+                objective = held.enter_context(function.objective(self.workers))
+            given = objective, function.space, self.guess
+            facts = _facts(function) if config.folder else {}
+            try:
+                outcome, _ = search(config, self.comm, facts=facts, given=given, watch=self.watch)
+            except EvaluationError as error:
+                raise error from function.first_error
+        return config, outcome
+
+    def _check(self, outcome: Outcome) -> None:
+        """Raise with the function's first traceback if no call has returned a value."""
+        only_skipped = self.function.skips and not outcome.is_feasible and outcome.failures
+        if not outcome.has_values or only_skipped:
+            remedy = "; for several objectives set outputs" * (_SHAPE in outcome.failures)
+            text = f"no evaluation has returned a value: {_failures(outcome)}{remedy}"
+            raise on_every_rank(EvaluationError(text)) from self.function.first_error
+        if outcome.failures and self.comm.rank == 0:
+            _log.warning("some evaluations have failed: %s", _failures(outcome))
+
+
+def known_outputs(settings: dict[str, Any]) -> int | None:
+    """Return the number of objectives if it follows from `maximize`, or from a resumed search."""
+    maximize, run = settings["objective"]["maximize"], settings["run"]
+    if isinstance(maximize, list):
+        return len(maximize)
+    if run["resume"] and has_values(folder := Path(run["dir"]).expanduser()):
+        with suppress(ConfigError):  # the search reports it
+            return load_saved(folder).objective.outputs
+    return None
+
+
+def _returned(outcome: Outcome, function: UserFunction) -> int | None:
+    """Return how many values the function has returned in place of the expected number."""
+    found = re.match(r"returned shape \((\d*),?\)", outcome.causes.get(_SHAPE, ""))
+    return int(found[1] or 1) - bool(function.constraints) if found else None
+
+
+def _facts(function: UserFunction) -> dict[str, int]:
+    """Return what must not change when the search is resumed, besides its settings."""
+    data = function.args, getattr(function.f, "args", ()), getattr(function.f, "keywords", {})
+    facts = {"args (their checksum)": _checksum(data)}
+    if function.constraints:
+        facts["constraints (their checksum)"] = _checksum(function.constraints.facts)
+    return facts
+
+
+def described(function: UserFunction, found: Outcome | Standing) -> OptimizeResult:
+    """Return the best point or the front, and during the search also the population."""
+
+    def points(rows: Rows) -> Any:
+        listed = [*map(function.point, rows)]
+        return listed if function.space.named and not function.takes_vectors else np.array(listed)
+
+    if found.front is not None:
+        result = OptimizeResult(x=points(found.front[0]), fun=found.front[1])
+    else:
+        assert found.best_x is not None
+        result = OptimizeResult(x=function.point(found.best_x), fun=found.best_f)
+        if function.constraints:
+            excesses = function.excesses(found.best_x)
+            worst = max(float(one.max(initial=0)) for one in excesses)
+            result |= {"constr": excesses, "constr_violation": worst, "maxcv": worst}
+        if found.best_violation and function.skips:
+            result["fun"] = math.inf
+    if isinstance(found, Standing):
+        result |= {"nit": found.generation or found.evaluations, "nfev": found.evaluations}
+        result |= {"success": found.is_feasible, "message": "in progress"}
+        if found.population is not None:
+            result["population"] = points(found.population[0])
+            result["population_energies"] = found.population[1]
+    return result
+
+
+def _ending(outcome: Outcome) -> dict[str, Any]:
+    errors = outcome.errors
+    return {
+        "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),
+        "nit": outcome.generations,
+        "success": outcome.fault is None and outcome.reason != "callback",
+        "message": outcome.fault or _MESSAGES[outcome.reason],
+        "failures": outcome.failures,
+    }
+
+
+def _checksum(data: Any) -> int:
+    """Return a checksum of numbers, texts and arrays; of other objects only the type counts."""
+    if isinstance(data, np.ndarray | np.generic) and data.dtype != object:
+        return zlib.crc32(data.tobytes())
+    if isinstance(data, dict | list | tuple):
+        data = str([_checksum(one) for one in (data.items() if isinstance(data, dict) else data)])
+    return zlib.crc32(ascii(data if isinstance(data, str | int | float) else type(data)).encode())
+
+
+def _failures(outcome: Outcome) -> str:
+    counts = outcome.failures.items()
+    return ", ".join(f"{n} {kind} ({outcome.causes.get(kind, 'earlier')})" for kind, n in counts)
