@@ -159,7 +159,8 @@ def refine_many(
     good : float
         A minimum with at most this misfit needs no confirmation.
     poor : float
-        Up to this misfit one more start that ends there confirms it; above it takes several.
+        Up to this misfit one more start that ends there confirms it; above it takes several, at the
+        same point.
     """
     differences = Differences(residuals)
     best, confirmations = None, 0
@@ -172,7 +173,9 @@ def refine_many(
         if found.misfit < (1 - same) * rival:
             confirmations = 0
         elif found.converged and found.misfit <= (1 + same) * rival:
-            confirmations += 1
+            assert best is not None
+            # On a plateau, where the model has no effect, all starts end with the same poor misfit.
+            confirmations += rival <= poor or _is_near(found.row, best.row, residuals)
         if found.misfit < (1 - _SAME) * rival:
             best = found
         assert best is not None
@@ -180,6 +183,11 @@ def refine_many(
         if residuals.has_reached_target or (best.converged and confirmations >= needed):
             return best, True
     return best, False
+
+
+def _is_near(row: Rows, other: Rows, residuals: Residuals) -> bool:
+    space = residuals.space
+    return bool((np.abs(row - other) <= 1e-3 * (space.upper - space.lower)).all())
 
 
 def _best_unused(residuals: Residuals, points: Iterator[Rows]) -> Iterator[Rows]:

@@ -11,7 +11,7 @@ from paropt_hpc.metaheuristics.objectives.log_lines import blocks_backwards, exc
 
 __all__ = ["Complaints"]
 
-_LOG = logging.getLogger(__name__)
+_LOG = logging.getLogger("paropt_hpc.first_result")  # which the command line shows on every rank
 _MAX_WARNINGS = 3  # of a process, each of another complaint
 _LAST_BLOCKS = 16  # of a file, in which a complaint is sought: 4 MiB
 _WORDS = ("error", "fatal", "diverg", "converge", "abort", "segmentation", "traceback", "too small")
