@@ -100,9 +100,8 @@ def _run(program: Program, row: Rows) -> None:
 
 def _show_pairs(measurements: Measurements, comparison: Comparison) -> None:
     """Print each measured value beside its counterpart; of a long curve both ends."""
-    for (measured, _, _, part), own in zip(
-        measurements.quantities, comparison.simulated, strict=True
-    ):
+    pairs = zip(measurements.quantities, comparison.simulated, strict=True)
+    for (measured, _, _, part), own in pairs:
         x, y = measured.columns
         column = "" if measured.origin == "the settings" else f"column {y!r} of "
         against = f" against {x!r}" * bool(column and measured.x is not None)

@@ -72,13 +72,12 @@ class _Descent:
 
     def _row(self, scaled: Rows) -> Rows:
         row = self._start.copy()
-        # SciPy moves a start off its bound by 1e-10, which is not worth an evaluation.
-        if self._minimum.jacobian is not None or np.abs(scaled - 1).max() > 1e-9:
-            row[self._columns] += (scaled - 1) * self._range
+        row[self._columns] += (scaled - 1) * self._range
         return self._residuals.space.clip(row)
 
     def _function(self, scaled: Rows) -> Rows:
         minimum, row = self._minimum, self._row(scaled)
+        # SciPy moves a start off its bound by 1e-10, which is not worth an evaluation.
         if np.abs(scaled - 1).max() <= 1e-9 and minimum.row is self._start:
             return minimum.residuals
         if self._residuals.left <= len(self._columns):  # too few for the Jacobian there
@@ -196,7 +195,7 @@ def _best_unused(residuals: Residuals, points: Iterator[Rows]) -> Iterator[Rows]
     size = space.dimension + 1
     for batch in itertools.count(2):
         # Leave most of a small budget to the refinement.
-        count = int(min(min(batch, 10) * size, max(1, residuals.left // 3)))
+        count = int(min(min(batch, 10) * size, max(1, residuals.left / 3)))
         rows = np.array([*itertools.islice(points, count)])
         try:
             misfits = np.square(residuals(rows)).sum(axis=1)

@@ -7,7 +7,6 @@ import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -113,14 +112,9 @@ class Calibration:
             if minimum is not None and history.misfit < 0.5 * minimum.misfit - 1e-6:
                 minimum = Minimum(minimum.row, minimum.residuals)  # its errors are of another point
             fit = fit_report(self._measurements, np.array(history.best.values), columns, minimum)
-            if (
-                self.config.algorithm.refine
-                and not self.config.objective.noisy
-                and not find_spec("scipy")
-            ):
-                fit["warnings"].append(
-                    f"least squares and standard errors need {install_hint('scipy')}"
-                )
+            wanted = self.config.algorithm.refine and not self.config.objective.noisy
+            if wanted and not self.config.refines:
+                fit["warnings"].append(f"least squares needs SciPy: {install_hint('scipy')}")
         return history.records, {"reason": reason, "fit": plain(fit), "resumed": resumed}
 
     def _budget(self, before: Outcome) -> Budget:
@@ -167,9 +161,7 @@ class Calibration:
 
     def _tell(self, history: History, before: Outcome) -> None:
         if self.observer is not None:
-            count, best = (
-                before.evaluations + len(history.records),
-                min(before.best_f, history.misfit),
-            )
+            count = before.evaluations + len(history.records)
+            best = min(before.best_f, history.misfit)
             seconds = before.seconds + time.perf_counter() - self._started
             self.observer(Moment(0, count, best, math.nan, math.nan), seconds)
