@@ -12,6 +12,7 @@ __all__ = [
     "SRUN",
     "Launcher",
     "find",
+    "is_srun",
     "local_rank",
     "local_size",
     "number",
@@ -60,6 +61,15 @@ def find(environ: Mapping[str, str]) -> Launcher | None:
         found.remove(SRUN)  # a batch script, or the shell of an allocation
     sized = [one for one in found if number(environ, [one.size]) is not None]
     return next(iter(sized or found), None)
+
+
+def is_srun(environ: Mapping[str, str]) -> bool:
+    """Return whether srun itself has started this process, with or without a plugin for MPI."""
+    found = find(environ)
+    if found is None or number(environ, [SRUN.size]) in (None, 1):
+        return False
+    # An mpiexec inside a job tells the place on the node in a variable of its own; srun does not.
+    return found == SRUN or local_rank({**environ, SRUN.local_rank: ""}) is None
 
 
 def local_rank(environ: Mapping[str, str]) -> int | None:

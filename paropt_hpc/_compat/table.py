@@ -27,7 +27,12 @@ _TORCH = "a PyTorch model in model.factory"
 OLD: dict[str, str | tuple[str, str]] = {
     # PyTorch
     "torch.missing_mpi": "_mpi_import",
+    "torch.periodic_sync.flight": "torch.periodic_sync.collective",
+    "torch.periodic_sync.hidden_ddp": "torch.periodic_sync.guards.hidden_ddp",
     "torch.periodic_sync.link": "torch.link",
+    "torch.periodic_sync.parts": "torch.periodic_sync.fragments",
+    "torch.periodic_sync.rule": "torch.periodic_sync.outer_optimizer",
+    "torch.periodic_sync.team": "torch.periodic_sync.replica_group",
     # Search
     "metaheuristics.evaluation": "metaheuristics.objectives.evaluation",
     "metaheuristics.compiled": "metaheuristics.objectives.compiled",

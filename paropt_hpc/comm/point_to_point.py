@@ -283,7 +283,8 @@ def _tag(transport: Transport, tag: int) -> int:
     """Return the MPI tag for a tag of the caller."""
     from mpi4py import MPI
 
-    limit = (transport.mpi.Get_attr(MPI.TAG_UB) or 32767) - _FIRST_TAG
+    # The standard gives this attribute to the world only, and so does Open MPI 4.1.
+    limit = (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - _FIRST_TAG
     if not 0 <= tag <= limit:
         raise ValueError(f"tag must be in [0, {limit}], got {tag}")
     return _FIRST_TAG + tag

@@ -136,6 +136,16 @@ def keys_being_loaded() -> set[str]:
     return set()
 
 
+def checkpoint_call() -> tuple[str, int]:
+    """Return whether ``checkpoint.save`` or ``load`` is running, and among how many ranks."""
+    saver, loader = "checkpoint.state_dict_saver", "checkpoint.state_dict_loader"
+    for function, module in ("save", saver), ("async_save", saver), ("load", loader):
+        if call := _variables_of(function, module):
+            alone = call.get("no_dist") or not dist.is_initialized()
+            return function[-4:], 1 if alone else dist.get_world_size(call.get("process_group"))
+    return "", 0
+
+
 def requested_backend() -> str:
     """Return the backend that `init_process_group` is starting; empty outside that call."""
     return str(_variables_of("init_process_group").get("backend", "")).lower()

@@ -57,6 +57,10 @@ def _rendezvous(
         return by_address(url, **options)
     only_mpi_knows = size is None and launchers.find(os.environ) is not None
     over_mpi = url.startswith("env:") and ("MASTER_ADDR" not in os.environ or only_mpi_knows)
+    if over_mpi and not ours and (address := launcher.address_from_slurm(os.environ)):
+        for name, value in address.items():
+            os.environ.setdefault(name, value)
+        over_mpi = False
     if not ours and (sets_rank or over_mpi) and size != "1" and rank == "0":
         sys.stderr.write(
             f"paropt-hpc joins the launcher's {size} processes in one torch.distributed group, by "

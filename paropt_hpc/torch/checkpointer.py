@@ -8,6 +8,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+import torch
 from torch import nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.distributed.tensor import DTensor
@@ -20,9 +21,11 @@ from paropt_hpc.runs import StopRequest
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.hooks.few_bits import GradientCompression
 from paropt_hpc.torch.periodic_sync import PeriodicSync
-from paropt_hpc.torch.periodic_sync.flight import Flag
+from paropt_hpc.torch.periodic_sync.collective import Flag
+from paropt_hpc.torch.periodic_sync.guards import finiteness
 from paropt_hpc.torch.periodic_sync.state import folder as stored
 from paropt_hpc.torch.periodic_sync.state import resuming
+from paropt_hpc.torch.periodic_sync.state.fitness import NOT_SAVED
 
 __all__ = ["Checkpointer"]
 
@@ -78,6 +81,8 @@ class Checkpointer:
         resuming.check_stateful(others)
         self._folder, self._others, self._seconds = Path(folder), others, 60 * minutes
         self._training = sync or _Replicated(others)
+        if sync is not None:
+            sync._fitness.expect_saves()
         self._speaks = self._training._everybody().rank == 0
         self._handlers = contextlib.ExitStack()
         self._stop: StopRequest | None = None
@@ -105,7 +110,7 @@ class Checkpointer:
             sys.exit(StoppedError.status)
 
     def save(self) -> None:
-        """Write a checkpoint now."""
+        """Write a checkpoint now; raise DivergenceError instead if some rank is not finite."""
         self._training.save(self._folder, **self._others)
         self._saved = time.monotonic()
 
@@ -136,13 +141,22 @@ class _Replicated:
             for model in models
         )
         self._saved_once = (nn.Module, Optimizer) if equal else ()
+        together = models[0] if len(models) == 1 else nn.ModuleList(models)
+        params = [one for one in together.parameters() if one.requires_grad]
+        self._finiteness = finiteness.Finiteness(together, params)
+        self._device = params[0].device if params else torch.device("cpu")
 
     def save(self, folder: Path, **others: Stateful) -> None:
         comm = self._everybody()
+        states = {k: one.state_dict() for k, one in others.items() if isinstance(one, Optimizer)}
+        own = self._finiteness.bad_parameter() or self._finiteness.bad_buffer()
+        finiteness.check_all(comm, own or finiteness.bad_entry("state", states), NOT_SAVED)
         if comm.rank:
             others = {k: one for k, one in others.items() if not isinstance(one, self._saved_once)}
         with comm.raise_on_all_ranks():
-            record = {"steps": self.steps, "roles": [0] * comm.size} | resuming.extras(others)
+            record = {"steps": self.steps, "roles": [0] * comm.size} | resuming.extras(
+                others, self._device
+            )
         stored.write(comm, folder, record)
 
     def load(self, folder: Path, *, missing_ok: bool, **others: Stateful) -> int:
@@ -157,7 +171,10 @@ class _Replicated:
                     own["others"].setdefault(name, {})
             if missing := others.keys() - own["others"].keys():
                 raise DataError(f"{folder} has no {min(missing)}; name the objects that were saved")
-            resuming.restore_extras(own, others, same_ranks=len(saved.roles) == comm.size)
+            resuming.restore_extras(
+                own, others, self._device, same_ranks=len(saved.roles) == comm.size
+            )
+        self._finiteness.accept()
         self.steps = int(own["steps"])
         return self.steps
 

@@ -1,12 +1,14 @@
 """Chooses what carries the messages of `PeriodicSync` and the hooks: MPI, or else gloo."""
 
 import os
+import sys
 import weakref
 from dataclasses import dataclass
 from datetime import timedelta
 
 import torch.distributed as dist
 
+from paropt_hpc import launchers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
 from paropt_hpc.torch import _private, timeouts, work
@@ -72,6 +74,9 @@ def _is_mpi_job(group: dist.ProcessGroup) -> bool:
     if "TORCHELASTIC_RUN_ID" in os.environ or not _private.is_registered():
         return False
     if group.size() < dist.get_world_size() or not _are_launched(str(group.size())):
+        return False
+    # Whether srun and the MPI library fit shows only in MPI_Init, which aborts if they do not.
+    if launchers.is_srun(os.environ) and "mpi4py.MPI" not in sys.modules:
         return False
     try:
         return wait_for_all_ranks(_timeout(group)).size == group.size()

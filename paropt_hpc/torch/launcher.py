@@ -6,11 +6,14 @@ Most training scripts read these variables, which torchrun sets, before they cal
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 from paropt_hpc import launchers
 
-__all__ = ["ranks"]
+__all__ = ["address_from_slurm", "ranks"]
+
+_FIRST_PORT, _PORTS = 20000, 10000  # below those that Linux hands out by itself
 
 
 def ranks(environ: Mapping[str, str]) -> dict[str, str]:
@@ -33,6 +36,19 @@ def ranks(environ: Mapping[str, str]) -> dict[str, str]:
         return {}
     rank = launchers.number(environ, [launcher.rank])
     return variables(rank, size, launchers.local_rank(environ), launchers.local_size(environ))
+
+
+def address_from_slurm(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return MASTER_ADDR and MASTER_PORT under an srun without a plugin for MPI; else nothing.
+
+    There the ranks cannot meet over MPI, whose start may even abort them.
+    """
+    nodes = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_NODELIST")
+    if launchers.find(environ) != launchers.SRUN or not nodes:
+        return {}
+    first = re.sub(r"\[(\w+)[^]]*]", r"\1", nodes).partition(",")[0]  # of a[01-04,07],b3
+    job, step = (launchers.number(environ, [f"SLURM_{name}_ID"]) or 0 for name in ("JOB", "STEP"))
+    return {"MASTER_ADDR": first, "MASTER_PORT": str(_FIRST_PORT + (97 * job + step) % _PORTS)}
 
 
 def variables(*values: int | None) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """How messages travel: on a thread, over a communicator that the user's collectives do not use."""
 
 import atexit
+import functools
 import logging
 import threading
 import weakref
@@ -113,10 +114,17 @@ class Link:
             self.comm.interrupt("its script has ended before the others")
 
 
+@functools.cache
 def _mpi_allows_threads() -> bool:
     from mpi4py import MPI
 
-    return MPI.Query_thread() >= MPI.THREAD_MULTIPLE
+    allows = bool(MPI.Query_thread() >= MPI.THREAD_MULTIPLE)
+    if not allows and MPI.COMM_WORLD.Get_rank() == 0:
+        _log.warning(
+            "MPI was started without MPI_THREAD_MULTIPLE, so messages cannot travel while a step "
+            "computes; leave mpi4py's thread_level at its default, or use a library that has it"
+        )
+    return allows
 
 
 class _Shared:

@@ -1,10 +1,12 @@
 """A device without hardware, for code that must suit a GPU.
 
-Its tensors compute on the host, and refuse to meet tensors of the host. It counts operations, and
-the moments at which a GPU would make the host wait. It has no streams, and CUDA's rounding is not
-imitated. Registering it changes the process for good, so only a process of its own imports it.
+Its tensors compute on the host, and refuse to meet tensors of the host. It counts operations,
+the bytes that cross the bus, and the moments at which a GPU would make the host wait; every copy
+counts as one. It has no streams, and CUDA's rounding is not imitated. Registering it changes the
+process for good, so only a process of its own imports it.
 """
 
+import threading
 from collections import Counter
 
 import torch
@@ -14,6 +16,7 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 _setup_privateuseone_for_python_backend("standin")
 DEVICE = torch.device("standin", 0)
 counts = Counter()
+crossed = []  # the host's tensor of each copy
 
 aten = torch.ops.aten
 # Their result, or its shape, depends on values that the host would have to fetch.
@@ -29,6 +32,15 @@ class StandIn(torch.Tensor):
         tensor.on_host = data
         return tensor
 
+    def data_ptr(self):
+        return self.on_host.data_ptr()
+
+    def __reduce_ex__(self, protocol):
+        return self.detach().cpu().__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo):
+        return self.detach().clone()
+
     @classmethod
     def __torch_dispatch__(cls, operation, types, args=(), kwargs=None):
         kwargs = dict(kwargs or {})
@@ -37,12 +49,17 @@ class StandIn(torch.Tensor):
         if mixed and operation is not aten.copy_.default:
             raise RuntimeError(f"{operation} got tensors of the host and of the device")
         leaves = torch.device(kwargs.get("device") or DEVICE).type == "cpu"
-        counts["waits"] += mixed or leaves or operation.overloadpacket in READING
+        waits = mixed or leaves or operation.overloadpacket in READING
+        counts["waits"] += waits
+        counts["waits of threads"] += waits and threading.current_thread().name != "MainThread"
         counts["operations"] += not operation.is_view
         if "device" in kwargs:
             kwargs["device"] = "cpu"
         args, kwargs = tree_map_only(cls, lambda one: one.on_host, (args, kwargs))
         result = operation(*args, **kwargs)
+        if mixed or leaves:
+            crossed.append(result if leaves else next(t for t in given if not isinstance(t, cls)))
+            counts["bytes"] += crossed[-1].nbytes
         known = {id(getattr(one, "on_host", one)): one for one in given}
 
         def wrap(data):
@@ -55,6 +72,7 @@ def _create_on_host(factory):
     return lambda *args, **kwargs: StandIn(factory(*args, **kwargs | {"device": "cpu"}))
 
 
+_ranges = aten.arange.default, aten.arange.start, aten.arange.start_step
 _factories = torch.library.Library("aten", "IMPL")
-for _one in aten.empty.memory_format, aten.empty_strided.default, aten.arange.start_step:
+for _one in (aten.empty.memory_format, aten.empty_strided.default, *_ranges):
     _factories.impl(_one, _create_on_host(_one), "PrivateUse1")

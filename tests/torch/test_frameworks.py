@@ -35,6 +35,16 @@ def test_frameworks_send_little_under_mpi_and_resume_to_the_bit_under_torchrun(
 
 @pytest.mark.slow
 @pytest.mark.frameworks
+@pytest.mark.timeout(400)
+def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tmp_path):
+    variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
+    script = (RANKS / "guards.py").read_text()
+    done = start(script, ranks=2, environment=variables, arguments=[tmp_path], timeout=380)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.frameworks
 def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path):
     variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
     script, given = (RANKS / "checks.py").read_text(), ["compress", tmp_path]

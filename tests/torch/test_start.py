@@ -1,6 +1,8 @@
 """How scripts start, and how they end when something is wrong."""
 
+import os
 import re
+import socket
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -250,3 +252,32 @@ torch.distributed.init_process_group("paropt")
     assert "still waiting after 0.1 s: rank 0 is starting MPI" in done.stderr
     assert "Timeout (0:00:03)!" in done.stderr
     assert "in wait_for_all_ranks" in done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plugin", [False, True])
+def test_gloo_under_srun_never_starts_mpi(tmp_path, plugin):
+    """Without a plugin the ranks need no MASTER_ADDR either."""
+    script = """
+import sys, torch, torch.distributed as dist
+from paropt_hpc.torch import PeriodicSync, compress_gradients
+dist.init_process_group("gloo")
+model = torch.nn.Linear(100, 100)
+PeriodicSync(model, torch.optim.SGD(model.parameters())).synchronize()
+compress_gradients(torch.nn.parallel.DistributedDataParallel(model))
+assert "mpi4py.MPI" not in sys.modules
+"""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        shared = {"MASTER_PORT": free.getsockname()[1], "SLURM_STEP_NUM_TASKS": 2}
+    shared |= {"SLURM_STEP_NODELIST": "127.0.0.[1-2]", "GLOO_SOCKET_IFNAME": "lo"}
+    ranks = []
+    for rank in 0, 1:
+        own = shared | {"SLURM_PROCID": rank, "SLURM_LOCALID": rank}
+        own |= {"PMI_RANK": rank, "PMI_SIZE": 2, "MASTER_ADDR": "127.0.0.1"} if plugin else {}
+        variables = os.environ | {name: str(value) for name, value in own.items()}
+        ranks.append(subprocess.Popen([sys.executable, "-c", script], env=variables, cwd=tmp_path))
+    try:
+        assert [one.wait(100) for one in ranks] == [0, 0]
+    finally:
+        for one in ranks:
+            one.kill()

@@ -1,12 +1,12 @@
-"""What PeriodicSync decides without communication: parts, bytes, and the place of its state."""
+"""What PeriodicSync decides without communication: fragments, bytes, and the place of its state."""
 
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from paropt_hpc.torch.periodic_sync.parts import Extent, cut
-from paropt_hpc.torch.periodic_sync.rule import Rule
+from paropt_hpc.torch.periodic_sync.fragments import Extent, cut
+from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.settings import Arguments
 from paropt_hpc.torch.periodic_sync.start import device_with_room
 
@@ -15,7 +15,7 @@ DEFAULT = Arguments(4, 1 / 16, "two_bit", None, 0, None, None)
 
 def rule_of(params, peers):
     extents = [Extent(one.numel(), 0, one.numel()) for one in params]
-    return Rule(params, extents, DEFAULT.completed(10**6, peers), torch.device("cpu"))
+    return OuterOptimizer(params, extents, DEFAULT.completed(10**6, peers), torch.device("cpu"))
 
 
 @settings(derandomize=True, database=None, deadline=None)
@@ -58,24 +58,13 @@ def test_the_state_takes_nine_bytes_for_each_entry():
 
 def test_the_state_leaves_a_device_that_lacks_room(monkeypatch, caplog):
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (8e9, 16e9))
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: 6e9)
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: 5e9)
+    assert device_with_room(torch.device("cuda:1"), 27 * 10**7).type == "cuda"  # with the cache
+    assert device_with_room(torch.device("cuda:1"), 33 * 10**7, 2 * 10**9).type == "cuda"
     assert device_with_room(torch.device("cuda:1"), 10**8) == torch.device("cuda:1")
     assert device_with_room(torch.device("cuda:1"), 10**9) == torch.device("cpu")
     assert "state on the host" in caplog.text
-
-
-def test_parameters_on_another_device_than_the_state_are_written_back(monkeypatch):
-    def exchanged():
-        rule = rule_of([torch.zeros(20_000)], 2)
-        rule.params[0].copy_(torch.linspace(-1, 2, 20_000))
-        code = rule.settings.codes()[0]
-        rule.apply(1, [rule.select(1, code, 0)[0]], code, {0})
-        return rule.params[0]
-
-    expected, to = exchanged(), torch.Tensor.to
-    monkeypatch.setattr(torch.Tensor, "to", lambda tensor, place: to(tensor, place, copy=True))
-    monkeypatch.setattr(torch.Tensor, "is_contiguous", lambda _: False)  # no views are kept
-    assert torch.equal(exchanged(), expected)
-    assert not torch.equal(expected, torch.linspace(-1, 2, 20_000))
 
 
 def test_only_the_vectors_that_a_caller_keeps_are_copied():

@@ -11,10 +11,17 @@ from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
+from paropt_hpc.torch.periodic_sync.guards.remedies import in_framework
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
 
 FOLDER = "periodic-sync"  # inside a checkpoint
+_REMEDIES = in_framework(
+    "accelerator",
+    "pass each optimizer to accelerator.prepare, and step the one that it returns",
+    "call accelerator.wait_for_everyone() after the last step, before save_model",
+    "prepare a new optimizer for them after such a change",
+)
 
 
 def compress_gradients(accelerator: Accelerator, bits: int | str = "auto") -> Compression:
@@ -82,7 +89,7 @@ def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:
             "gradients between nodes"
         )
     keep_ddp_in_nodes(accelerator, "on CPUs pass cpu=True to Accelerator")
-    driver = Driver(accelerator, options, knows_end=False)
+    driver = Driver(accelerator, options, _REMEDIES, knows_end=False)
     driver.local_state = lambda: (
         [accelerator.scaler, *accelerator._schedulers] if accelerator.scaler else []
     )
@@ -101,7 +108,7 @@ def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:
 
     @around(accelerator, "end_training")
     def _(end: Call) -> None:
-        driver.finish()
+        driver.end()
         driver.clear()
         end()
 
@@ -159,7 +166,6 @@ def _follow_training(accelerator: Accelerator, driver: Driver) -> None:
 def _follow_checkpoints(accelerator: Accelerator, driver: Driver) -> None:
     loaded: list[Path] = []  # only the hook learns a name that accelerate has chosen
     accelerator.register_load_state_pre_hook(lambda _, path: loaded.append(Path(path, FOLDER)))
-    accelerator.register_save_state_pre_hook(lambda *args: driver.discard(Path(args[-1], FOLDER)))
 
     @around(accelerator, "wait_for_everyone")
     def _(wait: Call) -> None:
@@ -168,7 +174,7 @@ def _follow_checkpoints(accelerator: Accelerator, driver: Driver) -> None:
 
     @around(accelerator, "save_state")
     def _(save: Call, *args: Any, **kwargs: Any) -> Any:
-        driver.synchronize(export=True)
+        driver.before_saving(export=True)
         path = save(*args, **kwargs)
         driver.save(Path(path, FOLDER))
         return path

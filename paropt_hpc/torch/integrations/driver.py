@@ -3,6 +3,7 @@
 import collections
 import inspect
 import logging
+import math
 import os
 import shutil
 import types
@@ -15,10 +16,12 @@ from torch import nn
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.periodic_sync import PeriodicSync
+from paropt_hpc.torch.hooks.plan import wrapper_in
+from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
+from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
+from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.managed import ManagedSync
 from paropt_hpc.torch.periodic_sync.replica import Models
-from paropt_hpc.torch.periodic_sync.steps import innermost
 
 _log = logging.getLogger(__name__)
 
@@ -26,7 +29,7 @@ Call = Callable[..., Any]
 
 # Without a known end any pause may be the last. The share of the run that may then lag:
 _AT_EVALUATION, _AT_EXPORT = 0.5, 0.2
-_MAX_REPEATS = 8  # steps of one optimizer after which the others count as unused
+_MAX_REPEATS = 8  # steps of one optimizer after which the others count as retired
 
 
 def around(owner: object, name: str) -> Callable[[Call], None]:
@@ -53,10 +56,12 @@ def check_processes(processes: int, remedy: str) -> None:
 class Driver:
     """The `PeriodicSync` of a framework; on a single process its methods do nothing.
 
-    Users need `synchronize`, `finish` and `metrics` at most. Methods are collective.
+    Users need `synchronize`, `finish` and `report` at most. Methods are collective.
     """
 
-    def __init__(self, framework: Any, options: dict[str, Any], *, knows_end: bool) -> None:
+    def __init__(
+        self, framework: Any, options: dict[str, Any], remedies: Remedies, *, knows_end: bool
+    ) -> None:
         known = inspect.signature(PeriodicSync).parameters.keys() - {"model", "optimizer", "group"}
         if unknown := options.keys() - known:
             raise ConfigError(f"unknown option {min(unknown)}; use {', '.join(sorted(known))}")
@@ -66,19 +71,22 @@ class Driver:
             raise ConfigError("use_periodic_sync was called twice on this object; call it once")
         framework.periodic_sync = self
         self.local_state: Callable[[], list[Any]] = list  # what differs by node, such as a scaler
-        self._options = options
+        self._options, self._remedies = options, remedies
+        self._announced = "total_steps" in options
         self._end = None if knows_end else options.get("total_steps")
         self._knows_end = knows_end or self._end is not None
         self._sync: ManagedSync | None = None
         self._models: list[nn.Module] = []
         self._optimizers: list[Optimizer] = []
         self._stepped: collections.Counter[Optimizer] = collections.Counter()
-        self._totals = (0, 0.0)
+        self._awaited: set[Optimizer] = set()  # for a step to count
+        self._used: set[Optimizer] = set()
+        self._without_optimizer: Watchdog | None = None
+        self._report = self._earlier = Report(0, 0, 0, 0.0, 0.0)
 
     def synchronize(self, *, export: bool = False) -> None:
         """Make the ranks equal, for an evaluation or to `export` the model."""
-        if self._stepped:
-            self.step()
+        self._count_last_step()
         if self._sync is None:
             return
         if self._sync.steps == self._end:
@@ -88,37 +96,64 @@ class Driver:
 
     def finish(self) -> None:
         """Make the ranks equal after the last step, with all that they have learnt."""
-        if self._stepped:
-            self.step()
+        self._count_last_step()
         if self._sync is not None:
             self._sync.finish()
 
-    def metrics(self) -> dict[str, float]:
-        """Return what this rank has sent to other nodes, and waited for them; local."""
+    def report(self) -> Report:
+        """See `PeriodicSync.report`; local. It goes on over a change of optimizers or a resume."""
         if self._sync is not None:
-            self._totals = self._sync.bytes_sent, self._sync.seconds_waited
-        return dict(zip(("sync_bytes_sent", "sync_seconds_waited"), self._totals, strict=True))
+            now, earlier = self._sync.report(), self._earlier
+            self._report = now._replace(
+                steps=earlier.steps + now.steps, ddp_bytes=earlier.ddp_bytes + now.ddp_bytes
+            )
+        return self._report
+
+    def metrics(self) -> dict[str, float]:
+        """Return the `report` for the framework's log; local."""
+        named = self.report()._asdict().items()
+        return {f"sync_{name}": value for name, value in named if name != "steps"}
 
     def add(self, *objects: nn.Module | Optimizer) -> None:
         """Train these models and optimizers too; start as soon as there are both."""
         models = [one for one in objects if isinstance(one, nn.Module) and _is_trained(one)]
-        optimizers = [innermost(one) for one in objects if not isinstance(one, nn.Module)]
+        optimizers = [_unwrapped(one) for one in objects if not isinstance(one, nn.Module)]
         if {*models, *optimizers} <= {*self._models, *self._optimizers}:
             return
         self.finish()
-        self._sync = None
+        self._earlier = self.report() if self._sync else Report(0, 0, 0, 0.0, 0.0)
+        self._sync = self._without_optimizer = None
         self._models = list(dict.fromkeys(self._models + models))
         self._optimizers = list(dict.fromkeys(self._optimizers + optimizers))
-        if self._models and self._optimizers and dist.is_initialized():
-            self._sync = ManagedSync(Models(self._models), self._optimizers, **self._options)
+        self._awaited = set(self._optimizers) - self._used  # those of a stage before may be done
+        if self._models and dist.is_initialized():
+            self._start()
+
+    def _start(self) -> None:
+        models = Models(self._models)
+        if self._optimizers:
+            sync = self._sync = ManagedSync(
+                models, self._optimizers, self._remedies, **self._options
+            )
+            sync.bytes_sent = self._earlier.bytes_sent
+            sync.seconds_waited = self._earlier.seconds_waited
             self._options.pop("total_steps", None)  # one warning of a short run is enough
-            if not self._sync.exchanges and dist.get_world_size() > 1:
+            if not sync.exchanges and dist.get_world_size() > 1:
                 _warn("all ranks are on one node and train by DDP; PAROPT_LINK emulates nodes")
+        elif (ddp := wrapper_in(models[0])) and ddp.process_group.size() < dist.get_world_size():
+            params = [one for one in models.parameters() if one.requires_grad]
+            self._without_optimizer = Watchdog(params, self._remedies, strict=True)
+
+    def expect(self, total_steps: float) -> None:
+        """Take the length of the run from the framework, unless the user has given it; local."""
+        if self._sync is not None and not self._announced and 0 < total_steps < math.inf:
+            self._sync.expect(int(total_steps))
 
     def clear(self) -> None:
         """Forget models and optimizers, and free the state; local."""
-        self.metrics()
-        self._sync, self._models, self._optimizers = None, [], []
+        self.report()
+        self._sync = self._without_optimizer = None
+        self._models, self._optimizers, self._used = [], [], set()
         self._stepped.clear()
 
     def step(self) -> None:
@@ -130,14 +165,45 @@ class Driver:
                 self._sync.finish()
 
     def step_of(self, optimizer: Optimizer) -> bool:
-        """Count a step once all optimizers have taken one, and return whether they have.
+        """Count a step once all optimizers in use have taken one, and return whether they have.
 
         Until then the weights must stay: a backward pass may still need them.
         """
+        optimizer = _unwrapped(optimizer)
         self._stepped[optimizer] += 1
-        if len(self._stepped) >= len(self._optimizers) or self._stepped[optimizer] == _MAX_REPEATS:
+        self._awaited.add(optimizer)
+        self._used.add(optimizer)
+        if self._stepped[optimizer] == _MAX_REPEATS:
+            self._awaited = set(self._stepped)
+        if self._awaited <= self._stepped.keys():
             self.step()
         return not self._stepped
+
+    def has_missed_steps(self) -> bool:
+        """Return whether the model has trained without the framework's knowledge; local."""
+        return self._sync is not None and self._sync.has_missed_steps()
+
+    def all_stop(self, wanted: bool) -> bool:
+        """Return True on all ranks in the same step, soon after any has `wanted` it."""
+        return wanted if self._sync is None else self._sync.all_stop(wanted)
+
+    def end(self) -> None:
+        """Finish, and average what callbacks have done to the final model on each rank."""
+        self.finish()
+        if self._sync is not None:
+            self._sync.synchronize(flush=False)
+
+    def _count_last_step(self) -> None:
+        if self._without_optimizer is not None:
+            self._without_optimizer.before_synchronizing(ever_exchanged=False)
+        if self._stepped or self.has_missed_steps():
+            self.step()
+
+    def before_saving(self, *, export: bool = False) -> None:
+        """Make the ranks equal; raise DivergenceError unless they are fit for a checkpoint."""
+        self.synchronize(export=export)
+        if self._sync is not None:
+            self._sync.check_finite()
 
     def discard(self, folder: Path) -> None:
         """Remove a state whose checkpoint is overwritten or removed; local."""
@@ -147,6 +213,8 @@ class Driver:
         """Save what the checkpoint of the framework lacks: the state of each rank."""
         if self._sync is not None and self._sync.exchanges:
             self._sync.write(folder, self)
+        else:
+            self.discard(folder)
 
     def load(self, folder: Path) -> None:
         """Load the state of each rank, after the framework has loaded that of rank 0."""
@@ -154,15 +222,13 @@ class Driver:
         if self._sync is None:
             if folder.exists():
                 _warn(f"{folder} is not loaded: that needs several ranks and a prepared optimizer")
-        elif not self._sync.read(folder, self) and self._sync.exchanges:
-            _warn(
-                f"{folder} is missing: all ranks resume with the optimizer of rank 0, no residual"
-            )
+        elif (why := self._sync.read(folder, self)) and (self._sync.exchanges or folder.exists()):
+            _warn(f"{folder} {why}: all ranks resume with the optimizer of rank 0, no residual")
 
     def state_dict(self) -> dict[str, Any]:
         """Return the totals and the `local_state`."""
-        self.metrics()
-        return {"totals": self._totals, "local": [one.state_dict() for one in self.local_state()]}
+        totals = self.report().bytes_sent, self._report.seconds_waited
+        return {"totals": totals, "local": [one.state_dict() for one in self.local_state()]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the totals, and the `local_state` unless the precision has changed."""
@@ -170,6 +236,14 @@ class Driver:
             self._sync.bytes_sent, self._sync.seconds_waited = state["totals"]
         for one, saved in zip(self.local_state(), state["local"], strict=False):
             one.load_state_dict(saved)
+
+
+def _unwrapped(optimizer: Any) -> Optimizer:
+    """Return the optimizer that the user has given to accelerate; it may wrap another itself."""
+    while type(optimizer).__module__.startswith("accelerate."):
+        optimizer = optimizer.optimizer
+    found: Optimizer = optimizer
+    return found
 
 
 def _is_trained(model: nn.Module) -> bool:

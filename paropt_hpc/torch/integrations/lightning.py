@@ -13,8 +13,22 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.integrations.compression import FOLDER, Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
+from paropt_hpc.torch.periodic_sync.guards.remedies import in_framework
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
+
+_IN_TRAINER = in_framework(
+    "trainer",
+    "step the optimizers of self.optimizers(), a few times at most in each training_step",
+    "let trainer.fit return on all ranks",
+    "leave them trainable from the start, with a learning rate of 0 until they are needed",
+)
+_IN_FABRIC = in_framework(
+    "fabric",
+    "pass each optimizer to fabric.setup, and step the one that it returns",
+    "call fabric.barrier() after the last step",
+    "pass a new optimizer for them to fabric.setup_optimizers after such a change",
+)
 
 
 def compress_gradients(trainer: Trainer | Fabric, bits: int | str = "auto") -> Compression:
@@ -112,7 +126,8 @@ def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
         bytes.
     """
     _check(trainer, "use_periodic_sync")
-    driver = Driver(trainer, options, knows_end=isinstance(trainer, Trainer))
+    fits = isinstance(trainer, Trainer)
+    driver = Driver(trainer, options, _IN_TRAINER if fits else _IN_FABRIC, knows_end=fits)
     if isinstance(trainer, Trainer):
         precision = trainer.precision_plugin
         _follow_trainer(trainer, driver)
@@ -178,11 +193,17 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
     def _(
         save: Call, filepath: str, weights_only: bool | None = None, *args: Any, **kwargs: Any
     ) -> None:
-        driver.synchronize()
+        driver.before_saving()
         save(filepath, weights_only, *args, **kwargs)
-        driver.discard(_beside(filepath))
-        if not weights_only:
-            driver.save(_beside(filepath))
+        (driver.discard if weights_only else driver.save)(_beside(filepath))
+
+    @around(trainer.fit_loop, "on_run_end")
+    def _(end: Call) -> None:
+        end()
+        driver.end()  # a callback may have put each rank's moving average into its model
+
+    # It would wait for all nodes before each batch; `_Callback` tells them with the messages.
+    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
 
     @around(strategy, "load_optimizer_state_dict")
     def _(load: Call, checkpoint: dict[str, Any]) -> None:
@@ -197,7 +218,11 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
 
 class _Callback(Callback):
     def __init__(self, driver: Driver) -> None:
-        self._driver, self._before = driver, 0
+        self._driver, self._before, self._signalled = driver, 0, False
+
+    def on_train_start(self, trainer: Trainer, *_: Any) -> None:
+        self._signalled = False
+        self._driver.expect(trainer.estimated_stepping_batches)
 
     def on_train_batch_start(self, trainer: Trainer, *_: Any) -> None:
         self._before = trainer.global_step
@@ -205,8 +230,13 @@ class _Callback(Callback):
     def on_train_batch_end(
         self, trainer: Trainer, module: LightningModule, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        if trainer.global_step > self._before:  # not while gradients accumulate
+        # Not while gradients accumulate; Lightning does not count the steps of a plain optimizer.
+        if trainer.global_step > self._before or self._driver.has_missed_steps():
             self._driver.step()
+        # Lightning stops a rank at once after SIGTERM, so it learns of it when all ranks have.
+        stops = self._driver.all_stop(self._signalled or trainer.received_sigterm)
+        self._signalled |= trainer.received_sigterm
+        trainer._signal_connector.received_sigterm = stops
         epoch_ends = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if (epoch_ends and last_epoch) or 0 < trainer.max_steps <= trainer.global_step:
@@ -267,12 +297,10 @@ def _follow_fabric_checkpoints(strategy: Any, driver: Driver) -> None:
 
     @around(strategy, "save_checkpoint")
     def _(save: Call, path: str, state: Any, *args: Any, **kwargs: Any) -> None:
-        driver.synchronize(export=True)
+        driver.before_saving(export=True)
         save(path, state, *args, **kwargs)
         strategy.barrier()  # if rank 0 fails, the checkpoint before keeps its states
-        driver.discard(_beside(path))
-        if resumes(state):
-            driver.save(_beside(path))
+        (driver.save if resumes(state) else driver.discard)(_beside(path))
 
     @around(strategy, "load_checkpoint")
     def _(load: Call, path: str, state: Any = None, *args: Any, **kwargs: Any) -> Any:

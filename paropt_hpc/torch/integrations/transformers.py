@@ -9,8 +9,17 @@ from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.accelerate import FOLDER, compress_prepared, keep_ddp_in_nodes
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around
+from paropt_hpc.torch.periodic_sync.guards.remedies import in_framework
 
 __all__ = ["compress_gradients", "use_periodic_sync"]
+
+_ON_CPUS = "on CPUs pass use_cpu=True to TrainingArguments"
+_REMEDIES = in_framework(
+    "trainer",
+    "give the optimizer to Trainer, and leave its steps to it",
+    "let trainer.train() return on all ranks",
+    "leave them trainable from the start, with a learning rate of 0 until they are needed",
+)
 
 
 def compress_gradients(trainer: Trainer, bits: int | str = "auto") -> Compression:
@@ -23,7 +32,7 @@ def compress_gradients(trainer: Trainer, bits: int | str = "auto") -> Compressio
     bits : {"auto", 2, 3, 4, 8, 32}
         See `paropt_hpc.torch.compress_gradients`.
     """
-    models, remedy = Compression(trainer, bits), "on CPUs pass use_cpu=True to TrainingArguments"
+    models, remedy = Compression(trainer, bits), _ON_CPUS
     compress_prepared(trainer.accelerator, models, remedy, only=True)
 
     @around(trainer, "create_accelerator_and_postprocess")
@@ -62,17 +71,27 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
     **options
         Of `PeriodicSync`.
     """
-    keep_ddp_in_nodes(trainer.accelerator, "on CPUs pass use_cpu=True to TrainingArguments")
+    keep_ddp_in_nodes(trainer.accelerator, _ON_CPUS)
     trainer.args.average_tokens_across_devices = False
-    driver = Driver(trainer, options, knows_end=True)
+    driver = Driver(trainer, options, _REMEDIES, knows_end=True)
     driver.local_state = lambda: (
         [trainer.accelerator.scaler, trainer.lr_scheduler] if trainer.accelerator.scaler else []
     )
     callback = _Callback(trainer, driver)
     trainer.callback_handler.callbacks.insert(0, callback)  # the others see the final model
 
+    @around(trainer, "create_accelerator_and_postprocess")
+    def _(create: Call) -> None:  # each trial of `hyperparameter_search` gets a new one
+        create()
+        keep_ddp_in_nodes(trainer.accelerator, _ON_CPUS)
+
     # Callbacks learn of these too late, or without the folder.
-    for name in ("evaluate", "predict", "_save_checkpoint"):
+    @around(trainer, "_save_checkpoint")
+    def _(save: Call, *args: Any, **kwargs: Any) -> None:
+        driver.before_saving()
+        save(*args, **kwargs)
+
+    for name in ("evaluate", "predict"):
 
         @around(trainer, name)
         def _(call: Call, *args: Any, **kwargs: Any) -> Any:
@@ -81,7 +100,6 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
 
     @around(trainer, "_save_optimizer_and_scheduler")
     def _(save: Call, output_dir: str) -> None:
-        driver.discard(Path(output_dir, FOLDER))
         save(output_dir)
         driver.save(Path(output_dir, FOLDER))
 
@@ -113,6 +131,7 @@ class _Callback(TrainerCallback):
     def on_train_begin(self, *_: Any, **__: Any) -> None:
         self._driver.clear()
         self._driver.add(self._trainer.model_wrapped, self._trainer.optimizer)
+        self._driver.expect(self._trainer.state.max_steps)
         checkpoint, self.checkpoint = self.checkpoint, None
         if checkpoint is not None:
             self._driver.load(Path(checkpoint, FOLDER))

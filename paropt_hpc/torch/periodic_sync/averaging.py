@@ -1,5 +1,6 @@
-"""An `Exchange` in place of streaming: all changes in one vector on the host, averaged at once."""
+"""The scheme of ``exchange=``: the whole pseudo-gradient is averaged at once, on the host."""
 
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -7,49 +8,88 @@ import torch
 
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.arrays import as_array
-from paropt_hpc.torch.periodic_sync.rule import Rule
+from paropt_hpc.torch.periodic_sync import flush as flushing
+from paropt_hpc.torch.periodic_sync.collective import Flag, Header, PendingCollective
+from paropt_hpc.torch.periodic_sync.meter import Meter
+from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.trees import converted
 from paropt_hpc.train.outer_step import average_changes
 
+_TREND_ENTRIES = 1 << 14  # each round looks at so many, since none knows that it is the last
+
 
 class Averaging:
-    """Moves a rule by an exchange, which holds the residual; creation is collective."""
+    """A `Scheme` around an exchange, which holds the residual; creation is collective."""
 
-    def __init__(self, rule: Rule, exchange: Exchange) -> None:
-        self.exchange, self._rule = exchange, rule
-        self._changes = torch.empty_like(rule.vectors["common"])
+    overlaps = False
+
+    def __init__(self, outer: OuterOptimizer, meter: Meter, exchange: Exchange) -> None:
+        self._outer, self._meter, self._exchange = outer, meter, exchange
+        self._changes = torch.empty_like(outer.vectors["common"])
         exchange.start(len(self._changes), as_array(self._changes).dtype)
+        self.density = exchange.density
+        self.trend = flushing.NO_TREND
         self._share_residual()
 
-    def run(self) -> None:
-        """Average the changes and apply them; collective."""
-        average_changes(self.exchange, as_array(self._rule.changes(self._changes)))
-        self._share_residual()
-        self._rule.move(self._changes)
+    def step_bytes(self) -> None:
+        """Return nothing: the exchange decides."""
 
-    def flush(self) -> None:
-        """Apply the residuals of all ranks, whole; collective."""
-        if (residual := self._rule.vectors.get("residual")) is not None:
-            self.exchange.comm.allreduce(as_array(self._changes.copy_(residual)), "mean")
-            residual.zero_()
-            self._rule.move(self._changes)
+    def is_due(self, steps: int, local_steps: int) -> bool:
+        """Return whether the round is over."""
+        return steps >= local_steps
+
+    def start(self, pending: PendingCollective, header: Header, seed: int) -> None:
+        """Start to send the header alone; `apply` sends the changes."""
+        self.start_without_changes(pending, header)
+
+    def start_without_changes(self, pending: PendingCollective, header: Header) -> None:
+        """Start to send the header."""
+        self._meter.bytes_sent += pending.send_to_all(self._meter.link, header)
+
+    def apply(self, pending: PendingCollective) -> None:
+        """Average the pseudo-gradients and apply them; collective."""
+        with self._meter.blocking():
+            vectors, recent = self._outer.vectors, self._outer.pseudo_gradient(self._changes)
+            if "residual" in vectors:
+                some = slice(None, None, len(recent) // _TREND_ENTRIES | 1)
+                triple = recent[some], vectors["residual"][some], vectors["common"][some]
+                self.trend = flushing.products([triple])
+            average_changes(self._exchange, as_array(recent))
+            self._share_residual()
+            self._outer.move(recent)
+
+    def has_unsent_steps(self) -> bool:
+        """Return whether parameters have changed since."""
+        return bool(self._outer.moved())
+
+    def measure_trend(self) -> None:
+        """Do nothing: each round has."""
+
+    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: float) -> None:
+        """Apply a share of the residuals of all ranks, whole; collective."""
+        if flush and (residual := self._outer.vectors.get("residual")) is not None:
+            with self._meter.blocking() as comm, flushing.share_of(residual, flush):
+                comm.allreduce(as_array(self._changes.copy_(residual)), "mean")
+                residual.zero_()
+                self._outer.move(self._changes)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the exchange as tensors, without copies."""
-        residual = self._rule.vectors.get("residual")
+        residual = self._outer.vectors.get("residual")
         return converted(
-            self.exchange.state_dict(),
+            self._exchange.state_dict(),
             np.ndarray,
-            lambda array: residual if array is self.exchange.residual else torch.as_tensor(array),
+            lambda array: residual if array is self._exchange.residual else torch.as_tensor(array),
         )
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """Restore the state of the exchange."""
-        arrays = converted(state, torch.Tensor, lambda tensor: as_array(tensor.cpu()).copy())
-        self.exchange.load_state_dict(arrays)
-        self._share_residual()
+        if state:
+            arrays = converted(state, torch.Tensor, lambda tensor: as_array(tensor.cpu()).copy())
+            self._exchange.load_state_dict(arrays)
+            self._share_residual()
 
     def _share_residual(self) -> None:
-        self._rule.vectors.pop("residual", None)
-        if self.exchange.residual is not None:
-            self._rule.vectors["residual"] = torch.from_numpy(self.exchange.residual)
+        self._outer.vectors.pop("residual", None)
+        if self._exchange.residual is not None:
+            self._outer.vectors["residual"] = torch.from_numpy(self._exchange.residual)

@@ -5,6 +5,7 @@ changes in place, and a hook on ``load_state_dict`` show enough, and cost almost
 """
 
 import contextlib
+import math
 import weakref
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -13,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from paropt_hpc.torch import _private
+from paropt_hpc.torch.periodic_sync.device import bus
 from paropt_hpc.torch.periodic_sync.tensors import local
 
 _SAMPLE = 64  # entries of a tensor
@@ -22,13 +24,16 @@ _HABIT_STEPS = 64  # a rank that overwrites a tensor again within these steps tr
 _loads: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
 
 
-class _CountLoads:
-    def __call__(self, module: nn.Module, _: object) -> None:
-        _loads[module] = _loads.get(module, 0) + 1
+class UnpicklesAsNothing:
+    """A hook of a model, whose pickle contains its hooks and must load without this package."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # A pickled model contains its hooks, and must load without this package: leave a no-op.
         return getattr, (contextlib.nullcontext(), "__exit__")
+
+
+class _CountLoads(UnpicklesAsNothing):
+    def __call__(self, module: nn.Module, _: object) -> None:
+        _loads[module] = _loads.get(module, 0) + 1
 
 
 class Sample:
@@ -45,16 +50,23 @@ class Sample:
         addresses = [tensor.data_ptr() for tensor in tensors]
         if addresses != self._addresses:
             self._addresses, self._views = addresses, [_spread_over(one) for one in tensors]
-        return torch.cat([view.to(tensors[0].device) for view in self._views]).nan_to_num_()
+        return torch.cat([view.to(tensors[0].device) for view in self._views]).nan_to_num_(
+            0, None, 0
+        )
 
-    def changed(self, before: Tensor) -> dict[int, bool]:
+    def has_moved(self) -> bool:
+        """Return whether a tensor has got other memory since the last `take`."""
+        return [local(param).data_ptr() for param in self._params] != self._addresses
+
+    def changed(self, before: Tensor, now: Tensor | None = None) -> dict[int, bool]:
         """Return the tensors that have changed, and whether in most entries or by a jump."""
-        now = self.take()
+        now = self.take() if now is None else now
         if now.shape != before.shape:
             return dict.fromkeys(range(len(self._params)), True)
         if torch.equal(now, before.to(now.device)):
             return {}
-        magnitudes = torch.stack([before.cpu(), now.cpu() - before.cpu()]).abs()
+        before, now = bus.to_host([before, now])
+        magnitudes = torch.stack([before, now - before]).abs()
         rows = torch.split(magnitudes, [len(view) for view in self._views], dim=1)
         return {
             number: bool(2 * change.count_nonzero() > len(old) or change.max() > _JUMP * old.mean())
@@ -79,13 +91,20 @@ class Edits:
         Least and largest value of the tensors that were edited after their last optimizer step.
     habits : dict
         The tensors that ranks overwrite with different values, and the steps until that expires.
+    optimized : bool
+        Whether optimizers do the training, and not changes by hand.
+    sample : Tensor
+        Of the parameters, at the last `accept` or `replaced`.
+    suspected : bool or None
+        Whether a look at the device since `accept` has shown an edit; None without a look.
     """
 
     def __init__(self, model: nn.Module, params: Sequence[Tensor]) -> None:
         self.bounds: dict[int, list[float]] = {}
         self.habits: dict[int, int] = {}
         self._params, self._sample = params, Sample(params)
-        self._optimized = False
+        self.optimized, self.on_device = False, not local(params[0]).is_cpu
+        self._unseen: Tensor | None = None  # edits of the sample that `replaced` has yet to read
         numbers = {param: number for number, param in enumerate(params)}
         self._layers: dict[nn.Module, list[int]] = {}
         for layer in model.modules():
@@ -99,13 +118,33 @@ class Edits:
 
     def accept(self) -> None:
         """Take the present parameters for unedited."""
-        self._values = self._sample.take()
+        self.sample = self._sample.take()
+        self._values = self.sample if self._unseen is None else self.sample - self._unseen
+        self.suspected: bool | None = None
         self._versions = [_private.version(param) for param in self._params]
         self._counts = [_loads[layer] for layer in self._layers]
 
-    def before_optimizer(self) -> None:
-        """Note that an optimizer trains: until then, changes by hand are the training."""
-        self._optimized = True
+    def sample_differs(self) -> bool:
+        """Return whether the sample has changed since `accept`; waits for a device."""
+        return self._sample.has_moved() or bool(self._sample.changed(self._values))
+
+    def before_optimizer(self) -> bool:
+        """Note that an optimizer trains: until then, changes by hand are the training.
+
+        Return whether to call `replaced` now. That would stall a device, so there it needs a sign
+        of an edit. One without a sign, through ``.data``, is found after the step.
+        """
+        self.optimized = True
+        if not self.on_device or self.suspected or self._touched() or self._loaded_layers():
+            return True
+        if self._sample.has_moved():
+            return True
+        self._unseen = self._sample.take() - self._values
+        return False
+
+    def expect_no_optimizer(self) -> None:
+        """Take changes by hand for the training, until an optimizer reports again."""
+        self.optimized = False
 
     def after_optimizer(self, stepped: Collection[Tensor]) -> None:
         """Accept the step of an optimizer on some parameters."""
@@ -121,9 +160,10 @@ class Edits:
 
     def replaced(self) -> dict[int, bool]:
         """Return the tensors with new weights since `accept`, and whether they were loaded."""
-        if not (self._optimized or self._loaded_layers()):
+        self.sample, self._unseen = self._sample.take(), None
+        if not (self.optimized or self._loaded_layers()):
             return {}
-        changed = self._sample.changed(self._values)
+        changed = self._sample.changed(self._values, self.sample)
         touched = changed.keys() | self._touched()
         # Weights that were swapped out and in again, to evaluate an average, are not new.
         layers = list(self._layers.values())
@@ -132,15 +172,20 @@ class Edits:
         } & touched
         found = dict.fromkeys(sorted(loaded), True)
         self.bounds = {number: one for number, one in self.bounds.items() if number not in touched}
-        for number in sorted(touched - loaded) if self._optimized else ():
-            if (tensor := local(self._params[number])).numel():
-                self.bounds[number] = [bound.item() for bound in tensor.aminmax()]
-            if changed.get(number):
+        edited = sorted(touched - loaded) if self.optimized else []
+        self._note_bounds([number for number in edited if local(self._params[number]).numel()])
+        for number in edited:
+            # A NaN is no new weight: as a change it raises an error that names its rank.
+            if changed.get(number) and not math.isnan(self.bounds[number][0]):
                 if number in self.habits:
                     self.make_habit(number)
                 else:
                     found[number] = False
         return found
+
+    def _note_bounds(self, numbers: list[int]) -> None:
+        bounds = bus.to_host([torch.stack(local(self._params[at]).aminmax()) for at in numbers])
+        self.bounds.update(zip(numbers, (both.tolist() for both in bounds), strict=True))
 
     def _touched(self) -> list[int]:
         return [
@@ -157,7 +202,7 @@ class Edits:
         return {
             "bounds": dict(self.bounds),
             "habits": dict(self.habits),
-            "optimized": self._optimized,
+            "optimized": self.optimized,
             "values": self._values if self._sample.changed(self._values) else None,
             "touched": self._touched(),
             "loaded": self._loaded_layers(),
@@ -165,9 +210,10 @@ class Edits:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state, after the model; an empty one means that nothing was edited."""
+        self._unseen = None
         self.accept()
         self.bounds, self.habits = dict(state.get("bounds", {})), dict(state.get("habits", {}))
-        self._optimized = state.get("optimized", False)
+        self.optimized = state.get("optimized", False)
         if state.get("values") is not None:
             self._values = state["values"].to(self._values)
         for number in state.get("touched", ()):

@@ -13,13 +13,16 @@ from torch import Tensor, nn
 from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
+from paropt_hpc.torch.periodic_sync.collective import Flag
+from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 from paropt_hpc.torch.periodic_sync.settings import DENSITY
 from paropt_hpc.torch.periodic_sync.state import resuming
+from paropt_hpc.torch.periodic_sync.state.belonging import belongs
 from paropt_hpc.torch.periodic_sync.state.record import Record
 from paropt_hpc.torch.periodic_sync.sync import PeriodicSync
-from paropt_hpc.torch.periodic_sync.tensors import checksum
+from paropt_hpc.torch.periodic_sync.tensors import checksums
 from paropt_hpc.torch.periodic_sync.trees import converted
-from paropt_hpc.train.delay import MAX_WAIT_LOCAL
+from paropt_hpc.train.delay import MAX_WAIT_LOCAL, describe_waiting
 
 
 @dataclasses.dataclass
@@ -41,9 +44,12 @@ class Pauses:
 class ManagedSync(PeriodicSync):
     """For ranks that all take the same steps; methods are collective."""
 
-    def __init__(self, model: nn.Module, optimizers: Iterable[Optimizer], **options: Any) -> None:
+    def __init__(
+        self, model: nn.Module, optimizers: Iterable[Optimizer], remedies: Remedies, **options: Any
+    ) -> None:
+        self._remedies = remedies
         super().__init__(model, optimizers, **options)
-        self.exchanges = self._team.count > 1
+        self.exchanges = self._group.count > 1
         self._wait = self.local_steps / options.get("density", DENSITY)
         self._pauses = Pauses()
         self._unfinished: tuple[list[int], Record, Pauses] | None = None
@@ -52,6 +58,19 @@ class ManagedSync(PeriodicSync):
         """See `PeriodicSync.step`."""
         self._unfinished = None
         super().step()
+
+    def expect(self, total_steps: int) -> None:
+        """Warn if changes are sent too late for a run of this length; local."""
+        if self._rounds and self._ranks.rank() == 0:
+            describe_waiting(self.local_steps, self._rounds.scheme.density, total_steps)
+
+    def has_missed_steps(self) -> bool:
+        """Return whether the model has trained since the last `step`; local."""
+        return self._watchdog is not None and self._watchdog.has_missed_steps()
+
+    def all_stop(self, wanted: bool) -> bool:
+        """Return True on all ranks in the same call, a few steps after any has `wanted` it."""
+        return bool(self._agree(Flag.WANTS_STOP if wanted else Flag.NONE))
 
     def pause(self, share: float | None = None) -> None:
         """Make the ranks equal; free if they still are.
@@ -81,25 +100,35 @@ class ManagedSync(PeriodicSync):
         if state is not None:
             self._unfinished = self._checksums(), state, pauses
 
+    def check_finite(self) -> None:
+        """Raise DivergenceError unless all ranks are fit for the framework to save them."""
+        self._check_fit_to_save()
+
     def write(self, folder: Path, framework: Stateful) -> None:
-        """Save after a pause."""
-        earlier: Record = {}
+        """Save after a pause and `check_finite`."""
+        earlier: Record = {"final": None}
         pauses = self._pauses
         if self._unfinished is not None and self._unfinished[0] == self._checksums():
-            _, earlier, pauses = self._unfinished
-        self._check_all_pause()
+            final, state, pauses = self._unfinished
+            earlier = state | {"final": final[: len(self._replica.params)]}
         with self._working():
             others = {"pauses": pauses, "framework": framework}
             resuming.save(self._everybody(), self._records, folder, self.steps, others, earlier)
 
-    def read(self, folder: Path, framework: Stateful) -> bool:
-        """Load what `write` has saved; return whether the folder has it."""
+    def read(self, folder: Path, framework: Stateful) -> str:
+        """Load what `write` has saved with the present weights; else return why not."""
         with self._working():
+            comm = self._everybody()
+            if (saved := resuming.find(comm, folder)) is None:
+                return "is missing"
+            with comm.raise_on_all_ranks():
+                fits = comm.rank > 0 or belongs(saved.read(0), self._replica, self._records)
+            if not comm.gather_scalars(fits).all():
+                return "was saved with other weights than those just loaded, and is not used"
             others = {"pauses": self._pauses, "framework": framework}
-            steps = resuming.load(self._everybody(), self._records, folder, others)
-        if steps is not None:
-            self.steps, self._unfinished = steps, None
-        return steps is not None
+            self.steps = resuming.load(comm, self._records, folder, others) or 0
+        self._own_steps, self._unfinished = self.steps, None
+        return ""
 
     def _checksums(self) -> list[int]:
-        return [checksum(one) for one in [*self._replica.params, *self._replica.model.buffers()]]
+        return checksums([*self._replica.params, *self._replica.model.buffers()])

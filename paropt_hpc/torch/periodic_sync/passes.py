@@ -1,21 +1,26 @@
-"""The passes of :mod:`paropt_hpc.kernels.block_sync` for tensors on any device.
+"""The passes of :mod:`paropt_hpc.kernels.block_sync` over the segments of a fragment.
 
-Where the fused kernel cannot run, plain PyTorch operations give the same bits. Only the selected
-entries then leave the device: the host encodes them.
+`Fused` calls the kernels. `Plain` gives the same bits by plain PyTorch operations, on any device
+and in float64; only the messages then cross the bus.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import block_sync
-from paropt_hpc.kernels.block_sync import BLOCK, Arrays, CheckedArrays, Code, Rates
+from paropt_hpc.kernels.block_sync import Arrays, CheckedArrays, Code, Rates
 from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.periodic_sync.device import bus, records
+from paropt_hpc.torch.periodic_sync.fragments import Segment
 
 Bytes = NDArray[np.uint8]
+Places = dict[Segment, slice]  # the bytes of each segment in a message
+Visit = Iterable[tuple[Segment, Arrays]]
 
 
 def is_fused(state: Tensor) -> bool:
@@ -23,37 +28,128 @@ def is_fused(state: Tensor) -> bool:
     return state.is_cpu and state.dtype is torch.float32
 
 
-def prepared(arrays: Arrays) -> Arrays:
-    """Return tensors as `select` and `apply` take them: for the fused kernel, NumPy's views."""
-    if not is_fused(arrays.residual):
+class Fused:
+    """One call of a kernel for each segment."""
+
+    def prepared(self, arrays: Arrays) -> Arrays:
+        """Return tensors as the other methods take them."""
+        return CheckedArrays(*(None if tensor is None else as_array(tensor) for tensor in arrays))
+
+    def select(
+        self, visit: Visit, _: Tensor, places: Places, ahead: float, code: Code, seed: int
+    ) -> tuple[Bytes, bool]:
+        """Return the message with the largest changes, and whether all are finite."""
+        out, finite = np.zeros(_nbytes(places), np.uint8), True
+        for segment, arrays in visit:
+            own = out[places[segment]]
+            finite &= block_sync.select(arrays, ahead, code, own, seed + segment.offset)
+        return out, finite
+
+    def apply(
+        self,
+        visit: Visit,
+        _: Tensor,
+        places: Places,
+        messages: Sequence[Bytes],
+        code: Code,
+        rates: Rates,
+    ) -> None:
+        """Apply the messages of all ranks to the segments of `places`."""
+        for segment, arrays in visit:
+            block_sync.apply(arrays, [one[places[segment]] for one in messages], code, rates)
+
+    def reselect(
+        self,
+        residual: Tensor,
+        places: Sequence[Places],
+        messages: Sequence[Bytes],
+        codes: tuple[Code, Code],
+        seed: int,
+    ) -> Bytes:
+        """Add messages to the residual, and return its largest entries in the second code."""
+        sources, targets = places
+        out = np.zeros(_nbytes(targets), np.uint8)
+        for segment, place in targets.items():
+            own, entries = [one[sources[segment]] for one in messages], residual[segment.in_state]
+            block_sync.reselect(as_array(entries), own, *codes, out[place], seed + segment.offset)
+        return out
+
+
+class Plain:
+    """The methods of `Fused`, with one copy of the messages over the bus in each."""
+
+    def __init__(self) -> None:
+        self._sent: tuple[Bytes, Tensor] | None = None  # on host and device; it need not come back
+        self._valid: list[Tensor] = []  # read with the next message, which saves a wait
+
+    def prepared(self, arrays: Arrays) -> Arrays:
+        """Return the tensors."""
         return arrays
-    return CheckedArrays(*(None if tensor is None else as_array(tensor) for tensor in arrays))
 
+    def select(
+        self, visit: Visit, residual: Tensor, places: Places, ahead: float, code: Code, seed: int
+    ) -> tuple[Bytes, bool]:
+        """See `Fused.select`."""
+        for _, arrays in visit:
+            arrays.residual.add_(anchor(arrays, ahead) - arrays.params)
+            arrays.snapshot.copy_(arrays.params)
+        return self._encoded(residual, places, code, seed)
 
-def select(arrays: Arrays, ahead: float, code: Code, out: Bytes, seed: int) -> bool:
-    """See `paropt_hpc.kernels.block_sync.select`."""
-    if isinstance(arrays, CheckedArrays):
-        return block_sync.select(arrays, ahead, code, out, seed)
-    arrays.residual.add_(anchor(arrays, ahead) - arrays.params)
-    arrays.snapshot.copy_(arrays.params)
-    return _send_largest(arrays.residual, code, out, seed)
+    def apply(
+        self,
+        visit: Visit,
+        residual: Tensor,
+        places: Places,
+        messages: Sequence[Bytes],
+        code: Code,
+        rates: Rates,
+    ) -> None:
+        """See `Fused.apply`."""
+        if places:
+            mean, first = self._sum(messages, places, code, residual)
+            mean.mul_(rates.share)
+            for segment, arrays in visit:
+                outer_step(arrays, mean.narrow(0, segment.offset - first, segment.size), rates)
 
+    def reselect(
+        self,
+        residual: Tensor,
+        places: Sequence[Places],
+        messages: Sequence[Bytes],
+        codes: tuple[Code, Code],
+        seed: int,
+    ) -> Bytes:
+        """See `Fused.reselect`."""
+        if places[0]:
+            total, first = self._sum(messages, places[0], codes[0], residual)
+            residual.narrow(0, first, len(total)).add_(total)
+        return self._encoded(residual, places[1], codes[1], seed)[0]
 
-def apply(arrays: Arrays, messages: Sequence[Bytes], code: Code, rates: Rates) -> None:
-    """See `paropt_hpc.kernels.block_sync.apply`."""
-    if isinstance(arrays, CheckedArrays):
-        block_sync.apply(arrays, messages, code, rates)
-    else:
-        outer_step(arrays, _sum(messages, code, arrays.common).mul_(rates.share), rates)
+    def _encoded(
+        self, residual: Tensor, places: Places, code: Code, seed: int
+    ) -> tuple[Bytes, bool]:
+        message, all_finite = records.encode(residual, _spans(places, 0, 0), code, seed)
+        host, finite, *valid = bus.to_host([message, all_finite, *self._valid])
+        self._sent, self._valid = (host.numpy(), message), []
+        if not all(valid):
+            raise MessageError("the positions of a block must ascend and lie within it")
+        return self._sent[0], bool(finite)
 
-
-def reselect(
-    residual: Tensor, messages: Sequence[Bytes], code: Code, out_code: Code, out: Bytes, seed: int
-) -> bool:
-    """See `paropt_hpc.kernels.block_sync.reselect`."""
-    if is_fused(residual):
-        return block_sync.reselect(as_array(residual), messages, code, out_code, out, seed)
-    return _send_largest(residual.add_(_sum(messages, code, residual)), out_code, out, seed)
+    def _sum(
+        self, messages: Sequence[Bytes], places: Places, code: Code, like: Tensor
+    ) -> tuple[Tensor, int]:
+        """Return the sum from the first to the last of the segments, and where it begins."""
+        first, last = next(iter(places)), next(reversed(places))
+        wanted = slice(places[first].start, places[last].stop)
+        rows = [
+            self._sent[1] if self._sent and one is self._sent[0] else torch.from_numpy(one)
+            for one in messages
+        ]
+        stacked = torch.stack(bus.moved([row[wanted] for row in rows], like.device))
+        total = like.new_zeros(last.offset + last.size - first.offset)
+        spans = _spans(places, first.offset, wanted.start)
+        self._valid.append(records.add(total, stacked, spans, code))
+        return total, first.offset
 
 
 def anchor(arrays: Arrays, ahead: float) -> Tensor:
@@ -61,8 +157,8 @@ def anchor(arrays: Arrays, ahead: float) -> Tensor:
     return (arrays.common - ahead * arrays.residual).to(arrays.params.dtype).to(arrays.common.dtype)
 
 
-def change(arrays: Arrays, ahead: float) -> Tensor:
-    """Return the anchor minus the parameters, for an `Exchange`."""
+def pseudo_gradient(arrays: Arrays, ahead: float) -> Tensor:
+    """Return the anchor minus the parameters."""
     if arrays.params.dtype != arrays.common.dtype:
         return anchor(arrays, ahead) - arrays.params
     return arrays.common - arrays.params - ahead * arrays.residual  # rounds as `OuterStep` does
@@ -79,38 +175,12 @@ def outer_step(arrays: Arrays, mean: Tensor, rates: Rates) -> None:
     arrays.params.copy_(params)
 
 
-def _send_largest(residual: Tensor, code: Code, out: Bytes, seed: int) -> bool:
-    magnitudes, n = residual.abs(), len(residual)
-    finite = bool(magnitudes.max().isfinite())
-    if not (finite and code.kept):
-        return finite
-    whole = n - n % BLOCK
-    rows = magnitudes[:whole].view(-1, BLOCK), magnitudes[None, whole:]
-    chosen = [_largest(blocks, code.entries(blocks.shape[1])) for blocks in rows if blocks.numel()]
-    indices = torch.cat(chosen).nonzero()[:, 0]
-    positions = (indices % BLOCK).to(torch.int16).cpu().numpy().view(np.uint16)
-    values = residual[indices].float().cpu()
-    block_sync.pack(positions, values.numpy(), n, code, out, seed)
-    errors = values.to(residual.device)
-    if residual.dtype is torch.float64:  # messages have no more than 32 bits
-        errors = errors + (residual[indices] - residual[indices].float())
-    residual[indices] = errors
-    return True
+def _nbytes(places: Places) -> int:
+    return max((place.stop for place in places.values()), default=0)
 
 
-def _largest(blocks: Tensor, k: int) -> Tensor:
-    """Mark the k largest of each row; ``topk`` alone would break ties in any way."""
-    least = blocks.topk(k, sorted=False).values.amin(1, keepdim=True)
-    above, tied = blocks > least, blocks == least
-    missing = k - above.sum(1, keepdim=True, dtype=torch.int16)
-    return (above | tied & (tied.cumsum(1, dtype=torch.int16) <= missing)).view(-1)
-
-
-def _sum(messages: Sequence[Bytes], code: Code, like: Tensor) -> Tensor:
-    total = torch.zeros_like(like)
-    firsts = torch.arange(code.entries(len(like)), device=like.device) // code.kept * BLOCK
-    for message in messages:
-        positions, values = block_sync.unpack(message, len(like), code)
-        indices = firsts + torch.from_numpy(positions.view(np.int16)).to(like.device)
-        total.index_add_(0, indices, torch.from_numpy(values).to(like))
-    return total
+def _spans(places: Places, first_entry: int, first_byte: int) -> tuple[records.Span, ...]:
+    return tuple(
+        records.Span(one.offset - first_entry, one.size, place.start - first_byte, one.offset)
+        for one, place in places.items()
+    )

@@ -1,5 +1,6 @@
 """The model of one rank: which of its tensors are trained, and which are only kept equal."""
 
+import itertools
 import math
 from collections.abc import Sequence
 
@@ -13,10 +14,12 @@ from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import _private
-from paropt_hpc.torch.periodic_sync.parts import Extent
-from paropt_hpc.torch.periodic_sync.tensors import checksum, digest, local
+from paropt_hpc.torch.periodic_sync.device import bus
+from paropt_hpc.torch.periodic_sync.fragments import Extent
+from paropt_hpc.torch.periodic_sync.guards.finiteness import Finiteness
+from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
+from paropt_hpc.torch.periodic_sync.tensors import FLOATS, checksums, digest, local
 
-_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 _STATISTICS = ("running_mean", "running_var", "num_batches_tracked")
 
 
@@ -47,7 +50,10 @@ class Replica:
         The ranks that train as one, by DDP or, if `sharded`, by FSDP2.
     """
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    def __init__(
+        self, model: nn.Module, optimizers: Sequence[Optimizer], remedies: Remedies
+    ) -> None:
+        self.remedies = remedies
         self.group, model = _unwrapped(model)
         self.model, self.optimizers = model, optimizers
         self._sharded_layers = [layer for layer in model.modules() if isinstance(layer, FSDPModule)]
@@ -62,6 +68,7 @@ class Replica:
         self.extents = [_extent(param) for param in self.params]
         self._kinds = {param: (param.shape, param.dtype) for param in self.params}
         self._buffers: dict[str, tuple[Tensor, int]] = {}
+        self.finiteness = Finiteness(model, self.params)
 
     def description(self) -> list[object]:
         """Return what must be equal on all ranks."""
@@ -87,7 +94,7 @@ class Replica:
         ):
             raise ConfigError(
                 "the model trains parameters that were frozen or missing when PeriodicSync was "
-                "created; call synchronize() before such a change, and create a new one after it"
+                f"created; {self.remedies.unfrozen}"
             )
 
     def trained(self) -> dict[str, Tensor]:
@@ -126,10 +133,10 @@ class Replica:
     def digest_of_buffers(self) -> int:
         """Return a digest of `read_buffers`. A constant one is only compared, on its device."""
         buffers = {name: local(buffer) for name, buffer in self.read_buffers().items()}
-        for name, buffer in buffers.items():
-            known = self._buffers.get(name)
-            if known is None or not torch.equal(known[0].to(buffer.device), buffer):
-                self._buffers[name] = buffer.clone(), checksum(buffer)
+        differ = [_differs(one, self._buffers.get(name)) for name, one in buffers.items()]
+        changed = list(itertools.compress(buffers, bus.to_host(differ)))
+        for name, number in zip(changed, checksums(map(buffers.__getitem__, changed)), strict=True):
+            self._buffers[name] = buffers[name].clone(), number
         return digest([self._buffers[name][1] for name in buffers])
 
     def _optimized(self) -> list[Tensor]:
@@ -149,6 +156,15 @@ class Replica:
             layer.reshard()
 
 
+def _differs(buffer: Tensor, known: tuple[Tensor, int] | None) -> Tensor:
+    """Compare a buffer with its copy; the answer stays on its device."""
+    if known is None or (known[0].shape, known[0].device) != (buffer.shape, buffer.device):
+        return torch.tensor(True, device="cpu")
+    if buffer.is_cpu:
+        return torch.tensor(not torch.equal(known[0], buffer), device="cpu")
+    return (known[0] != buffer).any()
+
+
 def _check_trained(model: nn.Module, params: list[Tensor]) -> None:
     if any(isinstance(layer, FullyShardedDataParallel) for layer in model.modules()):
         raise ConfigError(
@@ -161,7 +177,7 @@ def _check_trained(model: nn.Module, params: list[Tensor]) -> None:
             raise ConfigError(
                 "a parameter has no values yet; load the model, or run it once, before PeriodicSync"
             )
-        if param.dtype not in _DTYPES:
+        if param.dtype not in FLOATS:
             raise ConfigError(
                 "trained parameters must be float32, bfloat16, float16 or float64, got "
                 f"{param.dtype}; convert or freeze them"

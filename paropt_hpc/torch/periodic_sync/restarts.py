@@ -10,8 +10,8 @@ import torch
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.torch.arrays import as_array
-from paropt_hpc.torch.periodic_sync.flight import Flight
-from paropt_hpc.torch.periodic_sync.rule import Rule
+from paropt_hpc.torch.periodic_sync.collective import PendingCollective
+from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.tensors import checksum, copy_from, digest, gathered, local
 
 
@@ -25,26 +25,31 @@ class Restarts:
         what was ``unsent``, which still counts if the new values turn out to be training.
     """
 
-    def __init__(self, rule: Rule) -> None:
+    def __init__(self, outer: OuterOptimizer) -> None:
         self.pending: dict[int, dict[str, Any]] = {}
-        self._rule = rule
+        self._outer = outer
 
     def add(
-        self, tensor: int, flight: Flight | None, *, loaded: bool = False, moved_only: bool = False
+        self,
+        tensor: int,
+        collective: PendingCollective | None,
+        *,
+        loaded: bool = False,
+        moved_only: bool = False,
     ) -> None:
         """Restart a tensor, and take it out of the collective that has arrived; local."""
-        rule, earlier = self._rule, self.pending.get(tensor, {"loaded": False, "unsent": 0})
-        param = local(rule.params[tensor])
+        outer, earlier = self._outer, self.pending.get(tensor, {"loaded": False, "unsent": 0})
+        param = local(outer.params[tensor])
         values = param.clone()
-        if flight is not None:
-            flight.apply(rule, {tensor})
+        if collective is not None:
+            collective.apply(outer, {tensor})
         arrived = param - values
         param.copy_(values)
-        unsent = rule.restart(tensor, moved_only=moved_only)
+        unsent = outer.restart(tensor, moved_only=moved_only)
         loaded |= earlier["loaded"]
         self.pending[tensor] = {
             "loaded": loaded,
-            "checksum": checksum(rule.of("common", tensor)),
+            "checksum": checksum(outer.of("common", tensor)),
             "announced": False,
             "unsent": 0 if loaded else unsent.cpu() + arrived.cpu() + earlier["unsent"],
         }
@@ -58,33 +63,33 @@ class Restarts:
         """Forget the restarts that all ranks have announced alike."""
         self.pending = {number: one for number, one in self.pending.items() if not one["announced"]}
 
-    def repair(self, comm: Communicator, flight: Flight) -> list[int]:
+    def repair(self, comm: Communicator, collective: PendingCollective) -> list[int]:
         """Make the restarted tensors of all ranks equal; collective.
 
         Loaded weights come from the lowest rank that loaded them. Others may be training by hand,
         so they are averaged; their numbers are returned.
         """
-        rule = self._rule
+        outer = self._outer
         own = [(number, one["loaded"]) for number, one in self.pending.items()]
         tables = [dict(table) for table in gathered(comm, own)]
         by_root: dict[int | None, list[int]] = {}
         for number in sorted(set().union(*tables)):
             root = next((rank for rank, table in enumerate(tables) if table.get(number)), None)
             by_root.setdefault(root, []).append(number)
-            self.add(number, flight, loaded=root is not None)
+            self.add(number, collective, loaded=root is not None)
         for root, numbers in by_root.items():
             if root is None:
                 self._average(comm, numbers)
             else:
-                copy_from(comm, root, [rule.of("common", number) for number in numbers])
+                copy_from(comm, root, [outer.of("common", number) for number in numbers])
             for number in numbers:
-                local(rule.params[number]).copy_(rule.of("common", number))
-            rule.written.update(numbers)
+                local(outer.params[number]).copy_(outer.of("common", number))
+            outer.written.update(numbers)
         self.pending = {}
         return by_root.get(None, [])
 
     def _average(self, comm: Communicator, numbers: list[int]) -> None:
-        commons = [self._rule.of("common", number).view(-1) for number in numbers]
+        commons = [self._outer.of("common", number).view(-1) for number in numbers]
         packed = torch.cat([self.pending.pop(number)["unsent"].reshape(-1) for number in numbers])
         pairs = list(zip(commons, torch.split(packed, [len(one) for one in commons]), strict=True))
         for common, place in pairs:

@@ -36,10 +36,10 @@ class Settings(NamedTuple):
     outer_lr: float
     outer_momentum: float
     streams: bool = False  # if not, an `Exchange` averages the whole model at once
-    parts: int = 1
+    fragments: int = 1
     kept: int = BLOCK
     value_type: int = int(ValueType.FLOAT32)
-    owners: int = 1  # ranks that each sum and re-select a range of a part; 1 if all send to all
+    owners: int = 1  # ranks that each sum and re-select a range of a fragment; 1 if all send to all
 
     @property
     def ahead(self) -> float:
@@ -101,7 +101,8 @@ class Arguments(NamedTuple):
         if self.exchange is not None:
             return settings
         owners = peers if peers > _MAX_DIRECT else 1
-        settings = settings._replace(streams=True, parts=math.ceil(self.local_steps), owners=owners)
+        fragments = math.ceil(self.local_steps)
+        settings = settings._replace(streams=True, fragments=fragments, owners=owners)
         if entries < MIN_ENTRIES:
             return settings
         if self.outer_lr is None and not self.outer_momentum:

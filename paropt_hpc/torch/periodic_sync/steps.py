@@ -1,29 +1,34 @@
 """Follows the steps of the optimizers, to tell them from edits and to miss ``sync.step()``."""
 
 import functools
-import warnings
 import weakref
 from collections.abc import Sequence
 
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
 from paropt_hpc.torch import _private
+from paropt_hpc.torch.periodic_sync.edits import UnpicklesAsNothing
+from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
+from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
-_MAX_UNCOUNTED = 8  # more than the steps that a critic usually takes for one of its generator
-
-# An optimizer reports to its latest watcher only, and does not keep it alive.
-_watchers: weakref.WeakKeyDictionary[Optimizer, "weakref.ref[Steps]"] = weakref.WeakKeyDictionary()
+# An optimizer or a model reports to its latest watcher only, and does not keep it alive.
+_watchers: weakref.WeakKeyDictionary[object, "weakref.ref[Steps]"] = weakref.WeakKeyDictionary()
 
 
 class Steps:
-    """Watches the optimizers of a rank that has peers."""
+    """Watches the optimizers of a rank whose replica group has peers; not every rank has rounds."""
 
-    def __init__(self, optimizers: Sequence[Optimizer], rounds: Rounds) -> None:
-        self._rounds = rounds
-        self._uncounted: dict[Optimizer, int] = {}
-        self._warned = False
+    def __init__(
+        self,
+        models: Sequence[nn.Module],
+        optimizers: Sequence[Optimizer],
+        rounds: Rounds | None,
+        watchdog: Watchdog,
+    ) -> None:
+        self.rounds, self.watchdog = rounds, watchdog
         hook = torch.compiler.disable(_report)  # a compiled step would trace it
         for optimizer in map(innermost, optimizers):
             if not _private.takes_step_hooks(optimizer):
@@ -32,37 +37,24 @@ class Steps:
                 optimizer.register_step_pre_hook(functools.partial(hook, before=True))
                 optimizer.register_step_post_hook(functools.partial(hook, before=False))
             _watchers[optimizer] = weakref.ref(self)
-
-    def count(self) -> None:
-        """Note a call of ``sync.step()``."""
-        self._uncounted.clear()
-
-    def warn_beyond(self, allowed: int) -> None:
-        """Warn, once, if an optimizer has taken more steps than `allowed` since the last count."""
-        steps = max(self._uncounted.values(), default=0)
-        if steps > allowed and not self._warned:
-            self._warned = True
-            warnings.warn(
-                f"the optimizer has taken {steps} steps without sync.step(), so the ranks train "
-                "apart; call it after each optimizer.step()",
-                RuntimeWarning,
-                stacklevel=3,
-            )
+        for model in models if rounds and rounds.edits.on_device else ():
+            if model not in _watchers and not isinstance(model, torch.jit.ScriptModule):
+                model.register_forward_pre_hook(_BeforeForward())
+            _watchers[model] = weakref.ref(self)
 
     def report(self, optimizer: Optimizer, before: bool) -> None:
         """Note the beginning or the end of a step."""
-        edits = self._rounds.edits
-        if before:
-            edits.before_optimizer()
-            self._rounds.notice_edits()
-            self._rounds.leave_anchors()
-            edits.accept()  # the step may call that of a base class, which reports again
+        params = [param for group in optimizer.param_groups for param in group["params"]]
+        if params and is_capturing(params[0]):
+            if self.rounds:  # no hook runs when a CUDA graph replays the step
+                self.rounds.edits.expect_no_optimizer()
+        elif before:
+            if self.rounds:
+                self.rounds.before_optimizer()
         else:
-            edits.after_optimizer(
-                {param for group in optimizer.param_groups for param in group["params"]}
-            )
-            self._uncounted[optimizer] = self._uncounted.get(optimizer, 0) + 1
-            self.warn_beyond(_MAX_UNCOUNTED)
+            if self.rounds:
+                self.rounds.edits.after_optimizer(set(params))
+            self.watchdog.after_step(optimizer)
 
 
 def innermost(optimizer: Optimizer) -> Optimizer:
@@ -74,3 +66,14 @@ def innermost(optimizer: Optimizer) -> Optimizer:
 def _report(optimizer: Optimizer, *_: object, before: bool) -> None:
     if optimizer in _watchers and (steps := _watchers[optimizer]()) is not None:
         steps.report(optimizer, before)
+
+
+class _BeforeForward(UnpicklesAsNothing):
+    """Looks for edits on a device now, while its queue is empty, and not in the optimizer."""
+
+    def __call__(self, model: nn.Module, _: object) -> None:
+        if not torch.compiler.is_compiling() and torch.is_grad_enabled() and model in _watchers:
+            steps = _watchers[model]()
+            if steps and steps.rounds and not is_capturing(steps.rounds.replica.params[0]):
+                with torch.no_grad():
+                    steps.rounds.look_for_edits()

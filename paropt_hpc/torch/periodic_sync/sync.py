@@ -14,27 +14,37 @@ from torch.distributed.checkpoint.stateful import Stateful
 from torch.optim import Optimizer
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import CollectiveTimeout, DataError, RankFailed, on_every_rank
+from paropt_hpc.errors import (
+    CollectiveTimeout,
+    DataError,
+    DivergenceError,
+    RankFailed,
+    on_every_rank,
+)
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.periodic_sync.flight import Flag
-from paropt_hpc.torch.periodic_sync.hidden_ddp import HiddenDDP
-from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.collective import Flag
+from paropt_hpc.torch.periodic_sync.guards import finiteness
+from paropt_hpc.torch.periodic_sync.guards.hidden_ddp import HiddenDDP
+from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
+from paropt_hpc.torch.periodic_sync.guards.traffic import Traffic
+from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
+from paropt_hpc.torch.periodic_sync.replica import Models, Replica
+from paropt_hpc.torch.periodic_sync.report import Report
 from paropt_hpc.torch.periodic_sync.settings import DENSITY, VALUES, Arguments
-from paropt_hpc.torch.periodic_sync.start import start
+from paropt_hpc.torch.periodic_sync.start import ddp_bytes, start
 from paropt_hpc.torch.periodic_sync.state import resuming
+from paropt_hpc.torch.periodic_sync.state.fitness import Fitness
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.steps import Steps
-from paropt_hpc.torch.periodic_sync.tensors import local
 from paropt_hpc.torch.work import as_torch
-from paropt_hpc.train.outer_step import divergence
 
 
 class PeriodicSync:
     """Let the ranks train alone, and exchange the largest changes of their parameters meanwhile.
 
-    Each `step` sends the changes of another part of the model. They travel while the next step
+    Each `step` sends the changes of another fragment of the model. They travel while the next step
     computes and are applied at its end, so results never depend on timing. What is not sent stays
     in a residual and is sent later.
 
@@ -96,7 +106,10 @@ class PeriodicSync:
             optimizer.step()
             sync.step()
         sync.synchronize()
+        print(sync.report())
     """
+
+    _remedies = Remedies()
 
     def __init__(
         self,
@@ -118,22 +131,32 @@ class PeriodicSync:
             local_steps, density, values, exchange, outer_momentum, outer_lr, total_steps
         )
         arguments.check()
-        self.local_steps, self.steps = local_steps, 0
+        self.local_steps, self.steps, self._own_steps = local_steps, 0, 0
         self.bytes_sent, self.seconds_waited = 0, 0.0
         self._ranks = connect(group)
         optimizers = list(optimizer) if isinstance(optimizer, Iterable) else [optimizer]
-        self._replica = Replica(model, optimizers)
+        self._replica = Replica(model, optimizers, self._remedies)
         with self._working():
-            self._team, self._rounds = start(
+            self._group, self._rounds = start(
                 self._everybody(), self._replica, arguments, state_device
             )
-        self._watcher = self._rounds and Steps(optimizers, self._rounds)
-        self._records = Records(self._replica, self._team, self._rounds, arguments, save_frozen)
+        self._records = Records(self._replica, self._group, self._rounds, arguments, save_frozen)
         self._layout = Layout(self._records, self._rounds)
-        self._hidden = None
-        if self._ranks.comm.shape.nodes > 1:
+        self._fitness = Fitness(self._replica, self._group, self._rounds, self._records)
+        self._start_guards(list(model) if isinstance(model, Models) else [model], group)
+
+    def _start_guards(self, models: list[nn.Module], group: dist.ProcessGroup | None) -> None:
+        replica, comm = self._replica, self._ranks.comm
+        self._watchdog = self._hidden = self._traffic = None
+        if self._group.count > 1:
+            self._watchdog = Watchdog(replica.params, self._remedies)
+            self._hooks = Steps(models, replica.optimizers, self._rounds, self._watchdog)
+        if comm.shape.nodes > 1:
             ranks = dist.get_process_group_ranks(dist.group.WORLD if group is None else group)
-            self._hidden = HiddenDDP(self._replica.params, ranks)
+            self._hidden = HiddenDDP(replica.params, ranks)
+            if comm.rank == 0:
+                node = [ranks[rank] for rank in comm.node_ranks]
+                self._traffic = Traffic(node, self._remedies.few_bits)
 
     def step(self) -> None:
         """Call it after each step of the optimizers, also after a skipped one; collective.
@@ -143,15 +166,21 @@ class PeriodicSync:
         DivergenceError
             On every rank, within a round after a parameter of any has become NaN or infinite.
         """
-        with self._working(trains=True), self._as_team():
+        with self._working(trains=True), self._as_group():
             if self._hidden:
                 self._hidden.check()
             self.steps += 1
-            if self._rounds and self._watcher:
-                self._watcher.count()
+            self._own_steps += 1
+            if self._watchdog:
+                self._watchdog.after_exchange()
+            if self._rounds:
                 self._rounds.step(math.ceil(self.local_steps))
             elif self.steps % self.local_steps < 1:
                 self._check_alone()
+        if self._own_steps == 1:
+            self._fitness.check_optimizers()
+        if self._traffic:
+            self._traffic.step(self.bytes_sent)
 
     def synchronize(self, *, flush: bool | None = None) -> None:
         """Give all ranks the same parameters and buffers; collective.
@@ -163,32 +192,49 @@ class PeriodicSync:
         ----------
         flush : bool, optional
             Whether to send the residuals as well, at a byte for each entry; the same on all ranks.
-            Default: during the first ``10 * local_steps / density`` steps, while they hold much of
-            what was learnt.
+            By default they are sent during the first ``10 * local_steps / density`` steps, while
+            they hold much of what was learnt, but only as far as they will not overshoot.
         """
         with self._working():
-            with self._as_team():
-                if self._rounds and self._watcher:
+            if self._watchdog:
+                self._watchdog.before_synchronizing(ever_exchanged=self.steps > 0)
+            with self._as_group():
+                if self._rounds:
                     self._rounds.synchronize(flush)
                 else:
                     self._check_alone()
-            self._team.equalize(self._replica.untrained())
-        if self._watcher and not self.steps:
-            self._watcher.warn_beyond(1)
+            self._group.equalize(self._replica.untrained())
 
     def synchronise(self, *, flush: bool | None = None) -> None:
         """Call `synchronize`."""
         self.synchronize(flush=flush)
+
+    def report(self) -> Report:
+        """Return this rank's bytes beside DDP's, its waiting, and the ranks' distance; local.
+
+        In a DDP inside a node only the first rank exchanges; the others report zeros.
+        """
+        each = ddp_bytes(self._replica, self._group.count) if self._rounds else 0
+        distance = self._rounds.sketch.distance if self._rounds else 0.0
+        steps = self._own_steps
+        return Report(steps, self.bytes_sent, steps * each, self.seconds_waited, distance)
 
     def save(self, folder: str | os.PathLike[str], **others: Stateful) -> None:
         """Write a checkpoint, atomically, at any step and without changing the run; collective.
 
         It replaces the one in `folder`, and holds model, optimizers and PyTorch's random state of
         every rank. `others` are further objects with a ``state_dict``, such as ``scheduler=``.
+
+        Raises
+        ------
+        DivergenceError
+            The state of some rank is not finite; the checkpoint in `folder` stays.
         """
-        self._check_all_pause()
+        self._check_fit_to_save()
         with self._working():
             resuming.save(self._everybody(), self._records, Path(folder), self.steps, others)
+        if self._watchdog:
+            self._watchdog.after_saving()
 
     def load(
         self, folder: str | os.PathLike[str], *, missing_ok: bool = False, **others: Stateful
@@ -209,6 +255,8 @@ class PeriodicSync:
             The checkpoint is missing, damaged or of another model; nothing has changed.
         """
         with self._working():
+            with self._everybody().raise_on_all_ranks():
+                self._fitness.expect_saves()
             steps = resuming.load(self._everybody(), self._records, Path(folder), others)
         if steps is not None:
             self.steps = steps
@@ -219,8 +267,17 @@ class PeriodicSync:
         return self.steps
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank with model and optimizers; later steps do not change it."""
+        """Return the state of this rank with model and optimizers; later steps do not change it.
+
+        Raises
+        ------
+        DivergenceError
+            The state is not finite. Inside ``torch.distributed.checkpoint.save`` all ranks raise
+            it, and otherwise those that know; a state that is asked for again, or to load into, is
+            returned.
+        """
         with self._working():
+            self._fitness.check_state_dict(self._everybody)
             return self._layout.arrange(
                 self._records.collect(self.steps, lasting=True), self._ranks.rank()
             )
@@ -229,21 +286,21 @@ class PeriodicSync:
         """Load a state that the same rank of as many has saved; every rank loads its own."""
         with self._working():
             record = self._records.check(
-                record_of(state, self._ranks.rank(), roles=self._team.roles)
+                record_of(state, self._ranks.rank(), roles=self._group.roles)
             )
             self._records.restore(record)
         self.steps = record["steps"]
 
-    def _agree(self, wish: Flag) -> Flag:
-        """Return the wish of any rank on all, some steps later, without waiting for the network."""
+    def _agree(self, request: Flag) -> Flag:
+        """Return the request of any rank on all, some steps later, without waiting for the link."""
 
-        def of_team(own: Flag) -> Flag:
-            return Flag(int(self._team.comm.gather_scalars(int(own)).max()))
+        def of_group(own: Flag) -> Flag:
+            return Flag(int(self._group.comm.gather_scalars(int(own)).max()))
 
-        wish = of_team(wish)
-        if self._team.count == 1:
-            return wish
-        return of_team(self._rounds.agree(wish) if self._rounds else Flag.NONE)
+        request = of_group(request)
+        if self._group.count == 1:
+            return request
+        return of_group(self._rounds.agree(request) if self._rounds else Flag.NONE)
 
     def _everybody(self) -> Communicator:
         """Return the communicator of the group, once the user's collectives on it have ended."""
@@ -259,29 +316,35 @@ class PeriodicSync:
                 yield
             except (CollectiveTimeout, RankFailed) as error:
                 raise as_torch(error) from error
+            except DivergenceError:
+                self._fitness.has_raised = True
+                raise
 
     @contextlib.contextmanager
-    def _as_team(self) -> Iterator[None]:
-        """Share the errors and the new parameters of the block with the ranks of the team."""
-        team, rounds = self._team, self._rounds
-        team.check_equal()
-        with team.comm.raise_on_all_ranks() if team.comm.size > 1 else contextlib.nullcontext():
+    def _as_group(self) -> Iterator[None]:
+        """Share the errors and the new parameters of the block with the replica group."""
+        group, rounds = self._group, self._rounds
+        group.check_equal()
+        with group.comm.raise_on_all_ranks() if group.comm.size > 1 else contextlib.nullcontext():
             yield
-        team.follow(rounds.rule.written if rounds else set())
+        group.follow(rounds.outer.written if rounds else set())
         if rounds:
-            self.bytes_sent += rounds.bytes_sent
-            self.seconds_waited += rounds.seconds_waited
-            rounds.bytes_sent, rounds.seconds_waited = 0, 0.0
-            rounds.rule.written.clear()
+            sent, waited = rounds.meter.take()
+            self.bytes_sent += sent
+            self.seconds_waited += waited
+            rounds.outer.written.clear()
 
     def _check_all_pause(self) -> None:
-        with self._working(), self._team.comm.raise_on_all_ranks():
+        with self._working(), self._group.comm.raise_on_all_ranks():
             if self._rounds:
                 self._rounds.check_all_save()
 
+    def _check_fit_to_save(self) -> None:
+        self._check_all_pause()
+        with self._working():
+            self._fitness.check_all(self._everybody())
+
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""
-        if self._team.count == 1:
-            tensors = filter(torch.numel, map(local, self._replica.params))
-            if not all(bound.isfinite() for tensor in tensors for bound in tensor.aminmax()):
-                raise divergence()
+        if self._group.count == 1 and (name := self._replica.finiteness.bad_parameter()):
+            raise on_every_rank(finiteness.divergence([name]))

@@ -2,7 +2,7 @@
 
 import json
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,7 +12,10 @@ from torch.distributed.tensor import DTensor
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.arrays import as_bytes
+from paropt_hpc.torch.periodic_sync.device import crc
+from paropt_hpc.torch.periodic_sync.device.bus import bytes_of, to_host
 
+FLOATS = (torch.float32, torch.bfloat16, torch.float16, torch.float64)  # that can be trained
 _PACKET_BYTES = 1 << 25  # hides the latency of a slow link, and is small beside a large model
 
 
@@ -26,11 +29,29 @@ def local(tensor: Tensor) -> Tensor:
 
 def checksum(tensor: Tensor) -> int:
     """Return a checksum of the values that does not depend on device or memory format."""
-    tensor = local(tensor)
-    if tensor.layout != torch.strided:
-        tensor = tensor.to_sparse_coo().coalesce()
-        return digest([checksum(tensor.indices()), checksum(tensor.values())])
-    return zlib.crc32(as_bytes(_bytes_of(tensor).cpu()).data)
+    return checksums([tensor])[0]
+
+
+def checksums(tensors: Iterable[Tensor]) -> list[int]:
+    """Return the `checksum` of each tensor; those on a device stay there, and it waits once."""
+    found, on_device = [], {}
+    for at, tensor in enumerate(map(local, tensors)):
+        if tensor.layout != torch.strided:
+            sparse = tensor.to_sparse_coo().coalesce()
+            found.append(digest(checksums([sparse.indices(), sparse.values()])))
+        elif tensor.is_cpu or not tensor.numel():
+            found.append(zlib.crc32(as_bytes(bytes_of(tensor)).data))
+        else:
+            found.append(tensor.nbytes)
+            on_device[at] = crc.linear_part(bytes_of(tensor))
+    for at, linear in zip(on_device, to_host(list(on_device.values())), strict=True):
+        found[at] = crc.completed(int(linear), found[at])
+    return found
+
+
+def is_capturing(tensor: Tensor) -> bool:
+    """Return whether work on a tensor is being recorded in a CUDA graph, and so must not wait."""
+    return tensor.is_cuda and torch.cuda.is_current_stream_capturing()
 
 
 def digest(value: object) -> int:
@@ -52,7 +73,10 @@ def equalize(
     """
     if comm.size == 1:
         return
-    own = {name: (tuple(one.shape), str(one.dtype), checksum(one)) for name, one in tensors.items()}
+    own = {
+        name: (tuple(one.shape), str(one.dtype), number)
+        for (name, one), number in zip(tensors.items(), checksums(tensors.values()), strict=True)
+    }
     if len(set(comm.gather_scalars(digest(own)))) == 1:
         return
     tables = gathered(comm, own)
@@ -94,7 +118,7 @@ def broadcast(
     """Overwrite tensors with those of the root, packed into few calls of `send` on `device`."""
     space = torch.empty(_PACKET_BYTES, dtype=torch.uint8, device=device)  # many would fragment
     for batch in _batches(tensors):
-        pieces = [_bytes_of(local(tensor)).to(device) for tensor in batch]
+        pieces = [bytes_of(local(tensor)).to(device) for tensor in batch]
         packet = (
             pieces[0] if len(pieces) == 1 else torch.cat(pieces, out=space[: sum(map(len, pieces))])
         )
@@ -105,10 +129,6 @@ def broadcast(
                 if 0 in tensor.stride():  # an expanded tensor cannot be written
                     tensor.data = tensor.detach().clone()
                 local(tensor).copy_(piece.view(tensor.dtype).view(local(tensor).shape))
-
-
-def _bytes_of(tensor: Tensor) -> Tensor:
-    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
 def _batches(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:

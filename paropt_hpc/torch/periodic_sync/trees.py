@@ -21,6 +21,15 @@ def converted(tree: Any, kind: type, convert: Callable[[Any], Any]) -> Any:
     return tree
 
 
+def rekeyed(tree: Any, convert: Callable[[Any], Any]) -> Any:
+    """Return a new tree of plain dictionaries, in which all keys are converted."""
+    if isinstance(tree, dict):
+        return {convert(key): rekeyed(value, convert) for key, value in tree.items()}
+    if type(tree) in (list, tuple):
+        return type(tree)(rekeyed(value, convert) for value in tree)
+    return tree
+
+
 def leaves(tree: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
     """Yield the keys that lead through nested dictionaries to each value, and the value."""
     if isinstance(tree, dict):

@@ -21,7 +21,7 @@ def empty(n: int, dtype: torch.dtype, device: torch.device) -> Tensor:
 
 
 class Loan:
-    """A vector that a caller may keep, and that is copied only if it does.
+    """A vector on the host that a caller may keep, and that is copied only if it does.
 
     Attributes
     ----------
@@ -30,10 +30,8 @@ class Loan:
     """
 
     def __init__(self, vector: Tensor) -> None:
-        self.tensor, self._vector, self._array = vector, vector, None
-        if vector.is_cpu:  # this array lives as long as any view of the caller's tensor
-            array = vector.numpy()
-            self.tensor, self._array = torch.from_numpy(array), weakref.ref(array)
+        array = vector.numpy()  # it lives as long as any view of the caller's tensor
+        self.tensor, self._vector, self._array = torch.from_numpy(array), vector, weakref.ref(array)
         self._version = _private.version(self.tensor)
 
     def was_overwritten(self) -> bool:
@@ -44,6 +42,6 @@ class Loan:
         """Return a vector with these values that nobody else holds."""
         del self.tensor
         vector = self._vector
-        if self._array is not None and self._array() is None:
+        if self._array() is None:
             return vector
         return empty(len(vector), vector.dtype, vector.device).copy_(vector)

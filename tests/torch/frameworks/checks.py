@@ -52,6 +52,8 @@ def train(folder):
             fewer = 25 if name == "in_accelerate" else 45  # that does not know its last step
             assert 0.9 * sent < log["sync_bytes_sent"] < sent < STEPS * size / fewer, (name, sent)
             assert log["sync_seconds_waited"] > 0
+            assert log["sync_ddp_bytes"] > 0.8 * STEPS * size, name
+            assert 0 < log["sync_distance"] < 0.5, name
         if isinstance(model, Model):
             assert gain(model) > 0.7 * gain(plain.model), name
         torch.save((trained(model), log.get("scale")), folder / f"{name}-{dist.get_rank()}.pt")

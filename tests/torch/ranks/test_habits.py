@@ -210,7 +210,9 @@ def test_a_long_run_ends_without_sending_the_residuals():
 def test_a_forgotten_step_is_noticed(steps):
     run = Run()
     run.sync.step = lambda: None
-    with pytest.warns(RuntimeWarning, match=rf"{min(steps, 9)} steps without sync\.step"):
+    with pytest.warns(
+        RuntimeWarning, match=rf"{min(steps, 9)} steps without an exchange.* sync\.step"
+    ):
         assert equal_on_all_ranks(run.train(steps).result())
 
 

@@ -169,12 +169,12 @@ def test_it_learns(route, dtype):
 
 def test_the_bytes_of_a_round(size):
     run = by_hand(torch.zeros(8, 4096))
-    traffic = run.sync._team.peers.traffic
+    traffic = run.sync._group.peers.traffic
     before = traffic.bytes_sent
     for _ in range(4):
         run.sync.step()
     run.sync.state_dict()  # waits for the last message
-    assert run.sync.bytes_sent == traffic.bytes_sent - before == (size - 1) * (8 * 260 + 4 * 16)
+    assert run.sync.bytes_sent == traffic.bytes_sent - before == (size - 1) * (8 * 260 + 4 * 48)
 
 
 def test_only_what_differs_travels_and_in_one_packet(rank, monkeypatch):

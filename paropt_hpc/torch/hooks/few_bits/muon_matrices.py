@@ -32,6 +32,8 @@ class MuonMatrices:
         self._params = {name: one for name, one in params.items() if _is_matrix(one)}
         self._names = {one: name for name, one in self._params.items()}
         self._unwatch: Callable[[], object] = lambda: None
+        self._seen: dict[str, bool] | None = None  # None once the ranks have decided
+        self.whiteners: dict[str, Whitener] = {}
         self.load_state_dict({})
 
     def begin_step(self, largest_of_ranks: Callable[[Sequence[float]], Sequence[float]]) -> None:
@@ -78,7 +80,7 @@ class MuonMatrices:
 
     def _decide(self, names: list[str]) -> None:
         self._unwatch()
-        self._seen: dict[str, bool] | None = None  # None once the ranks have decided
+        self._seen = None
         params = self._params
         self.whiteners = {name: Whitener(params[name].shape, params[name].device) for name in names}
 

@@ -3,6 +3,7 @@
 Until the manifest is replaced the checkpoint before is whole, so a run may die at any moment.
 """
 
+import io
 import itertools
 import json
 import pickle
@@ -25,9 +26,9 @@ from paropt_hpc.errors import DataError
 from paropt_hpc.runs.files import replacing, write_atomically
 from paropt_hpc.runs.versions import installed_versions
 from paropt_hpc.torch import _private
+from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER
 from paropt_hpc.torch.periodic_sync.state.layout import FORMAT, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Record
-from paropt_hpc.torch.periodic_sync.team import FOLLOWER
 from paropt_hpc.torch.periodic_sync.trees import KeyPath, get
 
 _MANIFEST = "periodic-sync.json"
@@ -106,6 +107,13 @@ def _write_record(path: Path, record: Record) -> None:
             f"cannot write {path}: {error}; the checkpoint before is unchanged"
         ) from None
     _read_record(path)  # a state that cannot be loaded must not replace one that can
+
+
+def round_trip(state: object) -> None:
+    """Write and read a small state in memory; raise what a checkpoint of it would."""
+    torch.save(state, file := io.BytesIO())
+    with torch.serialization.safe_globals(_NUMPY):
+        torch.load(io.BytesIO(file.getvalue()), "cpu", weights_only=True)
 
 
 def _read_record(path: Path) -> Record:

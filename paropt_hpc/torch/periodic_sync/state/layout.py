@@ -16,7 +16,7 @@ from paropt_hpc.kernels.block_sync import BLOCK
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.state.record import Record, Records, check_roles
-from paropt_hpc.torch.periodic_sync.trees import KeyPath, converted, get, leaves, put
+from paropt_hpc.torch.periodic_sync.trees import converted, get, leaves, put
 
 _RESIDUAL = ("exchange", "compressor", "residual")
 
@@ -52,12 +52,9 @@ class Layout:
 
     def __init__(self, records: Records, rounds: Rounds | None) -> None:
         self._records = records
-        self._exchange_keys: list[KeyPath] = []
-        self._compresses = rounds is not None and rounds.rule.settings.kept < BLOCK
-        if rounds is not None and rounds.averaging is not None:
-            self._exchange_keys = [
-                path for path, _ in leaves(rounds.averaging.state_dict(), ("exchange",))
-            ]
+        self._compresses = rounds is not None and rounds.outer.settings.kept < BLOCK
+        exchange = rounds and rounds.scheme.state_dict()
+        self._exchange_keys = [path for path, _ in leaves(exchange or {}, ("exchange",))]
 
     def arrange(self, record: Record, rank: int) -> dict[str, Any]:
         """Return the ``state_dict`` for a record."""

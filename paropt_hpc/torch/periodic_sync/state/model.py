@@ -5,14 +5,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.checkpoint import state_dict as checkpoint
 from torch.distributed.tensor import DTensor
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.replica import Replica
-from paropt_hpc.torch.periodic_sync.tensors import checksum, local
+from paropt_hpc.torch.periodic_sync.tensors import checksums, local
 from paropt_hpc.torch.periodic_sync.trees import converted
 
 _log = logging.getLogger(__name__)
@@ -55,17 +54,15 @@ class ModelState:
         frozen = set(replica.frozen().values())
         if save_frozen is None:
             save_frozen = sum(map(torch.numel, frozen)) <= 2 * sum(map(torch.numel, replica.params))
-        named = {} if save_frozen else named_parameters(replica.model)
-        self.base = {name: checksum(param) for name, param in named.items() if param in frozen}
+        named = named_parameters(replica.model)
+        self._frozen = {name: param for name, param in named.items() if param in frozen}
+        base = {} if save_frozen else self._frozen | self._companions()
+        self.base = _checksums(base)
 
     def collect(self) -> dict[str, Any]:
         """Return this rank's tensors, without copies."""
         model = converted(self._present(), DTensor, local)
-        same = {
-            name: was
-            for name, was in self.base.items()
-            if name in model and checksum(model[name]) == was
-        }
+        same = _matching(self.base, model)
         for name in same:
             del model[name]
         return {
@@ -87,13 +84,12 @@ class ModelState:
                 f"the checkpoint is of another model: {min(foreign)} is missing or has another "
                 "shape; build the model as when it was saved"
             )
-        for name, expected in frozen.items():
-            if checksum(present[name]) != expected:
-                raise DataError(
-                    f"the frozen parameter {name} is not in the checkpoint, and differs from that "
-                    "of the saved run; load the same base model first, or save with "
-                    "PeriodicSync(..., save_frozen=True)"
-                )
+        if different := frozen.keys() - _matching(frozen, present).keys():
+            raise DataError(
+                f"the frozen parameter {min(different)} is not in the checkpoint, and differs from "
+                "that of the saved run; load the same base model first, or save with "
+                "PeriodicSync(..., save_frozen=True)"
+            )
         if absent:
             _log.warning(
                 "frozen parameters such as %s keep their values; to read them from this "
@@ -110,14 +106,75 @@ class ModelState:
         for name, buffer in model.named_buffers():
             if name in state and (buffer.shape != state[name].shape or _is_expanded(buffer)):
                 buffer.data = buffer.new_empty(state[name].shape)
-        present = self._present()
-        present.update(state)  # keeps the versions of the layers, an attribute of the dictionary
-        checkpoint.set_model_state_dict(model, present)
+        own = model.state_dict()  # keeps the versions of the layers, an attribute of the dictionary
+        names = {key: _without_wrappers(model, key) for key in own}
+        own.update({key: state[name] for key, name in names.items() if name in state})
+        # A quantised layer may refuse even its own state, so it only gets what has changed.
+        companions = self._companions()
+        saved = {name: state[name] for name in companions.keys() & state.keys()}
+        changed = saved.keys() - _matching(_checksums(saved), companions).keys()
+        for key, name in names.items():
+            if name in companions and name not in changed:
+                del own[key]
+        refused = model.load_state_dict(own, strict=False).unexpected_keys
+        self._overwrite({names[key]: own[key] for key in refused if names.get(key) in state})
         for param, saved in zip(self._replica.outside, record["outside"], strict=True):
             local(param).copy_(saved)
+        self._replica.finiteness.accept()
 
     def _present(self) -> dict[str, Any]:
-        return checkpoint.get_model_state_dict(self._replica.model)
+        model = self._replica.model
+        return {_without_wrappers(model, key): one for key, one in model.state_dict().items()}
+
+    def _companions(self) -> dict[str, Tensor]:
+        """Return what frozen layers add to their state, such as the scales of quantised weights."""
+        if not self._frozen:
+            return {}
+        model = self._replica.model
+        owners = {*self._frozen, *(name.rpartition(".")[0] for name in self._frozen)}
+        buffers = (name for name, _ in model.named_buffers(remove_duplicate=False))
+        known = {*named_parameters(model), *(_without_wrappers(model, name) for name in buffers)}
+        return {
+            name: one
+            for name, one in self._present().items()
+            if isinstance(one, Tensor)
+            and name not in known
+            and not owners.isdisjoint(name.rsplit(".", up)[0] for up in (1, 2))
+        }
+
+    def _overwrite(self, saved: dict[str, Any]) -> None:
+        """Restore what a layer writes to its state but does not load, as in bitsandbytes."""
+        saved = {name: one for name, one in saved.items() if isinstance(one, Tensor)}
+        expected, present = _checksums(saved), self._present()
+        for name in saved.keys() - _matching(expected, present).keys():
+            if present[name].shape == saved[name].shape:
+                present[name].copy_(saved[name])
+        if different := saved.keys() - _matching(expected, self._present()).keys():
+            raise DataError(
+                f"{min(different)} differs from that of the saved run, and its layer cannot load "
+                "it; load the same base model first"
+            )
+
+
+def _checksums(tensors: dict[str, Tensor]) -> dict[str, int]:
+    return dict(zip(tensors, checksums(tensors.values()), strict=True))
+
+
+def _matching(expected: dict[str, int], tensors: dict[str, Any]) -> dict[str, int]:
+    """Return the checksums that the tensors of their names have."""
+    found = _checksums({name: tensors[name] for name in expected if name in tensors})
+    return {name: number for name, number in found.items() if number == expected[name]}
+
+
+def _without_wrappers(model: nn.Module, key: str) -> str:
+    """Return a key of ``state_dict`` as checkpoints have it; it need not name an attribute."""
+    layer: nn.Module | None = model
+    kept = []
+    for name in key.split("."):
+        if name not in _private.WRAPPED and not isinstance(layer, DistributedDataParallel):
+            kept.append(name)
+        layer = None if layer is None else _private.children(layer).get(name)
+    return ".".join(kept)
 
 
 def _is_expanded(tensor: Tensor) -> bool:

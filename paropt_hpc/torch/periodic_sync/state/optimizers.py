@@ -1,6 +1,7 @@
 """The optimizers in a record: their groups in one list, their states by the parameters' names.
 
 PyTorch's ``get_state_dict`` has this form too, but lets an optimizer without a state take a step.
+A state of another form is stored whole.
 """
 
 import contextlib
@@ -18,7 +19,9 @@ from paropt_hpc.torch.periodic_sync.replica import Replica
 from paropt_hpc.torch.periodic_sync.state.model import named_parameters, sharded_like
 from paropt_hpc.torch.periodic_sync.steps import innermost
 from paropt_hpc.torch.periodic_sync.tensors import local
-from paropt_hpc.torch.periodic_sync.trees import converted
+from paropt_hpc.torch.periodic_sync.trees import converted, rekeyed
+
+_PARAMETER = "parameter"
 
 
 class OptimizerState:
@@ -31,7 +34,12 @@ class OptimizerState:
         """Return the state of all optimizers, without copies of tensors."""
         found: dict[str, Any] = {"state": {}, "param_groups": [], "others": []}
         for optimizer, params in self._named():
-            own = converted(optimizer.state_dict(), DTensor, local)
+            own = _state_of(optimizer)
+            if not _has_usual_form(own, len(params)):
+                found["param_groups"] += [{"params": one} for one in _groups(optimizer, params)]
+                found["others"].append({"whole": _portable(own, params)})
+                continue
+            own = converted(own, DTensor, local)
             groups = own.pop("param_groups")
             names = dict(
                 zip((key for group in groups for key in group["params"]), params, strict=True)
@@ -47,10 +55,8 @@ class OptimizerState:
 
     def check(self, saved: dict[str, Any]) -> None:
         """Raise DataError unless the saved optimizers had the same groups of parameters."""
-        then, now = (
-            [sorted(group["params"]) for group in state["param_groups"]]
-            for state in (saved, self.collect())
-        )
+        then = [sorted(group["params"]) for group in saved["param_groups"]]
+        now = [sorted(names) for pair in self._named() for names in _groups(*pair)]
         if then != now:
             raise DataError(
                 f"the checkpoint has optimizers for groups of {[*map(len, then)]} parameters, and "
@@ -68,13 +74,22 @@ class OptimizerState:
                 next(groups) | {"params": [next(numbers) for _ in group["params"]]}
                 for group in optimizer.param_groups
             ]
+            if "state" not in own:
+                optimizer.load_state_dict(_with_parameters(own["whole"], params))
+                continue
             for number, (name, param) in enumerate(params.items()):
                 if name in saved["state"]:
                     shard = functools.partial(sharded_like, like=param)
                     own["state"][number] = converted(saved["state"][name], Tensor, shard)
-            optimizer.load_state_dict(own)
+            usual = _has_usual_form(_state_of(optimizer), len(params))
+            target = optimizer if usual else innermost(optimizer)  # frameworks saved that alone
+            target.load_state_dict(own)
             for number, param in enumerate(params.values()):
-                _undo_casts(optimizer.state.get(param, {}), own["state"].get(number, {}))
+                _undo_casts(target.state.get(param) or {}, own["state"].get(number) or {})
+
+    def are_sharded(self) -> bool:
+        """Return whether a rank has the state of some parameters only."""
+        return any(map(_is_zero, self._replica.optimizers))
 
     @functools.cached_property
     def slots(self) -> dict[str, dict[str, Any]]:
@@ -104,6 +119,44 @@ class OptimizerState:
                 names[param] += "#"
             found.append((optimizer, own))
         return found
+
+
+def _is_zero(optimizer: Optimizer) -> bool:
+    return hasattr(optimizer, "consolidate_state_dict") and hasattr(optimizer, "optim")
+
+
+def _state_of(optimizer: Any) -> Any:
+    """Return the ``state_dict``; of a ``ZeroRedundancyOptimizer``, with this rank's share."""
+    if not _is_zero(optimizer):
+        return optimizer.state_dict()
+    params = (param for group in optimizer.param_groups for param in group["params"])
+    states = optimizer.optim.state
+    own = {number: states[param] for number, param in enumerate(params) if param in states}
+    return Optimizer.state_dict(optimizer) | {"state": own}
+
+
+def _has_usual_form(state: Any, params: int) -> bool:
+    if not (isinstance(state, dict) and isinstance(state.get("state"), dict)):
+        return False
+    return sum(len(group.get("params", ())) for group in state.get("param_groups", ())) == params
+
+
+def _groups(optimizer: Optimizer, params: dict[str, Tensor]) -> list[list[str]]:
+    names = iter(params)
+    return [[next(names) for _ in group["params"]] for group in optimizer.param_groups]
+
+
+def _portable(state: Any, params: dict[str, Tensor]) -> Any:
+    """Return a state of any form with plain dictionaries, and names where parameters are keys."""
+    if any(isinstance(param, DTensor) for param in params.values()):
+        raise TypeError("its state has a form of its own, so the shards in it cannot be told apart")
+    names = {id(param): (_PARAMETER, name) for name, param in params.items()}
+    return rekeyed(state, lambda key: names.get(id(key), key))
+
+
+def _with_parameters(state: Any, params: dict[str, Tensor]) -> Any:
+    keys = {(_PARAMETER, name): param for name, param in params.items()}
+    return rekeyed(state, lambda key: keys.get(key, key))
 
 
 def _undo_casts(loaded: dict[str, Any], saved: dict[str, Any]) -> None:

@@ -4,17 +4,20 @@ import copy
 from typing import Any
 
 import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.periodic_sync.flush import NO_TREND
+from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.replica import Replica
+from paropt_hpc.torch.periodic_sync.replica_group import FOLLOWER, ReplicaGroup
 from paropt_hpc.torch.periodic_sync.rounds import Progress, Rounds
-from paropt_hpc.torch.periodic_sync.rule import Rule
 from paropt_hpc.torch.periodic_sync.settings import Arguments
 from paropt_hpc.torch.periodic_sync.state import outer
 from paropt_hpc.torch.periodic_sync.state.model import ModelState
 from paropt_hpc.torch.periodic_sync.state.optimizers import OptimizerState
-from paropt_hpc.torch.periodic_sync.team import FOLLOWER, Team
 from paropt_hpc.torch.periodic_sync.tensors import equalize
 
 Record = dict[str, Any]
@@ -30,27 +33,42 @@ def check_roles(then: list[int], now: list[int]) -> None:
         )
 
 
+def _copied(state: Record) -> Record:
+    """Return a deep copy on the host: a second model and optimizer might not fit on a device."""
+    on_host: dict[int, Any] = {
+        id(one): one.cpu()
+        for one in tree_leaves(state)
+        if isinstance(one, Tensor) and not one.is_cpu
+    }
+    return copy.deepcopy(state, on_host)
+
+
 class Records:
     """Turns the objects of a rank into a record, and back."""
 
     def __init__(
         self,
         replica: Replica,
-        team: Team,
+        group: ReplicaGroup,
         rounds: Rounds | None,
         arguments: Arguments,
         save_frozen: bool | None,
     ) -> None:
         self.model, self.optimizers = ModelState(replica, save_frozen), OptimizerState(replica)
-        self.roles = team.roles
-        self._replica, self._team, self._rounds, self._arguments = replica, team, rounds, arguments
+        self.roles, self.device = group.roles, replica.params[0].device
+        self._replica, self._group, self._rounds, self._arguments = (
+            replica,
+            group,
+            rounds,
+            arguments,
+        )
 
     def collect(self, steps: int, *, lasting: bool) -> Record:
         """Return the record of this rank; if `lasting`, one that further steps do not change."""
         exchange = self._rounds and outer.collect(self._rounds, lasting=lasting)
         own = self.model.collect() | {"optimizer": self.optimizers.collect()}
-        own = copy.deepcopy(own) if lasting else own
-        return own | {"steps": steps, "roles": list(self._team.roles), "outer": exchange}
+        own = _copied(own) if lasting else own
+        return own | {"steps": steps, "roles": list(self._group.roles), "outer": exchange}
 
     def check(self, record: Record) -> Record:
         """Raise DataError unless a record is of this model; return it with all its settings."""
@@ -65,15 +83,15 @@ class Records:
                 "parameters as when it was saved"
             )
         # Version 1 has no settings: they were the arguments, and its anticipation was 1 / peers.
-        peers = round(1 / state["ahead"][0]) if state["ahead"][0] else self._team.count
+        peers = round(1 / state["ahead"][0]) if state["ahead"][0] else self._group.count
         settings = state["settings"] or tuple(self._arguments.for_exchange(peers))
         return record | {"outer": state | {"settings": settings}}
 
     def restore(self, record: Record) -> None:
         """Continue from the checked record of the same rank; local."""
-        state, team = record["outer"], self._team
+        state, group = record["outer"], self._group
         if record["roles"] is None and (state or self._rounds):  # version 1 tells its peers only
-            check_roles([0] * state["settings"][0] if state else [FOLLOWER], [0] * team.count)
+            check_roles([0] * state["settings"][0] if state else [FOLLOWER], [0] * group.count)
         self.model.restore(record)
         self.optimizers.restore(record["optimizer"])
         if self._rounds is not None:
@@ -81,41 +99,42 @@ class Records:
 
     def sources(self, roles: list[int]) -> tuple[list[int], int]:
         """Return the saved ranks that this one reads after a change of ranks, and their total."""
-        team = self._team
-        if max(roles) != max(team.roles):
+        group = self._group
+        if max(roles) != max(group.roles):
             raise DataError(
                 f"the checkpoint has the model in {max(roles) + 1} shards, this run in "
-                f"{max(team.roles) + 1}; change the number of nodes, not that of their ranks"
+                f"{max(group.roles) + 1}; change the number of nodes, not that of their ranks"
             )
-        ranks = [rank for rank, role in enumerate(roles) if role == max(0, team.role)]
-        return ranks[team.number % len(ranks) :: team.count], len(ranks)
+        ranks = [rank for rank, role in enumerate(roles) if role == max(0, group.role)]
+        return ranks[group.number % len(ranks) :: group.count], len(ranks)
 
     def merge(self, records: list[Record], total: int) -> None:
         """Continue from the checked records of `sources`, with all that was unsent; collective."""
         self.optimizers.restore(records[0]["optimizer"])
-        if self._team.role == FOLLOWER:
+        if self._group.role == FOLLOWER:
             self.model.restore(records[0])
         else:
             self._merge_with_peers(records, total)
-        self._team.equalize(self._replica.trained() | self._replica.untrained())
+        self._group.equalize(self._replica.trained() | self._replica.untrained())
 
     def _merge_with_peers(self, records: list[Record], total: int) -> None:
-        team, rounds = self._team, self._rounds
+        group, rounds = self._group, self._rounds
         if rounds is not None:
-            rounds.link.wait()
-        rule = self._merged(records, total)
+            rounds.meter.link.wait()
+        merged = self._merged(records, total)
         if rounds is not None:
             age = records[0]["outer"]["progress"].get("age", 0) if records[0]["outer"] else 0
-            rounds.flight, rounds.progress, rounds.restarts.pending = None, Progress(age=age), {}
-            outer.continue_from(rounds, rule)
+            rounds.pending, rounds.progress, rounds.restarts.pending = None, Progress(age=age), {}
+            rounds.scheme.trend = NO_TREND
+            outer.continue_from(rounds, merged)
             rounds.edits.load_state_dict({})
-            equalize(team.peers, self._replica.untrained(), self._replica.caches())
+            equalize(group.peers, self._replica.untrained(), self._replica.caches())
 
-    def _merged(self, records: list[Record], total: int) -> Rule:
-        replica, team = self._replica, self._team
+    def _merged(self, records: list[Record], total: int) -> OuterOptimizer:
+        replica, group = self._replica, self._group
         if total == 1:
             self.model.restore(records[0])
-            return Rule(
+            return OuterOptimizer(
                 replica.params,
                 replica.extents,
                 self._arguments.for_exchange(1),
@@ -124,15 +143,12 @@ class Records:
         unsent = torch.zeros_like(records[0]["outer"]["vectors"]["common"])
         for record in reversed(records):
             self.model.restore(record)
-            rule = outer.landed(replica, record["outer"])
-            if team.number < total:  # further teams only repeat a record
-                unsent += rule.vectors["residual"]
-        team.peers.allreduce(as_array(unsent))
-        rule.vectors["residual"].zero_()
+            merged = outer.landed(replica, record["outer"])
+            if group.number < total:  # further groups only repeat a record
+                unsent += merged.vectors["residual"]
+        group.peers.allreduce(as_array(unsent))
+        merged.vectors["residual"].zero_()
         # They differ if only some ranks had loaded new weights.
-        equalize(
-            team.peers,
-            {name: one for name, one in rule.vectors.items() if name in ("common", "momentum")},
-        )
-        rule.move(unsent.div_(total))
-        return rule
+        equalize(group.peers, merged.shared_vectors())
+        merged.move(unsent.div_(total))
+        return merged

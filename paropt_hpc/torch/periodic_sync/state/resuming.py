@@ -25,7 +25,7 @@ def save(
     with comm.raise_on_all_ranks():
         check_stateful(others)
         record = records.collect(steps, lasting=False) | (replaced or {})
-        record |= extras(others)
+        record |= extras(others, records.device)
     folder.write(comm, path, record)
 
 
@@ -48,11 +48,15 @@ def load(
         own = found[0]
         if missing := others.keys() - own.get("others", {}).keys():
             raise DataError(f"{path} has no {min(missing)}; pass to load() what save() was given")
+        if not same and records.optimizers.are_sharded():
+            for rank in range(len(saved.roles)):  # each has the state of some parameters
+                states = saved.read(rank)["optimizer"]["state"]
+                own["optimizer"]["state"] = states | own["optimizer"]["state"]
     if same:
         records.restore(own)
     else:
         records.merge(found, total)
-    restore_extras(own, others, same_ranks=same)
+    restore_extras(own, others, records.device, same_ranks=same)
     return int(own["steps"])
 
 
@@ -71,22 +75,29 @@ def find(comm: Communicator, path: Path) -> folder.Saved | None:
     return saved
 
 
-def extras(others: Mapping[str, Stateful]) -> Record:
+def extras(others: Mapping[str, Stateful], device: torch.device) -> Record:
     """Return the entries of a record for the caller's objects and the random numbers."""
     random = {"cpu": torch.get_rng_state()}
     if torch.cuda.is_initialized():
-        random["cuda"] = torch.cuda.get_rng_state()
+        random["cuda"] = torch.cuda.get_rng_state(_gpu(device))
     return {"others": {name: one.state_dict() for name, one in others.items()}, "random": random}
 
 
-def restore_extras(own: Record, others: Mapping[str, Stateful], *, same_ranks: bool) -> None:
+def restore_extras(
+    own: Record, others: Mapping[str, Stateful], device: torch.device, *, same_ranks: bool
+) -> None:
     """Load what `extras` has returned."""
     for name, other in others.items():
         other.load_state_dict(copy.deepcopy(own["others"][name]))
     if same_ranks and "random" in own:  # on more ranks, some would draw the same numbers
         torch.set_rng_state(own["random"]["cpu"].clone())
         if "cuda" in own["random"] and torch.cuda.is_available():
-            torch.cuda.set_rng_state(own["random"]["cuda"].clone())
+            torch.cuda.set_rng_state(own["random"]["cuda"].clone(), _gpu(device))
+
+
+def _gpu(device: torch.device) -> torch.device:
+    """Return the GPU of the model, which need not be the current one."""
+    return device if device.type == "cuda" else torch.device("cuda")
 
 
 def check_stateful(others: Mapping[str, object]) -> None:

@@ -1,7 +1,7 @@
 """Who exchanges with whom.
 
-A *team* is the ranks that train as one, by DDP or FSDP2; by default each rank is its own. *Peers*
-are the ranks that exchange changes: the first of each team, or those that hold the same shard.
+A *replica group* is the ranks that train as one, by DDP or FSDP2; by default each rank is its own.
+*Peers* are the ranks that exchange changes: the first of each group, or those with the same shard.
 """
 
 import functools
@@ -36,15 +36,15 @@ def node_group() -> dist.ProcessGroup:
     return group
 
 
-class Team:
+class ReplicaGroup:
     """The place of this rank among all ranks; creation and methods are collective.
 
     Attributes
     ----------
     comm, peers : Communicator
-        The ranks of this team, and those with the same place in all teams.
+        The ranks of this group, and those with the same place in all groups.
     number, count : int
-        Of this team, and of all teams.
+        Of this group, and of all groups.
     role : int
     roles : list of int
         Of this rank, and of all.
@@ -59,7 +59,7 @@ class Team:
         firsts, places, sizes = zip(
             *everybody.gather_vectors(own).astype(int).tolist(), strict=True
         )
-        _check_teams(everybody, replica, firsts, sizes)
+        _check_groups(everybody, replica, firsts, sizes)
         self.number, self.count = sorted(set(firsts)).index(members[0]), len(set(firsts))
         self.roles = [place if replica.sharded or place == 0 else FOLLOWER for place in places]
         self.role = self.roles[everybody.rank]
@@ -72,7 +72,7 @@ class Team:
         self._follows = self.comm.size > 1 and self.count > 1 and not replica.sharded
 
     def check_equal(self) -> None:
-        """Raise ConfigError if the ranks of a team under DDP have trained apart."""
+        """Raise ConfigError if the ranks of a group under DDP have trained apart."""
         if self.comm.size == 1 or self._replica.sharded:
             return
         if len(set(self.comm.gather_scalars(tensors.checksum(self._sample.take())))) > 1:
@@ -92,12 +92,12 @@ class Team:
             tensors.broadcast(changed, send, params[0].device, is_root=self.comm.rank == 0)
 
     def equalize(self, named: Mapping[str, Tensor]) -> None:
-        """Copy the tensors that are not sharded from the first rank of the team."""
+        """Copy the tensors that are not sharded from the first rank of the group."""
         whole = {name: tensor for name, tensor in named.items() if not isinstance(tensor, DTensor)}
         tensors.equalize(self.comm, whole, self._replica.caches())
 
 
-def _check_teams(
+def _check_groups(
     everybody: Communicator, replica: Replica, firsts: tuple[int, ...], sizes: tuple[int, ...]
 ) -> None:
     text = ""

@@ -1,4 +1,4 @@
-"""How the trained tensors are cut into parts, one for each step of a round."""
+"""How the trained tensors are cut into fragments, one for each step of a round."""
 
 import itertools
 from collections.abc import Iterator, Sequence
@@ -39,27 +39,30 @@ class Segment(NamedTuple):
         )
 
 
-def cut(extents: Sequence[Extent], parts: int, owners: int) -> list[list[Segment]]:
-    """Return parts of about equal size, each shared evenly among the owners.
+def cut(extents: Sequence[Extent], fragments: int, owners: int) -> list[list[Segment]]:
+    """Return fragments of about equal size, each shared evenly among the owners.
 
-    Parts are cut from the whole tensors, so an entry is sent in the same step however the model is
+    They are cut from the whole tensors, so an entry is sent in the same step however the model is
     sharded.
     """
     total = sum(extent.whole for extent in extents)
-    found: list[list[Segment]] = [[] for _ in range(parts)]
+    found: list[list[Segment]] = [[] for _ in range(fragments)]
     before = offset = 0
     for number, extent in enumerate(extents):
         own = Segment(number, 0, offset, extent.size)
-        blocks = (-((before - total * part // parts) // BLOCK) for part in range(parts + 1))
-        for part, (low, high) in zip(found, itertools.pairwise(blocks), strict=True):
-            part.append(own.piece(low * BLOCK - extent.first, high * BLOCK - extent.first))
+        blocks = (
+            -((before - total * fragment // fragments) // BLOCK)
+            for fragment in range(fragments + 1)
+        )
+        for fragment, (low, high) in zip(found, itertools.pairwise(blocks), strict=True):
+            fragment.append(own.piece(low * BLOCK - extent.first, high * BLOCK - extent.first))
         before, offset = before + extent.whole, offset + extent.size
-    return [list(_shared([one for one in part if one.size], owners)) for part in found]
+    return [list(_shared([one for one in fragment if one.size], owners)) for fragment in found]
 
 
-def _shared(part: list[Segment], owners: int) -> Iterator[Segment]:
-    total, before = sum(segment.size for segment in part), 0
-    for segment in part:
+def _shared(fragment: list[Segment], owners: int) -> Iterator[Segment]:
+    total, before = sum(segment.size for segment in fragment), 0
+    for segment in fragment:
         for owner in range(owners):
             low, high = (total * end // owners - before for end in (owner, owner + 1))
             own = segment.piece(low, high)._replace(owner=owner)

@@ -1,0 +1,6 @@
+"""Guards that watch the outcome of a training, whatever loop or optimizer has caused it.
+
+``sketch`` sees ranks that drift apart, ``watchdog`` parameters that change without an exchange,
+``finiteness`` a state that must not be saved, and ``traffic`` and ``hidden_ddp`` what else crosses
+the network. ``remedies`` has their advice in the words of each framework.
+"""

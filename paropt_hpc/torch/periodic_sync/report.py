@@ -1,0 +1,50 @@
+"""What tells a user whether `PeriodicSync` helps: a line at the start, and a report later."""
+
+from typing import NamedTuple
+
+
+class Report(NamedTuple):
+    """What a rank has done since its `PeriodicSync` was created; print it for one line."""
+
+    #: calls of ``step``
+    steps: int
+    #: to the ranks that it exchanges with
+    bytes_sent: int
+    #: that a ring all-reduce of whole gradients would have sent to them in these steps
+    ddp_bytes: int
+    #: for those ranks
+    seconds_waited: float
+    #: between the parameters of two ranks in the last steps, over their norm; an estimate
+    distance: float
+
+    def __str__(self) -> str:
+        return (
+            f"PeriodicSync: {self.steps:,} steps sent {_against(self.bytes_sent, self.ddp_bytes)}"
+            f" and waited {self.seconds_waited:.3g} s; while training, the ranks differ by "
+            f"{self.distance:.2%} of their parameters"
+        )
+
+
+def first_line(peers: int, step_bytes: float | None, ddp_bytes: int, wait: float) -> str:
+    """Return what will happen; the bytes of a step are None where an exchange decides them."""
+    sent = f"what its exchange needs (DDP: {_size(ddp_bytes)}),"
+    if step_bytes is not None:
+        sent = f"{_against(step_bytes, ddp_bytes)},"
+    return (
+        f"PeriodicSync: {peers} replicas; in a step each sends {sent} and a change waits for about "
+        f"{wait:,.0f} steps, so expect more steps than with DDP; report() tells bytes, waiting and "
+        "the distance between the ranks"
+    )
+
+
+def _against(own: float, ddp: float) -> str:
+    times = f", {ddp / own:,.3g} times as much" if own and ddp < 1000 * own else ""
+    return f"{_size(own)} (DDP: {_size(ddp)}{times})"
+
+
+def _size(nbytes: float) -> str:
+    for unit in "B", "kB", "MB", "GB":
+        if nbytes < 999.5:
+            return f"{nbytes:.3g} {unit}"
+        nbytes /= 1000
+    return f"{nbytes:,.1f} TB"
