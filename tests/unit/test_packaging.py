@@ -202,7 +202,7 @@ def sdist(tmp_path_factory):
 def test_the_sdist_has_all_files_of_a_clone(sdist):
     clone = sdist.parent / "clone"
     wanted = [clone / name for name in PACKED]
-    for folder in ("csrc", "paropt_hpc", "tests", "examples", "benchmarks", "docs"):
+    for folder in ("csrc", "paropt_hpc", "tests", "examples", "benchmarks", "docs", "slurm"):
         wanted += [path for path in (clone / folder).rglob("*") if path.is_file()]
     names = {str(path.relative_to(clone)) for path in wanted}
     assert {

@@ -1,8 +1,8 @@
 """``paropt run``: starts a program in a Slurm job, and sees it through to its end.
 
-`plan`, `decisions` and `steps` are pure: what to run, what to do next, and by which commands.
-`controller` asks Slurm, which alone decides what nodes belong to the job. `supervision` is the
-loop that joins them, and `standby` takes it over if the node of the batch script fails.
+`batch_script`, `plan`, `advice`, `decisions` and `steps` are pure: what to run, what to do next,
+and by which commands. `controller` asks Slurm, which alone decides what nodes belong to the job.
+`start` prepares the loop of `supervision`, and `standby` takes that over if its node fails.
 """
 
 from paropt_hpc.cluster.supervisor.plan import Request

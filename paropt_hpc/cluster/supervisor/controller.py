@@ -31,7 +31,7 @@ class Controller:
 
     def state(self) -> JobState | None:
         """Return the state of the job; None if the controller does not answer."""
-        done = self._run("scontrol", "--oneliner", "show", "job", self.job)
+        done = self._run("scontrol", "--all", "--oneliner", "show", "job", self.job)
         if clients.is_forgotten(done):
             return JobState("UNKNOWN", (), 0, math.inf)
         # The first record of a heterogeneous job is the component of the batch script.
@@ -139,9 +139,8 @@ class Controller:
         return False
 
     def _slurmd_timeout(self) -> int:
-        found = re.search(
-            r"SlurmdTimeout\s*= (\d+)", self._run("scontrol", "show", "config").stdout
-        )
+        settings = self._run("scontrol", "show", "config").stdout
+        found = re.search(r"SlurmdTimeout\s*= (\d+)", settings)
         return int(found[1]) if found else 300
 
     def _expanded(self, nodelist: str) -> tuple[str, ...] | None:

@@ -22,6 +22,7 @@ __all__ = [
 ]
 
 LAST_MOMENT = 5  # seconds before the time limit; a job that has reached it does not start again
+_RUNNING = {"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING", "STOPPED", "SUSPENDED"}
 
 
 class JobState(NamedTuple):
@@ -47,7 +48,7 @@ class JobState(NamedTuple):
     @property
     def is_running(self) -> bool:
         """Whether the job has its nodes: it is neither cancelled nor requeued."""
-        return self.state in ("RUNNING", "SIGNALING", "RESIZING", "SUSPENDED", "STOPPED")
+        return self.state in _RUNNING
 
     def has_lost(self, hosts: Sequence[str]) -> bool:
         """Return whether the job goes on without one of these nodes."""

@@ -5,23 +5,19 @@ import logging
 import math
 import os
 import shutil
+import time
 from collections.abc import Mapping
 from pathlib import Path
 
 from paropt_hpc import launchers
 from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_library
 from paropt_hpc.cluster.supervisor import shared_memory, steps
+from paropt_hpc.cluster.supervisor.advice import missing_lines, shares_cores
+from paropt_hpc.cluster.supervisor.batch_script import BatchScript, read_script
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import JobState
 from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
-from paropt_hpc.cluster.supervisor.plan import (
-    Plan,
-    Request,
-    ignores_status,
-    make_plan,
-    missing_lines,
-    shares_cores,
-)
+from paropt_hpc.cluster.supervisor.plan import Plan, Request, make_plan
 from paropt_hpc.cluster.supervisor.standby import standing_by
 from paropt_hpc.cluster.supervisor.supervision import Supervision
 from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
@@ -30,6 +26,8 @@ from paropt_hpc.runs import StopRequest
 __all__ = ["supervise"]
 
 _log = logging.getLogger(__name__)
+
+_PATIENCE = 300  # seconds for the controller's first answer
 
 
 def supervise(request: Request) -> int:
@@ -47,16 +45,15 @@ def supervise(request: Request) -> int:
         controller = Controller(os.environ)
         job = _running_job(controller)
         log = _log_file(job)
-        notes = Notes(
-            notes_path(log.parent if log else Path.cwd(), controller.job, request.command)
-        )
+        folder = log.parent if log else Path.cwd()
+        notes = Notes(notes_path(folder, controller.job, request.command))
         if not job.restarts:
             notes.remove()  # those of an old job with the same number
         if (status := notes.status) is not None:
             notes.remove()
             _log.info("the run has already ended, with status %d", status)
             return status
-        script = controller.script() if job.is_batch else ""
+        script = read_script(controller.script() if job.is_batch else "")
         plan = _planned(request, script, controller, job)
         if job.restarts:
             shared_memory.remove_leftovers(controller, job)
@@ -67,7 +64,7 @@ def supervise(request: Request) -> int:
         if status is None and supervision.requeue():
             return StoppedError.status
         notes.remove()
-        if status is None and job.is_batch and _is_in_shell() and ignores_status(script):
+        if status is None and job.is_batch and _is_in_shell() and script.ignores_status:
             _log.warning("cancelling the job: its script would go on as if all were done")
             supervision.cancel()
         return StoppedError.status if status is None else status
@@ -94,9 +91,14 @@ def _check(request: Request, environ: Mapping[str, str]) -> None:
 
 
 def _running_job(controller: Controller) -> JobState:
-    if (job := controller.state()) is None:
-        _log.warning("scontrol does not describe job %s; trying again", controller.job)
-        job = controller.await_state()
+    deadline = time.monotonic() + _PATIENCE
+    while (job := controller.state()) is None:
+        if time.monotonic() > deadline:
+            raise ConfigError(
+                f"`scontrol show job {controller.job}` has not answered for {_PATIENCE} s; "
+                "paropt run needs Slurm's commands, so start it outside any container"
+            )
+        time.sleep(_PATIENCE / 60)
     if not job.is_running:
         raise ConfigError(f"job {controller.job} is {job.state}; paropt run needs a running job")
     return job
@@ -108,7 +110,7 @@ def _log_file(job: JobState) -> Path | None:
     return next((file.resolve() for file in files if file.is_file()), None)
 
 
-def _planned(request: Request, script: str, controller: Controller, job: JobState) -> Plan:
+def _planned(request: Request, script: BatchScript, controller: Controller, job: JobState) -> Plan:
     """Make the plan, and tell the user what the job lacks and what is going to run."""
     environ = controller.environ
     mpi = request.mpi or environ.get("SLURM_MPI_TYPE") or plugin_of_library()
@@ -118,7 +120,8 @@ def _planned(request: Request, script: str, controller: Controller, job: JobStat
     for text in missing_lines(request, script, environ, job, in_shell=_is_in_shell()):
         _log.warning("%s", text)
     variables = steps.program_environment(plan, environ, job.hosts)
-    threads = (launchers.number(variables, ["SLURM_NTASKS"]) or len(job.hosts)) * plan.cpus_per_task
+    ranks = launchers.number(variables, ["SLURM_NTASKS"]) or len(job.hosts)
+    threads = ranks * (plan.cpus_per_task or 1)
     if shares_cores(controller.node(job.hosts[0]), environ, threads, job.cpus):
         _log.info(
             "the CPUs of this job are hyperthreads, so its threads share cores; for a core each, "

@@ -59,7 +59,9 @@ def program_environment(
         variables |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS"), str(per_node * len(hosts)))
         variables["SLURM_NTASKS_PER_NODE"] = str(per_node)
         variables["SLURM_TASKS_PER_NODE"] = f"{per_node}(x{len(hosts)})"
-        variables["SLURM_JOB_CPUS_PER_NODE"] = f"{per_node * plan.cpus_per_task}(x{len(hosts)})"
+        variables["SLURM_JOB_CPUS_PER_NODE"] = (
+            f"{per_node * (plan.cpus_per_task or 1)}(x{len(hosts)})"
+        )
     if not plan.request.srun:
         if plan.stands_by:  # by this a search tells a failed evaluation from a failed node
             variables["PAROPT_NODE_IS_LOST"] = shlex.join(helper("node-is-lost", *hosts))
@@ -73,7 +75,9 @@ def commands(plan: Plan, environ: Mapping[str, str]) -> list[list[str]]:
     request = plan.request
     if not request.srun:
         return [[*request.command]]
-    srun = ["srun", f"--cpus-per-task={plan.cpus_per_task}", "--kill-on-bad-exit=1"]
+    srun = ["srun", "--kill-on-bad-exit=1"]
+    if plan.cpus_per_task:  # since Slurm 22.05 srun may not take it from the job
+        srun.append(f"--cpus-per-task={plan.cpus_per_task}")
     if request.mpi:
         srun.append(f"--mpi={request.mpi}")
     if plan.ranks_per_node:
@@ -82,7 +86,7 @@ def commands(plan: Plan, environ: Mapping[str, str]) -> list[list[str]]:
         srun.append("--overlap")
     # --cpu-bind would override a choice about hyperthreads.
     chosen = _BINDING & long_options(request.srun_options).keys()
-    if not chosen and not _BINDING_VARIABLES & environ.keys():
+    if plan.cpus_per_task and not chosen and not _BINDING_VARIABLES & environ.keys():
         srun.append("--cpu-bind=cores")
     srun += request.srun_options
     check = [sys.executable, "-P", "-m", "mpi4py", "-m", "paropt_hpc", "info"]

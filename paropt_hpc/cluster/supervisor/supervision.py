@@ -105,6 +105,7 @@ class Supervision:
         if self._job.restarts > self._plan.request.max_restarts:  # Slurm requeues jobs as well
             return False
         if not self._job.is_running or self._job.preempted or self._action(hosts) != Action.WAIT:
+            _log.info("the job is about to stop, so the program does not start")
             return False
         if not steps.has_shrunk(self._controller.environ, hosts):
             return True
@@ -122,8 +123,9 @@ class Supervision:
         """Slurm may never free what the steps of a search held when the job shrank."""
         if self._plan.request.srun or "SLURM_GPUS_ON_NODE" not in self._controller.environ:
             return True
-        trial = "srun", "--exact", "--mpi=none", f"--cpus-per-task={self._plan.cpus_per_task}"
-        return not clients.run(*trial, "--immediate=30", "true", env=self._environment()).returncode
+        cpus = f"--cpus-per-task={self._plan.cpus_per_task or 1}"
+        trial = "srun", "--exact", "--mpi=none", cpus, "--immediate=30", "true"
+        return not clients.run(*trial, env=self._environment()).returncode
 
     def _environment(self) -> dict[str, str]:
         job, environ = self._job, self._controller.environ

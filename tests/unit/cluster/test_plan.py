@@ -9,14 +9,10 @@ from hypothesis import strategies as st
 
 from paropt_hpc.cluster.directives import directives
 from paropt_hpc.cluster.supervisor import steps
+from paropt_hpc.cluster.supervisor.advice import missing_lines, shares_cores
+from paropt_hpc.cluster.supervisor.batch_script import read_script
 from paropt_hpc.cluster.supervisor.decisions import JobState
-from paropt_hpc.cluster.supervisor.plan import (
-    Request,
-    ignores_status,
-    make_plan,
-    missing_lines,
-    shares_cores,
-)
+from paropt_hpc.cluster.supervisor.plan import Request, make_plan
 from paropt_hpc.cluster.supervisor.shared_memory import own_segments
 from paropt_hpc.errors import ConfigError
 
@@ -28,7 +24,7 @@ RANGE = "#SBATCH --nodes=2-4 --no-kill"
 
 def plan(script="", options="", job=JOB, environ=None, **request):
     asked = Request(("./train",), tuple(options.split()), **request)
-    return make_plan(asked, script, ENVIRON | (environ or {}), job)
+    return make_plan(asked, read_script(script), ENVIRON | (environ or {}), job)
 
 
 def test_directives_are_read_as_sbatch_reads_them():
@@ -112,6 +108,7 @@ def test_when_the_signal_comes(arguments, lead, of_slurm):
     ("arguments", "text"),
     [
         ({"signal_before": 3600}, "01:00:00 leaves no time for a checkpoint"),
+        ({"options": "--label", "srun": False}, "--label is no option of paropt run"),
         ({"options": "-c 0"}, "--cpus-per-task must be a number of at least 1, got '0'"),
         ({"options": "--ntasks-per-node=two"}, "--ntasks-per-node must be a number"),
     ],
@@ -145,13 +142,15 @@ def test_only_the_script_overrides_the_number_of_threads(script, options, thread
     ],
 )
 def test_a_missing_line_is_named(script, changes, text):
-    (line,) = missing_lines(Request(("a",)), script, {}, JOB._replace(**changes), in_shell=True)
+    (line,) = missing_lines(
+        Request(("a",)), read_script(script), {}, JOB._replace(**changes), in_shell=True
+    )
     assert text in line
 
 
 def test_a_complete_script_lacks_nothing():
     script, environ = f"{RANGE} --signal=B:USR1@90", {"SLURM_OPEN_MODE": "a"}
-    assert not [*missing_lines(Request(("a",)), script, environ, JOB, in_shell=False)]
+    assert not [*missing_lines(Request(("a",)), read_script(script), environ, JOB, in_shell=False)]
 
 
 @pytest.mark.parametrize(
@@ -170,7 +169,7 @@ def test_a_complete_script_lacks_nothing():
     ],
 )
 def test_whether_a_script_ignores_the_status(script, ignores):
-    assert ignores_status(script) == ignores
+    assert read_script(script).ignores_status == ignores
 
 
 def test_hyperthreads_are_noticed():
@@ -184,10 +183,15 @@ def test_hyperthreads_are_noticed():
 
 def test_the_commands_of_a_program():
     check, program = steps.commands(plan(RANGE, "--label", mpi="pmix", check="runs/a"), {})
-    srun = "srun --cpus-per-task=2 --kill-on-bad-exit=1 --mpi=pmix --ntasks-per-node=1 --overlap"
+    srun = "srun --kill-on-bad-exit=1 --cpus-per-task=2 --mpi=pmix --ntasks-per-node=1 --overlap"
     assert " ".join(program) == f"{srun} --cpu-bind=cores --label ./train"
     assert check[-2:] == ["info", "--check=runs/a"]
     assert steps.commands(plan(srun=False), {}) == [["./train"]]
+
+
+def test_ranks_are_not_confined_to_one_cpu_unless_the_job_says_so():
+    made = plan("#SBATCH --exclusive", environ={"SLURM_CPUS_PER_TASK": ""})
+    assert steps.commands(made, {}) == [["srun", "--kill-on-bad-exit=1", "./train"]]
 
 
 def test_a_choice_about_hyperthreads_is_not_overridden():

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from paropt_hpc.cli import main
-from paropt_hpc.cluster.supervisor import controller, supervision
+from paropt_hpc.cluster.supervisor import controller, start, supervision
 from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
 
 LOG = 'echo "${0##*/} $*" >> calls'
@@ -84,12 +84,18 @@ def test_a_signalled_program_is_requeued_whatever_its_status(run, status):
     assert calls("scontrol requeue") == ["scontrol requeue 7"]
 
 
-def test_the_signal_comes_before_the_time_limit(run):
-    line = STOPS.format(0).replace("kill -USR1 $PPID", "true")
-    describe(StartTime=0, EndTime=int(time.time()) + 122)
-    status, said = run(line, "--signal-before=120")
+def test_the_signal_comes_before_a_time_limit_that_was_shortened(run, monkeypatch):
+    monkeypatch.setattr(supervision, "_POLL_FIXED", 0)
+    shorten = f"echo EndTime={int(time.time()) + 100} >> job"
+    status, said = run(STOPS.format(0).replace("kill -USR1 $PPID", shorten))
     assert (status, calls("scontrol requeue")) == (75, ["scontrol requeue 7"])
     assert "the time limit is near" in said
+
+
+def test_no_program_starts_just_before_the_time_limit(run):
+    describe(StartTime=0, EndTime=int(time.time()) + 100)
+    assert run("touch started")[0] == 75
+    assert (Path("started").exists(), calls("scontrol requeue")) == (False, ["scontrol requeue 7"])
 
 
 def test_a_new_result_ends_a_signalled_program_but_an_old_one_does_not(run):
@@ -170,7 +176,7 @@ def test_a_token_reaches_the_standby_in_no_command_line(run, monkeypatch):
 
 
 def test_the_status_from_a_standby_ends_the_next_start_only(run, tmp_path, monkeypatch):
-    monkeypatch.setattr("paropt_hpc.cluster.supervisor.start._log_file", lambda job: None)
+    monkeypatch.setattr(start, "_log_file", lambda job: None)
     notes = Notes(notes_path(tmp_path, "7", ["bash", "-c", "true"]))
     notes.status = 3
     notes.save()
@@ -196,11 +202,23 @@ def test_intel_mpi_gets_the_library_beside_srun(run, tmp_path, monkeypatch):
     assert "I_MPI_PMI_LIBRARY=/site.so\n" in Path("environment").read_text()
 
 
+def test_a_job_without_a_controller_does_not_wait_for_ever(run, fake_program, monkeypatch):
+    monkeypatch.setattr(start, "_PATIENCE", 0.1)
+    fake_program("scontrol", "exit 1")
+    status, said = run("true")
+    assert status == 2
+    assert "`scontrol show job 7` has not answered" in said
+
+
 def test_wrong_uses_are_refused(run, monkeypatch):
     assert "--max-restarts" in run("true", "--max-restarts=-1")[1]
     assert "name a program after --" in run("", "-n", "2", "python", "train.py")[1]
     describe(JobState="COMPLETED")
     assert "job 7 is COMPLETED" in run("true")[1]
+    with monkeypatch.context() as step:
+        step.setenv("SLURM_PROCID", "0")
+        step.setenv("SLURM_STEP_NUM_TASKS", "2")
+        assert "starts srun itself" in run("true")[1]
     monkeypatch.delenv("SLURM_JOB_ID")
     status, said = run("true")
     assert status == 2

@@ -1,0 +1,56 @@
+"""What the supervisor tells a user about the job at its start; pure."""
+
+import math
+from collections.abc import Iterator, Mapping
+
+from paropt_hpc.cluster.supervisor.batch_script import BatchScript
+from paropt_hpc.cluster.supervisor.decisions import JobState
+from paropt_hpc.cluster.supervisor.plan import Request
+from paropt_hpc.launchers import number
+
+__all__ = ["missing_lines", "shares_cores"]
+
+
+def missing_lines(
+    request: Request,
+    script: BatchScript,
+    environ: Mapping[str, str],
+    job: JobState,
+    *,
+    in_shell: bool,
+) -> Iterator[str]:
+    """Yield what the batch script lacks, each with its consequence.
+
+    Parameters
+    ----------
+    in_shell : bool
+        The shell of the script has started ``paropt run`` without ``exec``.
+    """
+    if not job.is_batch:
+        yield "this job has no batch script, so it cannot be requeued; submit one by sbatch"
+        return
+    if not job.may_requeue:
+        yield "the job lacks `#SBATCH --requeue`: once it is stopped, it does not start again"
+    elif not script.appends and environ.get("SLURM_OPEN_MODE") != "a":
+        yield "the job lacks `#SBATCH --open-mode=append`: a requeued job may begin its log anew"
+    if (request.min_nodes or script.min_nodes) and not script.no_kill:
+        yield "the script lacks `#SBATCH --no-kill`: without it Slurm ends a job that loses a node"
+    if script.signal and script.signal.to_shell and in_shell and not script.has_trap:
+        yield (
+            "`#SBATCH --signal=B:...` ends the script's shell before the ranks have saved; write "
+            "`exec paropt run`, or remove the line: paropt run watches the time limit itself"
+        )
+
+
+def shares_cores(
+    node: Mapping[str, str], environ: Mapping[str, str], threads: int, cpus: int
+) -> bool:
+    """Return whether `threads` on a job's `cpus` share cores, although the user may not know it.
+
+    `node` is a record of ``scontrol show node``.
+    """
+    if {"SLURM_HINT", "SLURM_THREADS_PER_CORE"} & environ.keys():
+        return False
+    cores = math.prod(number(node, [name]) or 0 for name in ("Sockets", "CoresPerSocket"))
+    per_core = (number(node, ["CPUTot"]) or 0) // cores if cores else 1
+    return per_core > 1 and threads * per_core > cpus

@@ -1,0 +1,64 @@
+"""What the text of a batch script tells about its job; scontrol shows none of it. Pure."""
+
+import re
+import signal
+from typing import NamedTuple
+
+from paropt_hpc.cluster.directives import directives
+
+__all__ = ["BatchScript", "SignalLine", "read_script"]
+
+_CALL = r"\bparopt(?:_hpc)? +run\b"
+
+
+class SignalLine(NamedTuple):
+    """``#SBATCH --signal=[B:]NAME[@SECONDS]``."""
+
+    to_shell: bool  # with B:; otherwise it goes to the ranks
+    number: int
+    seconds: int
+
+
+class BatchScript(NamedTuple):
+    """The facts of a script; options on the command line of sbatch are not among them."""
+
+    min_nodes: int | None  # the lower end of a range
+    no_kill: bool
+    appends: bool  # to its log
+    signal: SignalLine | None
+    has_trap: bool
+    assigned: frozenset[str]  # variables
+    ignores_status: bool  # it would end with 0 although `paropt run` in it has not
+
+
+def read_script(text: str) -> BatchScript:
+    """Return the facts of a script; any text has some."""
+    options = directives(text)
+    lines = [line.strip() for line in text.replace("\\\n", " ").split("\n")]
+    code = "\n".join(line for line in lines if line and not line.startswith("#"))
+    ends = re.match(r"([0-9]+)-([0-9]+)", options.get("nodes", ""))
+    return BatchScript(
+        min_nodes=int(ends[1]) if ends and int(ends[1]) < int(ends[2]) else None,
+        no_kill=options.get("no-kill", "off") not in ("off", "no"),
+        appends=options.get("open-mode", "").startswith("a"),
+        signal=_signal_line(options.get("signal", "")),
+        has_trap=bool(re.search(r"^trap ", code, re.MULTILINE)),
+        assigned=frozenset(re.findall(r"\b(\w+)=", code)),
+        ignores_status=_ignores_status(code),
+    )
+
+
+def _signal_line(value: str) -> SignalLine | None:
+    parts = re.fullmatch(r"(?:([BR]+):)?(?:SIG)?([A-Z0-9]+)(?:@([0-9]+))?", value.upper())
+    if parts is None:
+        return None
+    number = int(parts[2]) if parts[2].isdecimal() else getattr(signal, f"SIG{parts[2]}", 0)
+    return SignalLine("B" in (parts[1] or ""), number, int(parts[3] or 60))
+
+
+def _ignores_status(code: str) -> bool:
+    is_last = re.search(rf"{_CALL}[^|;&\n]*(\d?>&\d)?\Z", code)
+    if is_last and len(re.findall(_CALL, code)) == 1:
+        return False
+    tests = rf"^(if|until|while) .*{_CALL}|{_CALL}.*\|\||^(?!echo|printf).*(\$\?|PIPESTATUS)"
+    return not re.search(tests, code, re.MULTILINE)
