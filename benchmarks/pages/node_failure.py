@@ -8,8 +8,9 @@ def texts() -> dict[str, str]:
     """Return the table of jobs that have lost a node."""
     runs = read("node_failure")["runs"]
     kinds = sorted({run["kind"] for run in runs if run["kill"] is not None}, key=str.lower)
+    load = span((run["provenance"]["load"] for run in runs), ".0f")
     heads = (
-        f"on {hardware(runs[0])}",
+        f"on {hardware(runs[0])}, load {load}",
         "finished",
         "killed while saving",
         "requeued",
