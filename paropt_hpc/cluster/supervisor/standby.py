@@ -92,9 +92,8 @@ def stand_by() -> None:
     with StopRequest() as stop:
         print(_READY, os.environ["SLURM_STEP_ID"], flush=True)
         _write_to(os.devnull)
-        if node != orders["batch_node"] and _await_turn(
-            controller, node, orders["batch_node"], stop
-        ):
+        batch_node = orders["batch_node"]
+        if node != batch_node and _await_turn(controller, node, batch_node, stop):
             _write_to(orders["log"])
             request, *rest = orders["plan"]
             notes = Notes(Path(orders["notes"]))
