@@ -130,10 +130,18 @@ class TorchModel(Model):
 
     def predict(self, params: _Vector, x: _Vector) -> _Vector:
         """Return the most likely class, or the value, of each sample; local."""
-        self._view(params)
-        with torch.no_grad():
-            output = self.module(self._tensor(x))
+        output = self._output(params, x)
         return as_array(one_output(output) if self.regression else output.argmax(dim=1))
+
+    def predict_logits(self, params: _Vector, x: _Vector) -> _Vector:
+        """Return the module's output, which `cross_entropy` takes for logits; local."""
+        output = self._output(params, x)
+        if getattr(output, "ndim", 0) != 2 or output.shape[1] < 2:
+            got = tuple(output.shape) if isinstance(output, Tensor) else type(output).__name__
+            raise ConfigError(
+                f"probabilities need a module that returns one score for each class, got {got}"
+            )
+        return as_array(output.double())
 
     def named(self, params: _Vector) -> dict[str, _Vector]:
         """Return views of all parameters by name, including frozen ones; local."""
@@ -215,6 +223,12 @@ class TorchModel(Model):
         """Convert samples or labels; floating-point values get the dtype of the parameters."""
         tensor = torch.as_tensor(array)
         return tensor.to(self._params[0].dtype) if tensor.is_floating_point() else tensor
+
+    def _output(self, params: _Vector, x: _Vector) -> Any:
+        """Return what the module makes of samples in evaluation mode."""
+        self._view(params)
+        with torch.no_grad():
+            return self.module(self._tensor(x))
 
     def _forward(self, batch: Batch) -> tuple[Any, Tensor]:
         """Return the output and the mean loss."""

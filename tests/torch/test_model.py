@@ -170,6 +170,21 @@ def test_frozen_shared_and_buffers(tmp_path):
     assert np.mean(found.predict(data.x) == data.y) == summary.test_accuracy
 
 
+def test_probabilities_are_the_softmax_of_the_module(tmp_path):
+    trained("with_dropout", run={"dir": str(tmp_path)})
+    found, x = load_model(tmp_path), load_dataset(DataConfig(scale="none"), 0, "float32").test.x
+    shares, (scaled,) = found.predict_proba(x), found.scaled(x)
+    output = found.model.module.eval()(torch.as_tensor(scaled[:]))
+    np.testing.assert_allclose(shares, output.softmax(dim=1).detach(), atol=1e-5)
+    assert np.array_equal(shares.argmax(axis=1), found.predict(x))
+
+
+def test_one_output_gives_no_probabilities():
+    model = TorchModel(nn.Linear(2, 1))
+    with pytest.raises(ConfigError, match=r"one score for each class, got \(3, 1\)"):
+        model.predict_logits(model.init(0, "float32"), np.ones((3, 2), np.float32))
+
+
 def test_the_seed_of_the_run_seeds_the_model():
     one, same, other = (trained("with_dropout", run={"seed": seed})[0] for seed in (1, 1, 2))
     assert np.array_equal(one.params, same.params)
