@@ -304,7 +304,7 @@ def _has_row_names(width: int, data: list[_Row], separator: str) -> bool:
     # The further cell may also come from a decimal comma, or from a space in a name or a date.
     counted = names == [str(number + 1) for number in range(len(names))]
     if separator == ",":
-        return counted or all(row.text.startswith('"') for row in wider if row.cells[0])
+        return (counted and width > 1) or all(row.text.startswith('"') for row in wider if row.cells[0])
     if separator == SPACES and width == 1:
         return False
     return all(name.isdigit() or not _AMOUNT.fullmatch(name) for name in names)

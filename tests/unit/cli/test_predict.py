@@ -192,6 +192,7 @@ def test_another_notation_is_converted(paropt, trained, asked, said):
         ),
         ("{} €".format, "a,y\n", "50%", "is in %"),
         (lambda v: f"{v - 10}%", "a,y\n", "0.5", "may mean 0.5 % or 50 %"),
+        (str, "a,y\n", "1,5\n2,5", "the row has 2 cells, the header 1"),
         (str, "a,y\nkg,m\n", "g\n50\n60", "is in g, but the model was trained in kg"),
         (str, "a,y\nkg,m\n", "50 kg\n60 g", "'60 g' where a number"),
     ],
@@ -224,6 +225,11 @@ def test_short_years_are_those_of_the_training(paropt):
     (found,), err = ask(paropt, "a\n03/25/55\n")
     assert (float(found), err) == (pytest.approx(55.5, abs=3), "")
     assert "1910-03-25 to 1990-03-25, such as 2155-03-25" in ask(paropt, "a\n2155-03-25\n")[1]
+
+
+def test_units_that_the_training_lacked_are_named(paropt):
+    train_on(paropt, str, lambda v: v + 0.5)
+    assert "has units: kg; --all-rows" in ask(paropt, "a\nkg\n50\n60\n")[1]
 
 
 def test_every_row_is_kept(paropt):

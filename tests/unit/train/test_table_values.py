@@ -12,7 +12,7 @@ import pytest
 from paropt_hpc.errors import DataError
 from paropt_hpc.train import load_dataset
 from paropt_hpc.train.config import DataConfig
-from paropt_hpc.train.data.tables import delimited
+from paropt_hpc.train.data.tables import alike, delimited
 
 ROWS = 300
 NOISE = np.random.default_rng(0).random(5000).round(4)
@@ -265,6 +265,84 @@ def test_columns_of_a_wide_table_are_searched_together(monkeypatch, separator, c
     data = read(text, test="t.csv", scale="none")
     np.testing.assert_allclose(data.test.x[:][4:, :499], x[4:, :499], rtol=1e-6)
     assert len(searches) < 100
+
+
+def day(v):
+    return datetime.date(1950, 1, 1) + datetime.timedelta(int(15_000 * v))
+
+
+NOTATIONS = {
+    "percent": lambda v: f"{100 * v:.1f} %",
+    "dollars": lambda v: f"{'-' * int(v < 0.2)}${9999 * v:,.2f}",
+    "accounts": lambda v: f"(${v:.2f})" if v < 0.3 else f"${v:.2f}",
+    "euros": lambda v: f"{999 * v:.2f} €".replace(".", ","),
+    "unit": lambda v: f"{99 * v:.2f} m²",
+    "iso": lambda v: str(day(v)),
+    "zones": lambda v: f"{day(v)}T10:00:00.5+01:00",
+    "short years": lambda v: day(v).strftime("%m/%d/%y"),
+    "dotted": lambda v: day(v).strftime("%d.%m.%Y"),
+}
+
+
+def wide(cell, columns, odd=()):
+    x = np.random.default_rng(0).random((30, columns))
+    rows = [[*map(cell, row), str(i + 0.5)] for i, row in enumerate(x.tolist())]
+    for place, text in enumerate(odd):
+        rows[place][place] = text
+    return "".join(
+        "\t".join(row) + "\n" for row in [[*(f"g{i}" for i in range(columns)), "y"], *rows]
+    )
+
+
+@pytest.mark.parametrize("notation", NOTATIONS)
+def test_columns_in_one_notation_are_read_together(monkeypatch, notation):
+    searches, search = [], pc.match_substring_regex
+    monkeypatch.setattr(pc, "match_substring_regex", lambda *a: searches.append(1) or search(*a))
+    data = read(wide(NOTATIONS[notation], 400, ["NA", ""]), test="t.csv")
+    assert len(data.schema["columns"]) == 400
+    assert len(searches) < 200
+
+
+@pytest.mark.parametrize("notation", NOTATIONS)
+def test_columns_are_read_together_as_they_are_alone(monkeypatch, notation):
+    other = {"percent": "55", "dollars": "12", "euros": "3 EUR", "unit": "7"}.get(notation, "?")
+    text = wide(NOTATIONS[notation], alike._MANY, ["NA", "", other])
+    together = read(text, test="t.csv")
+    monkeypatch.setattr(alike, "_MANY", 1000)
+    alone = read(text, test="t.csv")
+    assert together.schema == alone.schema
+    assert together.description == alone.description
+    assert np.array_equal(together.test.x[:], alone.test.x[:])
+
+
+@pytest.mark.parametrize(
+    ("notation", "odd"), [("dollars", "¥5"), ("unit", "5 cm"), ("iso", "soon")]
+)
+def test_another_notation_among_many_columns_is_not_passed_over(notation, odd):
+    try:
+        said = read(wide(NOTATIONS[notation], 30, ["", odd])).description.partition("left out")[2]
+    except DataError as error:
+        said = str(error)
+    assert "g1 (" in said or f"{odd!r}" in said
+
+
+def test_times_are_converted_to_the_first_zone():
+    zones = ["12:{:02}:00+02:00", "10:{:02}:00Z", "04:{:02}:00-0600", "12:{:02}:00"]
+    found = first(load(lambda i: "2024-05-01T" + zones[i % 4].format(i % 60)))
+    noon = (datetime.date(2024, 5, 1) - datetime.date(1970, 1, 1)).days + 0.5
+    assert [found["low"], found["high"]] == pytest.approx([noon, noon + 59 / 1440], abs=1e-9)
+
+
+def test_names_are_no_numbers_of_fortran():
+    assert load(y=cycle("3D1", "1D2", "10D1")).labels.tolist() == ["10D1", "1D2", "3D1"]
+    assert first(load(cycle("1.5d1", "3D+01", "2.0D-01")))["high"] == 30
+
+
+def test_a_name_between_spaces_may_begin_like_a_comment():
+    rows = (f"{cycle('#ff0000', '#00ff00', 'blue')(i)} {NOISE[i]} {i}.5\n" for i in range(ROWS))
+    data = read(f"colour b y\n{''.join(rows)}# step 5\n#colour b y\n")
+    assert samples(data) == ROWS
+    assert first(data)["categories"] == ["#00ff00", "#ff0000", "blue"]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,6 @@ from numpy.typing import NDArray
 
 __all__ = [
     "AMBIGUOUS",
-    "CENTURY",
     "ISO",
     "NO_NUMBER",
     "NO_TEXT",
@@ -28,6 +27,7 @@ __all__ = [
     "date_orders",
     "decimal_mark",
     "first_match",
+    "in_century",
     "is_text",
     "looks_empty",
     "matches",
@@ -39,6 +39,7 @@ __all__ = [
     "spelling",
     "visible",
     "without",
+    "zone_of",
 ]
 
 Cells = Any  # a pyarrow.Array: some rows of one column
@@ -78,6 +79,8 @@ _TRUTH |= dict.fromkeys(("falsch", "faux", "falso"), "false")  # codespell:ignor
 _DATE = r"^(\d{4}-\d\d$|\d{8}T\d|\d{1,4}[-./ ]+(\d\d?|\pL{3,9})[-./ ]+\d|\pL{3,9} \d\d?,? \d{4})"
 _WITH_UNIT = r"^[-+]?\d[\d.,\pZ]*([\pL°][\pL°²³/. ]*[23]?)?$"
 _WHOLE = re.compile(r"-?\d+[.,]0")
+_ZONE = r"(?P<zone>Z|UTC|(?P<hours>[-+]\d\d):?(?P<minutes>\d\d)?)"
+_ZONED = rf":\d\d(?:[.,]\d+)? ?{_ZONE}$"
 _YEARS = ("%y", "%Y")  # %Y would take 24 for the year 24
 _TIMES = ("", "-%H:%M:%S", "-%H:%M", "-%I:%M:%S-%p", "-%I:%M-%p")
 
@@ -181,6 +184,7 @@ def parse_amounts(text: Cells, mark: str) -> tuple[NDArray[np.float64], NDArray[
     group = "[" + ("," if mark == "." else ".") + "\\pZ'\u2019]"
     whole = rf"(\d+|[1-9]\d{{0,2}}({group}\d{{3}})+|[1-9]\d?({group}\d\d)+{group}\d{{3}})"
     valid = matches(text, rf"^[-+]?({whole}([{mark}]\d*)?|[{mark}]\d+)([eEdD][-+]?\d+)?$")
+    valid = valid & ~matches(text, r"^\d+[dD]\d+$")  # 3D1 is a name; Fortran writes 3.0D+01
     text = pc.replace_substring_regex(pc.if_else(valid, text, None), group, "")
     values = as_floats(
         pc.replace_substring(pc.utf8_lower(pc.replace_substring(text, mark, ".")), "d", "e")
@@ -214,11 +218,33 @@ def decimal_mark(text: Cells) -> str | None:
     return None if point == comma else "." if point > comma else ","
 
 
-def parse_dates(text: Cells, order: str, *, fractions: bool = True) -> NDArray[np.float64]:
+def zone_of(text: Cells) -> str:
+    """Return the first time zone that a cell names, such as ``+02:00``; else ``""``."""
+    at = first_match(text, _ZONED)
+    return "" if at is None else pc.extract_regex(text[at], _ZONED)["zone"].as_py()
+
+
+def _offsets(text: Cells, pattern: str) -> NDArray[np.float64]:
+    """Return by how many days the zone in each cell is ahead of UTC; NaN if it has none."""
+    found = pc.extract_regex(text, pattern)
+    hours, minutes = (
+        as_floats(pc.replace_substring_regex(pc.struct_field(found, name), "^$", "0"))
+        for name in ("hours", "minutes")
+    )
+    return (hours + np.copysign(minutes, hours) / 60) / 24
+
+
+def parse_dates(
+    text: Cells, order: str, zone: str = "", *, fractions: bool = True
+) -> NDArray[np.float64]:
     """Return days since 1970 by the clock in each cell, or NaN; `order` is %d-%m or %m-%d.
 
-    A year of two digits is one of 1969 to 2068. `fractions` are those of seconds.
+    A year of two digits is one of 1969 to 2068. `fractions` are those of seconds. Given a `zone`,
+    times that name another are converted to it.
     """
+    if zone:
+        ahead = _offsets(text, _ZONED) - _offsets(pa.array([zone]), _ZONE)
+        return parse_dates(text, order, fractions=fractions) - np.nan_to_num(ahead)
     for unit, per_day in [("s", 86400), ("us", 86400e6)][: 1 + fractions]:
         with suppress(pa.ArrowInvalid):
             text[:16].cast(pa.timestamp(unit))
@@ -239,6 +265,11 @@ def parse_dates(text: Cells, order: str, *, fractions: bool = True) -> NDArray[n
             valid = found > -350_000  # the year has four digits
             days[rest[valid]], rest = found[valid], rest[~valid]
     return days + seconds / 86400 if fractions else days
+
+
+def in_century(days: NDArray[Any], short: NDArray[np.bool_], middle: Any) -> NDArray[np.float64]:
+    """Return days, those with `short` years moved to within 50 years of the day `middle`."""
+    return np.where(short, days - CENTURY * np.round((days - middle) / CENTURY), days)
 
 
 def middle_of_dates(days: NDArray[Any], short: NDArray[np.bool_]) -> float:

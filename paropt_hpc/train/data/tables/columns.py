@@ -11,10 +11,8 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.tables.cells import (
     AMBIGUOUS,
-    CENTURY,
     NO_NUMBER,
     NO_TEXT,
     SHORT_YEAR,
@@ -26,6 +24,7 @@ from paropt_hpc.train.data.tables.cells import (
     date_orders,
     decimal_mark,
     first_match,
+    in_century,
     is_text,
     looks_empty,
     matches,
@@ -34,13 +33,13 @@ from paropt_hpc.train.data.tables.cells import (
     parse_dates,
     parse_numbers,
     without,
+    zone_of,
 )
 from paropt_hpc.train.data.tables.notation import SignError, converted, usual_sign
 from paropt_hpc.train.data.tables.pieces import map_pieces
-from paropt_hpc.train.data.tables.stacked import survey
 from paropt_hpc.train.data.tables.table import RowError, Table
 
-__all__ = ["FEW", "ColumnReader", "Converted", "Tally", "are_measured", "make_readers"]
+__all__ = ["FEW", "ColumnReader", "Converted", "Tally", "are_measured"]
 
 MAX_WORDS = 100_000  # a column with more different texts is no category
 FEW = 20  # different values
@@ -85,6 +84,7 @@ class ColumnReader:
     kind: str = "number"  # or "date", "category"
     form: str | None = None  # the decimal mark, or the order of day and month; None if in doubt
     looks: str = ""  # "numbers" or "words" if the first rows leave no doubt of the kind
+    like: "ColumnReader | None" = None  # what has been guessed for many columns with its notation
     plain: bool = False  # whether the parser of the file can read the numbers
     stated: bool = False  # whether the user has set the kind
     trained: bool = False  # whether a training has set it
@@ -92,7 +92,7 @@ class ColumnReader:
     origin: float = 0.0  # as in `Column`
     scale: float = 1.0
     unit: str = ""  # may follow each number
-    sign: str = ""  # the currency or % of the numbers
+    sign: str = ""  # the currency or % of numbers, or the time zone of dates
     usual: tuple[float, ...] = ()  # lowest, mean and highest value, as far as they are known
     missing: Sequence[str] = ()  # texts that the user has called empty
     kept: frozenset[str] = frozenset()  # texts that look empty, and are categories
@@ -116,14 +116,18 @@ class ColumnReader:
     def use_unit(self, unit: str, cells: Cells) -> None:
         """Read numbers without a unit, which has hidden their decimal mark so far."""
         self.unit = unit
-        if unit and self.kind == "number" and self.looks != "numbers":
+        if unit and self.like and self.like.unit == unit:
+            self.form = self.like.form
+        elif unit and self.kind == "number" and self.looks != "numbers":
             self.form = decimal_mark(self.text(cells)) or self.form
 
     def guess(self, cells: Cells) -> None:
         """Choose the kind that these cells have."""
         if self.looks == "words":
             self.kind = "category"
-        if self.looks or not is_text(cells):
+        if self.like:
+            self.kind, self.form, self.unit = self.like.kind, self.like.form, self.like.unit
+        if self.looks or self.like or not is_text(cells):
             return
         if not len(text := self.text(cells).drop_null()):
             words = {*map(str.lower, as_text(cells).unique().to_pylist())}
@@ -148,12 +152,15 @@ class ColumnReader:
             self.kind = "category"
 
     def learn_notation(self, cells: Cells) -> None:
-        """Take the sign of numbers, or the century of dates, from these cells."""
+        """Take the sign of numbers, or century and time zone of dates, from these cells."""
         if self.looks or self.is_early or not is_text(cells) or self.kind == "category":
+            return
+        if self.like and self.like.kind == self.kind:
+            self.sign = self.like.sign
             return
         text = self.text(cells)
         if self.kind == "date":
-            days = parse_dates(text, self.form or "%d-%m")
+            days, self.sign = parse_dates(text, self.form or "%d-%m"), zone_of(text)
             known = ~np.isnan(days)
             if known.any():
                 self.usual = (middle_of_dates(days[known], matches(text, SHORT_YEAR)[known]),) * 3
@@ -214,11 +221,10 @@ class ColumnReader:
         return not self.stated and (word.lower() in NO_TEXT if self.is_early else looks_empty(word))
 
     def _dates(self, text: Cells) -> Converted:
-        days = parse_dates(text, self.form or "%d-%m", fractions=not self.is_early)
+        days = parse_dates(text, self.form or "%d-%m", self.sign, fractions=not self.is_early)
         if not self.usual or not (short := matches(text, SHORT_YEAR)).any():
             return Converted(days)
-        middle = (self.usual[0] + self.usual[-1]) / 2
-        days = np.where(short, days - CENTURY * np.round((days - middle) / CENTURY), days)
+        days = in_century(days, short, (self.usual[0] + self.usual[-1]) / 2)
         return Converted(days, tally=Tally(short_years=int(short.sum())))
 
     def _numbers(
@@ -291,34 +297,3 @@ def are_measured(numbers: NDArray[Any], words: int) -> bool:
     different = np.unique(numbers).size
     scattered = 2 * different > max(10, numbers.size) and bool((numbers % 1).any())
     return different > words and (different > FEW or scattered)
-
-
-def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[ColumnReader]:
-    """Return a reader of numbers for each column, and settle the decimal mark of the table.
-
-    A column whose cells leave the mark open follows the other columns.
-    """
-    readers = [
-        ColumnReader(name, i, missing=config.missing or ()) for i, name in enumerate(table.names)
-    ]
-    texts = [reader for reader in readers if is_text(sample[reader.index])]
-    found = survey([sample[reader.index] for reader in texts], config.missing or ())
-    table.empty_words |= found.empty_words
-    for place, reader in enumerate(texts):
-        if marks := [mark for mark in ".," if found.plain[mark][place]]:
-            reader.form = marks[0] if found.decisive[place] else None
-        elif not found.words[place]:
-            reader.form = decimal_mark(reader.text(sample[reader.index]).drop_null())
-        reader.form = config.decimal or reader.form
-    if seen := {reader.form for reader in texts} - {None}:
-        table.decimal = seen.pop() if len(seen) == 1 else None
-    elif table.separator != "," and found.grouped.any():
-        table.decimal = None if table.decimal == "." else table.decimal
-    for reader in readers:
-        reader.form = reader.form or table.decimal
-    for place, reader in enumerate(texts):
-        bare = bool(found.plain[reader.form or "."][place])
-        reader.plain = bare and reader.form is not None and reader.form == table.decimal
-        if found.words[place] or (bare and not found.padded[place]):
-            reader.looks = "numbers" if bare else "words"
-    return readers

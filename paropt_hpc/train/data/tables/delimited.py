@@ -148,10 +148,13 @@ class Delimited(Table):
 
     def _is_remark(self, line: str, width: int) -> bool:
         """Return whether a line between spaces is a comment, or a message among rows of numbers."""
-        if is_comment(line) or not self._numbered:
-            return is_comment(line)
         cells = line.split()
         words = _count_words(cells)
+        if not self._numbered:  # rows begin with a name, which may be #ff0000
+            named = width == len(self.names) and cells[0][-1].isalnum() and words < width - 1
+            return is_comment(line) and not named
+        if is_comment(line):
+            return True
         if width != len(self.names):
             return bool(_count_words(cells[:1])) or words > self._words + 1
         return self._words + 1 < words < len(cells)  # words alone may head another table

@@ -29,7 +29,7 @@ class Column:
     categories: Sequence[str] = ()
     unit: str = ""  # may follow each number
     scale: float = 1.0
-    sign: str = ""  # the currency or % of its cells
+    sign: str = ""  # the currency or % of its cells, or their time zone
     low: float = 0.0  # the range of its numbers as they are written; of dates, in days since 1970
     high: float = 0.0
     exact: bool = False  # whether letter case always tells categories apart

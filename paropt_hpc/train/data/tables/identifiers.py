@@ -29,7 +29,7 @@ def looks_like_codes(reader: ColumnReader, cells: Cells) -> bool:
     """Return whether numbers are whole, and have leading zeros or a name such as ``shop_id``."""
     if reader.kind != "number" or reader.unit:
         return False
-    may_be_padded = is_text(cells) and not reader.looks
+    may_be_padded = is_text(cells) and not (reader.looks or reader.like)
     if not (
         CODE_NAMES.search(reader.name)
         or (may_be_padded and matches(cells, r"^\s*0\d\d+\s*$").any())

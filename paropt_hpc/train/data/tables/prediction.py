@@ -12,14 +12,15 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.train.data.config import DataConfig
+from paropt_hpc.train.data.tables.alike import make_readers
 from paropt_hpc.train.data.tables.categories import look_up
 from paropt_hpc.train.data.tables.cells import ISO, category_key, date_orders, looks_empty
-from paropt_hpc.train.data.tables.columns import ColumnReader, make_readers
+from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.delimited import Delimited
 from paropt_hpc.train.data.tables.features import Column, Features
 from paropt_hpc.train.data.tables.notation import same_sign
 from paropt_hpc.train.data.tables.pieces import Piece, open_table, sample
-from paropt_hpc.train.data.tables.report import counted, with_counts
+from paropt_hpc.train.data.tables.report import about_units, counted, with_counts
 from paropt_hpc.train.data.tables.scan import blocks
 from paropt_hpc.train.data.tables.table import Table
 from paropt_hpc.train.data.tables.unusual import Unusual
@@ -75,7 +76,10 @@ class NewTable:
         reader.use_unit(column.unit, self._sample[reader.index])
         if column.kind == "number" and (unit := self.table.unit(reader.index)):
             self._check_unit(reader, unit)
-        if column.kind == "date":
+        if column.kind == "date" and reader.like and not column.is_early:
+            own = reader.like.form if reader.like.kind == "date" else ISO
+            reader.form = column.form if own == ISO else own
+        elif column.kind == "date":
             orders = date_orders(reader.text(self._sample[reader.index]))
             own = reader.date_order(self.table) if len(orders) > 1 else next(iter(orders), None)
             reader.form = column.form if own in (None, ISO) else own
@@ -112,6 +116,8 @@ class NewTable:
 
     def warn(self) -> None:
         """Warn of all that has differed from the training."""
+        if self.table.units and not any(column.unit or column.sign for column in self._columns):
+            _log.warning("%s: %s", self.table.path, about_units(self.table, "--all-rows"))
         for text in self._unusual.remarks(self._lookups):
             _log.warning("%s: %s", self.table.path, text)
 

@@ -15,6 +15,7 @@ from paropt_hpc.train.data.tables.table import Table
 __all__ = [
     "about_rows",
     "about_signs",
+    "about_units",
     "counted",
     "describe",
     "left_out",
@@ -49,7 +50,8 @@ def shown(column: Column, value: float) -> str:
     """Return a value of a column as a number or a date."""
     if column.kind != "date":
         return f"{value:.10g}"
-    return str(np.datetime64(round(86400 * value), "s")).replace("T", " ").removesuffix(" 00:00:00")
+    text = str(np.datetime64(round(86400e3 * value), "ms")).replace("T", " ")
+    return text.removesuffix(".000").removesuffix(" 00:00:00")
 
 
 def some_of(remarks: Iterable[str]) -> list[str]:
@@ -127,12 +129,17 @@ def about_rows(table: Table, label: ColumnReader, found: Scan) -> Iterator[str]:
         yield f"rows without a label: {found.unlabelled:,}; paropt predict gives them one"
 
 
+def about_units(table: Table, remedy: str) -> str:
+    """Return what the row of units has, and that the setting `remedy` makes it a sample."""
+    units = listed([unit for unit in table.units if unit])
+    return f"1 row below the header has units: {units}; {remedy} reads it as data"
+
+
 def _header(table: Table) -> Iterator[str]:
     if table.is_early:
         yield "an earlier release has begun this run, so its rules apply; a new run has today's"
     if table.units:
-        units = listed([unit for unit in table.units if unit])
-        yield f"1 row below the header has units: {units}; data.all_rows = true reads it as data"
+        yield about_units(table, "data.all_rows = true")
     if table.row_names:
         yield (
             "each row has one cell more than the header, so it begins with its name, 'column 1'; "

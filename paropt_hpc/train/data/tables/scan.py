@@ -10,8 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.train.data.shared import Store
+from paropt_hpc.train.data.tables.alike import read_together
 from paropt_hpc.train.data.tables.cells import Cells, is_text
-from paropt_hpc.train.data.tables.columns import ColumnReader, Converted
+from paropt_hpc.train.data.tables.columns import ColumnReader, Converted, Tally
 from paropt_hpc.train.data.tables.pieces import Piece, map_pieces
 from paropt_hpc.train.data.tables.stacked import plain_numbers, rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
@@ -131,16 +132,27 @@ def numbers_of(
     """Return one row of values for each reader, and the columns of which there is more to note."""
     columns, parts = np.empty((len(readers), len(rows))), {}
     bare: dict[str | None, list[int]] = {}
+    alike: dict[tuple[str | None, ...], list[int]] = {}
     for place, reader in enumerate(readers):
         simple = reader.looks == "numbers" and reader.kind == "number" and reader.sign != "%"
         if simple and is_text(cells[reader.index]):
             bare.setdefault(reader.form, []).append(place)
+        elif reader.like and reader.like.kind == reader.kind and not reader.is_early and len(rows):
+            alike.setdefault((reader.kind, reader.form, reader.unit, reader.sign), []).append(place)
     done = np.zeros(len(readers), bool)
     for mark, places in bare.items():
         texts = [cells[readers[place].index] for place in places]
         values, done[places], words = plain_numbers(texts, mark)
         columns[places] = readers[places[0]].without_missing(values)
         table.empty_words |= words
+    for places in alike.values():
+        group = [readers[place] for place in places]
+        found = read_together(group, [cells[reader.index] for reader in group])
+        columns[places], done[places] = found.values, found.done
+        table.empty_words |= found.empty_words
+        for place, count in zip(places, (found.short_years * found.done).tolist(), strict=True):
+            if count:
+                parts[place] = Converted(columns[place], tally=Tally(short_years=count))
     for place in np.flatnonzero(~done).tolist():
         part = readers[place].convert(cells[readers[place].index], rows)
         columns[place] = part.values

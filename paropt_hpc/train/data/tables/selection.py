@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.scaling import Moments, fits_float32, is_slip, origin_and_scale
+from paropt_hpc.train.data.tables.alike import make_readers
 from paropt_hpc.train.data.tables.categories import (
     Categories,
     count_categories,
@@ -28,7 +29,7 @@ from paropt_hpc.train.data.tables.cells import (
     parse_numbers,
     visible,
 )
-from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured, make_readers
+from paropt_hpc.train.data.tables.columns import FEW, ColumnReader, are_measured
 from paropt_hpc.train.data.tables.features import Column
 from paropt_hpc.train.data.tables.identifiers import is_quantity, looks_like_codes, numbers_the_rows
 from paropt_hpc.train.data.tables.notation import affixes
@@ -228,7 +229,7 @@ class Selection:
             remedy = "correct it, or list it in data.missing or the column in data.categorical"
             raise reader.fault(self._table, remedy + " or data.ignore" * (reader is not self.label))
         was_empty = reader.kind == "number" and not values.size and reader is not self.label
-        reader.looks, reader.origin, reader.scale = "", 0.0, 1.0
+        reader.looks, reader.like, reader.origin, reader.scale = "", None, 0.0, 1.0
         if was_empty:
             reader.guess(pa.array(reader.unread))
             reader.learn_notation(pa.array(reader.unread))

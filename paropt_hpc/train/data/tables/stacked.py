@@ -43,6 +43,8 @@ class Survey(NamedTuple):
     words: NDArray[np.bool_]
     #: the texts that stand for nothing in the columns of bare numbers
     empty_words: set[str]
+    #: the first cell that is not empty
+    examples: list[str]
 
 
 def rows_of(columns: Sequence[Cells], rows: NDArray[Any]) -> list[Cells]:
@@ -101,6 +103,9 @@ def survey(columns: Sequence[Cells], missing: Sequence[str]) -> Survey:
         padded=cells(r"^0\d{2,}$").any(axis=1),
         words=~np.any(numeric, axis=1) & ~empty.all(axis=1),
         empty_words={*written.filter((said & bare[:, None]).ravel()).unique().to_pylist()},
+        examples=written.take(np.arange(width) * rows + empty.argmin(axis=1)).to_pylist()
+        if width
+        else [],
     )
 
 
