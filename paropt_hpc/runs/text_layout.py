@@ -5,7 +5,7 @@ import re
 import statistics
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from itertools import islice, takewhile
+from itertools import islice, pairwise, takewhile
 from typing import Any, NamedTuple
 
 from paropt_hpc.errors import DataError
@@ -47,6 +47,7 @@ _NUMBER = re.compile(r"\s*[-+]?(\d+(\.\d*|,\d+)?|\.\d+)([eEdD][-+]?\d+)?\s*")
 _AMOUNT = re.compile(r"\W*+\d[\d\W]*+([eEdD][-+]?\d+)?")  # also <6, $5, 50 % and dates
 _WITH_UNIT = re.compile(r"[-+]?\d[\d.,]*+\s*([^\W\d]|°)")
 _NOTHING = re.compile(r"(?i)\W?n\W?[ad]\W?|[-+]?(nan|inf)|null|none|missing|[-?.\u2013\u2014]*")
+_ONE_CELL = re.compile(r"\W*\d+,(\d+|\d{3}\.\d+)\W*|.*, .*")  # that a comma may have split
 _COMMENT = re.compile(r"\s*(#+|%+|!|//)")
 _RULE = re.compile(r"[-=+|:#\s]*[-=]{3}[-=+|:#\s]*")
 _BRACKETED = re.compile(r"\[.*\]|\(.*\)")
@@ -304,7 +305,13 @@ def _has_row_names(width: int, data: list[_Row], separator: str) -> bool:
     # The further cell may also come from a decimal comma, or from a space in a name or a date.
     counted = names == [str(number + 1) for number in range(len(names))]
     if separator == ",":
-        return (counted and width > 1) or all(row.text.startswith('"') for row in wider if row.cells[0])
+        pairs = ([*map(",".join, pairwise(row.cells))] for row in wider)
+        split = any(all(map(_ONE_CELL.fullmatch, some)) for some in zip(*pairs, strict=True))
+        if len(names) == len(data) > 2 and not split:
+            return True
+        return (counted and width > 1) or all(
+            row.text.startswith('"') for row in wider if row.cells[0]
+        )
     if separator == SPACES and width == 1:
         return False
     return all(name.isdigit() or not _AMOUNT.fullmatch(name) for name in names)

@@ -338,6 +338,23 @@ def test_names_are_no_numbers_of_fortran():
     assert first(load(cycle("1.5d1", "3D+01", "2.0D-01")))["high"] == 30
 
 
+@pytest.mark.parametrize("name", ["Car {}".format, lambda i: 3 * i + 2])
+def test_row_names_of_r_between_commas_without_quotes(name):
+    data = read("a,y\n" + "".join(f"{name(i)},{NOISE[i]},{i}.5\n" for i in range(ROWS)))
+    assert [column["name"] for column in data.schema["columns"]] == ["a"]
+    assert first(data)["high"] == NOISE[:ROWS].max()
+
+
+@pytest.mark.parametrize("row", ["{0}.5,7,{0}", "{0}.5,1,{0:03}.50", "Doe{0}, J.,{0}.5"])
+def test_a_comma_in_a_cell_is_no_sign_of_row_names(row):
+    with pytest.raises(DataError, match="the row has 3 cells, the header 2"):
+        read("a,y\n" + "".join(row.format(i) + "\n" for i in range(ROWS)))
+
+
+def test_the_time_in_a_commented_header_is_no_row_number():
+    assert first(load(lambda i: i, name="# Time"))["name"] == "# Time"
+
+
 def test_a_name_between_spaces_may_begin_like_a_comment():
     rows = (f"{cycle('#ff0000', '#00ff00', 'blue')(i)} {NOISE[i]} {i}.5\n" for i in range(ROWS))
     data = read(f"colour b y\n{''.join(rows)}# step 5\n#colour b y\n")

@@ -184,7 +184,6 @@ def parse_amounts(text: Cells, mark: str) -> tuple[NDArray[np.float64], NDArray[
     group = "[" + ("," if mark == "." else ".") + "\\pZ'\u2019]"
     whole = rf"(\d+|[1-9]\d{{0,2}}({group}\d{{3}})+|[1-9]\d?({group}\d\d)+{group}\d{{3}})"
     valid = matches(text, rf"^[-+]?({whole}([{mark}]\d*)?|[{mark}]\d+)([eEdD][-+]?\d+)?$")
-    valid = valid & ~matches(text, r"^\d+[dD]\d+$")  # 3D1 is a name; Fortran writes 3.0D+01
     text = pc.replace_substring_regex(pc.if_else(valid, text, None), group, "")
     values = as_floats(
         pc.replace_substring(pc.utf8_lower(pc.replace_substring(text, mark, ".")), "d", "e")

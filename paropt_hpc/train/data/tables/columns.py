@@ -139,7 +139,8 @@ class ColumnReader:
                 self.kind = "category"  # such as "none" and "unknown"
             return
         values = parse_numbers(text, self.form or ".")
-        numbers = np.isfinite(values)
+        # 3D1 is a name: Fortran writes 3.0D+01.
+        numbers = np.isfinite(values) & ~matches(text, r"\dd" if self.is_early else r"^\d+[dD]\d+$")
         if numbers.mean() >= 0.5:
             return
         if len(text.unique()) > 5 and (unit := common_unit(text)):

@@ -78,5 +78,6 @@ def numbers_the_rows(reader: ColumnReader, values: NDArray[Any]) -> bool:
         return (
             not ((values % 1).any() or reader.origin % 1) and np.unique(values).size == values.size
         )
-    first = reader.index == 0 and values.size >= FEW and not _AXIS.match(reader.name)
+    name = reader.name if reader.is_early else reader.name.lstrip("#% ")  # a header as a comment
+    first = reader.index == 0 and values.size >= FEW and not _AXIS.match(name)
     return bool(first and (np.diff(values) == 1).mean() > 0.9)
