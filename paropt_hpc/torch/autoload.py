@@ -57,7 +57,8 @@ def _rendezvous(
         return by_address(url, **options)
     only_mpi_knows = size is None and launchers.find(os.environ) is not None
     over_mpi = url.startswith("env:") and ("MASTER_ADDR" not in os.environ or only_mpi_knows)
-    if over_mpi and not ours and (address := launcher.address_from_slurm(os.environ)):
+    avoids_mpi = not (ours or only_mpi_knows or "mpi4py.MPI" in sys.modules)
+    if over_mpi and avoids_mpi and (address := launcher.address_from_slurm(os.environ)):
         for name, value in address.items():
             os.environ.setdefault(name, value)
         over_mpi = False

@@ -105,6 +105,8 @@ class Checkpointer:
             self.save()
         if agreed & Flag.WANTS_STOP:
             self._say(f"stopped at step {self._training.steps}; saved in {self._folder}")
+            if isinstance(self._training, PeriodicSync) and self._training._watchdog:
+                self._training._watchdog.expect_unequal_end()
             signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it would replace the status
             self._training._everybody().barrier()  # the first rank that ends takes the others along
             sys.exit(StoppedError.status)
@@ -148,9 +150,13 @@ class _Replicated:
 
     def save(self, folder: Path, **others: Stateful) -> None:
         comm = self._everybody()
-        states = {k: one.state_dict() for k, one in others.items() if isinstance(one, Optimizer)}
-        own = self._finiteness.bad_parameter() or self._finiteness.bad_buffer()
-        finiteness.check_all(comm, own or finiteness.bad_entry("state", states), NOT_SAVED)
+        with comm.raise_on_all_ranks():
+            own = self._finiteness.bad_parameter() or self._finiteness.bad_untrained()
+            for name, one in others.items():
+                if isinstance(one, Optimizer):  # not its state_dict, which ZeRO has on one rank
+                    states = getattr(getattr(one, "optim", one), "state", {})
+                    own = own or finiteness.bad_entry(name, list(states.values()))
+        finiteness.check_all(comm, own, NOT_SAVED)
         if comm.rank:
             others = {k: one for k, one in others.items() if not isinstance(one, self._saved_once)}
         with comm.raise_on_all_ranks():

@@ -7,6 +7,7 @@ Most training scripts read these variables, which torchrun sets, before they cal
 from __future__ import annotations
 
 import re
+import socket
 from collections.abc import Mapping
 
 from paropt_hpc import launchers
@@ -39,14 +40,18 @@ def ranks(environ: Mapping[str, str]) -> dict[str, str]:
 
 
 def address_from_slurm(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return MASTER_ADDR and MASTER_PORT under an srun without a plugin for MPI; else nothing.
+    """Return MASTER_ADDR and MASTER_PORT under srun; else nothing.
 
-    There the ranks cannot meet over MPI, whose start may even abort them.
+    There the ranks should not meet over MPI, whose start aborts them if it does not fit Slurm.
     """
     nodes = environ.get("SLURM_STEP_NODELIST") or environ.get("SLURM_NODELIST")
-    if launchers.find(environ) != launchers.SRUN or not nodes:
+    if not launchers.is_srun(environ) or not nodes:
         return {}
     first = re.sub(r"\[(\w+)[^]]*]", r"\1", nodes).partition(",")[0]  # of a[01-04,07],b3
+    try:
+        socket.getaddrinfo(first, None)
+    except OSError:  # Slurm's name of a node need not be that of a host
+        return {}
     job, step = (launchers.number(environ, [f"SLURM_{name}_ID"]) or 0 for name in ("JOB", "STEP"))
     return {"MASTER_ADDR": first, "MASTER_PORT": str(_FIRST_PORT + (97 * job + step) % _PORTS)}
 

@@ -257,7 +257,7 @@ torch.distributed.init_process_group("paropt")
 @pytest.mark.slow
 @pytest.mark.parametrize("plugin", [False, True])
 def test_gloo_under_srun_never_starts_mpi(tmp_path, plugin):
-    """Without a plugin the ranks need no MASTER_ADDR either."""
+    """The ranks need no MASTER_ADDR either."""
     script = """
 import sys, torch, torch.distributed as dist
 from paropt_hpc.torch import PeriodicSync, compress_gradients
@@ -273,7 +273,7 @@ assert "mpi4py.MPI" not in sys.modules
     ranks = []
     for rank in 0, 1:
         own = shared | {"SLURM_PROCID": rank, "SLURM_LOCALID": rank}
-        own |= {"PMI_RANK": rank, "PMI_SIZE": 2, "MASTER_ADDR": "127.0.0.1"} if plugin else {}
+        own |= {"PMI_RANK": rank, "PMI_SIZE": 2} if plugin else {}
         variables = os.environ | {name: str(value) for name, value in own.items()}
         ranks.append(subprocess.Popen([sys.executable, "-c", script], env=variables, cwd=tmp_path))
     try:

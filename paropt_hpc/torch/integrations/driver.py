@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.hooks.plan import wrapper_in
+from paropt_hpc.torch.integrations.stages import Stages
 from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
 from paropt_hpc.torch.periodic_sync.guards.remedies import Remedies
 from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
@@ -29,7 +30,7 @@ Call = Callable[..., Any]
 
 # Without a known end any pause may be the last. The share of the run that may then lag:
 _AT_EVALUATION, _AT_EXPORT = 0.5, 0.2
-_MAX_REPEATS = 8  # steps of one optimizer after which the others count as retired
+_MAX_REPEATS = 8  # steps of one optimizer after which the others count as unused
 
 
 def around(owner: object, name: str) -> Callable[[Call], None]:
@@ -79,8 +80,7 @@ class Driver:
         self._models: list[nn.Module] = []
         self._optimizers: list[Optimizer] = []
         self._stepped: collections.Counter[Optimizer] = collections.Counter()
-        self._awaited: set[Optimizer] = set()  # for a step to count
-        self._used: set[Optimizer] = set()
+        self._stages = Stages()
         self._without_optimizer: Watchdog | None = None
         self._report = self._earlier = Report(0, 0, 0, 0.0, 0.0)
 
@@ -125,7 +125,7 @@ class Driver:
         self._sync = self._without_optimizer = None
         self._models = list(dict.fromkeys(self._models + models))
         self._optimizers = list(dict.fromkeys(self._optimizers + optimizers))
-        self._awaited = set(self._optimizers) - self._used  # those of a stage before may be done
+        self._stages.add(models, optimizers)
         if self._models and dist.is_initialized():
             self._start()
 
@@ -144,8 +144,10 @@ class Driver:
             params = [one for one in models.parameters() if one.requires_grad]
             self._without_optimizer = Watchdog(params, self._remedies, strict=True)
 
-    def expect(self, total_steps: float) -> None:
-        """Take the length of the run from the framework, unless the user has given it; local."""
+    def expect(self, total_steps: float, *, saves: bool) -> None:
+        """Learn from the framework how long the run is, and whether it saves; local."""
+        if self._sync is not None and saves:
+            self._sync.expect_saves()
         if self._sync is not None and not self._announced and 0 < total_steps < math.inf:
             self._sync.expect(int(total_steps))
 
@@ -153,7 +155,7 @@ class Driver:
         """Forget models and optimizers, and free the state; local."""
         self.report()
         self._sync = self._without_optimizer = None
-        self._models, self._optimizers, self._used = [], [], set()
+        self._models, self._optimizers, self._stages = [], [], Stages()
         self._stepped.clear()
 
     def step(self) -> None:
@@ -171,11 +173,9 @@ class Driver:
         """
         optimizer = _unwrapped(optimizer)
         self._stepped[optimizer] += 1
-        self._awaited.add(optimizer)
-        self._used.add(optimizer)
-        if self._stepped[optimizer] == _MAX_REPEATS:
-            self._awaited = set(self._stepped)
-        if self._awaited <= self._stepped.keys():
+        self._stages.note_step(optimizer)
+        awaited = set(self._optimizers) - self._stages.retired()
+        if awaited <= self._stepped.keys() or self._stepped[optimizer] == _MAX_REPEATS:
             self.step()
         return not self._stepped
 

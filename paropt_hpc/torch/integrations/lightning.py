@@ -178,7 +178,9 @@ def _resolved(checkpoint: str | Path) -> str | Path:
 
 def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
     strategy = trainer.strategy
-    trainer.callbacks.insert(0, _Callback(driver))  # the others see equal ranks
+    trainer.callbacks.insert(
+        0, _Callback(driver, _Termination(trainer))
+    )  # the others see equal ranks
 
     @around(strategy, "setup")
     def _(setup: Call, trainer: Trainer) -> None:
@@ -202,9 +204,6 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
         end()
         driver.end()  # a callback may have put each rank's moving average into its model
 
-    # It would wait for all nodes before each batch; `_Callback` tells them with the messages.
-    trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
-
     @around(strategy, "load_optimizer_state_dict")
     def _(load: Call, checkpoint: dict[str, Any]) -> None:
         load(checkpoint)
@@ -216,13 +215,41 @@ def _follow_trainer(trainer: Trainer, driver: Driver) -> None:
         driver.discard(_beside(filepath))
 
 
+class _Termination:
+    """Lets the news of a SIGTERM travel with the messages.
+
+    Lightning broadcasts it in the handler, and for that waits for all nodes before each batch.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer, self.is_wanted = trainer, False
+        trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
+        trainer._signal_connector._sigterm_notifier_fn = self._on_signal
+
+    def stop(self) -> None:
+        """Make Lightning end this rank after the present batch."""
+        self._trainer._signal_connector.received_sigterm = True
+
+    def _on_signal(self, number: int, _: object) -> None:
+        launcher = self._trainer.strategy.launcher
+        if launcher is not None and not self.is_wanted:
+            launcher.kill(number)  # passes it on to the ranks that this one has started
+        self.is_wanted = True
+        if self._trainer.state.fn != "fit":  # no message will come
+            self.stop()
+
+
 class _Callback(Callback):
-    def __init__(self, driver: Driver) -> None:
-        self._driver, self._before, self._signalled = driver, 0, False
+    def __init__(self, driver: Driver, termination: _Termination) -> None:
+        self._driver, self._termination, self._before = driver, termination, 0
+
+    def setup(self, *_: Any, **__: Any) -> None:
+        self._termination.is_wanted = False
 
     def on_train_start(self, trainer: Trainer, *_: Any) -> None:
-        self._signalled = False
-        self._driver.expect(trainer.estimated_stepping_batches)
+        savers = trainer.checkpoint_callbacks
+        saves = any(not getattr(one, "save_weights_only", False) for one in savers)
+        self._driver.expect(trainer.estimated_stepping_batches, saves=saves)
 
     def on_train_batch_start(self, trainer: Trainer, *_: Any) -> None:
         self._before = trainer.global_step
@@ -233,10 +260,8 @@ class _Callback(Callback):
         # Not while gradients accumulate; Lightning does not count the steps of a plain optimizer.
         if trainer.global_step > self._before or self._driver.has_missed_steps():
             self._driver.step()
-        # Lightning stops a rank at once after SIGTERM, so it learns of it when all ranks have.
-        stops = self._driver.all_stop(self._signalled or trainer.received_sigterm)
-        self._signalled |= trainer.received_sigterm
-        trainer._signal_connector.received_sigterm = stops
+        if self._driver.all_stop(self._termination.is_wanted):
+            self._termination.stop()
         epoch_ends = trainer.is_last_batch or batch_idx + 1 == trainer.num_training_batches
         last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if (epoch_ends and last_epoch) or 0 < trainer.max_steps <= trainer.global_step:

@@ -131,7 +131,9 @@ class _Callback(TrainerCallback):
     def on_train_begin(self, *_: Any, **__: Any) -> None:
         self._driver.clear()
         self._driver.add(self._trainer.model_wrapped, self._trainer.optimizer)
-        self._driver.expect(self._trainer.state.max_steps)
+        arguments = self._trainer.args
+        saves = arguments.save_strategy != "no" and not arguments.save_only_model
+        self._driver.expect(self._trainer.state.max_steps, saves=saves)
         checkpoint, self.checkpoint = self.checkpoint, None
         if checkpoint is not None:
             self._driver.load(Path(checkpoint, FOLDER))

@@ -65,13 +65,16 @@ class Averaging:
     def measure_trend(self) -> None:
         """Do nothing: each round has."""
 
-    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: float) -> None:
-        """Apply a share of the residuals of all ranks, whole; collective."""
+    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: bool) -> None:
+        """Apply the residuals of all ranks, whole, if they are to be flushed; collective."""
         if flush and (residual := self._outer.vectors.get("residual")) is not None:
-            with self._meter.blocking() as comm, flushing.share_of(residual, flush):
+            with self._meter.blocking() as comm:
                 comm.allreduce(as_array(self._changes.copy_(residual)), "mean")
                 residual.zero_()
                 self._outer.move(self._changes)
+
+    def absorb(self) -> None:
+        """Do nothing: the last collective has taken all."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the exchange as tensors, without copies."""

@@ -64,6 +64,11 @@ class ManagedSync(PeriodicSync):
         if self._rounds and self._ranks.rank() == 0:
             describe_waiting(self.local_steps, self._rounds.scheme.density, total_steps)
 
+    def expect_saves(self) -> None:
+        """Refuse optimizers that could not be resumed, as early as possible; local."""
+        if self.exchanges:
+            self._fitness.expect_saves()
+
     def has_missed_steps(self) -> bool:
         """Return whether the model has trained since the last `step`; local."""
         return self._watchdog is not None and self._watchdog.has_missed_steps()
@@ -89,6 +94,9 @@ class ManagedSync(PeriodicSync):
 
     def finish(self) -> None:
         """Make the final model; checkpoints of it extend the run as if it had not ended."""
+        if self._rounds:
+            with self._working():
+                self._rounds.remember_own_model()
         self.pause()
         pauses, state = self._pauses, None
         if self.exchanges and pauses.flushed < self.steps < self._wait / MAX_WAIT_LOCAL:
@@ -102,7 +110,7 @@ class ManagedSync(PeriodicSync):
 
     def check_finite(self) -> None:
         """Raise DivergenceError unless all ranks are fit for the framework to save them."""
-        self._check_fit_to_save()
+        self._check_fit_to_save({})
 
     def write(self, folder: Path, framework: Stateful) -> None:
         """Save after a pause and `check_finite`."""

@@ -12,6 +12,7 @@ References
 .. [2] A. Sarfi et al., "Communication efficient LLM pre-training with SparseLoCo", 2025.
 """
 
+import contextlib
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
@@ -124,6 +125,13 @@ class OuterOptimizer:
             for segment, arrays in self._finite(self._visit(segments, writes=False), writes=False):
                 yield segment, passes.pseudo_gradient(arrays, ahead)
 
+    def parameters(self) -> Tensor:
+        """Return a copy of the parameters as one vector, beside the common ones."""
+        out = torch.empty_like(self.vectors["common"])
+        for segment, arrays in self._visit(itertools.chain(*self.fragments), writes=False):
+            out[segment.in_state] = arrays.params
+        return out
+
     def move(self, mean: Tensor) -> None:
         """Apply a mean pseudo-gradient of all parameters, which has arrived at once."""
         rates = self._rates()
@@ -141,6 +149,18 @@ class OuterOptimizer:
         """Move all progress into the residual, while nothing is under way; `settle` must follow."""
         for fragment in range(len(self.fragments)):
             self.select(fragment, self.settings.codes()[0]._replace(kept=0), 0)
+
+    @contextlib.contextmanager
+    def without_momentum(self) -> Iterator[None]:
+        """Neither use nor change the momentum during a block."""
+        momentum = self.vectors.pop("momentum", None)
+        self._views.clear()
+        try:
+            yield
+        finally:
+            self._views.clear()
+            if momentum is not None:
+                self.vectors["momentum"] = momentum
 
     def cut_into(self, fragments: int) -> None:
         """Set the number of fragments; the anchors become the common parameters."""

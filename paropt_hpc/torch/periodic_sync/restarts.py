@@ -43,7 +43,7 @@ class Restarts:
         values = param.clone()
         if collective is not None:
             collective.apply(outer, {tensor})
-        arrived = param - values
+        arrived = (param - values).masked_fill_(values.isneginf(), 0)
         param.copy_(values)
         unsent = outer.restart(tensor, moved_only=moved_only)
         loaded |= earlier["loaded"]

@@ -3,6 +3,8 @@
 import logging
 from dataclasses import dataclass
 
+from torch import Tensor
+
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.torch.periodic_sync import flush as flushing
@@ -54,12 +56,14 @@ class Rounds:
         self.pending: PendingCollective | None = None
         self._request = self._heard = Flag.NONE  # of this rank, and of any peer
         self._uneven = 0  # collectives in a row in which only some peers had batches left
+        self._own: Tensor | None = None  # this rank's model before a pause
         self._identity = digest(replica.description())
 
     def step(self, local_steps: int) -> None:
         """Apply the collective that the last step has started, and start the next if it is due."""
         self._notice_edits()
         self.sketch.begin_step(self.edits.sample)
+        self._own = None
         self.progress.steps += 1
         self.progress.resting, applied = False, self.progress.collectives
         self._arrive()
@@ -122,16 +126,16 @@ class Rounds:
         """Give all peers the common parameters, with the changes of all their steps."""
         progress = self.progress
         self._notice_edits()
+        remembers = flush is None and self.remember_own_model()
         self._arrive()
-        if self.edits.optimized and not (progress.resting or flush) and self._is_short():
+        if not flush and self._may_flush():
             self.scheme.measure_trend()
         last = self._exchange(Flag.DONE | (Flag.EMPTY if self._is_idle() else Flag.NONE))
         while not last.all_have(Flag.DONE):  # others have more batches
+            if remembers:
+                self.remember_own_model()
             last = self._exchange(Flag.DONE)
-        share = self._share_to_flush() if flush is None else float(flush)
-        if share or not progress.settled:
-            self.scheme.finish_round(self._exchange, share)
-            progress.flushed = share > 0
+        self._finish_round(flush)
         with self.meter.blocking() as comm:
             if self.sketch.common_differs:
                 equalize(comm, self.outer.shared_vectors())
@@ -140,6 +144,13 @@ class Rounds:
             equalize(comm, self.replica.untrained(), self.replica.caches())
         progress.settled = progress.resting = True
         self.edits.accept()
+        self.edits.suspected = True  # a pause is the time for edits, and no forward pass looks
+
+    def remember_own_model(self) -> bool:
+        """Keep a copy for the next flush, if that may need it, and return whether; local."""
+        if keeps := self._may_flush():
+            self._own = self.outer.parameters()
+        return keeps
 
     def check_all_save(self) -> None:
         """Raise on all peers unless all are about to save; changes nothing."""
@@ -168,12 +179,29 @@ class Rounds:
         """Return whether the residuals hold a large share of all that was learnt."""
         return len(self.outer.fragments) / self.scheme.density > MAX_WAIT_LOCAL * self.progress.age
 
-    def _share_to_flush(self) -> float:
-        if not self._is_short() or (self.progress.flushed and self.progress.settled):
-            return 0.0
-        with self.meter.blocking() as comm:
-            trend = comm.gather_vectors(self.scheme.trend).sum(0)
-        return flushing.share(trend.tolist(), self.outer.settings)
+    def _may_flush(self) -> bool:
+        """Return whether optimizers have trained, and a flush may follow."""
+        trained = self.edits.optimized and not self.progress.resting
+        return trained and "residual" in self.outer.vectors and self._is_short()
+
+    def _finish_round(self, flush: bool | None) -> None:
+        progress, partly, own = self.progress, False, None
+        if flush is None:
+            flush = self._is_short() and not (progress.flushed and progress.settled)
+            own, self._own = self._own, None
+            if flush:
+                with self.meter.blocking() as comm:
+                    trend = comm.gather_vectors(self.scheme.trend).sum(0)
+                partly = flushing.may_overshoot(trend.tolist(), self.outer.settings)
+        if partly:
+            self.scheme.absorb()
+            with flushing.to_the_mean(self.outer, own):
+                self.scheme.finish_round(self._exchange, flush)
+        elif flush or not progress.settled:
+            self.scheme.finish_round(self._exchange, flush)
+        else:
+            return
+        progress.flushed = flush
 
     def _keep_bounds(self, comm: Communicator) -> None:
         """Clip the common parameters where all ranks have clipped theirs to the same bound."""
@@ -191,9 +219,8 @@ class Rounds:
     def look_for_edits(self) -> None:
         """Find out on a device whether the next `before_optimizer` has to wait for it."""
         if self.edits.suspected is None:
-            self.replica.prepare()
-            moved = self.progress.resting and bool(self.outer.moved())
-            self.edits.suspected = moved or self.edits.sample_differs()
+            differs = self.edits.sample_differs()
+            self.edits.suspected = differs or (self.progress.resting and bool(self.outer.moved()))
 
     def before_optimizer(self) -> None:
         """Restart what was set by hand, so that the step does not hide it."""
@@ -209,6 +236,7 @@ class Rounds:
         self.outer.reclaim()
         replaced = self.edits.replaced()
         if replaced:
+            self._own = None
             self.replica.prepare()
         for tensor, loaded in replaced.items():
             self.restarts.add(tensor, self.arrived(), loaded=loaded)
@@ -250,6 +278,7 @@ class Rounds:
 
     def _resolve_differences(self, pending: PendingCollective) -> None:
         if pending.differ_in("restarts"):
+            self._own = None
             with self.meter.blocking() as comm:
                 for tensor in self.restarts.repair(comm, pending):
                     self.edits.make_habit(tensor)

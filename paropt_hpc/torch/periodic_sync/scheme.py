@@ -34,8 +34,11 @@ class Scheme(Protocol):
     def measure_trend(self) -> None:
         """Bring `trend` up to date."""
 
-    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: float) -> None:
-        """Send all progress, and the share `flush` of the residual; `exchange` is a collective."""
+    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: bool) -> None:
+        """Send all progress, and with `flush` the residual; `exchange` is one collective."""
+
+    def absorb(self) -> None:
+        """Move the progress since the last collective into the residual, and settle."""
 
     def state_dict(self) -> dict[str, Any] | None:
         """Return what the outer optimizer does not hold."""

@@ -6,7 +6,9 @@ from collections.abc import Sequence
 
 import torch
 from torch import nn
+from torch.jit import ScriptModule
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.edits import UnpicklesAsNothing
@@ -14,8 +16,8 @@ from paropt_hpc.torch.periodic_sync.guards.watchdog import Watchdog
 from paropt_hpc.torch.periodic_sync.rounds import Rounds
 from paropt_hpc.torch.periodic_sync.tensors import is_capturing
 
-# An optimizer or a model reports to its latest watcher only, and does not keep it alive.
-_watchers: weakref.WeakKeyDictionary[object, "weakref.ref[Steps]"] = weakref.WeakKeyDictionary()
+# An optimizer reports to its latest watcher only, and does not keep it alive.
+_watchers: weakref.WeakKeyDictionary[Optimizer, "weakref.ref[Steps]"] = weakref.WeakKeyDictionary()
 
 
 class Steps:
@@ -37,10 +39,24 @@ class Steps:
                 optimizer.register_step_pre_hook(functools.partial(hook, before=True))
                 optimizer.register_step_post_hook(functools.partial(hook, before=False))
             _watchers[optimizer] = weakref.ref(self)
-        for model in models if rounds and rounds.edits.on_device else ():
-            if model not in _watchers and not isinstance(model, torch.jit.ScriptModule):
-                model.register_forward_pre_hook(_BeforeForward())
-            _watchers[model] = weakref.ref(self)
+        looks = rounds is not None and self._looks_in_forward_passes(rounds)
+        self._models = [one for one in models if looks and not isinstance(one, ScriptModule)]
+        self._handles: list[RemovableHandle] = []
+        weakref.finalize(self, _remove, self._handles)
+        self.watch_forward_passes(True)
+
+    @staticmethod
+    def _looks_in_forward_passes(rounds: Rounds) -> bool:
+        """Only a device needs that; FSDP2 then has other parameters than ours."""
+        return rounds.edits.on_device and not rounds.replica.sharded
+
+    def watch_forward_passes(self, trains: bool) -> None:
+        """Keep a hook on the models only while they train; TorchScript could not export it."""
+        if not trains:
+            _remove(self._handles)
+        elif not self._handles:
+            hook = _BeforeForward(self)
+            self._handles += [model.register_forward_pre_hook(hook) for model in self._models]
 
     def report(self, optimizer: Optimizer, before: bool) -> None:
         """Note the beginning or the end of a step."""
@@ -68,12 +84,20 @@ def _report(optimizer: Optimizer, *_: object, before: bool) -> None:
         steps.report(optimizer, before)
 
 
+def _remove(handles: list[RemovableHandle]) -> None:
+    while handles:
+        handles.pop().remove()
+
+
 class _BeforeForward(UnpicklesAsNothing):
     """Looks for edits on a device now, while its queue is empty, and not in the optimizer."""
 
-    def __call__(self, model: nn.Module, _: object) -> None:
-        if not torch.compiler.is_compiling() and torch.is_grad_enabled() and model in _watchers:
-            steps = _watchers[model]()
+    def __init__(self, steps: Steps) -> None:
+        self._steps = weakref.ref(steps)
+
+    def __call__(self, *_: object) -> None:
+        if not torch.compiler.is_compiling() and torch.is_grad_enabled():
+            steps = self._steps()
             if steps and steps.rounds and not is_capturing(steps.rounds.replica.params[0]):
                 with torch.no_grad():
                     steps.rounds.look_for_edits()

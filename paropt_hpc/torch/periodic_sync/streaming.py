@@ -98,15 +98,15 @@ class Streaming:
             for segment, recent in self._outer.pseudo_gradients()
         )
 
-    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: float) -> None:
+    def finish_round(self, exchange: Callable[[Flag, bool], object], flush: bool) -> None:
         """Send the other fragments, or to flush all of them."""
-        outer = self._outer
-        if 0 < flush < 1:
-            outer.absorb()
-            outer.settle()
-        with flushing.share_of(outer.vectors["residual"], flush or 1):
-            for _ in outer.fragments[0 if flush else 1 :]:
-                exchange(Flag.DONE, flush > 0)
+        for _ in self._outer.fragments[0 if flush else 1 :]:
+            exchange(Flag.DONE, flush)
+
+    def absorb(self) -> None:
+        """Do so for each fragment."""
+        self._outer.absorb()
+        self._outer.settle()
 
     def state_dict(self) -> None:
         """Return nothing."""

@@ -3,7 +3,7 @@
 import contextlib
 import math
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -147,7 +147,7 @@ class PeriodicSync:
 
     def _start_guards(self, models: list[nn.Module], group: dist.ProcessGroup | None) -> None:
         replica, comm = self._replica, self._ranks.comm
-        self._watchdog = self._hidden = self._traffic = None
+        self._watchdog = self._hooks = self._hidden = self._traffic = None
         if self._group.count > 1:
             self._watchdog = Watchdog(replica.params, self._remedies)
             self._hooks = Steps(models, replica.optimizers, self._rounds, self._watchdog)
@@ -171,14 +171,14 @@ class PeriodicSync:
                 self._hidden.check()
             self.steps += 1
             self._own_steps += 1
-            if self._watchdog:
-                self._watchdog.after_exchange()
+            if self._hooks:
+                self._hooks.watchdog.after_exchange()
+                self._hooks.watch_forward_passes(True)
             if self._rounds:
                 self._rounds.step(math.ceil(self.local_steps))
             elif self.steps % self.local_steps < 1:
                 self._check_alone()
-        if self._own_steps == 1:
-            self._fitness.check_optimizers()
+        self._fitness.after_step()
         if self._traffic:
             self._traffic.step(self.bytes_sent)
 
@@ -193,11 +193,13 @@ class PeriodicSync:
         flush : bool, optional
             Whether to send the residuals as well, at a byte for each entry; the same on all ranks.
             By default they are sent during the first ``10 * local_steps / density`` steps, while
-            they hold much of what was learnt, but only as far as they will not overshoot.
+            they hold much of what was learnt, unless they may overshoot: the result is then the
+            mean of the ranks' models.
         """
         with self._working():
-            if self._watchdog:
-                self._watchdog.before_synchronizing(ever_exchanged=self.steps > 0)
+            if self._hooks:
+                self._hooks.watchdog.before_synchronizing(ever_exchanged=self.steps > 0)
+                self._hooks.watch_forward_passes(False)
             with self._as_group():
                 if self._rounds:
                     self._rounds.synchronize(flush)
@@ -230,11 +232,9 @@ class PeriodicSync:
         DivergenceError
             The state of some rank is not finite; the checkpoint in `folder` stays.
         """
-        self._check_fit_to_save()
+        self._check_fit_to_save(others)
         with self._working():
             resuming.save(self._everybody(), self._records, Path(folder), self.steps, others)
-        if self._watchdog:
-            self._watchdog.after_saving()
 
     def load(
         self, folder: str | os.PathLike[str], *, missing_ok: bool = False, **others: Stateful
@@ -339,10 +339,10 @@ class PeriodicSync:
             if self._rounds:
                 self._rounds.check_all_save()
 
-    def _check_fit_to_save(self) -> None:
+    def _check_fit_to_save(self, others: Mapping[str, object]) -> None:
         self._check_all_pause()
         with self._working():
-            self._fitness.check_all(self._everybody())
+            self._fitness.check_all(self._everybody(), others)
 
     def _check_alone(self) -> None:
         """Look for divergence where no exchange does."""

@@ -3,6 +3,7 @@
 import logging
 import math
 import shutil
+import signal
 import sys
 import warnings
 from pathlib import Path
@@ -72,6 +73,35 @@ def a_second_optimizer_exchanges_in_every_step(_):
     assert_said("PeriodicSync", times=0)
 
 
+def the_next_fold_exchanges_in_every_step(_):
+    accelerator, driver, model, batches = accelerated()
+    for fold in 1, 2:
+        optimizer = accelerator.prepare(torch.optim.AdamW(model.parameters(), 1e-4))
+        epoch(accelerator, model, optimizer, batches)
+        assert driver.report().steps == fold * len(batches)
+        model = accelerator.prepare(Model())
+
+
+def no_exchange_comes_between_the_passes_of_a_generator(_):
+    """In float64 an arrival counts as a change in place, which autograd would refuse."""
+    accelerator = accelerate.Accelerator(cpu=True)
+    driver = for_accelerate.use_periodic_sync(accelerator)
+
+    def prepared():
+        model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.Linear(8, 8)).double()
+        return accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1e-5))
+
+    (generator, g), x = prepared(), torch.randn(4, 8).double()
+    generator(x).sum().backward(), g.step()
+    critic, d = prepared()
+    for step in range(14):
+        fake = generator(x) if step > 8 else x
+        critic(fake.detach()).sum().backward(), d.step()
+        if step > 8:
+            critic(fake).sum().backward(), g.step()
+    assert driver.report().steps >= 6
+
+
 def dispatched_batches_are_named(_):
     class Stream(IterableDataset):
         def __iter__(self):
@@ -113,8 +143,8 @@ def a_plain_optimizer_in_lightning_exchanges_and_averages_end_equal(_):
 def lightning_stops_all_ranks_in_one_step_after_a_signal(_):
     class Signal(lightning.Callback):
         def on_train_batch_start(self, trainer, module, batch, number):
-            if number == 3 and trainer.global_rank == 1:
-                trainer._signal_connector.received_sigterm = True
+            if number == 3 and trainer.global_rank == 0:
+                signal.raise_signal(signal.SIGTERM)
 
     trainer = in_lightning(Signal(), max_epochs=1, enable_checkpointing=False)
     with pytest.raises(SystemExit):
@@ -168,6 +198,8 @@ if __name__ == "__main__":
     for check in (
         an_optimizer_that_is_not_prepared_is_an_error,
         a_second_optimizer_exchanges_in_every_step,
+        the_next_fold_exchanges_in_every_step,
+        no_exchange_comes_between_the_passes_of_a_generator,
         dispatched_batches_are_named,
         a_framework_does_not_save_a_state_that_is_not_finite,
         trainer_warns_of_a_short_run,

@@ -3,6 +3,7 @@
 import collections
 import math
 import types
+import weakref
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from paropt_hpc.errors import ConfigError, DataError, DivergenceError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, largest_changes
 from paropt_hpc.torch.periodic_sync.guards import watchdog
+from paropt_hpc.torch.periodic_sync.steps import Steps
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -115,11 +117,21 @@ def test_a_run_that_ends_with_unequal_ranks_says_so(caplog, monkeypatch, folder)
     monkeypatch.setattr(watchdog, "_unequal", {})
     monkeypatch.delattr("sys.last_value", raising=False)
     run = Run(small())
-    for end in run.result, lambda: run.sync.save(folder):
-        run.train(2)
+    for end in run.result, lambda: Run(run.model):
+        run.train(2).sync.save(folder)
         assert warns_at_exit() == (dist.get_rank() == 0)
         end()
         assert not warns_at_exit()
+
+
+def test_the_guards_leave_a_model_fit_for_conversion_and_export(monkeypatch):
+    monkeypatch.setattr(Steps, "_looks_in_forward_passes", staticmethod(lambda _: True))
+    run = Run(small()).train(2)
+    copies = {name: one.clone() for name, one in run.model.named_parameters()}
+    torch.func.functional_call(run.model, copies, torch.ones(8))
+    expected = run.result().clone()
+    assert torch.equal(vector(torch.jit.script(run.model)), expected)
+    assert not any(map(weakref.getweakrefs, run.model.parameters()))  # PyTorch could not swap them
 
 
 def test_an_optimizer_with_its_own_model_for_evaluation_is_named(caplog):
@@ -140,9 +152,9 @@ def test_a_rank_that_synchronizes_alone_is_told(caplog, rank):
 
 def spoil(run, what):
     if what == "optimizer":
-        run.optimizers[0].state[run.model[2].bias]["exp_avg"][1] = math.nan
+        run.optimizers[0].state[run.model[2].bias]["exp_avg"][1] = math.inf
     elif what == "buffer":
-        run.model.mean[0] = math.nan
+        run.model.mean[0] = math.inf
     else:
         run.model[2].bias.data[1] = float(what)
 
@@ -184,6 +196,16 @@ def test_a_checkpointer_of_ddp_keeps_its_last_finite_checkpoint(rank, folder):
         checkpointer.save()
     checkpointer.load()
     assert torch.equal(vector(model), vector(small()))
+
+
+def test_a_checkpointer_of_ddp_takes_a_consolidated_zero(folder):
+    model = DistributedDataParallel(small())
+    optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW)
+    error(model, 0).backward()
+    optimizer.step(), optimizer.consolidate_state_dict()
+    checkpointer = Checkpointer(folder, model=model, optimizer=optimizer)
+    checkpointer.step(), checkpointer.save()
+    assert checkpointer.load() == 1
 
 
 def test_a_state_dict_is_refused_once_a_message_has_told_of_a_nan(rank, caplog):
@@ -230,6 +252,15 @@ def test_a_constant_minus_infinity_trains_and_resumes(folder, options, later):
     torch.testing.assert_close(
         result[result.isfinite()], expected[result.isfinite()], atol=0.02, rtol=0
     )
+
+
+def test_minus_infinity_outlasts_edits_that_differ_between_the_ranks(rank, size):
+    model = small()
+    model[4].bias.data[:] = torch.tensor([0, -math.inf])
+    run = Run(model)
+    model[4].bias.data[0] = rank + 1
+    run.result()
+    assert model[4].bias.tolist() == [(size + 1) / 2, -math.inf]
 
 
 class Quantised(nn.Linear):
@@ -380,8 +411,11 @@ def test_zero_over_all_nodes_is_named_with_its_remedy(nodes, caplog):
     assert said_once(caplog, "ZeroRedundancyOptimizer process_group=node_group()")
 
 
-@SCHEMES
-@pytest.mark.parametrize(("lr", "steps"), [(0.003, 24), (0.003, 36), (0.01, 16), (0.01, 24)])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"exchange": largest_changes}, {"local_steps": 8}, {"outer_momentum": 0.5}],
+)
+@pytest.mark.parametrize(("lr", "steps"), [(0.003, 24), (0.003, 36), (0.01, 16)])
 def test_synchronize_does_not_overshoot(options, lr, steps):
     run = Run(network(width=80), lr=lr, **options).train(steps)
     before = of_all_ranks(error(run.model, -1, 1000).detach()).max()

@@ -26,6 +26,8 @@ class MuonMatrices:
     Attributes
     ----------
     whiteners : dict
+    knows_optimizers : bool
+        Whether it has seen any step on these parameters; it cannot on copies of them.
     """
 
     def __init__(self, params: dict[str, Tensor]) -> None:
@@ -43,7 +45,8 @@ class MuonMatrices:
         self._steps += 1
         if self._steps > 1 and self._steps.bit_count() == 1:
             found = largest_of_ranks([self._seen.get(name, -1) for name in self._params])
-            if max(found) >= 0 or self._steps == _LAST_STEP:
+            self.knows_optimizers = max(found) >= 0
+            if self.knows_optimizers or self._steps == _LAST_STEP:
                 self._decide(
                     [name for name, one in zip(self._params, found, strict=True) if one > 0]
                 )
@@ -72,6 +75,7 @@ class MuonMatrices:
             for own, saved in zip(one.tensors(), state["whiteners"][name], strict=True):
                 if own.shape == saved.shape:  # else the model has changed
                     own.copy_(saved)
+        self.knows_optimizers = state.get("seen", {}) is None
         self._steps: int = state.get("steps", 0)
         if self._params and (seen := state.get("seen", {})) is not None:
             self._seen = dict(seen)

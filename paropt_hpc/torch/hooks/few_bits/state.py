@@ -199,7 +199,7 @@ class GradientCompression:
             steps=MUON_STEPS if self._muon.whiteners else STEPS,
         )
         self.bits, self._trial = int(comm.gather_scalars(costs.best())[0]), None
-        self._say(trial.explanation(costs, self.bits))
+        self._say(trial.explanation(costs, self.bits, knows_optimizers=self._muon.knows_optimizers))
         if self.bits == WHOLE:
             self._means.clear()
 

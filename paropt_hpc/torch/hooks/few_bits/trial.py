@@ -84,7 +84,7 @@ def time_passes(lane: Lane, entries: int, device: torch.device) -> float:
     return min(times) * entries / n
 
 
-def explanation(costs: Costs, bits: int) -> str:
+def explanation(costs: Costs, bits: int, *, knows_optimizers: bool = True) -> str:
     """Return one line with the measurements, the choice, and how to pin it."""
     choice = "whole gradients" if bits == WHOLE else f"{bits} bits"
     text = (
@@ -96,6 +96,7 @@ def explanation(costs: Costs, bits: int) -> str:
         text += f" ({_ms(costs.step(WHOLE))} with whole gradients)"
     if bits < 8:
         text += f", for about {costs.steps[bits] - 1:.0%} more steps"
+        text += "" if knows_optimizers else " (far more if Muon trains it: then give it 8 bits)"
     text += f"; pin it with bits={bits}"
     if accumulation := costs.accumulation():
         seconds, steps = costs.periodic_sync()

@@ -18,9 +18,9 @@ _MAX_NAMED = 3  # ranks in a message
 
 
 class Finiteness:
-    """Looks at the trained parameters and the buffers of a model; local.
+    """Looks at the tensors of a model; local.
 
-    The entries of -inf in a parameter, and of NaN in a buffer, that it was given are no fault.
+    What it was given is no fault: -inf in a trained parameter, and any value elsewhere.
     """
 
     def __init__(self, model: nn.Module, params: Iterable[Tensor]) -> None:
@@ -31,35 +31,59 @@ class Finiteness:
 
     def accept(self) -> None:
         """Take the present values for given."""
-        self._given = {
+        self._masked = {
             name: _count(one.isneginf()) for name, one in _suspects(self._params).items()
         }
-        self._given |= _nans(dict(self._model.named_buffers()))
+        others = self._untrained()
+        self._shapes = {name: one.shape for name, one in others.items()}
+        self._given = {name: _count(~one.isfinite()) for name, one in _suspects(others).items()}
 
     def bad_parameter(self, masked: Mapping[int, float] | None = None) -> str:
-        """Return the name of one that is not finite, if any.
+        """Return the name of a trained one that is not finite, if any.
 
         `masked` has the entries of -inf by the number of the parameter, if they are not the given.
         """
         names = list(self._params)
-        given = self._given if masked is None else {names[at]: n for at, n in masked.items()}
+        given = self._masked if masked is None else {names[at]: n for at, n in masked.items()}
         for name, tensor in _suspects(self._params).items():
             allowed = min(given.get(name, 0), _count(tensor.isneginf()))
             if _count(~tensor.isfinite()) > allowed:
                 return name
         return ""
 
-    def bad_buffer(self) -> str:
-        """Return the name of a buffer with a new NaN, if any; masks and bounds may be infinite."""
-        found = _nans(dict(self._model.named_buffers()))
-        return next((name for name, n in found.items() if n > self._given.get(name, 0)), "")
+    def bad_untrained(self) -> str:
+        """Return the name of a buffer or a frozen parameter that has ceased to be finite."""
+        tensors = self._untrained()
+        for name, tensor in _suspects(tensors).items():
+            if self._shapes.get(name) == tensors[name].shape:
+                if _count(~tensor.isfinite()) > self._given.get(name, 0):
+                    return name
+            elif _count(tensor.isnan()):  # a new one may be a mask of infinities
+                return name
+        return ""
+
+    def _untrained(self) -> dict[str, Tensor]:
+        named = *self._model.named_parameters(), *self._model.named_buffers()
+        return {k: one for k, one in named if k not in self._params and not _is_opaque(one)}
 
 
 def bad_entry(name: str, state: Any) -> str:
-    """Return where a state, such as that of an optimizer, has a NaN, if anywhere."""
+    """Return where a state, such as that of an optimizer, has NaN or +inf, if anywhere.
+
+    It may hold copies of masked parameters, and a single number may be a bound.
+    """
     leaves = tree_leaves_with_path(state)
     tensors = {name + keystr(path): one for path, one in leaves if isinstance(one, Tensor)}
-    return next(iter(_nans(tensors)), "")
+    for place, tensor in _suspects(tensors).items():
+        if _count(tensor.isnan()) or (tensor.ndim and _count(tensor.isposinf())):
+            return place
+    return ""
+
+
+def bad_module(others: Mapping[str, object]) -> str:
+    """Return a parameter with NaN or +inf in the modules among some objects, if any."""
+    modules = {name: one for name, one in others.items() if isinstance(one, nn.Module)}
+    return bad_entry("", {name: dict(one.named_parameters()) for name, one in modules.items()})
 
 
 def check_all(comm: Communicator, own: str, consequence: str = "") -> None:
@@ -99,10 +123,6 @@ def _is_opaque(tensor: Tensor) -> bool:
     """Return whether it has no values to read, or only imitates them, as a quantised state does."""
     lazy = nn.parameter.is_lazy(tensor)
     return lazy or tensor.is_meta or hasattr(local(tensor), "__tensor_flatten__")
-
-
-def _nans(named: Mapping[str, Tensor]) -> dict[str, int]:
-    return {name: n for name, one in _suspects(named).items() if (n := _count(one.isnan()))}
 
 
 def _count(mask: Tensor) -> int:

@@ -32,6 +32,7 @@ SKETCH_BYTES = _SKETCH.size
 _COMMON_ENTRIES = 256
 _MEMORY = 16  # collectives over which measurements are averaged
 _MAX_UNDONE = 0.8  # an optimizer that writes its own copy over the weights undoes all
+_MIN_DISTANCE = 0.05  # a run that begins near its minimum has come no way, but stays close
 _MAX_APART = 0.25  # of the way that a rank has come; healthy runs fell to between 0.04 and 0.2
 
 
@@ -119,7 +120,11 @@ class Sketch:
                 "optimizer with its own copy of the weights, such as float32 master weights, does "
                 f"that; let it add outside changes to its copy, {few_bits}"
             )
-        elif by_noise < 1 and apart > max(by_noise, _MAX_APART**2) * travelled:
+        elif (
+            self.distance > _MIN_DISTANCE
+            and apart > max(by_noise, _MAX_APART**2) * travelled
+            and by_noise < 1
+        ):
             self._say(
                 "the ranks drift apart: their distance stays a large share of the way that they "
                 "have come. Look for an optimizer or a loop that pulls each rank back to its own "

@@ -6,6 +6,7 @@ optimizers, and its backward passes.
 
 import atexit
 import collections
+import functools
 import logging
 import sys
 import warnings
@@ -15,7 +16,6 @@ from collections.abc import Sequence
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.utils.weak import WeakIdKeyDictionary
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch.periodic_sync.edits import Sample
@@ -29,8 +29,9 @@ _MAX_STEPS = 8  # of one optimizer; more than a critic usually takes for one of 
 # that accumulate gradients change nothing, and few looks make a GPU wait.
 _FIRST_LOOK, _SECOND_LOOK = 2, 8
 
-_watchdogs = WeakIdKeyDictionary()  # a parameter reports to its latest one, and lets it die
-_unequal: dict[object, str] = {}  # remedies for the trainings whose ranks differ now
+# Both by the id of a parameter: a weak reference to it would keep PyTorch from swapping it.
+_latest: "weakref.WeakValueDictionary[int, Watchdog]" = weakref.WeakValueDictionary()
+_unequal: dict[int, str] = {}  # remedies for the trainings whose ranks differ now
 
 
 class Watchdog:
@@ -43,15 +44,17 @@ class Watchdog:
         self, params: Sequence[Tensor], remedies: Remedies, *, strict: bool = False
     ) -> None:
         self._sample, self._remedies, self._strict = Sample(params), remedies, strict
-        self._speaks, self._key, self._warned = dist.get_rank() == 0, object(), False
+        self._speaks, self._key, self._warned = dist.get_rank() == 0, id(params[0]), False
         self._steps: collections.Counter[int] = collections.Counter()  # by optimizer
         self._passes: collections.Counter[int] = collections.Counter()  # by parameter
         self._values: Tensor | None = None  # the sample at the last look
         self._looked = self._changes = 0
-        for param in params[0], params[-1]:  # one of them may be unused
-            if param not in _watchdogs and param.is_leaf and param.requires_grad:
-                param.register_post_accumulate_grad_hook(torch.compiler.disable(_after_backward))
-            _watchdogs[param] = weakref.ref(self)
+        _latest[self._key] = self
+        self.expect_unequal_end()  # the ranks have just been made equal
+        hook = functools.partial(torch.compiler.disable(_after_backward), weakref.ref(self))
+        for param in {params[0], params[-1]}:  # one of them may be unused
+            if param.is_leaf and param.requires_grad:
+                weakref.finalize(self, param.register_post_accumulate_grad_hook(hook).remove)
 
     def has_missed_steps(self) -> bool:
         """Return whether it has seen training since the last exchange."""
@@ -62,8 +65,8 @@ class Watchdog:
         self._reset()
         self._note_unequal()
 
-    def after_saving(self) -> None:
-        """Note that a checkpoint holds all ranks, so the script may end."""
+    def expect_unequal_end(self) -> None:
+        """Let the script end as it is without a warning, as when it is stopped and will resume."""
         _unequal.pop(self._key, None)
 
     def before_synchronizing(self, *, ever_exchanged: bool) -> None:
@@ -83,6 +86,8 @@ class Watchdog:
 
     def after_backward(self, param: Tensor) -> None:
         """Note that a parameter has got its gradient."""
+        if _latest.get(self._key) is not self:  # another object has taken the model over
+            return
         passes = self._passes[id(param)] = self._passes[id(param)] + 1
         is_due = passes == _FIRST_LOOK or (passes >= _SECOND_LOOK and passes.bit_count() == 1)
         if is_due and passes > self._looked and not self._warned:
@@ -117,8 +122,8 @@ class Watchdog:
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
-def _after_backward(param: Tensor) -> None:
-    if (watchdog := _watchdogs[param]()) is not None and not is_capturing(param):
+def _after_backward(reference: "weakref.ref[Watchdog]", param: Tensor) -> None:
+    if (watchdog := reference()) is not None and not is_capturing(param):
         watchdog.after_backward(param)
 
 

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -38,19 +38,20 @@ class Fitness:
     ) -> None:
         self._replica, self._group, self._rounds, self._records = replica, group, rounds, records
         self.has_raised = self._saves = self._warned = False
-        self.check_optimizers()
+        self._steps, self._has_seen_state = 0, False
+        self._check_optimizers()
 
-    def check_all(self, everybody: Communicator) -> None:
+    def check_all(self, everybody: Communicator, others: Mapping[str, object]) -> None:
         """Raise DivergenceError unless the state of every rank is finite; collective."""
         with everybody.raise_on_all_ranks():
-            own = self._bad_tensor()
+            own = self._bad_tensor() or finiteness.bad_module(others)
         finiteness.check_all(everybody, own, NOT_SAVED)
 
     def check_state_dict(self, everybody: Callable[[], Communicator]) -> None:
         """Check as much as the caller of ``state_dict``, which is local, allows."""
         call, ranks = _private.checkpoint_call()
         if call == "save" and ranks == len(self._group.roles):
-            self.check_all(everybody())
+            self.check_all(everybody(), {})
         elif call != "load" and (place := self._known_fault()):
             error = finiteness.divergence([place], NOT_SAVED)
             if call == "save" or not self.has_raised:
@@ -62,14 +63,21 @@ class Fitness:
     def expect_saves(self) -> None:
         """Refuse optimizers that cannot be saved, now and after their first step; else it warns."""
         self._saves = True
-        self.check_optimizers()
+        self._has_seen_state = False
+        self._check_optimizers()
 
-    def check_optimizers(self) -> None:
+    def after_step(self) -> None:
+        """Check the optimizers once they have a state; a scaler may skip their first steps."""
+        self._steps += 1
+        if not self._has_seen_state and self._steps.bit_count() == 1:
+            self._check_optimizers()
+
+    def _check_optimizers(self) -> None:
         """Try to write and read the state of the optimizers, without its plain tensors; local."""
         kinds: set[type] = {Tensor, nn.Parameter}
 
         def first_of_its_kind(tensor: Tensor) -> Tensor | None:
-            known = type(tensor) in kinds
+            known, self._has_seen_state = type(tensor) in kinds, self._steps > 0
             kinds.add(type(tensor))
             return None if known else tensor
 
@@ -109,7 +117,7 @@ class Fitness:
         optimizers = self._records.optimizers.collect()
         return (
             replica.finiteness.bad_parameter(masked)
-            or replica.finiteness.bad_buffer()
+            or replica.finiteness.bad_untrained()
             or finiteness.bad_entry("optimizer", optimizers)
             or finiteness.bad_entry("outer optimizer", rounds.outer.vectors if rounds else {})
         )
