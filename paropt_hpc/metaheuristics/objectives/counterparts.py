@@ -1,6 +1,7 @@
 """Finds what a simulator has computed for a measured quantity, at the measured abscissae."""
 
 import math
+from contextlib import suppress
 from typing import BinaryIO, NamedTuple
 
 import numpy as np
@@ -67,14 +68,25 @@ class Counterpart:
     def read(self, file: BinaryIO, source: str) -> Simulated:
         """Return the values in an output, which messages call `source`; raises RuntimeError."""
         if self._reader is not None:
-            reading = self._reader.read(file, source)
-            if not all(map(math.isfinite, reading.values)):
-                raise RuntimeError(f"read {reading}")
-            return Simulated(np.array(reading.values) * self._about.scale, reading.origin)
-        points, origin = self._points(file, source)
+            return self._selected(self._reader, file, source)
+        try:
+            points, origin = self._points(file, source)
+        except RuntimeError:
+            if self._x is None and self._about.output_y is None and self._about.below is None:
+                with suppress(RuntimeError):  # the values may follow their name in one line
+                    count, name = len(self._measured.y), self._measured.name
+                    reader = ResultReader(count, label=name, comma=self._comma)
+                    return self._selected(reader, file, source)
+            raise
         origin = f"{origin} in {source}"
         values = self._in_order(points, origin) if self._x is None else self._at(points, origin)
         return Simulated(values * self._about.scale, origin)
+
+    def _selected(self, reader: ResultReader, file: BinaryIO, source: str) -> Simulated:
+        reading = reader.read(file, source)
+        if not all(map(math.isfinite, reading.values)):
+            raise RuntimeError(f"read {reading}")
+        return Simulated(np.array(reading.values) * self._about.scale, reading.origin)
 
     def _points(self, file: BinaryIO, source: str) -> tuple[list[Point], str]:
         x, y, below = self._x, self._y, self._about.below

@@ -134,6 +134,8 @@ class _Sheet(NamedTuple):
         """Return the columns of abscissae and values."""
         x = None if about.x is None else self.place("x", about.x)
         free = [i for i in range(len(self.table.names)) if i not in (x, error)]
+        if free[:1] == [0] and self.is_unnamed(0) and len(free) > 1 + (x is None):
+            free = free if self.is_unnamed(1) else free[1:]  # the row numbers of pandas and R
         if about.y is None and self.find(self.name) is None and 0 < len(free) <= 1 + (x is None):
             y = free[-1]
         else:
@@ -143,14 +145,18 @@ class _Sheet(NamedTuple):
                 f"measured.{self.name} uses {self.table.names[y]!r} twice; set x and y"
             )
         others = [i for i in free if i != y]
+        if isinstance(about.output_x, str) and (same := self.find(about.output_x)) in others:
+            others = [same]
         return (others[0] if x is None and others and not about.selectors else x), y
 
     def column(self, place: int, given: Column | None) -> Column:
         """Return how to ask the output for the same column."""
         if isinstance(given, str):
             return given
-        name = self.table.names[place]
-        return place + 1 if name == f"column {place + 1}" else name
+        return place + 1 if self.is_unnamed(place) else self.table.names[place]
+
+    def is_unnamed(self, place: int) -> bool:
+        return self.table.names[place] in ("", f"column {place + 1}")
 
     def rows_with(self, place: int) -> list[TextRow]:
         """Return the rows that have a value in a column; not gaps, remarks or a repeated header."""

@@ -21,7 +21,7 @@ class MeasuredConfig(Section):
     value: float | list[float] | None = None  # what was measured
     at: float | list[float] | None = None  # the abscissa of each `value`, such as a time
     file: str | None = None  # a table of measurements, in place of `value`
-    x: str | int | None = None  # its column of abscissae; default: the first other one
+    x: str | int | None = None  # its column of abscissae; default: `output_x`, or the first
     y: str | int | None = None  # its column of values; default: NAME, or the second of two
     # standard deviation: a number, one for each `value`, a share such as `"2%"`, or a column's name
     uncertainty: float | list[float] | str | None = None

@@ -223,3 +223,28 @@ def test_any_output_gives_finite_values_or_a_message(words, column):
         for head in ("", "t T\n0 0\n"):
             with suppress(RuntimeError):
                 assert np.isfinite(read(head + "".join(words), **keys | {"output_y": column})).all()
+
+
+@pytest.mark.parametrize(
+    ("text", "keys"),
+    [
+        (",t,y\n0,1.5,2\n1,2.5,4\n", {}),
+        ('"","t","u"\n"1",1.5,2\n"2",2.5,4\n', {"output_y": "y"}),
+        (",y\n1.5,2\n2.5,4\n", {}),
+        ("sample,t,y\n1,1.5,2\n2,2.5,4\n", {"output_x": "t"}),
+    ],
+)
+def test_row_numbers_are_no_abscissae(text, keys, tmp_path):
+    (tmp_path / "lab.csv").write_text(text)
+    about = MeasuredConfig(file=str(tmp_path / "lab.csv"), **keys)
+    (quantity,) = Measurements({"y": about}).quantities
+    simulated = quantity.counterpart.read(io.BytesIO(b"t y\n0 0\n4 8\n"), "output")
+    assert (quantity.measured.y.tolist(), simulated.values.tolist()) == ([2, 4], [3, 5])
+
+
+def test_several_values_may_follow_their_name():
+    (quantity,) = Measurements({"modes": MeasuredConfig(value=[1, 2, 3])}).quantities
+    found = quantity.counterpart.read(io.BytesIO(b"modes = 4 5 6\ntime 7\n"), "output")
+    assert found.values.tolist() == [4, 5, 6]
+    with pytest.raises(RuntimeError):
+        quantity.counterpart.read(io.BytesIO(b"modes = 4 5\n"), "output")
