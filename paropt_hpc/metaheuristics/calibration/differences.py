@@ -18,6 +18,7 @@ __all__ = ["Differences", "Jacobian", "is_logarithmic", "real_columns"]
 Mask = NDArray[np.bool_]
 _STEP = 1e-3  # of the size of a variable
 _MAX_STEP = 0.1  # of its range
+_ZERO = 1e-12  # share of its range below which a value tells no size
 _SMOOTH = 0.05  # share by which the slopes on both sides of a point may differ
 _ONE_SIDED = 0.005  # the doubt that is assumed without a second slope
 
@@ -52,13 +53,31 @@ class Differences:
         self._range = self._high - self._low
         self._log = is_logarithmic(space)[self.columns]
         self._least = np.zeros(len(self.columns))  # smaller steps have proved too small
+        self._learned_at = np.zeros(len(self.columns))  # the size that the variable had then
         self._idle = np.zeros(len(self.columns), bool)  # no step has had an effect
+        # Variables nearer to 0 take the steps of this size.
+        self._usual = np.where((self._low < 0) & (self._high > 0), 1e-2, 1e-4) * self._range
+        self._floor = self._usual
+
+    def begin(self, row: Rows) -> None:
+        """Take the size of each variable from a start, since its bounds may be far too wide."""
+        size = np.abs(row[self.columns])
+        small = ~self._log & (size > _ZERO * self._range) & (size < self._usual)
+        self._floor = np.where(small, size, self._usual)
 
     def steps(self, row: Rows) -> Rows:
         """Return the step of each real column at a point."""
-        floor = np.where((self._low < 0) & (self._high > 0), 1e-2, 1e-4) * self._range
-        size = np.where(self._log, 1.0, np.maximum(np.abs(row[self.columns]), floor))
-        return np.maximum(_STEP * np.minimum(size, self._range), self._least)
+        size = self._sizes(row)
+        # A long step that a plateau far away has needed would jump over the minimum.
+        return np.maximum(_STEP * size, self._least * (10 * size > self._learned_at))
+
+    def _sizes(self, row: Rows) -> Rows:
+        size = np.where(self._log, 1.0, np.maximum(np.abs(row[self.columns]), self._floor))
+        return np.minimum(size, self._range)
+
+    def _learn(self, row: Rows, steps: Rows, chosen: Mask) -> None:
+        self._least = np.where(chosen, steps, self._least)
+        self._learned_at = np.where(chosen, self._sizes(row), self._learned_at)
 
     def forward(self, row: Rows, r: Rows) -> Jacobian:
         """Return the Jacobian at a point with the residuals `r`, by one evaluation a column."""
@@ -69,11 +88,11 @@ class Differences:
             steps, grown = np.where(flat, self._times(steps, 30), steps), grown | flat
             matrix[:, flat] = self._either_side(row, r, steps, flat)
         self._idle |= ~matrix.any(axis=0)
-        self._least = np.where(grown & ~self._idle, steps, self._least)
+        self._learn(row, steps, grown & ~self._idle)
         return Jacobian(matrix, np.full(len(steps), _ONE_SIDED))
 
     def central(self, row: Rows, r: Rows) -> tuple[Jacobian, bool]:
-        """Return a Jacobian of second order, and whether it has needed longer steps."""
+        """Return a Jacobian of second order, and whether it has needed other steps."""
         first = self.steps(row)
         steps = first.copy()
         matrix, doubt = self._both_sides(row, r, steps, np.ones(len(steps), bool))
@@ -87,8 +106,12 @@ class Differences:
                 better = doubts < doubt[rough] / 2
                 at = np.flatnonzero(rough)[better]
                 matrix[:, at], doubt[at], steps[at] = slopes[:, better], doubts[better], tried[at]
-        self._least = np.where(steps > first, steps, self._least)
-        return Jacobian(matrix, np.where(doubt < np.inf, doubt, 0)), bool((steps > first).any())
+        size, lengthened = np.abs(row[self.columns]), first > _STEP * self._sizes(row)
+        changed = (steps > first) | ((steps < first) & lengthened)
+        self._learn(row, steps, changed)
+        smaller = (steps < first) & ~changed & ~self._log & (size < self._floor)
+        self._floor = np.where(smaller, np.maximum(size, _STEP * self._floor), self._floor)
+        return Jacobian(matrix, np.where(doubt < np.inf, doubt, 0)), bool((changed | smaller).any())
 
     def _may_grow(self, steps: Rows) -> Mask:
         return steps < _MAX_STEP * self._range

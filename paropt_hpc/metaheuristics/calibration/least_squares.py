@@ -6,20 +6,22 @@ large-scale bound-constrained minimization problems", SIAM J. Sci. Comput. 21, 1
 
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.calibration.differences import Differences, Jacobian
+from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.calibration.differences import Differences, Jacobian, is_logarithmic
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
-from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["Minimum", "refine", "refine_many"]
 
 _GAIN = 1e-6  # share of the misfit below which a further step is not worth its evaluations
 _SAME = 1e-3  # share of the misfit below which another minimum is no better
+_DECADES = 9  # below its bound, in which a variable is sought if the fit is poor
 _CONFIRMATIONS = 8  # of a minimum that explains little of the measurements
 
 
@@ -127,6 +129,7 @@ def refine(
         if np.isnan(r).any():
             return None
         minimum = Minimum(start, r)
+        differences.begin(start)
         for _ in range(3 * bool(len(differences.columns))):
             _Descent(residuals, differences, minimum).run()
             if minimum.misfit >= (1 - _SAME) * rival:
@@ -162,7 +165,9 @@ def refine_many(
         same point.
     """
     differences = Differences(residuals)
-    best, confirmations = None, 0
+    best: Minimum | None = None
+    confirmations = 0
+    points = _also_small(points, residuals.space, lambda: best is not None and best.misfit > poor)
     for start in itertools.chain(starts, _best_unused(residuals, points)):
         rival = math.inf if best is None else best.misfit
         if (found := refine(residuals, start, differences, rival=rival)) is None:
@@ -187,6 +192,26 @@ def refine_many(
 def _is_near(row: Rows, other: Rows, residuals: Residuals) -> bool:
     space = residuals.space
     return bool((np.abs(row - other) <= 1e-3 * (space.upper - space.lower)).all())
+
+
+def _also_small(
+    points: Iterator[Rows], space: Space, is_poor: Callable[[], bool]
+) -> Iterator[Rows]:
+    """Yield points; while the fit is poor, spread every second one over the decades near 0.
+
+    Even points from 0 to 1e6 never come near a true value of 3, and may see only a plateau.
+    """
+    largest = np.maximum(np.abs(space.lower), np.abs(space.upper))
+    near_zero = np.abs(np.clip(0, space.lower, space.upper)) < 1e-3 * largest
+    wide = near_zero & np.isinf(space.levels) & ~is_logarithmic(space)
+    rng = philox(0, "small starts")
+    for turn, row in enumerate(points):
+        yield row
+        if wide.any() and is_poor():
+            chosen = wide & (rng.random(len(row)) < (1.0 if turn % 2 else 0.5))
+            small = np.sign(row) * largest * 10 ** (-_DECADES * rng.random(len(row)))
+            if chosen.any():
+                yield space.clip(np.where(chosen, small, row))
 
 
 def _best_unused(residuals: Residuals, points: Iterator[Rows]) -> Iterator[Rows]:

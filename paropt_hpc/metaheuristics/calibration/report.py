@@ -125,7 +125,7 @@ def _unreliable(
             continue
         if errors.errors[i] > (high - low) / 2:
             yield f"the data do not determine {names[i]}: its standard error spans its whole range"
-        elif min(value - low, high - value) <= _NEAR * (high - low):
+        elif min(value - low, high - value) <= np.fmin(_NEAR * (high - low), 3 * errors.errors[i]):
             yield f"{names[i]} is at its bound, where its standard error does not hold; widen it"
         elif minimum.jacobian.doubt[i] > _ROUGH:
             yield (

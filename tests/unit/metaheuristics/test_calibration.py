@@ -219,3 +219,19 @@ def test_the_result_has_a_plot_and_the_residuals(capsys):
     differences = [float(row["difference"]) for row in curve]
     assert differences == pytest.approx(decay(TIMES, **best) - MEASURED, abs=1e-6)
     assert total["quantity"] == "total"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("formula", "model"),
+    [(DECAY, decay), ("a * exp(-t / k)", lambda t, a, k: decay(t, a, 1 / k))],
+)
+@pytest.mark.parametrize("true", [3, 0.8])
+def test_bounds_that_are_far_too_wide(formula, model, true):
+    y = model(TIMES, 2, true) + 0.01 * NOISE
+    summary = fit(formula, {"a": SPACE["a"], "k": {"low": 0.0, "high": 1e6}}, y)
+    values, covariance = curve_fit(model, TIMES, y, [2, true])
+    assert [*summary["best"].values()] == pytest.approx(values, rel=1e-3)
+    errors = np.sqrt(np.diag(covariance))
+    assert [*summary["fit"]["standard_errors"].values()] == pytest.approx(errors, rel=0.02)
+    assert not summary["fit"]["warnings"]
