@@ -383,7 +383,7 @@ class Algorithm(ABC):
         - lshade: ``archive`` of replaced members; ``weights`` and ``rates``, the memory of F and
           CR; ``next``, the place in it to overwrite.
         - pso: ``positions``, ``velocities``; ``population`` has each particle's best position.
-        - sa and tempering: ``step_sizes``, ``temperatures``, ``first_temperature``.
+        - sa and tempering: ``step_sizes``, ``temperatures``, ``first_temperature``, ``penalty``.
         - CMA-ES: ``mean``, ``sigma``, ``covariance``, ``path``, ``path_sigma``, ``samples`` per
           generation, ``recent`` values, ``immigrants``. For restarts ``run``, ``age`` in
           generations, ``first_sigma``, ``stopped``, ``relative_tolerance``; for BIPOP

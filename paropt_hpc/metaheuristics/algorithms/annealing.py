@@ -8,7 +8,7 @@ size adapts to the chain's acceptance rate, a permutation by an inversion, swap 
 """
 
 import math
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -22,6 +22,7 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_MUTATIONS
+from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION, penalty_level
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
 __all__ = ["COOLINGS", "ParallelTempering", "SimulatedAnnealing", "exchange"]
@@ -37,7 +38,9 @@ class _Chains(PopulationAlgorithm):
         **PopulationAlgorithm._state,
         "step_sizes": "_step",
         "temperatures": "_temperature",
+        "penalty": "_penalty",
     }
+    _added_state: ClassVar[dict[str, Any]] = {"penalty": math.inf}
     _min_population = 1
 
     def __init__(
@@ -46,6 +49,7 @@ class _Chains(PopulationAlgorithm):
         super().__init__(space, seed=seed, population=population, constraints=constraints)
         self._step = np.full(self._size, 0.1)  # relative to the range
         self._temperature = np.zeros(self._size)  # zero: not known yet
+        self._penalty = math.inf  # from this value on a point counts as failed
         self._numbers = np.flatnonzero(np.array(space.kinds) != "permutation")
         self._min_move = np.zeros(space.dimension)  # from which on a move leads to another value
         for name, variable in space.variables.items():
@@ -90,6 +94,12 @@ class _Chains(PopulationAlgorithm):
         trial[chains, column] = np.clip(value, low, high)
 
     def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+        # A temperature of the size of a penalty would melt a good start away.
+        feasible = np.full(len(f), True) if violation is None else violation == 0
+        if self.generation == 0 and (self._guess is not None or self._earlier is not None):
+            known = [self.best_f] if self.best_violation == 0 else []
+            self._penalty = penalty_level(np.append(f[feasible], known))
+        f = np.where(feasible & (f >= self._penalty), math.inf, f)
         if self.generation == 0:
             self._select(x, f, violation)
             return
@@ -113,6 +123,11 @@ class _Chains(PopulationAlgorithm):
         self._step = np.clip(self._step * np.exp(0.1 * (accepted - _ACCEPTED)), 1e-12, 1.0)
         if has_values:
             self._after(accepted)
+
+    def _contract(self) -> bool:
+        if is_lost := super()._contract():
+            self._step = np.maximum(self._step * CONTRACTION, 1e-12)
+        return is_lost
 
     def _set_temperature(self, rise: Rows) -> None:
         raise NotImplementedError

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["CONTRACTION", "contracted", "is_lost", "on_plateau"]
+__all__ = ["CONTRACTION", "contracted", "is_lost", "on_plateau", "penalty_level"]
 
 #: of the distance to the best point, after a generation that `is_lost`
 CONTRACTION = 0.5
@@ -32,6 +32,14 @@ def on_plateau(
     with np.errstate(invalid="ignore", over="ignore"):
         tied = ~failed & (f >= worst - _FLAT * (worst - best_f)) & (worst > best_f)
     return failed | tied if tied.sum() > 1 else failed
+
+
+def penalty_level(f: Rows) -> float:
+    """Return the value from which on points count as penalised; infinite if none are."""
+    f = f[np.isfinite(f)]
+    best = float(f.min(initial=math.inf))
+    penalties = f[on_plateau(f, None, best, 0.0)]
+    return float((1 - _FLAT) * penalties.min() + _FLAT * best) if penalties.size else math.inf
 
 
 def is_lost(plateau: NDArray[np.bool_]) -> bool:
