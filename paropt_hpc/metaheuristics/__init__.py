@@ -16,6 +16,7 @@ from paropt_hpc.metaheuristics.algorithms.annealing import (
 from paropt_hpc.metaheuristics.algorithms.ant_colony import (
     AntColony,
 )
+from paropt_hpc.metaheuristics.algorithms.classic_de import ClassicDE
 from paropt_hpc.metaheuristics.algorithms.cma_es import (
     CMAES,
     RESTARTS,
@@ -201,6 +202,7 @@ __all__ = [
     "Budget",
     "CatCMA",
     "Categorical",
+    "ClassicDE",
     "Columns",
     "Compiled",
     "Constraints",

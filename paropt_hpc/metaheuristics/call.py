@@ -83,6 +83,8 @@ class Call:
     workers: Any
     watch: Callbacks
     comm: Communicator
+    #: options of the algorithm that the settings hold only as text
+    objects: dict[str, Any]
     _wasted: int = 0  # evaluations that have shown how many objectives there are
 
     def result(self, outputs: int, polish: Any) -> OptimizeResult:
@@ -137,7 +139,14 @@ class Call:
             given = objective, function.space, self.guess
             facts = _facts(function) if config.folder else {}
             try:
-                outcome, _ = search(config, self.comm, facts=facts, given=given, watch=self.watch)
+                outcome, _ = search(
+                    config,
+                    self.comm,
+                    facts=facts,
+                    given=given,
+                    watch=self.watch,
+                    objects=self.objects,
+                )
             except EvaluationError as error:
                 raise error from function.first_error
         return config, outcome

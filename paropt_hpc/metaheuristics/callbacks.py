@@ -14,6 +14,7 @@ from paropt_hpc.metaheuristics.progress import Standing
 __all__ = ["Callbacks"]
 
 _TOL = 0.01  # SciPy's default
+_FLAT = 1e-3  # share of their distance to the best value by which penalties may differ
 
 
 @dataclass
@@ -32,9 +33,12 @@ class Callbacks:
     def __post_init__(self) -> None:
         if self.callback is not None and not callable(self.callback):
             raise TypeError(f"callback must be callable, got {type(self.callback).__name__}")
-        self._takes_result = False
+        self._takes_result = self._names_convergence = False
         with suppress(TypeError, ValueError):  # there is none, or it has no signature
-            self._takes_result = {*signature(self.callback).parameters} == {"intermediate_result"}  # type: ignore[arg-type]
+            parameters = signature(self.callback).parameters  # type: ignore[arg-type]
+            self._takes_result = {*parameters} == {"intermediate_result"}
+            second = [*parameters.values()][1:2]
+            self._names_convergence = any(one.kind >= one.KEYWORD_ONLY for one in second)
 
     @property
     def is_active(self) -> bool:
@@ -51,9 +55,7 @@ class Callbacks:
         has_point = standing.best_x is not None or standing.is_feasible
         if not has_point or not self.is_active:
             return ""
-        values = np.array([math.inf]) if standing.population is None else standing.population[1]
-        spread = float(values.std()) if values.ndim == 1 and np.isfinite(values).all() else math.inf
-        size = abs(float(values.mean())) if spread < math.inf else 0.0
+        spread, size = _spread(standing)
         tol = _TOL if self.tol is None else self.tol
         result, eps = self.describe(standing), float(np.finfo(float).eps)
         result["convergence"] = tol / (spread / (size + eps) + eps)
@@ -70,6 +72,19 @@ class Callbacks:
         try:
             if self._takes_result:
                 return bool(self.callback(intermediate_result=result))
+            if self._names_convergence:
+                return bool(self.callback(result.x, convergence=result.convergence))
             return bool(self.callback(result.x, result.convergence))
         except StopIteration:
             return True
+
+
+def _spread(standing: Standing) -> tuple[float, float]:
+    """Return deviation and size of a generation's values; infinite and 0 if they tell nothing."""
+    values = np.array([math.inf]) if standing.population is None else standing.population[1]
+    if values.ndim != 1 or not np.isfinite(values).all():
+        return math.inf, 0.0
+    spread, mean = float(values.std()), float(values.mean())
+    distance = abs(mean - standing.best_f)
+    are_penalties = spread < _FLAT * distance and not math.isclose(mean, standing.best_f)
+    return (math.inf, 0.0) if are_penalties else (spread, abs(mean))

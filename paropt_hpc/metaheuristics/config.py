@@ -3,7 +3,7 @@
 import logging
 import re
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -295,12 +295,18 @@ class SearchConfig(Section):
         return self.build_objective() if self.objective.train is None else (None, self._space())
 
     def build_method(
-        self, objective: Objective | None, space: Space, *, exact_budget: bool
+        self,
+        objective: Objective | None,
+        space: Space,
+        *,
+        exact_budget: bool,
+        objects: Mapping[str, Any] | None = None,
     ) -> Sampler | list[Algorithm]:
         """Return the sampler, or an algorithm for each island; local."""
         if self.algorithm.is_sampler or objective is None:
             return self._sampler(space)
-        islands = self._islands(objective, space, None if exact_budget else self.budget.evaluations)
+        limit = None if exact_budget else self.budget.evaluations
+        islands = self._islands(objective, space, limit, objects)
         migration = self.migration()  # refuses a wrong topology
         if self.islands.count > 1:
             migration.between(self.islands.count)
@@ -328,9 +334,15 @@ class SearchConfig(Section):
         objective, space = self.build_objective()
         return objective, self._islands(objective, space, self.budget.evaluations)
 
-    def _islands(self, objective: Objective, space: Space, limit: int | None) -> list[Algorithm]:
+    def _islands(
+        self,
+        objective: Objective,
+        space: Space,
+        limit: int | None,
+        objects: Mapping[str, Any] | None = None,
+    ) -> list[Algorithm]:
         """Return the algorithms, whose first generations must not exceed `limit` evaluations."""
-        options, name = self.algorithm.options(), self.algorithm.name
+        options, name = self.algorithm.options() | dict(objects or {}), self.algorithm.name
         known = {*ALGORITHMS, *SAMPLERS, LEAST_SQUARES}
         if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
             raise ConfigError(

@@ -84,10 +84,12 @@ def search(
     facts: Mapping[str, Any] | None = None,
     given: tuple[Objective, Space, Rows | None] | None = None,
     watch: Watch | None = None,
+    objects: Mapping[str, Any] | None = None,
 ) -> tuple[Outcome, dict[str, Any]]:
     """Run a search as `sample` does, and return its outcome with the summary.
 
     Objective, space and starting guess may be `given` as objects; then the budget is exact.
+    `objects` are options of a population algorithm that settings cannot hold, such as functions.
     """
     check_agreement(comm, config.model_dump(mode="json"))
     # All that can be refused comes before the folder, whose results may be overwritten.
@@ -95,7 +97,9 @@ def search(
         config = config.resolved()
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
-        method = config.build_method(objective, space, exact_budget=given is not None)
+        method = config.build_method(
+            objective, space, exact_budget=given is not None, objects=objects
+        )
         limit = method.limit if isinstance(method, Sampler) else None
         budget = config.limits(limit and limit + (guess is not None))
         columns = config.columns(space)

@@ -15,6 +15,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.bounds import space_of, warn_of_other_readings
 from paropt_hpc.metaheuristics.call import Call, OptimizeResult, described, known_outputs
 from paropt_hpc.metaheuristics.callbacks import Callbacks
+from paropt_hpc.metaheuristics.scipy_arguments import further_arguments, takes_scipys_order
 from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.user_function import UserFunction
@@ -25,10 +26,13 @@ __all__ = ["OptimizeResult", "minimize"]
 
 _PER_VARIABLE = 1000  # evaluations by default
 _MEMBERS = 15  # for each variable, in a generation of SciPy
+_MAXITER, _TOL = 1000, 0.01  # SciPy's defaults
+_CLASSIC = "classic-de"
 
 PathLike = str | os.PathLike[str]
 
 
+@takes_scipys_order
 def minimize(
     f: Callable[..., Any],
     bounds: Any,
@@ -60,6 +64,10 @@ def minimize(
     tol: float | None = None,
     atol: float | None = None,
     disp: bool = False,
+    strategy: str | Callable[..., Any] | None = None,
+    mutation: float | tuple[float, float] | None = None,
+    recombination: float | None = None,
+    init: Any = None,
 ) -> OptimizeResult:
     """Minimise a function within bounds, without gradients.
 
@@ -84,7 +92,7 @@ def minimize(
     seed : int or numpy.random.Generator, optional
         The same seed gives the same result; None is 0.
     args : tuple
-        Further arguments of `f`.
+        Further arguments of `f`. They may also stand third, as in SciPy, unless they could be `x0`.
     options : mapping, optional
         Of the method, such as ``{"population": 50}``.
     target : float, optional
@@ -136,6 +144,9 @@ def minimize(
         ``atol + tol * abs(mean)``. Default: spend the budget.
     disp : bool
         Print the best value of each generation.
+    strategy, mutation, recombination, init : optional
+        Any of them selects the method ``classic-de``, see :class:`.ClassicDE`. Without
+        `evaluations` it has SciPy's defaults of `maxiter`, `tol` and `polish`.
 
     Raises
     ------
@@ -155,13 +166,22 @@ def minimize(
             space, takes_vectors = space_of(bounds, integrality)
             options = _plain(dict(options or {}))
             function = UserFunction(
-                f, args if isinstance(args, tuple) else (args,), space, takes_vectors,
+                f, further_arguments(f, args), space, takes_vectors,
                 SciPyConstraints(constraints, space),
                 vectorized=vectorized and workers == 1,
                 skips=options.get("constraints") != "penalty",
             )  # fmt: skip
+            classic = {"strategy": strategy, "mutation": mutation, "recombination": recombination}
+            if classic := _classic_options(method, classic | {"init": init}):
+                method, options = _CLASSIC, classic | options
+                if evaluations is None:
+                    maxiter = _MAXITER if maxiter is None else maxiter
+                    tol = _TOL if tol is None else tol
+                    polish = not noisy if polish is None else polish
             if popsize is not None:
                 options = {"population": max(5, _plain(popsize) * space.dimension)} | options
+            if np.ndim(init) == 2:
+                options["population"] = len(init)
             if evaluations is None and maxiter is not None:
                 evaluations = (maxiter + 1) * options.get("population", _MEMBERS * space.dimension)
             paths = [earlier] if isinstance(earlier, str | os.PathLike) else earlier
@@ -174,7 +194,7 @@ def minimize(
                 "algorithm": {**options, "name": method},
                 "budget": {
                     "evaluations": _budget(evaluations, space), "target": _plain(target),
-                    "generations": _plain(maxiter),
+                    "generations": _plain(1 if maxiter == 0 else maxiter),
                 },
                 "run": {
                     "dir": None if folder is None else os.fspath(folder),
@@ -187,12 +207,36 @@ def minimize(
             outputs = outputs or known_outputs(settings)
             describe = partial(described, function)
             watch = Callbacks(describe, callback, disp, tol, atol, doubts_outputs=outputs is None)
-        check_agreement(ranks, {"x0": _plain(guess), "outputs": outputs})
-        call = Call(function, settings, guess, workers, watch, ranks)
+            objects = {"strategy": strategy} if callable(strategy) else {}
+            agreed = {"x0": _plain(guess), "outputs": outputs}
+            if callable(strategy) and ranks.size > 1:
+                agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
+        check_agreement(ranks, agreed)
+        call = Call(function, settings, guess, workers, watch, ranks, objects)
         return call.result(outputs or 1 + (method == "nsga2"), polish)
 
 
+def _classic_options(method: str, keys: dict[str, Any]) -> dict[str, Any]:
+    """Return those settings of SciPy's algorithm that are given."""
+    given = {key: _plain(value) for key, value in keys.items() if value is not None}
+    if given and method not in ("auto", _CLASSIC):
+        raise ConfigError(
+            f"{next(iter(given))} belongs to the method {_CLASSIC!r}, got {method!r}; remove one, "
+            "or pass the settings of that method in options"
+        )
+    return given
+
+
+def _trial(strategy: Callable[..., Any], space: Space) -> Any:
+    """Return a sample of a strategy's trials; each rank computes them, and must get the same."""
+    rng = np.random.default_rng(0)
+    members = space.vectors(space.sample(_MEMBERS, rng))
+    return _plain(np.array([strategy(i, members.copy(), rng=rng) for i in range(3)]))
+
+
 def _seed(seed: Any) -> Any:
+    if isinstance(seed, np.random.SeedSequence | np.random.BitGenerator):
+        seed = np.random.default_rng(seed)
     if isinstance(seed, np.random.RandomState):
         return int(seed.randint(1 << 31))
     return (

@@ -17,6 +17,7 @@ from paropt_hpc.metaheuristics.user_function import UserFunction
 __all__ = ["polished"]
 
 _WEEK = 7 * 86400.0  # seconds that the other ranks wait
+_MARGIN = 1e-10  # relative, for bounds above 1
 
 
 class _Ended(Exception):
@@ -45,6 +46,14 @@ def polished(
         outcome, evaluations=outcome.evaluations + count,
         best_x=np.array(row), best_f=sign * value, best_violation=violation,
     )  # fmt: skip
+
+
+def _tightened(lower: Any, upper: Any) -> tuple[Rows, Rows]:
+    """Return narrower bounds of a constraint: a local method may end just outside of them."""
+    ends = np.array(np.broadcast_arrays(lower, upper), np.float64)
+    sizes = np.maximum(1, np.abs(np.where(np.isfinite(ends), ends, 0)))
+    margins = np.minimum(_MARGIN * sizes, (ends[1] - ends[0]) / 4)
+    return ends[0] + margins[0], ends[1] - margins[1]
 
 
 class _Polish:
@@ -84,7 +93,7 @@ class _Polish:
         """Return a constraint in a form that SciPy's local methods take."""
         from scipy.optimize import LinearConstraint, NonlinearConstraint
 
-        lower, upper, function = constraint.lb, constraint.ub, self._function
+        (lower, upper), function = _tightened(constraint.lb, constraint.ub), self._function
         if not hasattr(constraint, "fun"):
             return LinearConstraint(
                 getattr(constraint, "A", np.eye(len(self._start))), lower, upper

@@ -5,7 +5,7 @@ import pytest
 from scipy.optimize import NonlinearConstraint
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import EvaluationError
+from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics import minimize
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
@@ -57,6 +57,8 @@ def bowl(x):
         (bowl, {"callback": lambda intermediate_result: intermediate_result.nit == 4}),
         (lambda x: (x[0], bowl(x)), {}),
         (lambda x: 1.0, {}),
+        (bowl, {"strategy": "rand1exp", "init": "halton", "polish": True}),
+        (bowl, {"strategy": lambda i, x, rng: x[0] + rng.normal(size=2) * (x[i] - x[0])}),
     ],
 )
 def test_scipys_calls_in_parallel(comm, f, keys):
@@ -77,3 +79,10 @@ def test_a_callback_on_rank_0_ends_all_ranks(comm, method):
     assert result.nfev < 20
     with pytest.raises(Exception, match="division by zero"):
         minimize(bowl, BOX, method=method, comm=comm, callback=lambda x, c: 1 / 0)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_strategy_with_random_numbers_of_its_own_is_refused(comm):
+    own = np.random.default_rng(comm.rank)
+    with pytest.raises(ConfigError, match="only from rng"):
+        minimize(bowl, BOX, comm=comm, strategy=lambda i, x, rng: x[i] + own.random(2))

@@ -456,6 +456,9 @@ class Search:
         with self._patience.waiting(), self.comm.raise_on_all_ranks():
             if self.comm.rank == 0:
                 x, f = algorithm.population()
+                violations = algorithm.state_dict(copy=False).get("violations")
+                if violations is not None:
+                    f = np.where(violations > 0, np.inf, f.T).T
                 standing = Standing(
                     report.generation, int(report.counts.sum()), algorithm.best_x,
                     self._sign * report.best_f, report.best_violation, front,

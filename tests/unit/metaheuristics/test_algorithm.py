@@ -25,6 +25,7 @@ from paropt_hpc.metaheuristics.islands.migration import emigrants
 SPACE = Space(Real(-3, 5, size=4))
 REAL = [
     "bipop-cmaes",
+    "classic-de",
     "cmaes",
     "de",
     "ga",

@@ -184,7 +184,8 @@ def test_refusals(keys, message):
 )
 def test_bounds_with_another_reading_get_a_hint(bounds, hint, caplog):
     minimize(lambda x: 1.0, bounds, evaluations=1)
-    assert hint in caplog.text if hint else not caplog.text
+    warned = " ".join(one.message for one in caplog.records if one.levelname == "WARNING")
+    assert hint in warned if hint else not warned
 
 
 @BOTH
@@ -242,3 +243,106 @@ def test_a_contraction_is_resumed():
     for algorithm in (first, second) * 3:
         step(algorithm)
     np.testing.assert_array_equal(first.ask(), second.ask())
+
+
+@pytest.mark.parametrize("method", ["sa", "tempering"])
+@pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: 1e10 + x @ x])
+def test_penalties_do_not_heat_the_chains(method, penalty):
+    result = minimize(island, [(0, 1)] * 6, [0.75] * 6, 3000, method, args=(penalty,))
+    assert result.fun < 0.2 * 0.015
+
+
+def shifted(x, a, b):
+    return 1 + (x[0] - a) ** 2 + (x[1] - b) ** 2
+
+
+@pytest.mark.parametrize("crossover", ["bin", "exp"])
+@pytest.mark.parametrize(
+    "mutant", ["best1", "best2", "rand1", "rand2", "randtobest1", "currenttobest1"]
+)
+def test_each_strategy_takes_about_as_long_as_scipys(mutant, crossover):
+    keys = {"strategy": mutant + crossover, "tol": 1e-5, "polish": False, "updating": "deferred"}
+    ours, theirs = (
+        one(shifted, BOX, (0.3, 1.4), seed=1, **keys)
+        for one in (minimize, optimize.differential_evolution)
+    )
+    np.testing.assert_allclose(ours.x, [0.3, 1.4], atol=0.01)
+    assert (ours.method, ours.success) == ("classic-de", True)
+    assert 0.6 < ours.nfev / theirs.nfev < 1.6
+
+
+@pytest.mark.parametrize(
+    ("given", "keys"),
+    [
+        ([(0.3, 1.4)], {}),
+        ([(0.3, 1.4)], {"x0": [1, 1], "mutation": 0.6, "recombination": 1}),
+        ([[0.3, 1.4], "rand1exp", 100, 10, 1e-3, (0.4, 0.9), 0.9, 3], {}),
+        ([], {"args": [0.3, 1.4], "init": "sobol", "rng": np.random.SeedSequence(1)}),
+        ([], {"args": (0.3, 1.4), "init": "halton", "popsize": 3}),
+        ([], {"args": (0.3, 1.4), "init": "random", "callback": lambda x, *, convergence: None}),
+    ],
+)
+def test_scipys_arguments(given, keys):
+    np.testing.assert_allclose(minimize(shifted, BOX, *given, **keys).x, [0.3, 1.4], atol=1e-5)
+
+
+def test_a_third_argument_that_can_be_a_guess_is_one():
+    def f(x, a=0.3, b=1.4):
+        return shifted(x, a, b)
+
+    assert minimize(f, BOX, (1, 2), 1).x.tolist() == [1, 2]
+    assert minimize(f, BOX, (1, 2)).x == pytest.approx([0.3, 1.4], abs=1e-5)
+    assert minimize(f, BOX, (1,)).x == pytest.approx([1, 1.4], abs=1e-5)
+    assert minimize(func=f, bounds=BOX, args=()).x == pytest.approx([0.3, 1.4], abs=1e-5)
+    with pytest.raises(ConfigError, match="x0"):
+        minimize(f, BOX, (1, 3))
+
+
+def test_the_first_members_are_given():
+    seen, init = [], np.arange(18).reshape(6, 3) / 8
+    minimize(lambda x: seen.append(x) or bowl(x), [(0, 2), (1, 1), (0, 2)], [2, 1, 0], 6, init=init)
+    np.testing.assert_array_equal(seen, [[2, 1, 0], *np.clip(init, [0, 1, 0], [2, 1, 2])[1:]])
+
+
+def test_a_strategy_of_the_user_is_resumed(tmp_path):
+    def strategy(candidate, population, rng=None):
+        assert bowl(population[0]) == bowl(population.T).min()
+        one, other = rng.choice(population, 2, replace=False)
+        return (population[0] + population[candidate]) / 2 + 0.7 * (one - other)
+
+    run = partial(minimize, bowl, BOX, strategy=strategy)
+    run(maxiter=10, polish=False, folder=tmp_path)
+    result = run(maxiter=30, polish=False, folder=tmp_path, resume=True)
+    assert result.fun == run(maxiter=30, polish=False).fun < 1e-4
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"strategy": "best3bin"}, "one of best1bin, best1exp"),
+        ({"strategy": lambda i, x, rng: x[i, :1]}, r"shape \(members, 2\)"),
+        ({"mutation": (0.5, 2)}, r"in \[0, 2\)"),
+        ({"recombination": 1.5}, r"in \[0, 1\]"),
+        ({"init": "grid"}, "one of latinhypercube"),
+        ({"init": np.ones((4, 2))}, "at least 5"),
+        ({"init": "sobol", "method": "pso"}, "init belongs to"),
+    ],
+)
+def test_refusals_of_scipys_settings(keys, message):
+    with pytest.raises(ConfigError, match=message):
+        minimize(bowl, BOX, **keys)
+
+
+@pytest.mark.parametrize("method", ["auto", "de", "classic-de"])
+def test_infeasible_points_and_penalties_have_not_converged(method):
+    corner = LinearConstraint([[1, 1]], 3.99, np.inf)
+    assert minimize(bowl, BOX, None, 4000, method, constraints=corner, tol=0.01).success
+    flat = minimize(island, [(0, 1)] * 6, [0.75] * 6, 3000, method, args=(len,), tol=0.01)
+    assert flat.fun < 0.0015
+
+
+def test_polishing_reaches_a_constraint():
+    below = NonlinearConstraint(sum, -np.inf, 3)
+    keys = {"integrality": [1, 0], "init": "halton", "constraints": below}
+    result = minimize(shifted, [(0, 5)] * 2, (1.2, 2.6), **keys)
+    assert (result.x.tolist(), result.maxcv) == ([1, pytest.approx(2, abs=1e-8)], 0)
