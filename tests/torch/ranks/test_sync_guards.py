@@ -391,8 +391,8 @@ def test_collectives_between_nodes_in_every_step_are_named_once(nodes, caplog, r
         dist.all_reduce(torch.ones(1), group=own)
 
     def log_the_loss():
-        for _ in range(2):
-            dist.all_reduce(torch.ones(250), group=everybody)
+        dist.all_reduce(torch.ones(250), group=everybody)
+        dist.all_gather_into_tensor(torch.empty(size * 10), torch.ones(10), everybody)
 
     everybody = dist.new_group(backend=backend)
     own = [dist.new_group([one]) for one in range(size)][rank]
@@ -400,7 +400,9 @@ def test_collectives_between_nodes_in_every_step_are_named_once(nodes, caplog, r
     for step in range(12):
         run.train(step, step + 1)
         log_the_loss(), in_the_node(), step % 3 or rarely()
-    assert said_once(caplog, "log_the_loss", "makes 2 collective", "2,000 bytes", "node_group()")
+    assert said_once(
+        caplog, "log_the_loss", "makes 2 collective", f"{1000 + 40 * size:,} bytes", "node_group()"
+    )
     assert said_once(caplog, "collective")
     assert before == dict(vars(dist.ProcessGroup))
 

@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from paropt_hpc.torch._private import GroupMethods
 from paropt_hpc.torch.process_group import ParoptProcessGroup
 
 _log = logging.getLogger(__name__)
@@ -34,6 +35,7 @@ _HELPERS = (
     *("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger", "torch.utils."),
     *("accelerate.utils.", "accelerate.accelerator", "lightning.fabric.", "lightning_utilities."),
     *("lightning.pytorch.strategies.", "transformers.trainer_pt_utils"),
+    *("typing_extensions", "warnings", "torch._dynamo."),
 )
 _REMEDIES = {
     "zero_redundancy": "give ZeroRedundancyOptimizer process_group=node_group()",
@@ -100,7 +102,7 @@ def _listening(listener: Traffic) -> Iterator[None]:
     _listeners.add(listener)
     reference = weakref.ref(listener)
     del listener  # it may die while it listens
-    for kind in () if _originals else (dist.ProcessGroup, ParoptProcessGroup):
+    for kind in () if _originals else (dist.ProcessGroup, ParoptProcessGroup, GroupMethods):
         for name in vars(kind).keys() & _METHODS:
             _originals[kind, name] = vars(kind)[name], _noting(getattr(kind, name))
             setattr(kind, name, _originals[kind, name][1])
