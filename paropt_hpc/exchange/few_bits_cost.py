@@ -11,11 +11,11 @@ __all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 
-STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.1, 2: 1.2}
-"""Steps to a loss, over those of whole gradients: AdamW's in the benchmarks, and below 4 bits more
-than those, since the cost then depends much on model and optimizer."""
+STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.06, 2: 1.1}
+"""Steps to a loss, over those of whole gradients: with AdamW and SGD in the benchmarks. At 2 bits
+it is the worst of them, since the cost then depends much on the model; 3 bits lie between."""
 
-MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.15, 2: 1.35}
+MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25}
 """The same for a model whose matrices Muon trains."""
 
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
