@@ -1,7 +1,9 @@
 """The one form of all batch scripts: those of ``paropt submit``, and the files of ``slurm/``."""
 
+import re
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -10,7 +12,9 @@ from paropt_hpc.cluster.job import MAX_RESTARTS, Job
 
 __all__ = ["KINDS", "Kind", "Words", "compose"]
 
+_MAX_LINES = 50
 _SETUP = Path(__file__).with_name("setup.bash")
+_EXIT_TRAP = re.compile(r"\btrap\s.*\s(EXIT|exit|0)\b", re.DOTALL)
 _ELEMENT = '"$SLURM_ARRAY_TASK_ID"'
 
 
@@ -64,8 +68,29 @@ class Words(NamedTuple):
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
     """Return the text of a batch script, below the comment lines of `heading`; pure."""
     comments = [f"# {line}".rstrip() for line in heading]
-    head = ["#!/usr/bin/env bash", *comments, "#", *_size(job), *_site(job), *_fixed(job, words)]
-    return "\n".join([*head, "", *_setup(job, words), "", *_run(job, words), ""])
+    site, setup, run = [*_site(job)], [*_setup(job, words)], [*_run(job, words)]
+
+    def text() -> str:
+        head = ["#!/usr/bin/env bash", *comments, "#", *_size(job), *site, *_fixed(job, words)]
+        return "\n".join([*head, "", *setup, "", *run, ""])
+
+    # Only as many of the user's lines are joined as the length requires.
+    if text().count("\n") > _MAX_LINES and job.site:
+        options = [line.removeprefix("#SBATCH ") for line in site[-len(job.site) :]]
+        site[-len(job.site) :] = [" ".join(["#SBATCH", *options])]
+    if text().count("\n") > _MAX_LINES and any("\n" in word for word in job.command):
+        run = [*_run(job, words._replace(subject=" ".join(map(_in_one_line, job.command))))]
+    if text().count("\n") > _MAX_LINES and job.setup:
+        lines = _in_one_line("\n".join([*job.setup, ":"]))  # eval must not fail by an `a && b`
+        setup = [*_setup(replace(job, setup=(f"eval {lines}",)), words)]
+    return text()
+
+
+def _in_one_line(text: str) -> str:
+    """Quote a text for bash without a line break."""
+    if "\n" not in text:
+        return shlex.quote(text)
+    return "$'" + re.sub(r"([\\'])", r"\\\1", text).replace("\n", r"\n") + "'"
 
 
 def _size(job: Job) -> Iterator[str]:
@@ -121,16 +146,23 @@ def _setup(job: Job, words: Words) -> Iterator[str]:
         yield from job.setup
     elif not words.working_folder:
         yield from ("# module load python openmpi", "# source ~/paropt/bin/activate")
+    if any(_EXIT_TRAP.search(line) for line in job.setup):
+        yield "trap - ERR; trap : TERM USR1  # the cleanup waits until the ranks have saved"
     if words.working_folder:
         yield f"{'builtin ' if job.setup else ''}cd {words.working_folder} || exit"
 
 
 def _run(job: Job, words: Words) -> Iterator[str]:
     kind = KINDS[job.template]
-    yield "# `paropt run` takes the place of srun. With exec it gets the signals for this script."
+    cleans_up = any(_EXIT_TRAP.search(line) for line in job.setup)
+    yield "# `paropt run` takes the place of srun. " + (
+        "With exec the trap above would not run."
+        if cleans_up
+        else "With exec it gets the signals for this script."
+    )
     if kind.reason:
         yield f"# {kind.reason}"
-    supervisor = " ".join(["exec", words.paropt, "run", *_options(job)])
+    supervisor = " ".join([*([] if cleans_up else ["exec"]), words.paropt, "run", *_options(job)])
     program = words.subject
     if kind.command:
         paropt = words.paropt if job.template == "steps" else words.rank

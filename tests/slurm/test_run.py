@@ -128,6 +128,29 @@ def test_status_0_after_a_signal_is_not_the_end(slurm, folder, how):
     assert not list(folder.glob(".paropt*"))
 
 
+@pytest.mark.parametrize("option", ["", "--no-srun"])
+def test_a_stop_is_noticed_after_a_signal_that_only_asks_for_a_checkpoint(slurm, folder, option):
+    (folder / "polite.sh").write_text(f"trap 'echo saved' USR1\n{POLITE}")
+    job = Job.of(slurm, folder, "--open-mode=append", f"exec paropt run {option} -- bash polite.sh")
+    job.has_started()
+    slurm.run("scancel", "--signal=USR1", job.number)
+    if not option:
+        job.shows("saved")
+    slurm.run("scancel", "--signal=TERM", job.number)
+    assert job.end() == ("COMPLETED", 1), job.log()
+
+
+def test_each_element_of_an_array_is_stopped_alone(slurm, folder):
+    (folder / "polite.sh").write_text(POLITE.replace("touch started", "touch $SLURM_ARRAY_TASK_ID"))
+    job = Job.of(slurm, folder, "--array=0-2 --open-mode=append", "exec paropt run bash polite.sh")
+    _until(lambda: all((folder / name).exists() for name in "012"), "all elements", 60, job.log)
+    for element in (2, 0):  # the last has the number of the array, and the others their own
+        slurm.run("scancel", "--batch", "--signal=USR1", f"{job.number}_{element}")
+        assert job.end(f"_{element}") == ("COMPLETED", 1), job.log()
+    other = slurm.job(f"{job.number}_1")
+    assert (other["JobState"], other["Restarts"]) == ("RUNNING", "0")
+
+
 def test_a_signal_that_the_script_asks_of_slurm_takes_the_place_of_ours(slurm, folder):
     (folder / "polite.sh").write_text(POLITE.replace("TERM", "USR1"))
     options = "--time=5 --signal=USR1@255 --open-mode=append"

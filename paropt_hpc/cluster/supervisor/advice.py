@@ -29,11 +29,16 @@ def missing_lines(
     if not job.is_batch:
         yield "this job has no batch script, so it cannot be requeued; submit one by sbatch"
         return
+    if not script.is_known:
+        yield (
+            "`scontrol write batch_script` does not show the script, so its #SBATCH lines are not "
+            "checked; for a range of nodes, give paropt run the option --min-nodes"
+        )
     if not job.may_requeue:
         yield "the job lacks `#SBATCH --requeue`: once it is stopped, it does not start again"
-    elif not script.appends and environ.get("SLURM_OPEN_MODE") != "a":
+    elif script.is_known and not script.appends and environ.get("SLURM_OPEN_MODE") != "a":
         yield "the job lacks `#SBATCH --open-mode=append`: a requeued job may begin its log anew"
-    if (request.min_nodes or script.min_nodes) and not script.no_kill:
+    if (request.min_nodes or script.min_nodes) and script.is_known and not script.no_kill:
         yield "the script lacks `#SBATCH --no-kill`: without it Slurm ends a job that loses a node"
     if script.signal and script.signal.to_shell and in_shell and not script.has_trap:
         yield (

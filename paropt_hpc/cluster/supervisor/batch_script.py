@@ -9,6 +9,9 @@ from paropt_hpc.cluster.directives import directives
 __all__ = ["BatchScript", "SignalLine", "read_script"]
 
 _CALL = r"\bparopt(?:_hpc)? +run\b"
+_TEXT = r"""(?<=\s)#.*|('[^']*'|"[^"]*")"""  # a comment, or a quotation
+_STATUS = r"\$(\?|\{PIPESTATUS)"
+_IDLE = r"(echo|printf|true|:)(\s|$)"
 
 
 class SignalLine(NamedTuple):
@@ -29,6 +32,7 @@ class BatchScript(NamedTuple):
     has_trap: bool
     assigned: frozenset[str]  # variables
     ignores_status: bool  # it would end with 0 although `paropt run` in it has not
+    is_known: bool  # False: there is no text
 
 
 def read_script(text: str) -> BatchScript:
@@ -45,6 +49,7 @@ def read_script(text: str) -> BatchScript:
         has_trap=bool(re.search(r"^trap ", code, re.MULTILINE)),
         assigned=frozenset(re.findall(r"\b(\w+)=", code)),
         ignores_status=_ignores_status(code),
+        is_known=bool(text),
     )
 
 
@@ -57,8 +62,21 @@ def _signal_line(value: str) -> SignalLine | None:
 
 
 def _ignores_status(code: str) -> bool:
-    is_last = re.search(rf"{_CALL}[^|;&\n]*(\d?>&\d)?\Z", code)
-    if is_last and len(re.findall(_CALL, code)) == 1:
-        return False
-    tests = rf"^(if|until|while) .*{_CALL}|{_CALL}.*\|\||^(?!echo|printf).*(\$\?|PIPESTATUS)"
-    return not re.search(tests, code, re.MULTILINE)
+    """Return whether any call of `paropt run` is neither the last command nor tested."""
+    code = re.sub(_TEXT, lambda text: re.sub(r"[|;&\n]", " ", text[1] or ""), code)
+    code = re.sub(r"[0-9]?>&[0-9]|&>", " ", code)
+    calls = [*re.finditer(rf"([^;\n]*){_CALL}[^|;&\n]*", code)]
+    return not calls or not all(_is_tested(call[1], code[call.end() :]) for call in calls)
+
+
+def _is_tested(before: str, after: str) -> bool:
+    """Return whether the code around a command acts on its status; printing it is not enough."""
+    if not after or re.match(r"\s*(if|elif|until|while) ", before):
+        return True
+    rest, *later = (part.strip() for part in re.split(r"[;\n]", after))
+    acts = [part for part in later if not re.match(_IDLE, part)]
+    handler = rest.partition("||")[2].strip(" {")
+    use = handler or next(filter(None, later), "")
+    if kept := re.match(rf"(\w+)=\"?{_STATUS}", use):
+        return any(re.search(rf"(\$\{{?|\(\( *){kept[1]}\b", part) for part in acts)
+    return not re.match(_IDLE, use) and bool(handler or re.search(_STATUS, use))

@@ -17,6 +17,8 @@ __all__ = ["STANDBY", "WITNESS", "Controller"]
 STANDBY, WITNESS = "paropt-standby", "paropt-witness"  # names of steps
 _RETRY = 5  # seconds
 _MAX_PROBE = 30  # seconds for all nodes to start a task
+_OVERLAP_SINCE = 22  # the year in Slurm's version
+_SILENCE = re.compile("timed out|Unable to contact|no answer")  # of the controller
 
 
 class Controller:
@@ -24,9 +26,13 @@ class Controller:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self.environ = steps.job_environment(environ)
-        # The SLURM_JOB_ID of one element of an array is also the number of the whole array.
-        array = [environ.get(f"SLURM_ARRAY_{name}_ID", "") for name in ("JOB", "TASK")]
-        self.job = "_".join(array) if all(array) else environ["SLURM_JOB_ID"]
+        self.job = environ["SLURM_JOB_ID"]
+        # The number of one element of an array is also that of the whole array. Otherwise these
+        # variables prove nothing: a job inherits them from an element that has submitted it.
+        if self.job == environ.get("SLURM_ARRAY_JOB_ID") and "SLURM_ARRAY_TASK_ID" in environ:
+            self.job += f"_{environ['SLURM_ARRAY_TASK_ID']}"
+        self._scontrol_answers = False
+        self._begun = int(time.time())
         self._hosts: dict[str, tuple[str, ...]] = {"": (), "(null)": ()}
 
     def state(self) -> JobState | None:
@@ -34,9 +40,11 @@ class Controller:
         done = self._run("scontrol", "--all", "--oneliner", "show", "job", self.job)
         if clients.is_forgotten(done):
             return JobState("UNKNOWN", (), 0, math.inf)
-        # The first record of a heterogeneous job is the component of the batch script.
-        record = next((one for one in clients.records(done.stdout) if "JobState" in one), None)
-        if record is None or (hosts := self._expanded(record.get("NodeList", ""))) is None:
+        record = _job_record(done.stdout)
+        self._scontrol_answers |= bool(record)
+        if not self._scontrol_answers and not _SILENCE.search(done.stderr):
+            record = self._record_by_squeue()
+        if not record or (hosts := self._expanded(record.get("NodeList", ""))) is None:
             return None
         unlimited = record.get("TimeLimit") == "UNLIMITED"
         return JobState(
@@ -52,6 +60,24 @@ class Controller:
             log=record.get("StdOut", ""),
             nodelist=record.get("NodeList", ""),
         )
+
+    def _record_by_squeue(self) -> dict[str, str]:
+        """Return the main fields, for a site whose scontrol does not describe jobs to users."""
+        record = {
+            "StartTime": self.environ.get("SLURM_JOB_START_TIME", str(self._begun)),
+            "Restarts": self.environ.get("SLURM_RESTART_COUNT", "0"),
+        }
+        for name, code in {"JobState": "%T", "NodeList": "%N", "EndTime": "%e"}.items():
+            done = self._run("squeue", "--noheader", f"--jobs={self.job}", f"--format={code}")
+            if done.returncode:
+                return {}
+            record[name] = done.stdout.partition("\n")[0].strip()
+        return record if record["JobState"] else {}
+
+    def has_overlapping_steps(self) -> bool:
+        """Return whether ``--overlap`` leaves other steps all memory and GPUs: since 22.05."""
+        found = re.search(r"(\d+)\.\d+", self._run("scontrol", "--version").stdout)
+        return found is None or int(found[1]) >= _OVERLAP_SINCE
 
     def await_state(self) -> JobState:
         """Return the state of the job; it cannot end without its controller, so this waits."""
@@ -96,7 +122,7 @@ class Controller:
             done = self._run("scontrol", "requeue", self.job)
             if not done.returncode:
                 return ""
-            if not re.search("timed out|Unable to contact|no answer", done.stderr):
+            if not _SILENCE.search(done.stderr):
                 return done.stderr.strip() or f"scontrol has ended with status {done.returncode}"
             time.sleep(_RETRY)
             if not self.await_state().is_running:  # it may have arrived, or a cancellation has
@@ -153,3 +179,11 @@ class Controller:
 
     def _run(self, *command: str) -> subprocess.CompletedProcess[str]:
         return clients.run(*command, env=self.environ | {"SLURM_TIME_FORMAT": "%s"})
+
+
+def _job_record(text: str) -> dict[str, str]:
+    """Return the fields of the first job: in a heterogeneous one, that of the batch script."""
+    line = next((line for line in text.split("\n") if "JobState=" in line), "")
+    # From Command on come the user's arguments and comment, which may look like earlier fields.
+    records = clients.records(line) + clients.records(line.partition(" Command=")[0])
+    return {name: value for record in records for name, value in record.items()}

@@ -15,6 +15,7 @@ __all__ = [
     "ZeroExit",
     "next_action",
     "next_lead",
+    "scheduled_lead",
     "slurm_has_signalled",
     "standby_place",
     "verdict",
@@ -22,6 +23,7 @@ __all__ = [
 ]
 
 LAST_MOMENT = 5  # seconds before the time limit; a job that has reached it does not start again
+_EARLY = 65  # seconds by which the signal of `#SBATCH --signal` may precede its time
 _RUNNING = {"RUNNING", "CONFIGURING", "RESIZING", "SIGNALING", "STOPPED", "SUSPENDED"}
 
 
@@ -145,12 +147,24 @@ def next_lead(usual: int, limit: float, earlier: Sequence[ZeroExit]) -> int:
     the third start gets no signal, and its status 0 counts.
     """
     if len(earlier) == 1:
-        return usual + int(min(usual, (limit - usual) / 2))
+        first_lead = max(usual, earlier[0].signalled)  # Slurm's own warning may have come earlier
+        return int(first_lead + min(first_lead, (limit - first_lead) / 2))
     if len(earlier) == 2:
         first, second = earlier
         if second.ended - first.ended < (second.signalled - first.signalled) / 2:
             return 0
     return usual
+
+
+def scheduled_lead(lead: int, left: float, received: int, warning: int) -> float:
+    """Return how long before the limit the clock has stopped a program; 0 if something else has.
+
+    `left` seconds remain, and `received` is the signal to the supervisor, or 0. Slurm's `warning`
+    comes up to a minute earlier than the script has asked.
+    """
+    if not lead or not received:
+        return lead
+    return left if received == warning and left <= lead + _EARLY else 0
 
 
 def standby_place(job: JobState, node: str, batch_node: str) -> int | None:

@@ -43,6 +43,7 @@ class Plan(NamedTuple):
     min_nodes: int  # with fewer the job is requeued
     lead: int  # seconds between our signal and the time limit; 0: Slurm signals the ranks
     stop_signals: tuple[int, ...]  # those by which Slurm may ask the ranks to stop
+    warning: int  # the signal that Slurm sends this process before the time limit; 0 for none
     stands_by: bool
     variables: dict[str, str]  # for the program
 
@@ -78,6 +79,7 @@ def make_plan(
         min_nodes=min(least, nodes) if least and shrinks else nodes,
         lead=_lead(request.signal_before, script.signal, job.limit),
         stop_signals=(signal.SIGTERM, *to_ranks),
+        warning=script.signal.number if script.signal and script.signal.to_shell else 0,
         stands_by=job.is_batch and nodes > 1 and (bool(least) or script.no_kill),
         variables=_variables(request, script, environ, cpus or 1),
     )

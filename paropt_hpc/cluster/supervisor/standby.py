@@ -123,7 +123,8 @@ def _take_over(plan: Plan, controller: Controller, notes: Notes, stop: StopReque
     controller.signal("KILL", sorted(controller.steps()))
     supervision = Supervision(plan, controller, notes, stop)
     if (status := supervision.run()) is None:
-        ends = supervision.requeue()
+        if ends := supervision.requeue():
+            supervision.await_end()
     else:  # only a batch script can give a job its exit status
         notes.status = status
         notes.save()

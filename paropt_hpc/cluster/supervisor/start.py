@@ -5,8 +5,9 @@ import logging
 import math
 import os
 import shutil
+import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from paropt_hpc import launchers
@@ -41,7 +42,7 @@ def supervise(request: Request) -> int:
         This is not a job, or the request does not fit it.
     """
     _check(request, os.environ)
-    with StopRequest() as stop, contextlib.ExitStack() as standby:
+    with StopRequest() as stop, contextlib.ExitStack() as context:
         controller = Controller(os.environ)
         job = _running_job(controller)
         log = _log_file(job)
@@ -55,13 +56,16 @@ def supervise(request: Request) -> int:
             return status
         script = read_script(controller.script() if job.is_batch else "")
         plan = _planned(request, script, controller, job)
+        context.enter_context(_heeding(plan.warning, stop))
         if job.restarts:
             shared_memory.remove_leftovers(controller, job)
         if plan.stands_by:
-            standby.enter_context(standing_by(plan, controller, job.hosts, notes, log))
+            context.enter_context(standing_by(plan, controller, job.hosts, notes, log))
         supervision = Supervision(plan, controller, notes, stop)
         status = supervision.run()
         if status is None and supervision.requeue():
+            if _is_in_shell():
+                supervision.await_end()
             return StoppedError.status
         notes.remove()
         if status is None and job.is_batch and _is_in_shell() and script.ignores_status:
@@ -70,9 +74,22 @@ def supervise(request: Request) -> int:
         return StoppedError.status if status is None else status
 
 
+@contextlib.contextmanager
+def _heeding(number: int, stop: StopRequest) -> Iterator[None]:
+    """Let a further signal ask for a stop: ``#SBATCH --signal=B:...`` may name any."""
+    if number not in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
+        yield
+        return
+    before = signal.signal(number, lambda *_: setattr(stop, "number", number))
+    try:
+        yield
+    finally:
+        signal.signal(number, before)
+
+
 def _is_in_shell() -> bool:
     """Return whether the shell of the batch script has started this process without exec."""
-    return os.environ.get("SLURM_TASK_PID") != str(os.getpid())
+    return os.environ.get("SLURM_TASK_PID", str(os.getsid(0))) != str(os.getpid())
 
 
 def _check(request: Request, environ: Mapping[str, str]) -> None:

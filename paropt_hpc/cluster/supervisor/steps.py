@@ -90,7 +90,8 @@ def commands(plan: Plan, environ: Mapping[str, str]) -> list[list[str]]:
         srun.append("--cpu-bind=cores")
     srun += request.srun_options
     check = [sys.executable, "-P", "-m", "mpi4py", "-m", "paropt_hpc", "info"]
-    first = [[*srun, *check, f"--check={request.check}"]] if request.check else []
+    # The input of the script is for the program.
+    first = [[*srun, "--input=none", *check, f"--check={request.check}"]] if request.check else []
     return [*first, [*srun, *request.command]]
 
 

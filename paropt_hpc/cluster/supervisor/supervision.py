@@ -38,7 +38,9 @@ class Supervision:
         self._job, self._asked = controller.await_state(), time.monotonic()
         self._lead = decisions.next_lead(plan.lead, self._job.limit, notes.zero_exits)
         self._stopping: float | None = None  # since when
+        self._scheduled = 0.0  # seconds before the limit at which the clock has stopped it
         self._signalled: set[str] = set()
+        self._forwarded = False
         self._requeued = False
 
     def run(self) -> int | None:
@@ -62,21 +64,20 @@ class Supervision:
         return None
 
     def requeue(self) -> bool:
-        """Requeue the unfinished job, and wait for its end; return False if it goes on."""
+        """Requeue the unfinished job; return False if it goes on."""
         self._refresh(wait=True)
         if self._job.is_running and not self._requeued and (refusal := self._ask_for_requeue()):
             _log.warning("the program is not finished, and %s", refusal)
             return False
-        self._await_end()
         return True
 
     def cancel(self) -> None:
         """Cancel the job, and wait for its end."""
         self._stop.number = 0
         self._controller.cancel()
-        self._await_end()
+        self.await_end()
 
-    def _await_end(self) -> None:
+    def await_end(self) -> None:
         """Wait for Slurm's SIGTERM; until then the next lines of the batch script must not run."""
         deadline = time.monotonic() + _AWAIT_END
         while self._stop.number != signal.SIGTERM and time.monotonic() < deadline:
@@ -98,7 +99,9 @@ class Supervision:
 
     @property
     def _is_asked_to_stop(self) -> bool:
-        return self._stopping is not None or bool(self._stop.number)
+        # The start that gets no signal of ours does not heed Slurm's warning either.
+        unheeded = self._plan.warning if self._plan.lead and not self._lead else 0
+        return self._stopping is not None or self._stop.number not in (0, unheeded)
 
     def _may_start(self) -> bool:
         hosts, least = self._job.hosts, self._plan.min_nodes
@@ -137,13 +140,14 @@ class Supervision:
     def _attempt(self) -> Ending:
         """Run the program once, on the present nodes."""
         hosts, environ, before = self._job.hosts, self._environment(), _stamp(self._result)
-        status, witness = 0, Witness(self._controller.environ, hosts)
+        status, witness = 0, Witness(self._controller, hosts, self._plan.stop_signals)
         for command in steps.commands(self._plan, environ):
             if self._is_asked_to_stop:
                 status = StoppedError.status
             if not status:
-                status = self._watch(subprocess.Popen(command, env=environ), hosts)
-        witnessed = witness.close()
+                status = self._watch(subprocess.Popen(command, env=environ), hosts, witness)
+        witness.close()
+        witnessed = witness.number
         self._refresh(wait=True)
         lost = not self._is_interrupted(witnessed) and self._controller.node_is_lost(hosts)
         self._refresh(wait=True)
@@ -160,13 +164,17 @@ class Supervision:
         by_slurm = decisions.slurm_has_signalled(self._job, witnessed, self._plan.stop_signals)
         return by_slurm or self._is_asked_to_stop
 
-    def _watch(self, process: subprocess.Popen[bytes], hosts: tuple[str, ...]) -> int:
+    def _watch(
+        self, process: subprocess.Popen[bytes], hosts: tuple[str, ...], witness: Witness
+    ) -> int:
         """Wait for a process, and return its status as a shell would."""
         done = Action.WAIT
         while True:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 status = process.wait(0.2)
                 return status if status >= 0 else 128 - status
+            if not self._plan.request.srun:
+                self._forward(witness.number, process)
             pause = POLL if self._plan.stands_by or done is not Action.WAIT else _POLL_FIXED
             if self._action(hosts) is not done:
                 pause = _POLL_URGENT
@@ -174,6 +182,13 @@ class Supervision:
                 self._refresh()  # also before each action: the time limit may have been extended
                 if self._act(action := self._action(hosts), process):
                     done = action
+
+    def _forward(self, witnessed: int, process: subprocess.Popen[bytes]) -> None:
+        """Pass Slurm's signal for the job's steps on to a process that is none of them."""
+        number = witnessed if witnessed in self._plan.stop_signals else 0
+        if (number or self._job.preempted) and not (self._forwarded or self._is_asked_to_stop):
+            self._forwarded = True
+            process.send_signal(number or signal.SIGTERM)
 
     def _action(self, hosts: tuple[str, ...]) -> Action:
         asked = self._is_asked_to_stop
@@ -196,6 +211,9 @@ class Supervision:
             why = "a signal has arrived" if self._stop.number else "the time limit is near"
             _log.info("%s; sending SIGTERM to the program", why)
             self._stopping = time.monotonic()
+            left, received = self._job.end - time.time(), self._stop.number
+            warning = self._plan.warning
+            self._scheduled = decisions.scheduled_lead(self._lead, left, received, warning)
             if not self._plan.request.srun:
                 process.terminate()
         if self._controller.job in self._signalled:
@@ -209,9 +227,8 @@ class Supervision:
         if ending.status:
             return
         _log.info("status 0 after a signal does not show that the program has finished")
-        by_the_clock = self._lead and self._stopping and not self._stop.number
-        if by_the_clock and len(self._notes.zero_exits) < 3:
-            self._note(ZeroExit(self._lead, self._job.end - time.time()))
+        if self._scheduled and len(self._notes.zero_exits) < 3:
+            self._note(ZeroExit(self._scheduled, self._job.end - time.time()))
 
     def _note(self, zero_exit: ZeroExit) -> None:
         self._notes.zero_exits.append(zero_exit)

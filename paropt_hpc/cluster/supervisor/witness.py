@@ -4,36 +4,74 @@
 script, and the status of the ranks does not always tell.
 """
 
+import contextlib
+import os
+import select
+import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Sequence
 
 from paropt_hpc.cluster.supervisor import steps
-from paropt_hpc.cluster.supervisor.controller import WITNESS
+from paropt_hpc.cluster.supervisor.controller import WITNESS, Controller
 
 __all__ = ["Witness"]
 
-_PATIENCE = 10  # seconds for the step to end
+_PATIENCE = 10  # seconds for the step to start, and to end
+_READY = b"the witness is ready\n"
+_USERS_SIGNALS = {signal.SIGHUP, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2}
 
 
 class Witness:
-    """Runs ``cat`` on the node of this process, until `close` ends its input."""
+    """Runs ``cat`` on the node of this process, until `close` or one of `stop_signals` ends it."""
 
-    def __init__(self, environ: Mapping[str, str], hosts: Sequence[str]) -> None:
-        node = own if (own := environ.get("SLURMD_NODENAME", "")) in hosts else hosts[0]
+    def __init__(
+        self, controller: Controller, hosts: Sequence[str], stop_signals: Sequence[int]
+    ) -> None:
+        self._srun: subprocess.Popen[bytes] | None = None
+        if not controller.has_overlapping_steps():
+            return  # the program would wait for ever for the memory of this step
+        node = own if (own := controller.environ.get("SLURMD_NODENAME", "")) in hosts else hosts[0]
         where = "--nodes=1", f"--nodelist={node}", "--input=all"
+        # It must outlive a signal that only asks for a checkpoint, or it would miss a later one.
+        others = " ".join(f"{one:d}" for one in sorted(_USERS_SIGNALS) if one not in stop_signals)
+        echo = "sh", "-c", f"trap '' {others}; exec cat"
         self._srun = subprocess.Popen(
-            [*steps.on_each_node([node], WITNESS), *where, "cat"],
-            env=steps.helper_environment(environ, hosts),
+            [*steps.on_each_node([node], WITNESS), *where, *echo],
+            env=steps.helper_environment(controller.environ, hosts),
+            bufsize=0,
             stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         )
+        _await_echo(self._srun)
 
-    def close(self) -> int:
-        """End the step; return the number of the signal that has ended it before, or 0."""
+    @property
+    def number(self) -> int:
+        """The number of the signal that has ended the step, or 0."""
+        return max(0, (self._srun.poll() or 0) - 128) if self._srun else 0
+
+    def close(self) -> None:
+        """End the step."""
+        if self._srun is None:
+            return
         try:
             self._srun.communicate(timeout=_PATIENCE)
         except subprocess.TimeoutExpired:
             self._srun.kill()
             self._srun.wait()
-        return max(0, self._srun.returncode - 128)
+
+
+def _await_echo(srun: subprocess.Popen[bytes]) -> None:
+    """Wait until the step runs, so that no signal reaches the program alone."""
+    assert srun.stdin is not None
+    assert srun.stdout is not None
+    text, deadline = b"", time.monotonic() + _PATIENCE
+    with contextlib.suppress(BrokenPipeError):
+        srun.stdin.write(_READY)
+    while _READY not in text and (left := deadline - time.monotonic()) > 0:
+        if not select.select([srun.stdout], [], [], left)[0]:
+            return
+        if not (more := os.read(srun.stdout.fileno(), 65536)):
+            return
+        text += more

@@ -13,6 +13,7 @@ from paropt_hpc.cluster.supervisor.decisions import (
     ZeroExit,
     next_action,
     next_lead,
+    scheduled_lead,
     slurm_has_signalled,
     standby_place,
     verdict,
@@ -111,6 +112,18 @@ def test_a_program_that_obeys_the_signal_always_gets_it():
 
 def test_a_program_that_ends_by_itself_gets_one_start_without_a_signal():
     assert leads(lambda lead: 30, 5) == [120, 240, 0, 120, 120]
+
+
+def test_the_second_signal_precedes_an_early_warning_of_slurm():
+    assert next_lead(30, 3600, [ZeroExit(85, 10)]) == 170
+
+
+@pytest.mark.parametrize(
+    ("lead", "left", "received", "expected"),
+    [(120, 119, 0, 120), (120, 170, 10, 170), (120, 900, 10, 0), (120, 100, 15, 0), (0, 4, 0, 0)],
+)
+def test_whether_the_clock_has_stopped_a_program(lead, left, received, expected):
+    assert scheduled_lead(lead, left, received, warning=10) == expected
 
 
 def test_an_earlier_signal_leaves_time_to_work():

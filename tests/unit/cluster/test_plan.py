@@ -134,8 +134,9 @@ def test_only_the_script_overrides_the_number_of_threads(script, options, thread
 @pytest.mark.parametrize(
     ("script", "changes", "text"),
     [
-        ("", {}, "--open-mode=append"),
-        ("", {"may_requeue": False}, "#SBATCH --requeue"),
+        ("", {}, "does not show the script"),
+        ("date", {}, "--open-mode=append"),
+        ("date", {"may_requeue": False}, "#SBATCH --requeue"),
         ("", {"is_batch": False}, "no batch script"),
         ("#SBATCH --open-mode=append -N2-4", {}, "#SBATCH --no-kill"),
         ("#SBATCH --open-mode=append --signal=B:USR1@90", {}, "exec paropt run"),
@@ -166,6 +167,17 @@ def test_a_complete_script_lacks_nothing():
         ("paropt run -- a; date", True),
         ("paropt run -- a\nparopt run -- b", True),
         ("bash other.sh", True),
+        ("paropt run -- python -c 'a; b'  # that's all", False),
+        ("paropt run -- a  # it's slow\necho 'done'", True),
+        ("paropt run -- a || exit\nparopt run -- b", False),
+        ("paropt run -- a || exit\nparopt run -- b\ndate", True),
+        ("paropt run -- a\nif [ $? -ne 0 ]; then exit 1; fi\ndate", False),
+        ('paropt run -- a | tee log\nexit "${PIPESTATUS[0]}"', False),
+        ("module load a\n[ $? = 0 ] || exit\nparopt run -- a\ndate", True),
+        ("paropt run -- a\ncp out ~\nexit $?", True),
+        ('paropt run -- a\nstatus=$?\necho "status $status"', True),
+        ("paropt run -- a || echo failed", True),
+        ("paropt run -- a || true\ndate", True),
     ],
 )
 def test_whether_a_script_ignores_the_status(script, ignores):
@@ -186,6 +198,7 @@ def test_the_commands_of_a_program():
     srun = "srun --kill-on-bad-exit=1 --cpus-per-task=2 --mpi=pmix --ntasks-per-node=1 --overlap"
     assert " ".join(program) == f"{srun} --cpu-bind=cores --label ./train"
     assert check[-2:] == ["info", "--check=runs/a"]
+    assert "--input=none" in check
     assert steps.commands(plan(srun=False), {}) == [["./train"]]
 
 

@@ -89,6 +89,39 @@ def test_a_script_with_every_option_is_short(template):
     assert " --signal-before=300" in text
 
 
+def run_by_bash(tmp_path, monkeypatch, **fields):
+    """Run the script of a program with a stand-in for Python, which prints its arguments."""
+    python = tmp_path / "python"
+    python.write_text('#!/bin/bash\nprintf "%s|" "$seen" "${@:7}"; exit 3\n')
+    python.chmod(0o755)
+    monkeypatch.setattr(sbatch.sys, "executable", str(python))
+    setup = Path(sbatch.__file__).with_name("setup.bash")
+    monkeypatch.setattr("paropt_hpc.cluster.script._SETUP", setup)
+    text = render(replace(job("program"), mpi="none", **fields), tmp_path)
+    (tmp_path / "job.sbatch").write_text(text)
+    environ = {"PATH": "/usr/bin:/bin", "HOME": str(tmp_path)}
+    command = "bash", tmp_path / "job.sbatch"
+    return text, subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
+
+
+def test_a_script_stays_short_and_the_same_with_any_number_of_lines(tmp_path, monkeypatch):
+    site = {f"option{number}": "a 'b' #c" for number in range(30)}
+    setup = (*["seen+=x  # it's"] * 30, "if true; then", r"export seen+='\n'", "fi", "false && a")
+    code = "print('a\\n')\n" * 30
+    command = "python", "-c", code
+    text, done = run_by_bash(tmp_path, monkeypatch, site=site, setup=setup, command=command)
+    assert len(text.splitlines()) <= 50
+    assert site.items() <= directives(text).items()
+    assert (done.returncode, done.stdout) == (3, "x" * 30 + f"\\n|python|-c|{code}|")
+    _, done = run_by_bash(tmp_path, monkeypatch, setup=("false", *setup))
+    assert (done.returncode, done.stderr) == (1, "--setup has failed: false\n")
+
+
+def test_a_cleanup_of_the_setup_runs_after_the_program(tmp_path, monkeypatch):
+    _, done = run_by_bash(tmp_path, monkeypatch, setup=("trap 'echo gone' EXIT",), command=("a",))
+    assert (done.returncode, done.stdout, done.stderr) == (3, "|a|gone\n", "")
+
+
 def test_an_option_of_the_user_overrides_ours():
     site = {"output": "mine.log", "job-name": "mine", "no-requeue": ""}
     options = directives(render(replace(job("train"), site=site), Path()))

@@ -9,6 +9,7 @@ import pytest
 
 from paropt_hpc.cli import main
 from paropt_hpc.cluster.supervisor import controller, start, supervision
+from paropt_hpc.cluster.supervisor.decisions import ZeroExit
 from paropt_hpc.cluster.supervisor.notes import Notes, notes_path
 
 LOG = 'echo "${0##*/} $*" >> calls'
@@ -16,7 +17,10 @@ LOG = 'echo "${0##*/} $*" >> calls'
 SRUN = """
 case "$*" in
   *paropt-standby*) env > standby; printf 'standing by in step 0\\n%.0s' 1 2; exit ;;
-  *paropt-witness*) cat; [ ! -e signalled ] || exit 143; exit 0 ;;
+  *paropt-witness*)
+    head -n 1
+    until [ -e signalled ]; do read -rt 0.02; (($? > 128)) || [ -e signalled ] || exit 0; done
+    exit 143 ;;
   *--job-name=paropt*) exit ;;
 esac
 while [[ $1 == -* ]]; do shift; done
@@ -27,6 +31,7 @@ case "$*" in
   *"show job"*) [ ! -e silent ] || { rm silent; exit 1; }; echo JobId=7 $(cat job) ;;
   *"show step"*) cat steps ;;
   *hostnames*) tr , '\\n' <<< "$3" ;;
+  --version) cat version ;;
   write*) cat script ;;
   requeue*) kill -TERM $PPID ;;
 esac
@@ -49,10 +54,12 @@ def run(fake_program, tmp_path, monkeypatch, capsys):
     """Call `paropt run` on a line of shell, in a job of two nodes; return status and output."""
     monkeypatch.chdir(tmp_path)
     fake_program("srun", f"{LOG}\n{SRUN}")
+    fake_program("squeue", "exit 1")
     fake_program("scontrol", f"{LOG}\n{SCONTROL}")
     fake_program("scancel", f'{LOG}\n[ "$1" != --signal=TERM ] || kill "$(cat step)"')
     for name, value in {"JOB_ID": "7", "JOB_NUM_NODES": "2", "JOB_NODELIST": "n1,n2"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
+    monkeypatch.setenv("SLURM_TASK_PID", "1")
     monkeypatch.setattr(supervision, "_POLL_URGENT", 0)
     monkeypatch.setattr(supervision, "_AWAIT_END", 0.1)
     monkeypatch.setattr(controller, "_RETRY", 0)
@@ -140,6 +147,61 @@ def test_an_element_of_an_array_acts_on_itself(run, monkeypatch):
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
     run("exit 75")
     assert calls("scontrol requeue") == ["scontrol requeue 7_0"]
+
+
+def test_a_job_does_not_act_on_the_array_that_has_submitted_it(run, monkeypatch):
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "3")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "0")
+    run("exit 75")
+    assert calls("scontrol requeue") == ["scontrol requeue 7"]
+
+
+def test_arguments_that_look_like_fields_of_the_job_are_text(run):
+    describe(Requeue=1, Command="job.sh JobState=done Requeue=0 NodeList=x")
+    status, said = run("exit 75")
+    assert (status, calls("scontrol requeue")) == (75, ["scontrol requeue 7"])
+    assert "runs on n1,n2;" in said
+
+
+def test_squeue_describes_the_job_if_scontrol_does_not(run, fake_program):
+    Path("job").write_text("")
+    end = int(time.time()) + 3600
+    fake_program("squeue", f'case "$*" in *T) echo RUNNING;; *N) echo n1,n2;; *) echo {end};; esac')
+    status, said = run(STOPS.format(0))
+    assert (status, calls("scontrol requeue")) == (75, ["scontrol requeue 7"])
+    assert "job 7 runs on n1,n2; SIGTERM 120 s before" in said
+
+
+@pytest.mark.parametrize(("version", "steps"), [("slurm 21.08.8", 0), ("slurm-wlm 22.05.8", 1)])
+def test_no_witness_takes_the_memory_of_a_job_on_an_older_slurm(run, version, steps):
+    Path("version").write_text(version)
+    assert run("true")[0] == 0
+    assert sum("paropt-witness" in call for call in calls("srun")) == steps
+
+
+def test_the_script_may_ask_for_any_warning(run):
+    Path("script").write_text("#SBATCH --signal=B:USR2@60\nexec paropt run -- a")
+    assert run(STOPS.format(0).replace("USR1", "USR2"))[0] == 75
+    assert calls("scontrol requeue") == ["scontrol requeue 7"]
+
+
+def test_a_program_that_always_finishes_after_slurms_warning_completes(run, tmp_path, monkeypatch):
+    monkeypatch.setattr(start, "_log_file", lambda job: None)
+    Path("script").write_text("#SBATCH --signal=B:USR1@60\nexec paropt run -- a")
+    describe(StartTime=int(time.time()) - 3600, EndTime=int(time.time()) + 100, Restarts=1)
+    line = "trap '' TERM; kill -USR1 $PPID; sleep 0.5"
+    assert run(line)[0] == 75
+    notes = Notes(notes_path(tmp_path, "7", ["bash", "-c", line]))
+    (first,) = notes.zero_exits
+    notes.zero_exits.append(ZeroExit(2 * first.signalled, first.ended))
+    notes.save()
+    assert run(line)[0] == 0
+
+
+def test_a_process_without_srun_gets_the_signal_for_the_steps(run):
+    line = "trap 'touch saved; exit' TERM; touch signalled; for _ in {1..100}; do sleep 0.05; done"
+    assert run(line, "--no-srun")[0] == 75
+    assert Path("saved").exists()
 
 
 def test_steps_that_slurm_does_not_list_are_signalled_with_their_job(run, monkeypatch):
