@@ -108,6 +108,11 @@ class Controller:
             and step.get("Name") not in (STANDBY, WITNESS)
         }
 
+    def hides_steps(self) -> bool:
+        """Return whether Slurm lists no step at all, not even that of the batch script."""
+        done = self._run("scontrol", "--all", "--oneliner", "show", "step", self.job)
+        return not done.returncode and "StepId=" not in done.stdout
+
     def signal(self, name: str, targets: Sequence[str]) -> bool:
         """Signal the tasks of steps, or of the whole job; return whether Slurm has accepted it."""
         return bool(targets) and not self._run("scancel", f"--signal={name}", *targets).returncode

@@ -219,8 +219,9 @@ class Supervision:
         if self._controller.job in self._signalled:
             return
         new = self._controller.steps() - self._signalled
-        if not (new or self._signalled) and time.monotonic() - self._stopping > _UNLISTED:
-            new = {self._controller.job} if self._plan.request.srun else set()
+        if self._plan.request.srun and not (new or self._signalled):
+            is_late = time.monotonic() - self._stopping > _UNLISTED
+            new = {self._controller.job} if is_late or self._controller.hides_steps() else set()
         self._signalled |= {step for step in new if self._controller.signal("TERM", [step])}
 
     def _explain(self, ending: Ending) -> None:

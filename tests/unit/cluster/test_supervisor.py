@@ -204,9 +204,10 @@ def test_a_process_without_srun_gets_the_signal_for_the_steps(run):
     assert Path("saved").exists()
 
 
-def test_steps_that_slurm_does_not_list_are_signalled_with_their_job(run, monkeypatch):
-    monkeypatch.setattr(supervision, "_UNLISTED", 0)
-    Path("steps").write_text("")
+@pytest.mark.parametrize(("listed", "wait"), [("StepId=7.batch", 0), ("", 1000)])
+def test_steps_that_slurm_does_not_list_are_signalled_with_the_job(run, monkeypatch, listed, wait):
+    monkeypatch.setattr(supervision, "_UNLISTED", wait)
+    Path("steps").write_text(listed)
     assert run(STOPS.format(75))[0] == 75
     assert calls("scancel") == ["scancel --signal=TERM 7"]
 
