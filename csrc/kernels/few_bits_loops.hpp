@@ -62,6 +62,14 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void widen_pair(Pair pair, Floats* two) {
   const __m256i ordered = _mm256_permute4x64_epi64(reinterpret_cast<__m256i>(pair), 0xd8);
   two[0] = reinterpret_cast<Floats>(_mm256_unpacklo_epi16(_mm256_setzero_si256(), ordered));
   two[1] = reinterpret_cast<Floats>(_mm256_unpackhi_epi16(_mm256_setzero_si256(), ordered));
+#elif PAROPT_LEVEL == 2
+  // One shuffle of bytes for each vector, which zeroes the low halves.
+  const Words first = Words{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15} * 0x02020000;
+  for (std::uint32_t i = 0; i < 2; ++i) {
+    const auto from = reinterpret_cast<__m512i>(first + 0x01000000 + i * 0x20200000);
+    two[i] = reinterpret_cast<Floats>(
+        _mm512_maskz_permutexvar_epi8(0xcccccccccccccccc, from, reinterpret_cast<__m512i>(pair)));
+  }
 #else
   Halves halves[2];
   std::memcpy(halves, &pair, sizeof pair);
@@ -84,8 +92,16 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Pair join(Words first, Words second) {
 }
 
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Pair narrow_pair(const Floats* two) {
-  return join((reinterpret_cast<Words>(two[0]) + 0x8000) >> 16,
-              (reinterpret_cast<Words>(two[1]) + 0x8000) >> 16);
+  const Words first = reinterpret_cast<Words>(two[0]) + 0x8000;
+  const Words second = reinterpret_cast<Words>(two[1]) + 0x8000;
+#if PAROPT_LEVEL == 2
+  const Words counts = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
+  const auto high_halves = reinterpret_cast<__m512i>(counts * 0x00040004 + 0x00030001);
+  return reinterpret_cast<Pair>(_mm512_permutex2var_epi16(
+      reinterpret_cast<__m512i>(first), high_halves, reinterpret_cast<__m512i>(second)));
+#else
+  return join(first >> 16, second >> 16);
+#endif
 }
 
 // The sizes of the entries of a row: about the roots of their squares.
