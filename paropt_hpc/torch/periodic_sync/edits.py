@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from paropt_hpc.torch import _private
 from paropt_hpc.torch.periodic_sync.device import bus
-from paropt_hpc.torch.periodic_sync.tensors import local
+from paropt_hpc.torch.periodic_sync.tensors import address, local
 
 _SAMPLE = 64  # entries of a tensor
 _JUMP = 0.25  # of the mean magnitude of a tensor; clipping after a step changes less
@@ -43,20 +43,22 @@ class Sample:
         self._params = params
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
+        self._on_one_device = True
 
     def take(self) -> Tensor:
         """Return their present values in one vector."""
-        tensors = [local(param) for param in self._params]
-        addresses = [tensor.data_ptr() for tensor in tensors]
-        if addresses != self._addresses:
-            self._addresses, self._views = addresses, [_spread_over(one) for one in tensors]
-        return torch.cat([view.to(tensors[0].device) for view in self._views]).nan_to_num_(
-            0, None, 0
-        )
+        if (addresses := list(map(address, self._params))) != self._addresses:
+            self._addresses = addresses
+            self._views = [_spread_over(local(param)) for param in self._params]
+            self._on_one_device = len({view.device for view in self._views}) == 1
+        views = self._views
+        if not self._on_one_device:
+            views = [view.to(views[0].device) for view in views]
+        return torch.cat(views).nan_to_num_(0, None, 0)
 
     def has_moved(self) -> bool:
         """Return whether a tensor has got other memory since the last `take`."""
-        return [local(param).data_ptr() for param in self._params] != self._addresses
+        return list(map(address, self._params)) != self._addresses
 
     def changed(self, before: Tensor, now: Tensor | None = None) -> dict[int, bool]:
         """Return the tensors that have changed, and whether in most entries or by a jump."""

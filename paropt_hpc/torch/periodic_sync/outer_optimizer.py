@@ -213,7 +213,9 @@ class OuterOptimizer:
     def masked(self) -> dict[int, int]:
         """Return the tensors that were given -inf in some entries, and in how many."""
         if self._masked is None:
-            counts = [self.of("common", at).isneginf().sum() for at in range(len(self.params))]
+            common = self.vectors["common"]
+            tensors = range(len(self.params)) if len(common) and not common.min().isfinite() else ()
+            counts = [self.of("common", at).isneginf().count_nonzero() for at in tensors]
             self._masked = {at: int(n) for at, n in enumerate(bus.to_host(counts)) if n}
         return self._masked
 

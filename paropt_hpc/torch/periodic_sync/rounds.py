@@ -72,7 +72,7 @@ class Rounds:
             if not self.scheme.overlaps:
                 self._arrive()
         self.edits.accept()
-        if self.progress.collectives > applied:
+        if applied < (number := self.progress.collectives) and self._sketches(number + 1):
             self.sketch.end_step(self.edits.sample)
 
     def _send(self, flags: Flag, flush: bool = False) -> PendingCollective:
@@ -80,17 +80,21 @@ class Rounds:
         fragment, tensors = number % len(outer.fragments), set(range(len(outer.params)))
         if any(restart["loaded"] for restart in self.restarts.pending.values()):
             flags |= Flag.LOADED
+        sketches = Flag.DONE in flags or self._sketches(number)
         header = Header(
             flags | self._request,
             self._stamp(number),
             self.restarts.announce(),
             self.replica.digest_of_buffers() if fragment == len(outer.fragments) - 1 else 0,
-            self.sketch.make(outer.vectors["common"], number),
+            self.sketch.make(outer.vectors["common"], number) if sketches else b"",
         )
         pending = PendingCollective(fragment, tensors, flush)
         self.scheme.start(pending, header, digest((number, self.meter.link.rank)) << 32)
         self.pending, self.progress.steps = pending, 0
         return pending
+
+    def _sketches(self, number: int) -> bool:
+        return self.sketch.is_due(number) or not self.scheme.overlaps  # those are rare anyway
 
     def _arrive(self) -> None:
         if (pending := self.arrived()) is None:

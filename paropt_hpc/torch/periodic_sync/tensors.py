@@ -27,6 +27,11 @@ def local(tensor: Tensor) -> Tensor:
     return tensor.detach()
 
 
+def address(tensor: Tensor) -> int:
+    """Return where the entries that this rank holds begin."""
+    return (local(tensor) if isinstance(tensor, DTensor) else tensor).data_ptr()
+
+
 def checksum(tensor: Tensor) -> int:
     """Return a checksum of the values that does not depend on device or memory format."""
     return checksums([tensor])[0]

@@ -1,4 +1,4 @@
-"""A few numbers in each header show whether the ranks stay together.
+"""A few numbers in the headers show whether the ranks stay together.
 
 The distance between ranks comes from a count sketch [1]_ of a sample of their parameters: sums with
 random signs, whose squared differences add up to the squared distance, on average.
@@ -30,7 +30,9 @@ _SUMS, _SHIFTS = 6, 97  # each collective shifts the signs, so that the errors a
 _SKETCH = struct.Struct(f"<{_SUMS + 1}fI")  # sums, share undone, digest of the common parameters
 SKETCH_BYTES = _SKETCH.size
 _COMMON_ENTRIES = 256
-_MEMORY = 16  # collectives over which measurements are averaged
+_MEMORY = 16  # sketches over which measurements are averaged
+# One costs a third of a small model's exchange, so after the first collectives most carry zeros.
+_FIRST, _EVERY = 48, 7
 _MAX_UNDONE = 0.8  # an optimizer that writes its own copy over the weights undoes all
 _MIN_DISTANCE = 0.05  # a run that begins near its minimum has come no way, but stays close
 _MAX_APART = 0.25  # of the way that a rank has come; healthy runs fell to between 0.04 and 0.2
@@ -63,6 +65,10 @@ class Sketch:
         self._steps = 0
         self._said: set[str] = set()
 
+    def is_due(self, number: int) -> bool:
+        """Return whether the collective with this number carries a sketch while ranks train."""
+        return number < _FIRST or number % _EVERY == 0
+
     def begin_step(self, sample: Tensor) -> None:
         """Note the parameters as the optimizers have left them."""
         self._steps += 1
@@ -93,7 +99,7 @@ class Sketch:
 
     def read(self, sketches: Sequence[bytes], *, all_train: bool, same_restarts: bool) -> None:
         """Take the sketches of all peers, and warn once of each fault."""
-        if not all(sketches):  # of a checkpoint
+        if not all(map(any, sketches)):  # zeros, or of a checkpoint
             return
         rows = np.array([_SKETCH.unpack(one) for one in sketches])
         self.common_differs = same_restarts and len(set(rows[:, -1])) > 1
@@ -104,15 +110,17 @@ class Sketch:
                 "check their memory and versions"
             )
         if all_train and np.isfinite(rows[:, :_SUMS]).all():
-            self._squares.append((2 * rows[:, :_SUMS].var(0, ddof=1).sum(), *self._own))
+            self._squares.append(
+                (2 * rows[:, :_SUMS].var(0, ddof=1).sum(), *self._own, self._steps)
+            )
             self._shares.extend(sorted(filter(math.isfinite, rows[:, _SUMS]))[-1:])
             self._judge(len(rows))
 
     def _judge(self, peers: int) -> None:
-        apart, norm, travelled = map(sum, zip(*self._squares, strict=True))
+        apart, norm, travelled, steps = map(statistics.fmean, zip(*self._squares, strict=True))
         self.distance = math.sqrt(apart / norm) if norm else 0.0
         # If all steps are noise, the ranks differ by `lag` of them, and share their mean.
-        by_noise = 2 * peers * self._lag / max(1, self._steps - _MEMORY)
+        by_noise = 2 * peers * self._lag / max(1, steps)
         few_bits = f"or use {self._remedies.few_bits}, which keeps the ranks equal"
         if len(self._shares) == _MEMORY and statistics.median(self._shares) > _MAX_UNDONE:
             self._say(
@@ -124,6 +132,7 @@ class Sketch:
             self.distance > _MIN_DISTANCE
             and apart > max(by_noise, _MAX_APART**2) * travelled
             and by_noise < 1
+            and len(self._squares) == _MEMORY
         ):
             self._say(
                 "the ranks drift apart: their distance stays a large share of the way that they "
