@@ -128,7 +128,8 @@ def turns_of(methods: dict[str, Method], repeats: int) -> Result:
         training.run(BEFORE)
     calls = {name: partial(training.run, TIMED) for name, training in trainings.items()}
     turns = Bench("steps", repeats, dist.barrier, slowest).measure(calls)
-    return {"step_s": {name: [seconds / TIMED for seconds in turns[name]] for name in methods}}
+    steps = {name: [seconds / TIMED for seconds in turns[name]] for name in methods}
+    return {"step_s": steps, "repeats": repeats}
 
 
 def main() -> None:
@@ -137,19 +138,18 @@ def main() -> None:
     parts = ["cost", "bytes", "steps"]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--links", nargs="+", choices=LINKS, default=list(LINKS))
-    parser.add_argument("--repeats", type=int, default=7)
+    parser.add_argument("--repeats", type=int, default=15, help="turns of the steps")
     options = parser.parse_args()
     runs, repeats = Runs(options.json, again=options.again), options.repeats
     if "cost" in options.parts:
-        case = {"millions": 124, "repeats": repeats}
-        runs.get(case, 2, partial(launch, cost, 2, UNLIMITED, emulated=True, **case))
+        case = {"millions": 124}
+        runs.get(case, 2, partial(launch, cost, 2, UNLIMITED, emulated=True, repeats=5, **case))
     for hosts in (2, 4, 16) if "bytes" in options.parts else ():
         runs.get(
             {"hosts": hosts}, hosts, partial(launch, count_bytes, hosts, (1e10, 0), millions=4)
         )
     for link in options.links if "steps" in options.parts else ():
-        case = {"link": link, "repeats": repeats}
-        runs.get(case, 2, partial(launch, time_steps, 2, LINKS[link], repeats=repeats))
+        runs.get({"link": link}, 2, partial(launch, time_steps, 2, LINKS[link], repeats=repeats))
     if "steps" in options.parts:
         runs.get({"link": None}, 1, partial(launch, time_alone, 1, repeats=repeats))
 
