@@ -108,7 +108,7 @@ def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:
 
     @around(accelerator, "end_training")
     def _(end: Call) -> None:
-        driver.end()
+        driver.finish()
         driver.clear()
         end()
 
