@@ -50,9 +50,12 @@ class Stages:
 class _Wakes(UnpicklesAsNothing):
     def __init__(self, stages: Stages) -> None:
         self._stages = weakref.ref(stages)
+        self._eagerly = torch.compiler.disable(self._note)  # a compiled model would trace it
 
-    @torch.compiler.disable
     def __call__(self, model: nn.Module, _: object) -> None:
+        self._eagerly(model)
+
+    def _note(self, model: nn.Module) -> None:
         if torch.is_grad_enabled() and (stages := self._stages()) is not None:
             stages.note_forward(model)
 
