@@ -134,6 +134,8 @@ def test_a_program_ends_with_a_search_that_is_killed(tmp_path):
 
 
 def test_a_program_does_not_inherit_the_variables_of_the_launcher(monkeypatch):
+    for name in [name for name in os.environ if name.startswith("OMPI_")]:
+        monkeypatch.delenv(name)  # settings of the user, such as the Makefile's, do reach it
     monkeypatch.setenv("PMI_RANK", "3")
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "4")
     code = 'import os; print(sum(n.startswith(("PMI", "OMPI_")) for n in os.environ))'
