@@ -326,6 +326,48 @@ def test_another_notation_among_many_columns_is_not_passed_over(notation, odd):
     assert "g1 (" in said or f"{odd!r}" in said
 
 
+@pytest.mark.parametrize("cell", ["(12)", "($12.00)", "$(12)", "12-"])
+def test_negative_numbers_without_a_leading_minus_are_reported(cell):
+    cells = cycle(cell, "-3", "5", "-1e-2")
+    data = load(cells)
+    assert first(data)["low"] == -12
+    assert "'a': 75 cells such as (12) or 12- read as negative; data.cat" in data.description
+    kept = load(cells, categorical=["a"])
+    assert cell in first(kept)["categories"]
+    assert "negative" not in kept.description
+    assert "'y': 75 cells such as (12)" in load(y=cells).description
+
+
+@pytest.mark.parametrize("mark", ".,")
+def test_spellings_of_one_number_are_reported(mark):
+    versions = cycle("1.1", "1.2", "1.9", "1.10", "1.20")
+    rows = "".join(f"{versions(i)};{NOISE[i]};{versions(i + 1)}\n" for i in range(2000))
+    text = "a;b;y\n" + rows.replace(".", mark)
+    said = "read '1.10' as '1.1' (400), '1.20' as '1.2' (400)".replace(".", mark)
+    data = read(text)
+    assert (first(data)["low"], first(data)["high"]) == (1.1, 1.9)
+    for name in "ay":
+        assert f"{name!r}: {said}, the same number; data.categorical" in data.description
+    kept = read(text, categorical=["a", "y"])
+    assert len(first(kept)["categories"]) == len(kept.labels) == 5
+    assert "the same number" not in kept.description
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        lambda i: f"{i % 30 / 20 - 0.5:.2f}",
+        lambda i: f"{i % 30 / 4:#.3g}",
+        lambda i: f"{i // 2 / 10:.{1 + i % 2}f}" if i < 40 else NOISE[i],
+        cycle("1", "1.0", "2.50", "NA"),
+    ],
+)
+def test_ordinary_numbers_need_no_remark(cell):
+    said = load(cell).description
+    assert "the same number" not in said
+    assert "negative" not in said
+
+
 def test_times_are_converted_to_the_first_zone():
     zones = ["12:{:02}:00+02:00", "10:{:02}:00Z", "04:{:02}:00-0600", "12:{:02}:00"]
     found = first(load(lambda i: "2024-05-01T" + zones[i % 4].format(i % 60)))

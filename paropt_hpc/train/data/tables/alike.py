@@ -22,6 +22,7 @@ from paropt_hpc.train.data.tables.cells import (
     in_century,
     is_text,
     matches,
+    negated,
     parse_amounts,
     parse_dates,
 )
@@ -46,6 +47,8 @@ class Together(NamedTuple):
     empty_words: set[str]
     #: of each column, how many years have two digits
     short_years: NDArray[np.intp]
+    #: of each column, how many numbers are negative without a leading minus
+    negated: NDArray[np.intp]
 
 
 def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[ColumnReader]:
@@ -84,7 +87,9 @@ def make_readers(table: Table, sample: list[Cells], config: DataConfig) -> list[
         reader.form = reader.form or table.decimal
     for place, reader in enumerate(texts):
         bare = bool(found.plain[reader.form or "."][place])
-        reader.plain = bare and reader.form is not None and reader.form == table.decimal
+        reader.respelt = bool(found.respelt[place]) and not config.is_early
+        usual = reader.form is not None and reader.form == table.decimal
+        reader.plain = bare and usual and not reader.respelt
         if found.words[place] or (bare and not found.padded[place]):
             reader.looks = "numbers" if bare else "words"
     return readers
@@ -129,7 +134,8 @@ def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> 
     coded = pa.concat_arrays(columns).dictionary_encode(null_encoding="encode")
     places = np.asarray(coded.indices).reshape(len(columns), -1)
     text = replace(like, unit="").text(coded.dictionary)
-    empty, short = np.asarray(text.is_null()), np.zeros(places.shape, bool)
+    empty = np.asarray(text.is_null())
+    short = minus = np.zeros(places.shape, bool)
     if like.kind == "date":
         values = parse_dates(text, like.form or "%d-%m", like.sign)
         valid, short = np.isfinite(values), matches(text, SHORT_YEAR)[places]
@@ -137,9 +143,11 @@ def read_together(readers: Sequence[ColumnReader], columns: Sequence[Cells]) -> 
         values = in_century(values[places], short, ends.mean(axis=1, keepdims=True))
     else:
         values, valid = _amounts(like, text)
-        values = like.without_missing(values)[places]
+        values = like.without_missing(values)
+        values, minus = values[places], negated(text, values)[places]
     words = as_text(coded.dictionary.filter(empty)).to_pylist()
-    return Together(values, (valid | empty)[places].all(axis=1), {*words}, short.sum(axis=1))
+    done = (valid | empty)[places].all(axis=1)
+    return Together(values, done, {*words}, short.sum(axis=1), minus.sum(axis=1))
 
 
 def _amounts(like: ColumnReader, text: Cells) -> tuple[NDArray[np.float64], NDArray[np.bool_]]:

@@ -33,12 +33,14 @@ __all__ = [
     "matches",
     "may_be_quantities",
     "middle_of_dates",
+    "negated",
     "parse_amounts",
     "parse_dates",
     "parse_numbers",
     "spelling",
     "visible",
     "without",
+    "without_zeros",
     "zone_of",
 ]
 
@@ -189,6 +191,17 @@ def parse_amounts(text: Cells, mark: str) -> tuple[NDArray[np.float64], NDArray[
         pc.replace_substring(pc.utf8_lower(pc.replace_substring(text, mark, ".")), "d", "e")
     )
     return values[places], signs
+
+
+def negated(text: Cells, values: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return which `values` are negative because their cells read ``(5)`` or ``5-``."""
+    found: NDArray[np.bool_] = values < 0
+    return found & matches(text, "\\(|\\d\\D*[-\u2212\u2013]\\D*$") if found.any() else found
+
+
+def without_zeros(text: Cells) -> Cells:
+    """Return text with ``1.1`` for ``1.10``; ``1.0`` stays, as no reading tells it from ``1``."""
+    return pc.replace_substring_regex(text, r"^(\d+[.,]\d*[1-9])0+$", r"\1")
 
 
 def may_be_quantities(text: Cells) -> NDArray[np.bool_]:

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -29,6 +29,7 @@ from paropt_hpc.train.data.tables.cells import (
     looks_empty,
     matches,
     middle_of_dates,
+    negated,
     parse_amounts,
     parse_dates,
     parse_numbers,
@@ -55,12 +56,18 @@ class Tally:
     signs: Counter[tuple[str, float]] = field(default_factory=Counter)
     #: dates whose year has two digits
     short_years: int = 0
+    #: numbers that are negative without a leading minus
+    negated: int = 0
+    #: all cells by their text, where one number has several spellings
+    spellings: Counter[str] = field(default_factory=Counter)
 
     def add(self, other: "Tally") -> None:
         """Count the cells of a further piece."""
         self.empty.update(other.empty)
         self.signs.update(other.signs)
         self.short_years += other.short_years
+        self.negated += other.negated
+        self.spellings.update(other.spellings)
 
 
 class Converted(NamedTuple):
@@ -86,6 +93,7 @@ class ColumnReader:
     looks: str = ""  # "numbers" or "words" if the first rows leave no doubt of the kind
     like: "ColumnReader | None" = None  # what has been guessed for many columns with its notation
     plain: bool = False  # whether the parser of the file can read the numbers
+    respelt: bool = False  # as in `Survey`
     stated: bool = False  # whether the user has set the kind
     trained: bool = False  # whether a training has set it
     is_early: bool = False  # as in `Column`
@@ -192,6 +200,8 @@ class ColumnReader:
         else:
             values, signs = parse_amounts(text, self._mark(text, rows))
             part, unread = self._numbers(values, signs, text, rows), np.isnan(values)
+            if count := int(negated(text, part.values).sum()):
+                part = part._replace(tally=replace(part.tally or Tally(), negated=count))
         if text.null_count:
             found = as_text(cells.filter(text.is_null())).value_counts().to_pylist()
             part = part._replace(tally=(tally := part.tally or Tally()))
@@ -200,6 +210,12 @@ class ColumnReader:
         if not unread.any():
             return part
         return part._replace(words=text.filter(unread), row=int(rows[unread.argmax()]))
+
+    def with_spellings(self, part: Converted, cells: Cells) -> Converted:
+        """Return the converted `cells` with a count of how each is written."""
+        found = self.text(cells).drop_null().value_counts().to_pylist()
+        spellings = Counter({one["values"]: one["counts"] for one in found})
+        return part._replace(tally=replace(part.tally or Tally(), spellings=spellings))
 
     def _categories(self, cells: Cells) -> Converted:
         coded = cells.dictionary_encode(null_encoding="encode")

@@ -4,8 +4,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 
 import numpy as np
+import pyarrow as pa
 
 from paropt_hpc.train.data.labels import Labels, describe_task, listed
+from paropt_hpc.train.data.tables.cells import without_zeros
 from paropt_hpc.train.data.tables.columns import ColumnReader
 from paropt_hpc.train.data.tables.features import Column
 from paropt_hpc.train.data.tables.scan import Scan
@@ -98,6 +100,8 @@ def describe(
         remarks += some_of(text for reader in used for text in about(selection, reader))
     remedy = "; write all alike, or use data.categorical"
     remarks += some_of(text + remedy for reader in used for text in about_signs(reader))
+    for about_numbers in (_negated, _respelt):
+        remarks += some_of(text for reader in used for text in about_numbers(reader))
     remarks += some_of(_years(selection, columns))
     return "\n  ".join([line, *remarks])
 
@@ -218,6 +222,27 @@ def _spellings(selection: Selection, reader: ColumnReader) -> Iterator[str]:
     if found.apart:
         counts = with_counts({name: found.counts[name] for name in found.apart})
         yield f"column {reader.name!r}: kept apart: {counts}; data.any_case = true joins them"
+
+
+def _negated(reader: ColumnReader) -> Iterator[str]:
+    if count := reader.tally.negated:
+        yield (
+            f"column {reader.name!r}: {counted(count, 'cell')} such as (12) or 12- read as "
+            "negative; data.categorical keeps them as written"
+        )
+
+
+def _respelt(reader: ColumnReader) -> Iterator[str]:
+    if not (counts := reader.tally.spellings):
+        return
+    words, first = sorted(counts, key=len), dict[str, str]()
+    pairs = zip(words, without_zeros(pa.array(words)).to_pylist(), strict=True)
+    names = {word: first.setdefault(number, word) for word, number in pairs}
+    if merged := {(word, name): counts[word] for word, name in names.items() if word != name}:
+        yield (
+            f"column {reader.name!r}: read {read_as(merged)}, the same number; "
+            "data.categorical keeps spellings apart"
+        )
 
 
 def _years(selection: Selection, columns: dict[int, Column]) -> Iterator[str]:

@@ -150,9 +150,9 @@ def numbers_of(
         found = read_together(group, [cells[reader.index] for reader in group])
         columns[places], done[places] = found.values, found.done
         table.empty_words |= found.empty_words
-        for place, count in zip(places, (found.short_years * found.done).tolist(), strict=True):
-            if count:
-                parts[place] = Converted(columns[place], tally=Tally(short_years=count))
+        for at in np.flatnonzero(found.done & (found.short_years + found.negated > 0)).tolist():
+            tally = Tally(short_years=int(found.short_years[at]), negated=int(found.negated[at]))
+            parts[places[at]] = Converted(columns[places[at]], tally=tally)
     for place in np.flatnonzero(~done).tolist():
         part = readers[place].convert(cells[readers[place].index], rows)
         columns[place] = part.values
@@ -175,6 +175,11 @@ def _convert(
         y = of_label[len(readers)].values.astype(np.float64)
         _check_finite([label], y[:, None], piece)
     columns, parts = numbers_of(table, readers, piece.columns, piece.rows)
+    parts |= of_label
+    for place, reader in enumerate([*readers, label] if label else readers):
+        if reader.respelt and reader.kind == "number":
+            part = parts.get(place) or Converted(columns[place])
+            parts[place] = reader.with_spellings(part, piece.columns[reader.index])
     extents = Extent.of(columns[:, :-1]), Extent.of(columns[:, -1:])
     with np.errstate(over="ignore"):
         for place, reader in enumerate(readers):
@@ -183,7 +188,7 @@ def _convert(
         x = np.ascontiguousarray(columns.astype(dtype, copy=False).T)
     _check_finite(readers, x, piece)
     kept = piece._replace(columns=[], whole=[]) if label else piece  # predictions repeat the cells
-    return Block(x, y, kept, count - len(piece.rows), extents), parts | of_label
+    return Block(x, y, kept, count - len(piece.rows), extents), parts
 
 
 def _labelled(label: ColumnReader, piece: Piece) -> tuple[Piece, Converted]:

@@ -20,12 +20,14 @@ from paropt_hpc.train.data.tables.cells import (
     matches,
     may_be_quantities,
     without,
+    without_zeros,
 )
 
 __all__ = ["Survey", "as_rows", "filled", "plain_numbers", "rows_of", "survey"]
 
 _SURVEYED = 1 << 18  # cells
 _MIN_ROWS = 16
+_FEW_VERSIONS = 50
 
 
 class Survey(NamedTuple):
@@ -39,6 +41,8 @@ class Survey(NamedTuple):
     grouped: NDArray[np.bool_]
     #: whether a number has leading zeros
     padded: NDArray[np.bool_]
+    #: whether few or recurring values include one in two spellings, as 1.1 and 1.10
+    respelt: NDArray[np.bool_]
     #: whether there are words, and nothing that may be a number or a date
     words: NDArray[np.bool_]
     #: the texts that stand for nothing in the columns of bare numbers
@@ -101,12 +105,24 @@ def survey(columns: Sequence[Cells], missing: Sequence[str]) -> Survey:
         decisive=(cells("[.,]") & ~cells(AMBIGUOUS)).any(axis=1),
         grouped=cells(r"\d,\d{3}").any(axis=1),
         padded=cells(r"^0\d{2,}$").any(axis=1),
+        respelt=_respelt(text, width, rows),
         words=~np.any(numeric, axis=1) & ~empty.all(axis=1),
         empty_words={*written.filter((said & bare[:, None]).ravel()).unique().to_pylist()},
         examples=written.take(np.arange(width) * rows + empty.argmin(axis=1)).to_pylist()
         if width
         else [],
     )
+
+
+def _respelt(text: Cells, width: int, rows: int) -> NDArray[np.bool_]:
+    def different(cells: Cells) -> Any:
+        codes = np.asarray(cells.dictionary_encode(null_encoding="encode").indices)
+        return 1 + np.count_nonzero(np.diff(np.sort(codes.reshape(width, rows))), axis=1)
+
+    if (short := without_zeros(text)).equals(text):
+        return np.zeros(width, bool)
+    numbers = different(short)
+    return np.asarray((numbers < different(text)) & (numbers <= max(_FEW_VERSIONS, rows // 2)))
 
 
 def plain_numbers(
