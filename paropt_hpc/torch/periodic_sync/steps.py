@@ -1,12 +1,12 @@
 """Follows the steps of the optimizers, to tell them from edits and to miss ``sync.step()``."""
 
+import contextlib
 import functools
 import weakref
 from collections.abc import Sequence
 
 import torch
 from torch import nn
-from torch.jit import ScriptModule
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
@@ -40,7 +40,7 @@ class Steps:
                 optimizer.register_step_post_hook(functools.partial(hook, before=False))
             _watchers[optimizer] = weakref.ref(self)
         looks = rounds is not None and self._looks_in_forward_passes(rounds)
-        self._models = [one for one in models if looks and not isinstance(one, ScriptModule)]
+        self._models = models if looks else []
         self._handles: list[RemovableHandle] = []
         weakref.finalize(self, _remove, self._handles)
         self.watch_forward_passes(True)
@@ -55,8 +55,9 @@ class Steps:
         if not trains:
             _remove(self._handles)
         elif not self._handles:
-            hook = _BeforeForward(self)
-            self._handles += [model.register_forward_pre_hook(hook) for model in self._models]
+            for model in self._models:
+                with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
+                    self._handles.append(model.register_forward_pre_hook(_BeforeForward(self)))
 
     def report(self, optimizer: Optimizer, before: bool) -> None:
         """Note the beginning or the end of a step."""

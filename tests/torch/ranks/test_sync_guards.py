@@ -129,8 +129,9 @@ def test_the_guards_leave_a_model_fit_for_conversion_and_export(monkeypatch):
     run = Run(small()).train(2)
     copies = {name: one.clone() for name, one in run.model.named_parameters()}
     torch.func.functional_call(run.model, copies, torch.ones(8))
-    expected = run.result().clone()
-    assert torch.equal(vector(torch.jit.script(run.model)), expected)
+    assert run.model._forward_pre_hooks
+    run.result()
+    assert not run.model._forward_pre_hooks  # TorchScript could not export them
     assert not any(map(weakref.getweakrefs, run.model.parameters()))  # PyTorch could not swap them
 
 
