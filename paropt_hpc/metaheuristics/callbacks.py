@@ -34,8 +34,10 @@ class Callbacks:
         if self.callback is not None and not callable(self.callback):
             raise TypeError(f"callback must be callable, got {type(self.callback).__name__}")
         self._takes_result = self._names_convergence = False
-        with suppress(TypeError, ValueError):  # there is none, or it has no signature
-            parameters = signature(self.callback).parameters  # type: ignore[arg-type]
+        if self.callback is None:
+            return
+        with suppress(TypeError, ValueError):  # it has no signature
+            parameters = signature(self.callback).parameters
             self._takes_result = {*parameters} == {"intermediate_result"}
             second = [*parameters.values()][1:2]
             self._names_convergence = any(one.kind >= one.KEYWORD_ONLY for one in second)

@@ -68,7 +68,7 @@ def standing_by(
 
 
 def _answers(srun: subprocess.Popen[bytes], count: int) -> list[str]:
-    """Return the number of the step, as told by each node that is ready in time."""
+    """Return the number of the step, as reported by each node that is ready in time."""
     assert srun.stdout is not None
     text, deadline = "", time.monotonic() + _PATIENCE
     while True:

@@ -79,24 +79,37 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
     )
     callback = _Callback(trainer, driver)
     trainer.callback_handler.callbacks.insert(0, callback)  # the others see the final model
+    _follow_checkpoints(trainer, driver, callback)
 
     @around(trainer, "create_accelerator_and_postprocess")
     def _(create: Call) -> None:  # each trial of `hyperparameter_search` gets a new one
         create()
         keep_ddp_in_nodes(trainer.accelerator, _ON_CPUS)
 
-    # Callbacks learn of these too late, or without the folder.
-    @around(trainer, "_save_checkpoint")
-    def _(save: Call, *args: Any, **kwargs: Any) -> None:
-        driver.before_saving()
-        save(*args, **kwargs)
-
+    # Callbacks learn of these too late.
     for name in ("evaluate", "predict"):
 
         @around(trainer, name)
         def _(call: Call, *args: Any, **kwargs: Any) -> Any:
             driver.synchronize()
             return call(*args, **kwargs)
+
+    @around(trainer, "log")
+    def _(log: Call, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        if logs.keys() & {"loss", "train_loss"}:
+            logs.update(driver.metrics())
+        log(logs, *args, **kwargs)
+
+    return driver
+
+
+def _follow_checkpoints(trainer: Trainer, driver: Driver, callback: "_Callback") -> None:
+    """Wrap the methods, since callbacks learn of them too late, or without the folder."""
+
+    @around(trainer, "_save_checkpoint")
+    def _(save: Call, *args: Any, **kwargs: Any) -> None:
+        driver.before_saving()
+        save(*args, **kwargs)
 
     @around(trainer, "_save_optimizer_and_scheduler")
     def _(save: Call, output_dir: str) -> None:
@@ -113,14 +126,6 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
         callback.on_train_end()
         trainer.accelerator.wait_for_everyone()  # rank 0 may still be writing it
         load()
-
-    @around(trainer, "log")
-    def _(log: Call, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        if logs.keys() & {"loss", "train_loss"}:
-            logs.update(driver.metrics())
-        log(logs, *args, **kwargs)
-
-    return driver
 
 
 class _Callback(TrainerCallback):

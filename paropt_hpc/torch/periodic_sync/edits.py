@@ -19,7 +19,7 @@ from paropt_hpc.torch.periodic_sync.tensors import address, local
 
 _SAMPLE = 64  # entries of a tensor
 _JUMP = 0.25  # of the mean magnitude of a tensor; clipping after a step changes less
-_HABIT_STEPS = 64  # a rank that overwrites a tensor again within these steps trains it that way
+_OVERWRITE_STEPS = 64  # overwriting a tensor again within these steps counts as training
 
 _loads: weakref.WeakKeyDictionary[nn.Module, int] = weakref.WeakKeyDictionary()
 
@@ -91,7 +91,7 @@ class Edits:
     ----------
     bounds : dict
         Least and largest value of the tensors that were edited after their last optimizer step.
-    habits : dict
+    overwritten : dict
         The tensors that ranks overwrite with different values, and the steps until that expires.
     optimized : bool
         Whether optimizers do the training, and not changes by hand.
@@ -103,7 +103,7 @@ class Edits:
 
     def __init__(self, model: nn.Module, params: Sequence[Tensor]) -> None:
         self.bounds: dict[int, list[float]] = {}
-        self.habits: dict[int, int] = {}
+        self.overwritten: dict[int, int] = {}
         self._params, self._sample = params, Sample(params)
         self.optimized, self.on_device = False, not local(params[0]).is_cpu
         self._unseen: Tensor | None = None  # edits of the sample that `replaced` has yet to read
@@ -153,12 +153,14 @@ class Edits:
         self.bounds = {
             at: one for at, one in self.bounds.items() if self._params[at] not in stepped
         }
-        self.habits = {number: left - 1 for number, left in self.habits.items() if left > 1}
+        self.overwritten = {
+            number: left - 1 for number, left in self.overwritten.items() if left > 1
+        }
         self.accept()
 
-    def make_habit(self, tensor: int) -> None:
+    def expect_overwrites(self, tensor: int) -> None:
         """Take further overwriting of a tensor for training."""
-        self.habits[tensor] = _HABIT_STEPS
+        self.overwritten[tensor] = _OVERWRITE_STEPS
 
     def replaced(self) -> dict[int, bool]:
         """Return the tensors with new weights since `accept`, and whether they were loaded."""
@@ -179,8 +181,8 @@ class Edits:
         for number in edited:
             # A NaN is no new weight: as a change it raises an error that names its rank.
             if changed.get(number) and not math.isnan(self.bounds[number][0]):
-                if number in self.habits:
-                    self.make_habit(number)
+                if number in self.overwritten:
+                    self.expect_overwrites(number)
                 else:
                     found[number] = False
         return found
@@ -203,7 +205,7 @@ class Edits:
         """Return the state, with the edits that `replaced` has not reported yet."""
         return {
             "bounds": dict(self.bounds),
-            "habits": dict(self.habits),
+            "habits": dict(self.overwritten),
             "optimized": self.optimized,
             "values": self._values if self._sample.changed(self._values) else None,
             "touched": self._touched(),
@@ -214,7 +216,7 @@ class Edits:
         """Restore a state, after the model; an empty one means that nothing was edited."""
         self._unseen = None
         self.accept()
-        self.bounds, self.habits = dict(state.get("bounds", {})), dict(state.get("habits", {}))
+        self.bounds, self.overwritten = dict(state.get("bounds", {})), dict(state.get("habits", {}))
         self.optimized = state.get("optimized", False)
         if state.get("values") is not None:
             self._values = state["values"].to(self._values)

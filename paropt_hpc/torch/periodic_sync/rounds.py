@@ -233,7 +233,7 @@ class Rounds:
             self._notice_edits()
             if resting:  # only now is every entry at its anchor
                 self.replica.prepare()
-                self._restart_moved(self.outer.moved() - self.edits.habits.keys())
+                self._restart_moved(self.outer.moved() - self.edits.overwritten.keys())
         self.edits.accept()  # the step may call that of a base class, which reports again
 
     def _notice_edits(self) -> None:
@@ -285,7 +285,7 @@ class Rounds:
             self._own = None
             with self.meter.blocking() as comm:
                 for tensor in self.restarts.repair(comm, pending):
-                    self.edits.make_habit(tensor)
+                    self.edits.expect_overwrites(tensor)
         self.restarts.confirm()
         if pending.differ_in("buffers"):
             with self.meter.blocking() as comm:

@@ -225,9 +225,9 @@ def test_a_divergence_names_rank_and_parameter(rank, options):
     run = Run(small(), **options).train(3)
     if rank == 1:
         run.model[2].weight.data[5, 5] = math.nan
-    with pytest.raises(DivergenceError, match=r"finite: 2\.weight on rank 1;"):  # noqa: PT012
-        for _ in range(8):
-            run.sync.step()
+    run.optimize = lambda _: None  # a backward pass would spread the NaN to all parameters
+    with pytest.raises(DivergenceError, match=r"finite: 2\.weight on rank 1;"):
+        run.train(8)
 
 
 @SCHEMES

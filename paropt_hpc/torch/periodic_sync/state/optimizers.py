@@ -149,7 +149,7 @@ def _groups(optimizer: Optimizer, params: dict[str, Tensor]) -> list[list[str]]:
 def _portable(state: Any, params: dict[str, Tensor]) -> Any:
     """Return a state of any form with plain dictionaries, and names where parameters are keys."""
     if any(isinstance(param, DTensor) for param in params.values()):
-        raise TypeError("its state has a form of its own, so the shards in it cannot be told apart")
+        raise TypeError("its state has a form of its own, so its shards cannot be identified")
     names = {id(param): (_PARAMETER, name) for name, param in params.items()}
     return rekeyed(state, lambda key: names.get(id(key), key))
 
