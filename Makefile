@@ -294,6 +294,7 @@ lint: $(VENV)/.lint-tools $(VENV)/.torch build  ## check with ruff, mypy, stubte
 	exit $$status
 
 docs: $(VENV)/.docs-tools $(VENV)/.torch build  ## write the guide and the reference as HTML to docs/_build/html
+	@$(BIN)/python docs/generate.py --check
 	@$(BIN)/python -m sphinx -W --keep-going -q -b html docs docs/_build/html
 	@echo "docs/_build/html/index.html"
 

@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PRELUDES = Path(__file__).with_name("preludes")
 FENCE = re.compile(
-    r"(?P<exempt><!-- not run: [^\n]+ -->\n+)?"
+    r"(?P<exempt><!-- (?:not run|listing): [^\n]+ -->\n+)?"
     r"^(?P<fence> *```)(?P<language>[^\n`]*)\n(?P<text>.*?)^(?P=fence)$",
     re.MULTILINE | re.DOTALL,
 )
@@ -30,7 +30,7 @@ class Block(NamedTuple):
 
 
 def blocks(page):
-    """Return the blocks, except those below ``<!-- not run: REASON -->`` and those of Sphinx."""
+    """Return the blocks, except Sphinx's, listings, and those below ``<!-- not run: WHY -->``."""
     text = page.read_text(encoding="utf-8")
     return [
         Block(text.count("\n", 0, match.start("text")), match["language"], dedent(match["text"]))
