@@ -5,12 +5,8 @@ from importlib.metadata import version as package_version
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
-import settings_reference
-import typer
-from typer.cli import get_docs_for_click
-from typer.main import get_command
-
-from paropt_hpc.cli.main import app as paropt
+import generate
+from generators import names
 
 project = "paropt-hpc"
 author = "The paropt-hpc developers"
@@ -27,7 +23,7 @@ extensions = [
 myst_enable_extensions = ["colon_fence"]
 myst_heading_anchors = 3
 autodoc_typehints = "none"  # numpydoc's sections give types with shapes
-autodoc_default_options = {"members": True}  # of a module: its __all__, which is what is public
+autodoc_default_options = {"members": True}  # the methods of each class
 autodoc_member_order = "bysource"
 numpydoc_show_class_members = False
 html_theme = "furo"
@@ -39,17 +35,20 @@ exclude_patterns = ["_build"]
 
 
 def setup(app):
-    """Register the hook that fills in the generated references."""
-    app.connect("source-read", fill_in)
+    """Register the hook that adds the docstrings."""
+    app.connect("source-read", add_docstrings)
 
 
-def fill_in(app, page, source):
-    """Replace ``{settings} CLASS`` by tables, and ``{commands}`` by the help of ``paropt``."""
-    source[0] = settings_reference.fill(source[0])
-    if "{commands}" in source[0]:
-        command = get_command(paropt)
-        for one in command.commands.values():  # else cut after 45 characters
-            one.short_help = one.help.partition("\n\n")[0]
-        context = typer.Context(command, info_name="paropt")
-        text = get_docs_for_click(obj=command, ctx=context, name="paropt", title="Commands")
-        source[0] = source[0].replace("{commands}", text)
+def add_docstrings(app, page, source):
+    """Put the whole docstrings below each generated list of names; only HTML can show them."""
+
+    def extended(part):
+        kind, *words = part["words"].split()
+        if kind != "names":
+            return part[0]
+        lines = [f".. automodule:: {words[0]}", f"   :members: {', '.join(names.members(*words))}"]
+        if words[0] == "paropt_hpc.comm":  # a communicator inherits most of its methods
+            lines.append("   :inherited-members: tuple, object")
+        return "\n".join([part[0], "", "```{eval-rst}", *lines, "```"])
+
+    source[0] = generate.PART.sub(extended, source[0])

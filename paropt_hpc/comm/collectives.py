@@ -411,7 +411,7 @@ class Collectives(Messages):
         buffer : ndarray, any shape, float32 or float64, contiguous, aligned, writable
             Or an array on a GPU, on all ranks.
         topology : Topology or PushTopology
-            Of `size` ranks.
+            The neighbours of each rank and their weights, for as many ranks as there are here.
         step : int
             Number of the step, from 0; a time-varying topology repeats after its period.
         out : ndarray, size and dtype of buffer, optional

@@ -141,11 +141,23 @@ class Messages:
         return point_to_point.irecv(self._transport, buffer, source, tag)
 
     def send(self, buffer: NDArray[Any], dest: int, tag: int = 0) -> None:
-        """Send a buffer to one rank, as :meth:`isend`, and wait until it may be used again."""
+        """Send a buffer to one rank, as :meth:`isend`, and wait until it may be used again.
+
+        Parameters
+        ----------
+        buffer, dest, tag
+            As for :meth:`isend`.
+        """
         self.isend(buffer, dest, tag).wait()
 
     def recv(self, buffer: NDArray[Any], source: int | None = None, tag: int = 0) -> int:
-        """Receive a buffer from one rank, as :meth:`irecv`, and wait; return the sender."""
+        """Receive a buffer from one rank, as :meth:`irecv`, and wait; return the sender.
+
+        Parameters
+        ----------
+        buffer, source, tag
+            As for :meth:`irecv`.
+        """
         request = self.irecv(buffer, source, tag)
         request.wait()
         assert request.source is not None
@@ -281,7 +293,7 @@ class Messages:
             This rank's message; n may be 0 and differ between ranks. If it is on a GPU, the
             messages returned are too.
         topology : Topology or PushTopology
-            Of `size` ranks.
+            The neighbours of each rank and their weights, for as many ranks as there are here.
         step : int
             As in :meth:`neighbor_exchange`.
 

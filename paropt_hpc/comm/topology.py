@@ -165,6 +165,7 @@ def torus(size: int, shape: tuple[int, int] | None = None) -> Topology:
     Parameters
     ----------
     size : int
+        Number of ranks.
     shape : (rows, columns), optional
         Their product must be `size`; rank r is in row ``r // columns``. Default: as square as
         possible. A prime `size` has no default and needs ``(1, size)``.
@@ -236,7 +237,9 @@ def from_edges(size: int, edges: Iterable[tuple[int, int]], *, directed: bool = 
     Parameters
     ----------
     size : int
+        Number of ranks.
     edges : iterable of (source, target)
+        Pairs of ranks, of which the first sends to the second.
     directed : bool
         False adds the reverse of every edge.
 
@@ -264,7 +267,15 @@ TOPOLOGIES: dict[str, Callable[[int], Topology]] = {
 
 
 def make(name: str, size: int) -> Topology:
-    """Make one of `TOPOLOGIES` by its name."""
+    """Make one of `TOPOLOGIES` by its name.
+
+    Parameters
+    ----------
+    name : str
+        A key of `TOPOLOGIES`, such as ``"ring"``, or ``"torus"`` for a mesh whose ends are joined.
+    size : int
+        Number of ranks.
+    """
     if name not in TOPOLOGIES:
         raise ConfigError(f"topology must be one of {', '.join(TOPOLOGIES)}, got {name!r}")
     return TOPOLOGIES[name](size)

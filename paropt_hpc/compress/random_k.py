@@ -31,9 +31,9 @@ class RandomK(Sparsifier):
         Send messages with quantised values; see `Sparsifier`. Default: no quantisation, which
         `take` and `put` need.
     seed : int
-        Of the positions; the same on all ranks.
+        The seed of the positions; the same on all ranks.
     rounding_seed : int
-        Of the random rounding of ``qsgd4``; must differ between ranks.
+        The seed of the random rounding of ``qsgd4``; must differ between ranks.
 
     Attributes
     ----------

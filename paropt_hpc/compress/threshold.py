@@ -30,7 +30,7 @@ class Threshold(Sparsifier):
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
         Quantise the values that are sent; see `Sparsifier`. Default: no quantisation.
     seed : int
-        Of the random rounding of ``qsgd4``; must differ between ranks.
+        The seed of the random rounding of ``qsgd4``; must differ between ranks.
 
     Attributes
     ----------

@@ -193,7 +193,7 @@ class TopK(Sparsifier):
         keeps the difference, of the opposite sign. An entry that is sent every T steps is T / 2
         steps late on average, and about half of that with a factor of 1.5.
     seed : int
-        Of the random rounding of ``qsgd4``; must differ between ranks.
+        The seed of the random rounding of ``qsgd4``; must differ between ranks.
 
     Attributes
     ----------

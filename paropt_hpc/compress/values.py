@@ -24,7 +24,7 @@ class ValueEncoder:
     kind : str, optional
         One of `QUANTISED`; None for plain values.
     seed : int
-        Of the random rounding of ``qsgd4``; must differ between ranks.
+        The seed of the random rounding of ``qsgd4``; must differ between ranks.
 
     Attributes
     ----------

@@ -114,6 +114,7 @@ class FewBits(Exchange):
     comm : Communicator
         The ranks that train together.
     bits : {2, 3, 4, 8}
+        Bits for each entry. Scales add an eighth of a bit, or a quarter at 2 bits.
     """
 
     def __init__(self, comm: Communicator, bits: int = 4) -> None:

@@ -165,6 +165,7 @@ def sparse_allreduce(
     Parameters
     ----------
     comm : Communicator
+        The ranks whose vectors are summed.
     message : ndarray, shape (m,), uint8
         A message from :func:`paropt_hpc.kernels.message.encode`; the number of entries may differ
         between ranks and be 0.

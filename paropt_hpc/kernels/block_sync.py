@@ -48,7 +48,7 @@ class Code(NamedTuple):
 
     #: entries that a whole block keeps, 0 to `BLOCK`; a shorter one keeps its share, rounded up
     kept: int
-    #: any but float64
+    #: the format of the entries that are kept, any but float64
     value_type: ValueType
 
     def entries(self, n: int) -> int:
@@ -67,9 +67,11 @@ class Arrays(NamedTuple):
     params: Any
     #: the parameters at the time of `select`, in their dtype
     snapshot: Any
+    #: float32: the copy of the parameters that is equal on all ranks
     common: Any
+    #: float32: the changes that this rank has not sent yet
     residual: Any
-    #: None without outer momentum
+    #: float32: the momentum of `common`; None if it has none
     momentum: Any = None
 
 
@@ -83,9 +85,13 @@ class CheckedArrays(Arrays):
 class Rates(NamedTuple):
     """The factors of `apply`."""
 
+    #: weight of each message in the mean: one over the number of ranks
     share: float
+    #: `common` moves by this factor times the mean
     rate: float
+    #: factor of the momentum of `common`
     momentum: float
+    #: as passed to `select`
     ahead: float
 
 
@@ -99,7 +105,19 @@ def select(arrays: Arrays, ahead: float, code: Code, out: _Bytes, seed: int = 0)
         out = quantize(topk(residual))
         residual -= decode(out)
 
-    `seed` is that of the random rounding of ``qsgd4``.
+    Parameters
+    ----------
+    arrays : Arrays
+        The parameters and the state of this rank.
+    ahead : float
+        The share of its residual that a rank applies to its own parameters in advance. It trains
+        from the anchor ``common - ahead * residual``.
+    code : Code
+        How many entries of each block are sent, and in which format.
+    out : ndarray, shape (code.nbytes(n),), uint8
+        Overwritten with the message.
+    seed : int
+        The seed of the random rounding of ``qsgd4``.
 
     Returns
     -------
@@ -120,6 +138,17 @@ def apply(arrays: Arrays, messages: Sequence[_Bytes], code: Code, rates: Rates) 
         momentum = mu * momentum + mean;  mean += mu * momentum       if there is a momentum
         common -= rate * mean
         params = anchor + (params - snapshot)
+
+    Parameters
+    ----------
+    arrays : Arrays
+        Those that were passed to `select`.
+    messages : sequence of ndarray, uint8
+        The messages of all ranks, this one's included, in the same order on every rank.
+    code : Code
+        As passed to `select`.
+    rates : Rates
+        The factors of the formulas above; ``mu`` is its ``momentum``.
 
     Raises
     ------

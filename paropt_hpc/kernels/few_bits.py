@@ -66,10 +66,17 @@ def encode(
     Parameters
     ----------
     gradient : ndarray, shape (n,), float32, float16 or bfloat16
-        On the host also a list of such pieces, which count as one vector.
-    residual, square : ndarray, shape (padded(n),), uint16
+        Not modified. On the host it may also be a list of such pieces, which count as one vector.
+    residual : ndarray, shape (padded(n),), uint16
+        The rounding error of this rank's last message, as the bits of bfloat16 numbers. Start with
+        zeros. It is added to the gradient, and overwritten with the new error.
+    square : ndarray, shape (padded(n),), uint16
+        The running square of the mean gradient, by whose root each entry is divided before it is
+        rounded. Start with zeros; `decode` updates it.
     bits : {2, 3, 4, 8}
+        Bits for each entry.
     out : ndarray, shape (nbytes(n, bits),), uint8
+        Overwritten with the message.
     """
     memory, pieces = _checked_pieces(gradient, square, writable=False)
     _check_outputs(memory, residual, square, bits, out)
@@ -82,7 +89,20 @@ def encode(
 def combine(messages: Array, residual: Array, square: Array, bits: int, out: Array) -> None:
     """Write the message of the mean of several, and update the residual of their owner.
 
-    `messages` holds one or more messages of the size of `out`, one after the other.
+    With more than two ranks, each rank owns a range of the gradient and calls this for that range.
+
+    Parameters
+    ----------
+    messages : ndarray, uint8
+        One or more messages of the size of `out`, one after the other.
+    residual : ndarray, shape (padded(n),), uint16
+        The rounding error of the owner's last mean, apart from that of `encode`. It is updated.
+    square : ndarray, shape (padded(n),), uint16
+        The running square of the same range, as in `encode`.
+    bits : {2, 3, 4, 8}
+        Bits for each entry.
+    out : ndarray, shape (nbytes(n, bits),), uint8
+        Overwritten with the message of the mean.
 
     Raises
     ------
@@ -103,8 +123,19 @@ def decode(
 ) -> None:
     """Overwrite `gradient` with the mean of the messages, and update the square.
 
-    Any bytes of the right length decode. `rate` is the weight of this step in the square, from 0
-    to 1. A gradient in float16 saturates at 65504.
+    Parameters
+    ----------
+    messages : ndarray, uint8
+        One or more messages, one after the other. Any bytes of the right length decode.
+    square : ndarray, shape (padded(n),), uint16
+        The running square with which they were encoded. It is updated.
+    bits : {2, 3, 4, 8}
+        As passed to `encode`.
+    rate : float
+        The weight of this step in the running square, from 0 to 1.
+    gradient : ndarray, shape (n,), float32, float16 or bfloat16
+        Overwritten with the mean; float16 saturates at 65504. On the host it may also be a list of
+        such pieces.
 
     Raises
     ------

@@ -87,14 +87,14 @@ def minimize(
     evaluations : int, optional
         The most calls of `f`; default: 1,000 for each variable.
     method : str
-        An algorithm or a sampler. ``auto`` takes a population algorithm, whose result is the same
-        on any number of ranks.
+        The name of an algorithm or a sampler, such as ``"de"``, ``"cmaes"`` or ``"tpe"``. ``auto``
+        takes a population algorithm, whose result is the same on any number of ranks.
     seed : int or numpy.random.Generator, optional
         The same seed gives the same result; None is 0.
     args : tuple
         Further arguments of `f`. They may also stand third, as in SciPy, unless they could be `x0`.
     options : mapping, optional
-        Of the method, such as ``{"population": 50}``.
+        The arguments of the method's class, such as ``{"population": 50}``.
     target : float, optional
         End at this value or a better one.
     maximize : bool or sequence of bool

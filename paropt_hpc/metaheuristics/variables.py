@@ -139,6 +139,8 @@ class Categorical:
     ----------
     choices : sequence
         At least two values of any type that can be compared by ``==``.
+    size : None
+        Leave it out: a categorical variable is always a single value.
     """
 
     kind: ClassVar[str] = "categorical"

@@ -39,12 +39,12 @@ class Checkpointer:
     Parameters
     ----------
     folder : str or Path
-        To resume on other nodes, all must share it.
+        The folder of the checkpoint. To resume on other nodes, all must share it.
     sync : PeriodicSync, optional
-        Is saved with its model and optimizers. Its messages carry the decision to save; without
-        it, the ranks exchange one number in each step.
+        It is saved with its model and optimizers. All ranks must save in the same step, and its
+        messages carry that decision. Without it the ranks exchange one number in each step.
     minutes : float
-        From one checkpoint to the next.
+        The time from one checkpoint to the next.
     **others
         Objects with a ``state_dict``, such as ``scheduler=``; without `sync` also ``model=`` and
         ``optimizer=``, and the result of `compress_gradients`, which a checkpoint may lack.

@@ -34,9 +34,9 @@ def muon_and_adamw(
     Parameters
     ----------
     model : torch.nn.Module
-        Its frozen parameters are left out.
+        The model to optimise. Its frozen parameters are left out.
     lr, betas, weight_decay
-        See ``torch.optim.AdamW``.
+        As in ``torch.optim.AdamW``. Muon uses the same `lr` and `weight_decay`.
 
     Returns
     -------
@@ -82,7 +82,7 @@ class Muon(Optimizer):
     Parameters
     ----------
     params : iterable of torch.Tensor or of dict
-        Of two dimensions or more.
+        The parameters to optimise, each of two dimensions or more.
     lr, momentum, weight_decay : float
         :math:`\eta`, :math:`\mu` and :math:`\lambda`.
 
@@ -125,11 +125,11 @@ class MuonAdamW(Optimizer):
     Parameters
     ----------
     model : torch.nn.Module
-        Its frozen parameters are left out.
+        The model to optimise. Its frozen parameters are left out.
     lr, betas, eps, weight_decay
-        See ``torch.optim.AdamW``.
+        As in ``torch.optim.AdamW``. Muon uses the same `lr` and `weight_decay`.
     momentum : float
-        Of Muon.
+        The momentum of Muon; AdamW has `betas` instead.
     muon, adamw : str or iterable of str
         Parameters or layers that get this algorithm, by names with wildcards, such as
         ``"*.experts"``. If both name a parameter, it gets AdamW. One of three dimensions that

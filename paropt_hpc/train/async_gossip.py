@@ -82,7 +82,7 @@ class AsyncGossip(Mixing, Asynchronous):
     lead : int
         In the training loop, how many steps a rank may be ahead of the slowest.
     seed : int
-        For drawing the targets.
+        The seed with which a rank draws the neighbour to ask.
 
     References
     ----------

@@ -39,7 +39,8 @@ class LocalSGD(Strategy):
     growth : float
         Each round is this many times as long as the one before; 1 keeps the period.
     outer_momentum, outer_lr : float
-        Of the common parameters; see `OuterStep`.
+        Momentum and learning rate with which the common parameters follow the mean change; see
+        `OuterStep`.
 
     References
     ----------

@@ -95,7 +95,8 @@ class ParameterServer(Asynchronous):
         Applied by each server to its slice. With several servers it must be elementwise, as
         SGD, Adam and AdamW are.
     bound : int
-        The largest staleness, in updates, at which a gradient is applied; at least 1.
+        The largest staleness at which a gradient is applied, at least 1. Its staleness is the
+        number of updates since its worker received the parameters.
     compressor : Compressor, optional
         Each worker sends its gradient as one compressed message per server, and keeps a
         residual, which is restored if the servers drop the gradient. It is not used on one rank
@@ -104,7 +105,8 @@ class ParameterServer(Asynchronous):
     servers : int
         Number of servers.
     policy : {"drop", "wait", "sync"}
-        See `paropt_hpc.train.sequencer.Sequencer`.
+        What to do about a gradient that is or would become too stale: discard it and repeat its
+        task, block the faster workers until the slowest has caught up, or synchronise all workers.
     group : int
         Number of gradients whose mean over samples is one update.
     look_ahead : bool

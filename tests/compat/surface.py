@@ -94,7 +94,7 @@ def public_names():
     for module in modules:
         path = module.__name__
         whole = hasattr(module, "__path__") or re.fullmatch(PUBLIC_MODULES, path)
-        whole = whole or f"automodule:: {path}\n" in guide
+        whole = whole or bool(re.search(rf"(automodule::|generated: names) {path}\s", guide))
         for name in getattr(module, "__all__", ()):
             thing = getattr(module, name)
             if id(thing) in described:

@@ -1,9 +1,14 @@
 """docs/generate.py fills the pages, and its check fails for a page that is stale or faulty."""
 
+from typing import Annotated
+
 import generate
 import pytest
+import typer
 from code_blocks import blocks
-from generators import listings
+from generators import arguments, commands, environment, listings, markdown, settings
+
+from paropt_hpc.settings import Section
 
 SOURCE = 'import os\n\n\ndef f():\n    a = "x"\n\n    b = 2\n    return "x"\n'
 
@@ -52,6 +57,8 @@ def test_the_check_fails_until_the_page_is_written(page, capsys):
         ("<!-- listing: b.py -->\n```\n```\n", "b.py is no file"),
         ('<!-- listing: a.py from "b =" to "def" -->\n```\n```\n', "contains 'def'"),
         ("<!-- listing: a.py from def -->\n```\n```\n", "expected <!-- listing"),
+        ("<!-- generated: commands -->\nText of the page.\n", "lacks its line"),
+        (f"<!-- generated: tea -->\n{generate.END}\n", "got 'tea'"),
         ("<!-- listing: a.py -->\nNo block.\n```\n```\n", "a fenced block"),
     ],
 )
@@ -60,3 +67,109 @@ def test_a_faulty_marker_is_refused(page, capsys, text, message):
     assert generate.main([str(page)]) == 1
     assert message in capsys.readouterr().err
     assert page.read_text() == text
+
+
+@pytest.mark.parametrize(
+    ("words", "row"),
+    [
+        ("settings paropt_hpc.train.Config", "| `lr` | number > 0 | `0.1` | learning rate"),
+        ("commands", "| `--port` | integer | `8080` | Port to listen on. |"),
+        ("names paropt_hpc.compress", "| `Quantize` | Send every entry in fewer bits. |"),
+        ("arguments paropt_hpc.exchange FewBits", "| `bits` | {2, 3, 4, 8} | `4` | Bits for"),
+        ("arguments paropt_hpc.metaheuristics\nGenetic", "| `population` | int | `100` | Number"),
+    ],
+)
+def test_a_table_that_was_edited_fails_the_check(page, words, row):
+    page.write_text(f"Above.\n\n<!-- generated: {words} -->\n{generate.END}\n\nBelow.\n")
+    assert generate.main([str(page)]) == generate.main(["--check", str(page)]) == 0
+    text = page.read_text(encoding="utf-8")
+    assert text.startswith("Above.")
+    assert text.endswith("Below.\n")
+    page.write_text(text.replace(row, "| old |"), encoding="utf-8")
+    assert generate.main(["--check", str(page)]) == 1
+
+
+def test_arguments_that_share_a_row_keep_their_own_defaults():
+    def f(x, a=1, b=2, c=2, **more):
+        """Do it.
+
+        Parameters
+        ----------
+        x : {"a", "b"}
+            Either ``a | b``,
+            or 2**3.
+        a, b, c : int, optional
+            Weights.
+        **more
+            Others.
+        """
+
+    assert arguments.section("f", f).splitlines()[-3:] == [
+        r'| `x` | {"a", "b"} | required | Either `a \| b`, or 2\*\*3. |',
+        "| `a`, `b`, `c` | int | `1`, `2`, `2` | Weights. |",
+        "| `**more` |  | none | Others. |",
+    ]
+
+
+def test_an_argument_without_a_meaning_is_an_error():
+    def f(known, bare, absent):
+        """Do it.
+
+        Parameters
+        ----------
+        bare : int
+        known : int
+            With a meaning.
+        """
+
+    with pytest.raises(ValueError, match="f does not describe bare, absent;"):
+        arguments.section("f", f)
+
+
+def test_a_setting_without_a_meaning_is_an_error():
+    class Bad(Section):
+        known: int = 1  # with a meaning
+        unknown: int = 2
+
+    with pytest.raises(ValueError, match=r"Bad\.unknown has no meaning"):
+        settings.meanings(Bad)
+
+
+def test_a_flag_without_help_is_an_error():
+    def brew(cups: Annotated[int, typer.Option()] = 1):
+        """Make tea."""
+
+    app = typer.Typer()
+    app.command()(brew)
+    with pytest.raises(ValueError, match="--cups of brew has no help"):
+        commands.section("brew", typer.main.get_command(app))
+
+
+def test_a_formula_becomes_plain_text():
+    assert markdown.inline(r":math:`\Delta \leftarrow \sqrt{\lambda}`") == "`Δ ← sqrt(λ)`"
+
+
+@pytest.mark.parametrize(
+    ("file", "code", "message"),
+    [
+        ("paropt_hpc/a.py", 'NAME = "PAROPT_NEW"', "uses PAROPT_NEW"),
+        ("paropt_hpc/a.py", 'os.environ.get("OMP_NEW")', "uses OMP_NEW"),
+        ("csrc/a.cpp", 'PAROPT_MACRO(std::getenv("PAROPT_NEW"))', "^the source uses PAROPT_NEW"),
+        ("setup.py", 'os.environ["SLURM_JOB_ID"]', "^the source does not use PAROPT_OLD"),
+    ],
+)
+def test_the_table_of_variables_must_match_the_source(tmp_path, file, code, message):
+    table = "| `PAROPT_OLD`, `SLURM_*` | none | Not `PAROPT_NEW`. |\n"
+    (tmp_path / "setup.py").write_text('os.environ["PAROPT_OLD"], os.environ["SLURM_JOB_ID"]')
+    environment.check(table, tmp_path)
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text(code)
+    with pytest.raises(ValueError, match=message):
+        environment.check(table, tmp_path)
+
+
+def test_the_check_fails_for_a_variable_too_many(page, capsys):
+    page = page.with_name("environment.md")
+    page.write_text("| `PAROPT_OLD` | none | Gone. |\n")
+    assert generate.main(["--check", str(page)]) == 1
+    assert "does not use PAROPT_OLD" in capsys.readouterr().err

@@ -21,11 +21,9 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
-import settings_reference
 from code_blocks import PAGES, ROOT, blocks
 
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.settings import Section
 from paropt_hpc.train import Config, load_config, read_summary, train
 from paropt_hpc.train.config import DebugConfig, RunConfig
 
@@ -226,19 +224,3 @@ def test_a_block_that_is_unknown_is_an_error(tmp_path, language, text):
     page.write_text(f"```{language}\n{text}```\n")
     with pytest.raises(ValueError, match=r"what is a block of|is unknown here"):
         commands_of(page, tmp_path)
-
-
-def test_every_setting_is_described_beside_it():
-    page = (ROOT / "docs" / "settings.md").read_text(encoding="utf-8")
-    filled = settings_reference.fill(page)  # raises where a meaning is missing
-    assert "| `lr` | number > 0 | `0.1` | learning rate" in filled
-    assert "{settings}" not in filled
-
-
-def test_a_setting_without_a_meaning_is_an_error():
-    class Bad(Section):
-        known: int = 1  # with a meaning
-        unknown: int = 2
-
-    with pytest.raises(ValueError, match=r"Bad\.unknown has no meaning"):
-        settings_reference.meanings(Bad)

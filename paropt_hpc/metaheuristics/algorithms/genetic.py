@@ -54,13 +54,13 @@ class Genetic(PopulationAlgorithm):
         ``sbx``, simulated binary crossover (K. Deb and R. B. Agrawal 1995), or
         ``blend`` (L. J. Eshelman and J. D. Schaffer 1993: BLX-alpha).
     crossover_rate : float
-        Probability for a pair of parents.
+        Probability that a pair of parents is crossed.
     crossover_index : float, optional
         eta of ``sbx``, 15 by default; alpha of ``blend``, 0.5 by default.
     mutation : str
         ``polynomial`` (K. Deb and M. Goyal 1996) or ``gaussian``.
     mutation_rate : float, optional
-        Probability for a column; default: 1 / dimension.
+        Probability that a column mutates; default: 1 / dimension.
     mutation_index : float, optional
         eta of ``polynomial``, 20 by default; standard deviation of ``gaussian`` relative to the
         range, 0.1 by default.

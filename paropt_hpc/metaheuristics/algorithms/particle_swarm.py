@@ -139,7 +139,9 @@ class ParticleSwarm(_Swarm):
     neighbourhood : str
         ``global``, ``ring`` or ``von-neumann``: whose best positions a particle knows.
     inertia, own, social : float
-        w, c1 and c2; the defaults are the constriction coefficients of Clerc and Kennedy.
+        The weight of a particle's velocity, of the pull to its own best position, and of the pull
+        to the best one of its neighbours: w, c1 and c2. The defaults are the constriction
+        coefficients of Clerc and Kennedy.
     speed_limit : float
         Largest speed relative to the range of a column; above 0.
     bounds : str
@@ -230,7 +232,8 @@ class BinarySwarm(_Swarm):
     neighbourhood : str
         As for ``pso``.
     inertia, own, social : float
-        w, c1 and c2.
+        The weight of a particle's velocity, of the pull to its own best position, and of the pull
+        to the best one of its neighbours: w, c1 and c2.
     speed_limit : float
         Largest log-odds: the smaller, the more bits flip at random.
     """

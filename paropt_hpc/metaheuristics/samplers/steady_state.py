@@ -42,9 +42,9 @@ class SteadyState(Sampler):
     population : int
         Number of members; until it is reached, points are drawn at random.
     crossover_rate : float
-        Probability for a pair of parents.
+        Probability that a pair of parents is crossed.
     mutation_rate : float, optional
-        Probability for a column; default: 1 / dimension.
+        Probability that a column mutates; default: 1 / dimension.
     """
 
     follows_start = True

@@ -32,8 +32,9 @@ def compress_gradients(accelerator: Accelerator, bits: int | str = "auto") -> Co
     Parameters
     ----------
     accelerator : accelerate.Accelerator
+        The accelerator of the training loop. It is changed in place.
     bits : {"auto", 2, 3, 4, 8, 32}
-        See `paropt_hpc.torch.compress_gradients`.
+        Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
     """
     models = Compression(accelerator, bits)
     compress_prepared(accelerator, models, "on CPUs pass cpu=True to Accelerator")
@@ -80,8 +81,10 @@ def use_periodic_sync(accelerator: Accelerator, **options: Any) -> Driver:
     Parameters
     ----------
     accelerator : accelerate.Accelerator
+        The accelerator of the training loop. It is changed in place.
     **options
-        Of `PeriodicSync`. With ``total_steps`` evaluations and checkpoints send fewer bytes.
+        Keyword arguments of `PeriodicSync`. With ``total_steps`` the end of the run is known, so
+        evaluations and checkpoints before it send fewer bytes.
     """
     if accelerator._models or accelerator._optimizers or accelerator._dataloaders:
         raise ConfigError(

@@ -39,8 +39,9 @@ def compress_gradients(trainer: Trainer | Fabric, bits: int | str = "auto") -> C
     Parameters
     ----------
     trainer : lightning.Trainer or lightning.Fabric
+        With the strategy ``"ddp"``. It is changed in place.
     bits : {"auto", 2, 3, 4, 8, 32}
-        See `paropt_hpc.torch.compress_gradients`.
+        Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
     """
     _check(trainer, "compress_gradients")
     models = Compression(trainer, bits)
@@ -121,9 +122,10 @@ def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
     Parameters
     ----------
     trainer : lightning.Trainer or lightning.Fabric
+        With the strategy ``"ddp"``. It is changed in place.
     **options
-        Of `PeriodicSync`. With ``total_steps`` Fabric's evaluations and checkpoints send fewer
-        bytes.
+        Keyword arguments of `PeriodicSync`. With ``total_steps`` the end of a run in Fabric is
+        known, so evaluations and checkpoints before it send fewer bytes.
     """
     _check(trainer, "use_periodic_sync")
     fits = isinstance(trainer, Trainer)

@@ -28,9 +28,9 @@ def compress_gradients(trainer: Trainer, bits: int | str = "auto") -> Compressio
     Parameters
     ----------
     trainer : transformers.Trainer
-        Or a subclass. Its checkpoints get the state of each rank.
+        The trainer, also of a subclass. Its checkpoints get the state of each rank.
     bits : {"auto", 2, 3, 4, 8, 32}
-        See `paropt_hpc.torch.compress_gradients`.
+        Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
     """
     models, remedy = Compression(trainer, bits), _ON_CPUS
     compress_prepared(trainer.accelerator, models, remedy, only=True)
@@ -66,10 +66,10 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
     Parameters
     ----------
     trainer : transformers.Trainer
-        Or a subclass. Its ``average_tokens_across_devices`` is switched off: it would wait for the
-        other nodes in every step.
+        The trainer, also of a subclass. Its ``average_tokens_across_devices`` is switched off,
+        because that would wait for the other nodes in every step.
     **options
-        Of `PeriodicSync`.
+        Keyword arguments of `PeriodicSync`.
     """
     keep_ddp_in_nodes(trainer.accelerator, _ON_CPUS)
     trainer.args.average_tokens_across_devices = False

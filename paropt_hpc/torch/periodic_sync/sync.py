@@ -44,47 +44,62 @@ from paropt_hpc.torch.work import as_torch
 class PeriodicSync:
     """Let the ranks train alone, and exchange the largest changes of their parameters meanwhile.
 
-    Each `step` sends the changes of another fragment of the model. They travel while the next step
-    computes and are applied at its end, so results never depend on timing. What is not sent stays
-    in a residual and is sent later.
+    It replaces ``DistributedDataParallel`` on a slow network. Each rank runs its own optimizer on
+    its own batches. The model is cut into `local_steps` fragments, and each `step` sends what the
+    optimizer has changed in the next fragment. All ranks also hold a common copy of the parameters,
+    which moves by the mean of these changes.
 
-    At the start all ranks copy from rank 0 what differs. The state of the optimizer stays local. A
-    single rank trains as without this class.
+    Only the largest changes are sent. The others stay in the rank's residual, where they add up
+    until they are among the largest. So a change waits for about ``local_steps / density`` steps,
+    64 by default, and a run should be at least ten times as long.
+
+    A message travels while the next step computes and is applied at its end, so results never
+    depend on timing. At the start all ranks copy from rank 0 what differs. The state of the
+    optimizer stays local. A single rank trains as without this class.
 
     Parameters
     ----------
     model : torch.nn.Module
-        In float32, bfloat16, float16, float64 or several of them, on any device. The ranks of a
-        ``DistributedDataParallel`` or ``fully_shard`` over `node_group` train as one.
+        The model, in float32, bfloat16, float16, float64 or several of them, on any device. If it
+        is wrapped by ``DistributedDataParallel`` or ``fully_shard`` over `node_group`, the ranks
+        of a node train as one, and only nodes exchange changes.
     optimizer : torch.optim.Optimizer or sequence of them
         All optimizers of the model, of any type.
     local_steps : int
-        Steps of a round, in which every parameter is synchronised once.
+        Number of steps in a round. A round sends each fragment of the model once. With twice as
+        many steps, each sends half the bytes and a change waits twice as long.
     density : float
-        Share of the changes that is sent, the largest in each block of 4,096. A model of fewer
-        entries is sent whole.
+        Share of a fragment's changes that is sent, from 1/4096 to 1: the largest in each block of
+        4,096 entries. A lower density sends fewer bytes, and changes wait longer. A model of fewer
+        than 4,096 entries is sent whole.
     values : {"two_bit", "sign", "qsgd4", "int8", "bfloat16", "float16", "float32"}
-        How they are sent.
+        The format of each change that is sent. In this order they take 2, 1, 4, 8, 16, 16 and 32
+        bits, beside the change's position. The rounding error stays in the residual.
     exchange : callable, optional
-        Returns an exchange for a communicator, as ``paropt_hpc.exchange.Dense`` does. It replaces
-        streaming, `density` and `values`: at the end of each round it averages the changes of the
-        whole model, on the host, while training waits.
-    outer_momentum, outer_lr : float
-        Of the common parameters; with 0 and 1 they move by the mean change of the ranks. The
-        default rate is 1. For streaming without momentum it is 1.4 on 4 ranks and 1.5 on more,
-        unless the model is sent whole.
+        Selects another method: the changes of the whole model are averaged at the end of each
+        round, on the host, while training waits. It takes a communicator and returns the exchange
+        that averages them, as ``paropt_hpc.exchange.Dense`` does. The exchange decides what is
+        sent, so leave out `density` and `values`.
+    outer_momentum : float
+        Nesterov momentum of the common copy, from 0 to below 1. With 0 it has none.
+    outer_lr : float, optional
+        The common copy moves by this factor times the ranks' mean change. The mean of more ranks is
+        less noisy and bears a longer step, so the default is 1 on up to 3 ranks, 1.4 on 4, and 1.5
+        on more; a node that trains as one counts as one rank. The default is always 1 with
+        `exchange`, with `outer_momentum`, and for a model that is sent whole.
     total_steps : int, optional
-        Steps of the whole run. With it rank 0 warns at the start if changes are sent too late for a
-        run of this length.
+        Steps of the whole run. It does not change the training: with it rank 0 warns at the start
+        if the run is too short for the time that a change waits.
     group : torch.distributed.ProcessGroup, optional
-        The ranks that train together. Default: all ranks. Of any backend: messages travel by MPI
-        if it has started the ranks, else by gloo.
+        The ranks that train together, by default all. Its backend does not matter: messages travel
+        by MPI if that has started the ranks, and else by gloo.
     state_device : str or torch.device, optional
-        Holds the state, 9 bytes for each trained entry. Default: the device of the parameters if it
-        has room, else the host.
+        Where the common copy, the residual and the other state live, 9 bytes for each trained
+        entry. By default that is the device of the parameters if it has room, and else the host.
     save_frozen : bool, optional
-        Whether checkpoints hold frozen parameters that have not changed. Default: unless they are
-        more than two thirds of the model, as with LoRA.
+        Whether checkpoints hold the frozen parameters that have not changed. If not, load these
+        yourself before `load`. By default they are left out if they are more than two thirds of
+        the model, as with LoRA.
 
     Attributes
     ----------
@@ -191,10 +206,10 @@ class PeriodicSync:
         Parameters
         ----------
         flush : bool, optional
-            Whether to send the residuals as well, at a byte for each entry; the same on all ranks.
-            By default they are sent during the first ``10 * local_steps / density`` steps, while
-            they hold much of what was learnt, unless they may overshoot: the result is then the
-            mean of the ranks' models.
+            Whether to send the residuals as well, at a byte for each entry. All ranks must pass the
+            same value. By default they are sent during the first ``10 * local_steps / density``
+            steps, because they then hold much of what was learnt. But if sending them whole might
+            overshoot a minimum, the default ends at the mean of the ranks' models.
         """
         with self._working():
             if self._hooks:
@@ -225,7 +240,14 @@ class PeriodicSync:
         """Write a checkpoint, atomically, at any step and without changing the run; collective.
 
         It replaces the one in `folder`, and holds model, optimizers and PyTorch's random state of
-        every rank. `others` are further objects with a ``state_dict``, such as ``scheduler=``.
+        every rank.
+
+        Parameters
+        ----------
+        folder : str or path
+            The folder of the checkpoint.
+        **others
+            Further objects with a ``state_dict`` to save, such as ``scheduler=scheduler``.
 
         Raises
         ------
@@ -244,10 +266,19 @@ class PeriodicSync:
         The same ranks continue to the bit. Fewer or more start from the model with all unsent
         changes applied, each with the optimizers and the `others` of a saved rank.
 
+        Parameters
+        ----------
+        folder : str or path
+            The folder of the checkpoint.
+        missing_ok : bool
+            Whether to go on if there is no checkpoint, so that one script both starts and resumes.
+        **others
+            Further objects to restore, under the names that were given to `save`.
+
         Returns
         -------
         int
-            `steps`, which stays as it is if there is no checkpoint and `missing_ok` is set.
+            The steps done so far, which are 0 if a new run finds no checkpoint.
 
         Raises
         ------

@@ -26,13 +26,15 @@ def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCo
         A ``DistributedDataParallel``, also inside ``torch.compile``; or a model after
         ``fully_shard`` on a mesh of two dimensions, whose replicas then exchange few bits.
     bits : {"auto", 2, 3, 4, 8, 32}
-        For each entry; 32 sends gradients whole. ``"auto"`` sends 4 bits in the first steps,
-        measures step and link, and then keeps what reaches a loss soonest.
+        Bits for each entry of a gradient. Fewer bits make a step shorter on a slow link, and may
+        need more steps; 32 sends gradients whole. ``"auto"`` sends 4 bits in the first steps and
+        times the computation and the link. It then keeps the number with which it expects to reach
+        a given loss soonest.
 
     Returns
     -------
     GradientCompression
-        Save it with the model, to resume to the bit.
+        The state of this rank. Save it with the model, to resume to the bit.
 
     Examples
     --------

@@ -4,43 +4,27 @@ The meaning of a key is the comment at the end of its line in the class or, if t
 the lines right above it.
 """
 
-import ast
-import inspect
 import json
-import re
-import textwrap
 from collections.abc import Iterator
 from functools import cache
-from importlib import import_module
+from pkgutil import resolve_name
 from typing import Any, get_args
 
+from generators import markdown
+from generators.docstrings import comments, summary
 from paropt_hpc.settings import Choice, Section
 
-TABLE = """```{{table}}
-:width: 100%
-:widths: 21 27 17 35
-
-| key | value | default | meaning |
-|---|---|---|---|
-{rows}
-```
-"""
+HEAD = ("key", "value", "default", "meaning")
 
 
-def fill(page: str) -> str:
-    """Return a page with tables in place of each line ``{settings} CLASS``."""
-    return re.sub(r"^\{settings\} (\S+)$", lambda found: tables(found[1]), page, flags=re.MULTILINE)
-
-
-def tables(name: str) -> str:
-    """Return all tables of a settings file as Markdown, each under a heading."""
-    module, _, kind = name.rpartition(".")
+def generate(name: str) -> str:
+    """Return all tables of a settings file, each under a heading; `name` is that of its class."""
     parts = []
-    for key, field in getattr(import_module(module), kind).model_fields.items():
+    for key, field in resolve_name(name).model_fields.items():
         inner = get_args(field.annotation)  # not empty for a table of tables
         parts.append(f"### `[{key}{'.NAME' if inner else ''}]`\n")
         parts += paragraphs(inner[-1] if inner else field.annotation)
-    return "\n".join(parts)
+    return "\n".join(filter(None, parts))
 
 
 def paragraphs(table: type[Section]) -> Iterator[str]:
@@ -63,8 +47,8 @@ def keys_of(kind: type[Section], keys: list[str]) -> str:
         default = schema[key].get("default")
         shown = "" if default is None else f"`{json.dumps(default)}`"
         values = choices_of(kind, key) or allowed(schema[key])
-        rows.append(f"| `{key}` | {values} | {shown} | {known[key]} |")
-    return TABLE.format(rows="\n".join(rows)) if rows else ""
+        rows.append((f"`{key}`", values, shown, markdown.inline(known[key])))
+    return markdown.table(HEAD, rows)
 
 
 def choices_of(kind: type[Section], key: str) -> str:
@@ -89,11 +73,6 @@ def allowed(schema: dict[str, Any]) -> str:
     return f"{kind} {bounds}".rstrip()
 
 
-def summary(kind: type) -> str:
-    """Return the first paragraph of a class's docstring, as one line."""
-    return " ".join(inspect.getdoc(kind).partition("\n\n")[0].split())
-
-
 @cache
 def meanings(kind: type[Section]) -> dict[str, str]:
     """Return the meaning of every key of a class, from the comments in its source.
@@ -111,18 +90,3 @@ def meanings(kind: type[Section]) -> dict[str, str]:
         name = f"{kind.__module__}.{kind.__name__}.{missing[0]}"
         raise ValueError(f"{name} has no meaning; add a comment at the end of its line")
     return found
-
-
-def comments(kind: type) -> dict[str, str]:
-    """Return the comment of each key that is defined in the class itself, not inherited."""
-    lines = textwrap.dedent(inspect.getsource(kind)).splitlines()
-    found = {}
-    for node in ast.parse("\n".join(lines)).body[0].body:
-        if isinstance(node, ast.AnnAssign):
-            above = node.lineno - 1
-            while lines[above - 1].lstrip().startswith("#"):
-                above -= 1
-            behind = lines[node.end_lineno - 1].encode()[node.end_col_offset :].decode()
-            texts = [*lines[above : node.lineno - 1], behind]
-            found[node.target.id] = " ".join(text.strip(" #") for text in texts).strip()
-    return {key: text for key, text in found.items() if text}

@@ -1,0 +1,139 @@
+"""Tables of arguments: their names and defaults from signatures, their meanings from docstrings."""
+
+import ast
+import enum
+import inspect
+import re
+from collections.abc import Callable, Sequence
+from importlib.util import find_spec
+from pathlib import Path
+from pkgutil import resolve_name
+from typing import Any
+
+from generators import markdown
+from generators.docstrings import Entry, comments, entries, sections
+from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
+
+HEAD = ("argument", "value", "default", "meaning")
+STARS = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+# A search passes these to its algorithm, so they are no options.
+SUPPLIED = ("space", "seed", "constraints", "outputs", "constrained")
+# These import transformers, accelerate or Lightning, which the manual is built without.
+UNIMPORTED = "paropt_hpc.torch.integrations"
+
+
+def generate(module: str, *names: str) -> str:
+    """Return a section for each of some functions, classes and methods of a module."""
+    return "\n".join(section(name, find(module, name)) for name in names)
+
+
+def find(module: str, name: str) -> Callable[..., Any]:
+    """Return what a name means in a module: an export, or else something in a submodule."""
+    if module == UNIMPORTED:
+        return declared(f"{module}.{name}")
+    is_export = name.partition(".")[0] in getattr(resolve_name(module), "__all__", ())
+    return resolve_name(f"{module}{':' if is_export else '.'}{name}")
+
+
+def section(name: str, thing: Callable[..., Any]) -> str:
+    """Return the heading, the description and the arguments of a function or a class."""
+    text = sections(inspect.getdoc(thing) or "")
+    keys = [key for key, kind in (ALGORITHMS | SAMPLERS).items() if kind is thing]
+    parts = [f"### {name}\n", markdown.prose(text[""])]
+    parts += [f'Choose it by the name `"{key}"`.\n' for key in keys]
+    parts.append(markdown.table(HEAD, rows(name, thing, SUPPLIED if keys else ())))
+    for returned in entries(text.get("Returns", "")):
+        if returned.meaning:
+            line = markdown.inline(f"{returned.names}. {returned.meaning}")
+            parts.append(markdown.wrapped(f"**Returns** {line}"))
+    for cited in entries(text.get("References", "")):
+        line = markdown.inline(f"{cited.names.removeprefix('.. ')} {cited.meaning}")
+        parts.append(markdown.wrapped(line))
+    return "\n".join(filter(None, parts))
+
+
+def rows(name: str, thing: Callable[..., Any], hidden: Sequence[str]) -> list[tuple[str, ...]]:
+    """Return a row for each argument, or one for several that are described together.
+
+    Raises
+    ------
+    ValueError
+        An argument has no description.
+    """
+    known, groups = described(thing), {}
+    given = inspect.signature(thing).parameters.values()
+    given = [one for one in given if is_current(one) and one.name not in hidden]
+    if missing := [one.name for one in given if one.name not in known]:
+        raise ValueError(
+            f"{name} does not describe {', '.join(missing)}; add text below each of these names "
+            "in the section Parameters of its docstring"
+        )
+    for one in given:
+        groups.setdefault(known[one.name], []).append(one)
+    return [row(entry, group) for entry, group in groups.items()]
+
+
+def row(entry: Entry, group: list[inspect.Parameter]) -> tuple[str, ...]:
+    """Return the row of the arguments that share a description; their defaults are in order."""
+    names = [f"`{STARS.get(one.kind, '')}{one.name}`" for one in group]
+    defaults = [*map(default_of, group)]
+    return (
+        ", ".join(names),
+        markdown.inline(re.sub(r"(^|, )optional$", "", entry.kind)),
+        defaults[0] if len({*defaults}) == 1 else ", ".join(defaults),
+        markdown.inline(entry.meaning),
+    )
+
+
+def is_current(argument: inspect.Parameter) -> bool:
+    """Return whether a caller passes this argument, and not only for an earlier release."""
+    return argument.name != "self" and type(argument.default).__name__ != "_Deprecated"
+
+
+def described(thing: Callable[..., Any]) -> dict[str, Entry]:
+    """Return the description of each argument; a class inherits those of its bases."""
+    found = {}
+    for source in reversed(thing.__mro__) if inspect.isclass(thing) else [thing]:
+        if vars(source).get("_fields"):
+            found |= {key: Entry(key, "", text) for key, text in comments(source).items()}
+        for entry in entries(sections(inspect.getdoc(source) or "").get("Parameters", "")):
+            for name in re.findall(r"\w+", entry.names) if entry.meaning else ():
+                found[name] = resolved(entry, found.get(name))
+    return found
+
+
+def resolved(entry: Entry, inherited: Entry | None) -> Entry:
+    """Return the inherited description in place of a mere "See `Base`", with what follows it."""
+    pointer = re.match(r"See `\w+`[.;]\s*", entry.meaning)
+    if not (pointer and inherited):
+        return entry
+    rest = entry.meaning[pointer.end() :]
+    rest = rest[:1].upper() + rest[1:]
+    return inherited._replace(meaning=f"{inherited.meaning.removesuffix(rest)} {rest}")
+
+
+def default_of(argument: inspect.Parameter) -> str:
+    """Return a default as a user would write it, in the same way with any version of anything."""
+    value = argument.default
+    if value is argument.empty:
+        return "none" if argument.kind in STARS else "required"
+    if isinstance(value, enum.Enum):
+        return f"`{type(value).__name__}.{value.name}`"
+    if type(value) in (bool, int, float, str, tuple, type(None)):
+        return f"`{value!r}`".replace("'", '"')
+    return f"`{getattr(value, '__name__', type(value).__name__ + '(...)')}`"
+
+
+def declared(path: str) -> Callable[..., Any]:
+    """Return a function with the arguments and docstring of another, without importing that."""
+    module, _, name = path.rpartition(".")
+    tree = ast.parse(Path(find_spec(module).origin).read_text(encoding="utf-8"))
+    for node in tree.body:
+        if isinstance(node, ast.FunctionDef) and node.name == name:
+            for argument in ast.walk(node.args):
+                if isinstance(argument, ast.arg):
+                    argument.annotation = None
+            function = eval(f"lambda {ast.unparse(node.args)}: None", {})
+            function.__doc__ = ast.get_docstring(node)
+            return function
+    raise ValueError(f"{module} has no function {name}")
