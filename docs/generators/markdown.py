@@ -48,7 +48,7 @@ def _formula(latex: str) -> str:
     def symbol(found: re.Match[str]) -> str:
         case = "CAPITAL" if found[1].istitle() else "SMALL"
         try:
-            name = found[1].upper().replace("LAMBDA", "LAMDA")  # as Unicode spells it
+            name = found[1].upper().replace("LAMBDA", "LAMDA")  # codespell:ignore (as in Unicode)
             return unicodedata.lookup(f"GREEK {case} LETTER {name}")
         except KeyError:
             return "←" if found[1] == "leftarrow" else found[1]
