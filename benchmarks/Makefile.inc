@@ -14,8 +14,6 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_collectives.py \
 	  --json benchmarks/results/collectives.json
 	@$(MPIEXEC) -n 2 $(BIN)/python benchmarks/training/bench_torch.py --json benchmarks/results/torch.json
-	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/search/bench_evaluators.py --repeats 7 \
-	  --json benchmarks/results/evaluators.json
 	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --rounds 3 --repeats 15 --gloo $(VENV) \
 	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
 	  --json benchmarks/results/allreduce.json
@@ -24,14 +22,10 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	    $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
 	    --json benchmarks/results/allreduce_$$n.json || exit 1; \
 	done
-	@$(BIN)/python benchmarks/training/bench_step.py --rounds 3 --steps 300 --mpiexec $(MPIEXEC) \
-	  --torch $(VENV) --json benchmarks/results/step.json
 	@$(BIN)/python benchmarks/report.py
 
-convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, write docs/convergence.md
-	@$(BIN)/python benchmarks/training/bench_convergence.py $(if $(DATA),--data $(DATA)) \
-	  --json benchmarks/results/convergence.json
-	@$(BIN)/python benchmarks/report.py convergence
+convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, and print how it converges
+	@$(BIN)/python benchmarks/training/bench_convergence.py $(if $(DATA),--data $(DATA))
 
 # One target for everything, since a GPU may be available for an hour only; it prints a table last.
 bench-gpu: export PAROPT_BUILD_CUDA = 1

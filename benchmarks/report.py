@@ -16,6 +16,8 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from harness.results import ROOT
 
+KNOWN = sorted(path.stem for path in Path(__file__).with_name("pages").glob("*.py"))
+
 
 def filled(page: str, texts: dict[str, str]) -> str:
     """Return a page with a new paragraph or table after each of these markers."""
@@ -28,26 +30,34 @@ def filled(page: str, texts: dict[str, str]) -> str:
     return re.sub(r"^<!-- (.+) -->\n(?:.+\n)*", replace, page, flags=re.MULTILINE)
 
 
-def main() -> None:
-    """Write pages and charts, and name the results and markers that are missing."""
-    known = sorted(path.stem for path in Path(__file__).with_name("pages").glob("*.py"))
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("names", nargs="*", default=known, help=f"of {', '.join(known)}")
+def texts_of(names: list[str], *, draw: bool = False) -> dict[str, str]:
+    """Return the texts of some modules by marker, and name the results that are missing."""
     texts: dict[str, str] = {}
-    for name in parser.parse_args().names:
-        if name not in known:
-            parser.error(f"{name} is none of {', '.join(known)}")
+    for name in names:
         module = importlib.import_module(f"pages.{name}")
         try:
             texts |= module.texts()
         except FileNotFoundError as error:
             print(f"{name} is left as it is: {error.filename} is missing")
             continue
-        if hasattr(module, "draw"):
+        if draw and hasattr(module, "draw"):
             module.draw()
-    pages = {
-        path: path.read_text("utf-8") for path in (ROOT / "README.md", *ROOT.glob("docs/*.md"))
-    }
+    return texts
+
+
+def read_pages() -> dict[Path, str]:
+    """Return the README and the pages of the guide."""
+    return {path: path.read_text("utf-8") for path in (ROOT / "README.md", *ROOT.glob("docs/*.md"))}
+
+
+def main() -> None:
+    """Write pages and charts, and name the markers that are missing."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", default=KNOWN, help=f"of {', '.join(KNOWN)}")
+    names = parser.parse_args().names
+    if unknown := sorted(set(names) - set(KNOWN)):
+        parser.error(f"{unknown[0]} is none of {', '.join(KNOWN)}")
+    texts, pages = texts_of(names, draw=True), read_pages()
     for path, page in pages.items():
         if (new := filled(page, texts)) != page:
             path.write_text(new, "utf-8")

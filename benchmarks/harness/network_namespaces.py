@@ -68,16 +68,24 @@ class SlowNetwork:
     def mpiexec(
         self, mpiexec: Path, ranks_per_host: int, command: Sequence[str], variables: dict[str, str]
     ) -> None:
-        """Run a command by MPICH's mpiexec on all hosts; ranks fill one host after the other."""
+        """Run a command by mpiexec on all hosts; ranks fill one host after the other."""
         hosts = ",".join(f"{address}:{ranks_per_host}" for address in self.addresses)
-        launch = ["-launcher", "ssh", "-launcher-exec", str(self._launcher())]
-        network = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0"}
+        agent = str(self._launcher())
+        if mpiexec.with_name("ompi_info").exists():
+            launch = ["--prtemca", "plm_ssh_agent", agent]
+            launch += ["--prtemca", "plm_ssh_no_tree_spawn", "1"]
+            launch += ["--allow-run-as-root", "--bind-to", "none", "--host", hosts]
+            network = {"OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,sm,self"}
+            network["OMPI_MCA_btl_tcp_if_include"] = "eth0"
+        else:
+            launch = ["-launcher", "ssh", "-launcher-exec", agent]
+            launch += ["-localhost", self.addresses[0], "-hosts", hosts]
+            network = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0"}
         # The hosts share the cores of this machine.
         network |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-        ranks = str(ranks_per_host * len(self.addresses))
-        where = ["-localhost", self.addresses[0], "-hosts", hosts, "-n", ranks]
+        launch += ["-n", str(ranks_per_host * len(self.addresses))]
         subprocess.run(
-            ["ip", "netns", "exec", self._names[0], mpiexec, *launch, *where, *command],
+            ["ip", "netns", "exec", self._names[0], mpiexec, *launch, *command],
             env=os.environ | network | variables,
             check=True,
         )
@@ -128,14 +136,16 @@ class SlowNetwork:
         _run("tc", "-n", name, "qdisc", "add", "dev", interface, "root", "tbf", *limit)
 
     def _launcher(self) -> Path:
-        """Write the script that MPICH calls like ssh, with options, a host and a shell command."""
+        """Write the script that mpiexec calls like ssh, with options, a host and a command."""
         script = Path(self._folder.name) / "launch"
         script.write_text(
             "#!/bin/sh\n"
             'while [ "${1#-}" != "$1" ]; do shift; done\n'
             "host=$1\n"
             "shift\n"
-            f'exec ip netns exec "{self._prefix}$host" sh -c "$*"\n'
+            # Open MPI takes hosts of one name for one host.
+            'rename="echo host${host##*.} > /proc/sys/kernel/hostname"\n'
+            f'exec ip netns exec "{self._prefix}$host" unshare --uts sh -c "$rename; $*"\n'
         )
         script.chmod(0o755)
         return script

@@ -15,7 +15,7 @@ def texts() -> dict[str, str]:
     text = (
         f"On {right} of {len(networks)} emulated networks ({'; '.join(networks)}) the advised "
         f"strategy has the shortest step of those that may be advised, on {hardware(result)}. "
-        "This compares times only; [convergence](convergence.md) has the accuracy."
+        "This compares times only; [Which method?](which-method.md) has the steps."
     )
     rows = [(way, span(found, ".2f")) for way, found in ratios.items()]
     return {

@@ -1,91 +1,111 @@
-"""The README's table and chart."""
+"""The time to DDP's final loss: the README's table and chart."""
 
-from statistics import mean, median
+from collections import defaultdict
+from statistics import median
 from typing import NamedTuple
 
 import numpy as np
 from harness.layout import hardware, save, span, table, wrapped
 from harness.results import Result, read
 from matplotlib.figure import Figure
-from slow_links.curves import best_rate, rate_text, steps_to
+from slow_links.curves import best_rate
 
-ALONE = "one rank alone"
+NAMES = {
+    "compress_gradients": "`compress_gradients`, 4 bits",
+    "PeriodicSync": "`PeriodicSync`",
+    "PowerSGD": "DDP with PowerSGD, rank 4",
+    "float16": "DDP with float16",
+    "DDP": "DDP",
+    "alone": "one host alone",
+}
 
 
 class Line(NamedTuple):
-    """The runs of a method at its best learning rate."""
+    """A method at its best learning rate."""
 
-    rate: str
-    curves: np.ndarray  # by seed and point: step and loss
+    rate: float
+    curves: dict[int, np.ndarray]  # by the length of the run; by seed and point: step and loss
     step_s: list[float]  # of each turn
     step_bytes: float
 
+    def loss(self, length: int) -> float:
+        """Return the mean final loss of the runs of one length."""
+        return float(self.curves[length][:, -1, 1].mean())
 
-def lines_of(runs: list[Result]) -> dict[str, Line]:
-    """Return the line of each method that has been timed and trained."""
+    def length_for(self, goal: float) -> int:
+        """Return the length of the shortest runs that reach a loss."""
+        return min(length for length in self.curves if self.loss(length) <= goal)
+
+    def steps_to(self, goal: float) -> float:
+        """Return the length that ends at a loss, interpolated between the two nearest."""
+        enough = self.length_for(goal)
+        short = max((length for length in self.curves if length < enough), default=enough)
+        return float(np.interp(goal, [self.loss(enough), self.loss(short)], [enough, short]))
+
+    def seconds_to(self, goal: float) -> float:
+        """Return the time of those steps."""
+        return self.steps_to(goal) * median(self.step_s)
+
+
+def curves_of(runs: list[Result]) -> tuple[float, dict[int, np.ndarray]]:
+    """Return the best rate of a method, and its curves of each length that has several seeds."""
+    rate, curves = best_rate(runs), defaultdict(list)
+    for run in (run for run in runs if run["lr"] == rate):
+        curves[run["steps"]].append(run["curve"])
+    return rate, {length: np.array(each) for length, each in curves.items() if len(each) > 1}
+
+
+def lines_of(runs: list[Result]) -> tuple[dict[str, Line], float]:
+    """Return the line of each method, and DDP's final loss."""
     lines = {}
-    for timed in (run for run in runs if "step_s" in run):
-        for method, seconds in timed["step_s"].items():
-            own = [run for run in runs if run.get("method") == {ALONE: "DDP"}.get(method, method)]
-            if own:
-                rate = best_rate(own)
-                curves = np.array([run["curve"] for run in own if run["lr"] == rate])
-                lines[method] = Line(
-                    rate_text(rate, own), curves, seconds, timed["step_bytes"][method]
-                )
-    return lines
-
-
-def goal_of(lines: dict[str, Line]) -> float:
-    """Return the lowest loss, in hundredths, that every run has at its end."""
-    return np.ceil(100 * max(line.curves[:, -1, 1].max() for line in lines.values())) / 100
+    for method in NAMES:
+        timed = next(run for run in runs if method in run.get("step_s", ()))
+        trained = "DDP" if method == "alone" else method
+        learnt = curves_of([run for run in runs if run.get("method") == trained])
+        lines[method] = Line(*learnt, timed["step_s"][method], timed["step_bytes"][method])
+    return lines, lines["DDP"].loss(*lines["DDP"].curves)
 
 
 def texts() -> dict[str, str]:
-    """Return the headline, and its spread for the guide."""
+    """Return the headline, and its details for the guide."""
     runs = read("headline")["runs"]
-    lines, about = lines_of(runs), next(run for run in runs if "step_s" in run)
-    goal, steps, short, details = goal_of(lines), about["steps"], [], []
+    (lines, goal), about = lines_of(runs), next(run for run in runs if "step_s" in run)
+    short, details = [], []
     for method, line in lines.items():
-        step, losses = median(line.step_s), line.curves[:, -1, 1]
-        needed = [steps_to(curve, goal) for curve in line.curves]
-        times = np.outer(needed, line.step_s).ravel()
-        short.append(
-            (method, f"{mean(needed) * step:.0f} s", f"{steps * step:.0f} s", f"{mean(losses):.3f}")
-        )
-        per_step = f"{line.step_bytes / 1e3:,.0f}", span((1e3 * s for s in line.step_s), ".0f")
-        details.append((method, line.rate, *per_step, span(times, ".0f"), span(losses, ".3f")))
-    seeds = span((len(line.curves) for line in lines.values()), "d")
+        ms = [1e3 * seconds for seconds in line.step_s]
+        times = f"{line.steps_to(goal):,.0f}", f"{median(ms):.0f}"
+        short.append((NAMES[method], *times, f"**{line.seconds_to(goal):.0f}**"))
+        enough = line.length_for(goal)
+        losses = f"{span(line.curves[enough][:, -1, 1], '.3f')} after {enough:,} steps"
+        step = f"{line.step_bytes / 1e3:,.0f}", span(ms, ".0f")
+        details.append((NAMES[method], f"{line.rate:g}", *step, losses))
+    seeds = min(len(each) for line in lines.values() for each in line.curves.values())
     text = (
-        f"`PeriodicSync` at its defaults, AdamW for all: a GPT of {about['parameters'] / 1e6:.2f} "
-        f"million parameters learns Python code in batches of {about['windows']}, "
-        f"on {hardware(about)}. Two emulated hosts have one core each, and 100 Mbit/s. "
-        "One rank alone is timed on one core with the whole batch, and given DDP's losses. "
-        "The baselines use gloo and clip their gradients. "
-        f"Losses come from {seeds} seeds, the time of a step from {about['repeats']} timings. "
-        f"Every run reaches a loss of {goal:.2f}."
+        f"A GPT of {about['parameters'] / 1e6:.2f} million parameters learns Python code on two "
+        f"emulated hosts, each with one of {hardware(about)}, linked at 100 Mbit/s without added "
+        f"latency; the time is the steps until {seeds} seeds reach DDP's final loss of {goal:.3f} "
+        f"on average, times the median of {len(about['step_s']['DDP'])} timings of a step."
     )
-    heads = ("method", "rate", "kB/step", "ms/step", f"seconds to {goal:.2f}", "final loss")
+    heads = "method", "learning rate", "kB in a step", "ms in a step", "final losses"
     return {
         "headline": wrapped(text),
-        "headline table": table(
-            ("method", f"to loss {goal:.2f}", f"all {steps} steps", "final loss"), short
-        ),
+        "headline table": table(("method", "steps", "ms in a step", "seconds"), short),
         "headline details": table(heads, details),
     }
 
 
 def draw() -> None:
-    """Draw the loss against time, with its range over the seeds."""
-    lines = lines_of(read("headline")["runs"])
+    """Draw the loss against time, of the shortest runs that reach DDP's final loss."""
+    lines, goal = lines_of(read("headline")["runs"])
     figure = Figure(figsize=(8, 3.2), layout="constrained")
     axis = figure.add_subplot(xlabel="seconds at 100 Mbit/s", ylabel="loss, nats per character")
     for method, line in lines.items():
-        seconds, losses = line.curves[0, :, 0] * median(line.step_s), line.curves[:, :, 1]
-        width = 2.5 if method == "PeriodicSync" else 1.2
-        axis.plot(seconds, losses.mean(0), ".-", lw=width, label=method)
+        curves, name = line.curves[line.length_for(goal)], NAMES[method]
+        seconds, losses = curves[0, :, 0] * median(line.step_s), curves[:, :, 1]
+        width = 2.5 if name.startswith("`") else 1.2
+        axis.plot(seconds, losses.mean(0), ".-", lw=width, label=name.replace("`", ""))
         axis.fill_between(seconds, losses.min(0), losses.max(0), alpha=0.15)
-    axis.axhline(goal_of(lines), color="gray", ls=":", label="reached by every run")
+    axis.axhline(goal, color="gray", ls=":", label="DDP's final loss")
     axis.set_xlim(left=0)
     axis.grid(alpha=0.3)
     axis.legend()

@@ -2,6 +2,7 @@
 
 import re
 from contextlib import suppress
+from string import ascii_uppercase
 from typing import NamedTuple
 
 from harness.layout import hardware, save, span, table, wrapped
@@ -30,7 +31,10 @@ WORKS = [
     Work("to float16, bfloat16", "PyTorch", "quantize", "b?float16", "torch", "encode$"),
     Work("to int8", "NumPy", "quantize", "int8", "numpy", "encode$"),
     Work("to signs", "NumPy", "quantize", "sign", "numpy", "encode$"),
-    Work("all-reduce", "tuned MPI", "allreduce", ours="paropt, {}$"),
+    Work("ring between hosts", "tuned MPICH", "ring", theirs="mpich", ours="ring, {}$"),
+    Work("ring between hosts", "tuned Open MPI", "ring", theirs="openmpi", ours="ring, {}$"),
+    Work("ring between hosts", "gloo", "ring", theirs="gloo", ours="ring, mpich default$"),
+    Work("all-reduce, 2 ranks", "tuned MPI", "allreduce", ours="paropt, {}$"),
     Work("all-reduce, 4 ranks sharing cores", "tuned MPI", "allreduce_4", ours="paropt, {}$"),
     Work("all-reduce, 8 ranks sharing cores", "tuned MPI", "allreduce_8", ours="paropt, {}$"),
     Work("all-gather", "MPICH", "collectives", "allgather", ours="paropt"),
@@ -81,17 +85,36 @@ def measured() -> dict[Work, list[float]]:
     return {work: factors for work, factors in found.items() if factors}
 
 
+def ring_table() -> str:
+    """Return the milliseconds of the ring and of each baseline, at their best settings."""
+    rows, names = read("ring")["rows"], ("ring", "mpich", "openmpi", "gloo")
+    lines = []
+    for case in dict.fromkeys(row["case"] for row in rows):
+        own = [row for row in rows if row["case"] == case]
+        default = next(row for row in own if row["candidate"] == "ring, mpich default")
+        best = (min(r["median_s"] for r in own if r["candidate"].startswith(n)) for n in names[1:])
+        floor = default["median_s"] * default["share_of_bandwidth"]
+        lines.append((case, *(f"{1e3 * s:.0f}" for s in (floor, default["median_s"], *best))))
+    return table(("link", "floor", "our ring", "MPICH", "Open MPI", "gloo"), lines)
+
+
 def texts() -> dict[str, str]:
-    """Return the table and its hardware."""
+    """Return the tables and their hardware."""
     works = measured()
-    machines = " or ".join(sorted({hardware(read(work.result)) for work in works}))
-    rows = [(work.name, work.baseline, span(factors, ".2f")) for work, factors in works.items()]
+    machines = {work: hardware(read(work.result)) for work in works}
+    letters = dict(zip(dict.fromkeys(machines.values()), ascii_uppercase, strict=False))
+    rows = [
+        (work.name, work.baseline, span(factors, ".2f"), letters[machines[work]])
+        for work, factors in works.items()
+    ]
+    named = ", and ".join(f"{letter} has {machine}" for machine, letter in letters.items())
     return {
         "performance": wrapped(
-            f"Measured on {machines}: kernels with one thread, collectives on 2 ranks "
-            "of one node unless a row says otherwise."
+            "Kernels run with one thread, and collectives on 2 ranks of one node unless a row "
+            f"says otherwise. Machine {named}."
         ),
-        "performance table": table(("work", "baseline", "times as fast"), rows),
+        "performance table": table(("work", "baseline", "times as fast", "machine"), rows),
+        "ring table": ring_table(),
     }
 
 

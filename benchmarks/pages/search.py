@@ -4,7 +4,6 @@ from statistics import mean
 
 from harness.layout import table
 from harness.results import read
-from search.bench_few_evaluations import PROBLEMS, mean_ranks
 
 
 def texts() -> dict[str, str]:
@@ -17,14 +16,6 @@ def texts() -> dict[str, str]:
         best = (max(side, key=means.__getitem__) for side in sides)
         cells = (f"{means[name]:.1%}, {name.removeprefix('paropt ')}" for name in best)
         rows.append((f"BBOB targets reached, {dimension} variables", *cells))
-    few = read("few_evaluations")
-    ranks = {name: mean(row.values()) for name, row in mean_ranks(few["best"]).items()}
-    title = (
-        f"mean rank among {len(ranks)} optimisers after {few['budget']} evaluations, "
-        f"on the {len(PROBLEMS)} problems that chose our default"
-    )
-    ours, other = ranks.pop("paropt"), min(ranks, key=ranks.__getitem__)
-    rows.append((title, f"{ours:.1f}", f"{ranks[other]:.1f}, {other}"))
     memory = read("search_memory")
     copies = f"{max(memory['copies'].values()):.1f} times the population"
     rows.append((f"peak memory, {memory['members']:,} members", copies, ""))

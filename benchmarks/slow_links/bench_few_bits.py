@@ -4,7 +4,7 @@
 
 cost: two ranks of one thread average the gradient of a large model through shared memory, in turns
 with a copy of it and with the passes in plain PyTorch. bytes: what leaves a test host, with all
-headers. steps: the GPT of bench_headline.py in every way, in turns, in shared memory and between
+headers. steps: the GPT of bench_headline.py at any bits, in turns, in shared memory and between
 two test hosts. bench_few_bits_steps.py has the steps to a loss.
 """
 
@@ -21,10 +21,9 @@ import torch.distributed as dist
 from harness.launching import bytes_sent, launch, slowest
 from harness.results import Result, Runs, runs_parser
 from harness.timing import Bench
-from slow_links import bench_headline
 from slow_links.bench_block_sync import resident
-from slow_links.language_model import Text
-from slow_links.methods import BEFORE, Joined, Method, Training, clipped_adamw, every_step
+from slow_links.bench_headline import UNLIMITED, started, step_seconds
+from slow_links.methods import METHODS, SIZES, Method, clipped_adamw, every_step, few_bits
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -32,9 +31,6 @@ from paropt_hpc.torch import compress_gradients
 from paropt_hpc.torch.hooks.few_bits import lanes
 
 LINKS = {"shared memory": None, "1 Gbit/s": (1e9, 0.0), "100 Mbit/s": (1e8, 0.0)}
-UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node
-HEADLINE = {"windows": 8, "width": 96, "blocks": 2}
-TIMED = 12  # steps in a turn: whole rounds of PeriodicSync
 
 
 class Weights(nn.Module):
@@ -100,36 +96,11 @@ def count_bytes(millions: int) -> Result:
 
 def time_steps(repeats: int) -> Result:
     """Return the seconds of a step in every turn by method, and the bits that "auto" has chosen."""
-    states = {}
-
-    def compressed(bits: int | str, model: nn.Module, _: object) -> Joined:
-        states[bits] = compress_gradients(model := DistributedDataParallel(model), bits)
-        return model, None
-
-    methods = {"DDP, paropt": Method(clipped_adamw, every_step("paropt"), ())}
-    methods |= {name: bench_headline.METHODS[name] for name in bench_headline.TOGETHER}
-    for bits in "auto", 8, 4, 3, 2:
-        methods[str(bits)] = Method(clipped_adamw, partial(compressed, bits), ())
-    return turns_of(methods, repeats) | {"chosen": states["auto"].bits}
-
-
-def time_alone(repeats: int) -> Result:
-    """Return the seconds of a step of one rank with the whole batch."""
-    return turns_of({bench_headline.ALONE: bench_headline.METHODS[bench_headline.ALONE]}, repeats)
-
-
-def turns_of(methods: dict[str, Method], repeats: int) -> Result:
-    """Return the seconds of a step in every turn, by method."""
-    text = Text.read(None)
-    trainings = {
-        name: Training(one, 4e-3, 0, 800, text, **HEADLINE) for name, one in methods.items()
-    }
-    for training in trainings.values():
-        training.run(BEFORE)
-    calls = {name: partial(training.run, TIMED) for name, training in trainings.items()}
-    turns = Bench("steps", repeats, dist.barrier, slowest).measure(calls)
-    steps = {name: [seconds / TIMED for seconds in turns[name]] for name in methods}
-    return {"step_s": steps, "repeats": repeats}
+    methods = {"DDP, paropt": Method(clipped_adamw, every_step("paropt")), "DDP": METHODS["DDP"]}
+    methods |= {str(bits): Method(clipped_adamw, few_bits(bits)) for bits in ("auto", 8, 4, 3, 2)}
+    trainings = started(methods, **SIZES)
+    timed = {"step_s": step_seconds(trainings, repeats), "repeats": repeats}
+    return timed | {"chosen": trainings["auto"].forward.compression.bits}
 
 
 def main() -> None:
@@ -150,8 +121,6 @@ def main() -> None:
         )
     for link in options.links if "steps" in options.parts else ():
         runs.get({"link": link}, 2, partial(launch, time_steps, 2, LINKS[link], repeats=repeats))
-    if "steps" in options.parts:
-        runs.get({"link": None}, 1, partial(launch, time_alone, 1, repeats=repeats))
 
 
 if __name__ == "__main__":

@@ -114,8 +114,9 @@ def linear(step: int, steps: int) -> float:
     return min((step + 1) / 10, 1 - step / steps)
 
 
+SHORTER = 0.75, 0.5, 0.25, 0.125  # also for the methods of bench_methods.py, which lose more
 TASKS = {
-    "gpt-adamw": Task(small_gpt, clipped_adamw, 6e-3, 800, 8, (2, 4, 16), shorter=(0.75, 0.5)),
+    "gpt-adamw": Task(small_gpt, clipped_adamw, 6e-3, 800, 8, (2, 4, 16), shorter=SHORTER),
     "gpt-muon": Task(small_gpt, muon_and_adamw, 1.2e-2, 800, 8, (4, 16)),
     "cnn-sgd": Task(Convolutions, sgd, 0.1, 800, 8, (4,)),
     "distilgpt2": Task(Pretrained, clipped_adamw, 1e-4, 60, 2, (2,), 1, tokens, linear),

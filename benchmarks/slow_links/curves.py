@@ -1,13 +1,12 @@
 """The choice of learning rates, and the steps to a loss."""
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from statistics import mean
 
-import numpy as np
 from harness.results import Result
 
-__all__ = ["best_rate", "rate_text", "search_rate", "steps_to"]
+__all__ = ["best_rate", "rate_text", "search_rate", "steps_over_ddp"]
 
 MOST_RATES = 5
 
@@ -41,13 +40,16 @@ def rate_text(rate: float, tried: Iterable[Result]) -> str:
     return f"{rate:g}" + ("" if min(rates) < rate < max(rates) else "†")
 
 
-def steps_to(curve: Sequence[Sequence[float]], goal: float) -> float | None:
-    """Return the step at which a curve first reaches a loss, interpolated; None if it does not."""
-    for index, (step, loss) in enumerate(curve):
-        if loss <= goal:
-            earlier, higher = curve[max(0, index - 1)]
-            return float(np.interp(goal, [loss, higher], [step, earlier]))
-    return None
+def steps_over_ddp(ddp: Mapping[int, float], loss: float) -> float:
+    """Return the steps of a run that ends at this loss, over those that DDP needs for it.
+
+    `ddp` has DDP's final loss by the length of its run; the longest is as long as the other run.
+    Between two lengths the loss is taken as linear in the logarithm of the steps.
+    """
+    points = sorted((final, math.log(steps)) for steps, final in ddp.items())
+    at = min(max(1, sum(one < loss for one, _ in points)), len(points) - 1)
+    (low, longer), (high, shorter) = points[at - 1 : at + 1]
+    return max(ddp) / math.exp(longer + (shorter - longer) * (loss - low) / (high - low))
 
 
 def _loss(run: Result) -> float:

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy, gelu, scaled_dot_product_attention
 
-__all__ = ["GPT", "LENGTH", "Text", "batch", "library", "loss_of"]
+__all__ = ["GPT", "LENGTH", "Text", "batch", "library", "loss_of", "loss_of_rank"]
 
 LENGTH = 128
 """Characters that the model sees at a time."""
@@ -53,6 +53,15 @@ def batch(text: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
 def loss_of(model: nn.Module, samples: tuple[Tensor, Tensor]) -> Tensor:
     """Return the mean cross-entropy per character, in nats."""
     return cross_entropy(model(samples[0]).flatten(0, 1), samples[1].flatten())
+
+
+def loss_of_rank(model: nn.Module, text: Tensor, starts: Tensor, rank: int, ranks: int) -> Tensor:
+    """Return the loss of a rank's windows. More ranks than windows divide their positions."""
+    groups = min(ranks, len(starts))
+    group, part = divmod(rank, ranks // groups)
+    inputs, targets = batch(text, starts[group::groups])
+    losses = cross_entropy(model(inputs).flatten(0, 1), targets.flatten(), reduction="none")
+    return losses.view(ranks // groups, -1)[part].mean()
 
 
 class Block(nn.Module):

@@ -6,21 +6,20 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from slow_links.language_model import GPT, LENGTH, Text, batch, loss_of
+from slow_links.language_model import GPT, LENGTH, Text, batch, loss_of, loss_of_rank
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
 from torch.optim import AdamW, Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
-from paropt_hpc.compress import TopK
-from paropt_hpc.exchange import Dense, Sparse
+from paropt_hpc.torch import PeriodicSync, compress_gradients
 from paropt_hpc.torch.hooks import TopKState, topk_hook
-from paropt_hpc.torch.muon import muon_and_adamw
-from paropt_hpc.torch.periodic_sync import PeriodicSync
 
-WINDOWS, WARMUP = 16, 60  # windows of all ranks together in a step; steps of warm-up
+SIZES = {"steps": 800, "windows": 8, "width": 96, "blocks": 2}  # windows of all ranks in a step
+WARMUP = 60  # steps
 BEFORE = 24  # untimed steps at the start: DDP builds its buckets, PowerSGD starts
 
 
@@ -52,24 +51,27 @@ def every_step(backend: str, hook: Callable[[dist.ProcessGroup], Any] | None = N
         # In one bucket, which is the fastest for a model of this size.
         wrapped = DistributedDataParallel(model, process_group=group, bucket_cap_mb=1000)
         if hook is not None:
-            wrapped.register_comm_hook(*hook(group))
+            wrapped.compression, function = hook(group)
+            wrapped.register_comm_hook(wrapped.compression, function)
         return wrapped, None
 
     return join
 
 
-def rarely(**settings: Any) -> Join:
-    """Synchronise parameters every few steps."""
+def few_bits(bits: int | str) -> Join:
+    """Synchronise gradients in every step, in so many bits."""
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
-        return model, PeriodicSync(model, optimizers, **settings)
+        wrapped = DistributedDataParallel(model)
+        wrapped.compression = compress_gradients(wrapped, bits)
+        return wrapped, None
 
     return join
 
 
-def largest(density: float, values: str | None, scheme: str = "allgather") -> dict[str, Any]:
-    """Return an exchange of the largest changes that uses the same scheme over any link."""
-    return {"exchange": lambda comm: Sparse(comm, TopK(density, values=values), scheme)}
+def periodically(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
+    """Synchronise parameters by `PeriodicSync` at its defaults."""
+    return model, PeriodicSync(model, optimizers)
 
 
 class Method(NamedTuple):
@@ -77,37 +79,21 @@ class Method(NamedTuple):
 
     optimizers: Callable[[GPT, float], list[Optimizer]]
     join: Join
-    rates: tuple[float, ...]  # learning rates to choose from
 
 
-POWER = every_step(
-    "gloo",
-    lambda group: (power.PowerSGDState(group, 4, start_powerSGD_iter=10), power.powerSGD_hook),
-)
-DILOCO = {"exchange": Dense, "outer_lr": 0.7, "outer_momentum": 0.9}
+def _power_sgd(group: dist.ProcessGroup) -> tuple[Any, Any]:
+    return power.PowerSGDState(group, 4, start_powerSGD_iter=10), power.powerSGD_hook
+
+
 METHODS = {
-    "DDP, AdamW": Method(clipped_adamw, every_step("gloo"), (4e-3, 8e-3, 1.6e-2)),
-    "DDP, Muon": Method(muon_and_adamw, every_step("gloo"), (6e-3, 1.2e-2, 1.8e-2)),
-    "PowerSGD rank 4, AdamW": Method(clipped_adamw, POWER, (4e-3, 8e-3, 1.6e-2)),
-    "Top-k 1 % of gradients, AdamW": Method(
-        clipped_adamw,
-        every_step("paropt", lambda group: (TopKState(0.01, group), topk_hook)),
-        (5e-4, 1e-3, 2e-3),
-    ),
-    "Top-k 1 % of changes, AdamW": Method(
-        clipped_adamw, rarely(local_steps=1, **largest(0.01, None)), (6e-3, 1.2e-2, 2.4e-2)
-    ),
-    "local SGD, AdamW": Method(adamw, rarely(local_steps=8, exchange=Dense), (3e-3, 6e-3, 1.2e-2)),
-    "DiLoCo, AdamW": Method(adamw, rarely(local_steps=30, **DILOCO), (7.5e-4, 1.5e-3, 3e-3)),
-    "PeriodicSync, AdamW": Method(adamw, rarely(**largest(1 / 16, "two_bit")), (4e-3, 6e-3, 8e-3)),
-    "PeriodicSync, AdamW, reselect": Method(
-        adamw, rarely(**largest(1 / 8, "two_bit", "reselect")), (6e-3, 1.2e-2)
-    ),
-    "PeriodicSync, Muon": Method(
-        muon_and_adamw, rarely(**largest(0.0767, "sign")), (1.2e-2, 1.8e-2)
-    ),
-    "PeriodicSync, Muon, 8 steps": Method(
-        muon_and_adamw, rarely(local_steps=8, **largest(0.035, "sign")), (1.2e-2, 1.8e-2)
+    "compress_gradients": Method(clipped_adamw, few_bits(4)),
+    "PeriodicSync": Method(adamw, periodically),
+    "PowerSGD": Method(clipped_adamw, every_step("gloo", _power_sgd)),
+    "float16": Method(clipped_adamw, every_step("gloo", lambda group: (group, fp16_compress_hook))),
+    "DDP": Method(clipped_adamw, every_step("gloo")),
+    "alone": Method(clipped_adamw, lambda model, _: (model, None)),
+    "Top-k": Method(
+        clipped_adamw, every_step("paropt", lambda group: (TopKState(group=group), topk_hook))
     ),
 }
 
@@ -122,7 +108,7 @@ class Training:
         seed: int,
         steps: int,
         text: Text,
-        windows: int = WINDOWS,
+        windows: int,
         **model: int,
     ) -> None:
         torch.manual_seed(seed)
@@ -138,8 +124,8 @@ class Training:
     def step(self) -> None:
         """Train on this rank's part of the windows; all ranks draw the same ones."""
         starts = torch.randint(len(self.text.train) - LENGTH, (self.windows,), generator=self.draws)
-        own = starts[dist.get_rank() :: dist.get_world_size()]
-        loss_of(self.forward, batch(self.text.train, own)).backward()
+        place = dist.get_rank(), dist.get_world_size()
+        loss_of_rank(self.forward, self.text.train, starts, *place).backward()
         for optimizer, lr in zip(self.optimizers, self.schedules, strict=True):
             optimizer.step()
             optimizer.zero_grad()
@@ -152,14 +138,15 @@ class Training:
         for _ in range(steps):
             self.step()
 
-    @torch.no_grad()
-    def loss(self, text: Tensor) -> float:
-        """Return the loss on a whole text; each rank reads a part of it."""
-        starts = torch.arange(0, len(text) - LENGTH, LENGTH)
-        own = starts[dist.get_rank() :: dist.get_world_size()]
-        total = sum(len(part) * loss_of(self.model, batch(text, part)) for part in own.split(16))
-        dist.all_reduce(total)
-        return total.item() / len(starts)
+
+@torch.no_grad()
+def loss_on(model: nn.Module, text: Tensor) -> float:
+    """Return the loss on a whole text; each rank reads a part of it."""
+    starts = torch.arange(0, len(text) - LENGTH, LENGTH)
+    own = starts[dist.get_rank() :: dist.get_world_size()]
+    total = sum(len(part) * loss_of(model, batch(text, part)) for part in own.split(16))
+    dist.all_reduce(total)
+    return total.item() / len(starts)
 
 
 def schedule(step: int, steps: int) -> float:
@@ -169,11 +156,16 @@ def schedule(step: int, steps: int) -> float:
     return 0.55 + 0.45 * math.cos(math.pi * (step - WARMUP) / max(1, steps - WARMUP))
 
 
-def learn(training: Training, steps: int, every: int) -> dict[str, Any]:
-    """Train; return the final loss for choices, and the reported losses by step."""
-    curve = []
-    for step in range(1, steps + 1):
-        training.step()
-        if step % every == 0 or step == steps:
-            curve.append((step, training.loss(training.text.report)))
-    return {"choose": training.loss(training.text.choose), "curve": curve}
+def learn(training: Training, steps: int, points: int) -> dict[str, Any]:
+    """Train; return the final loss for choices, and the reported losses at evenly spaced steps.
+
+    The last losses are those of the synchronised model.
+    """
+    curve, text = [], training.text
+    for point in range(1, points + 1):
+        step = point * steps // points
+        training.run(step - (point - 1) * steps // points)
+        if step == steps and training.sync is not None:
+            training.sync.synchronize()
+        curve.append((step, loss_on(training.model, text.report)))
+    return {"choose": loss_on(training.model, text.choose), "curve": curve}

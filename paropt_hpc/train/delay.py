@@ -30,9 +30,6 @@ Top-k at least a point of accuracy on the digits and MNIST, with perceptrons and
 MAX_WAIT_LOCAL = 0.1
 """The same with local steps."""
 
-# With Muon, compared with dense gradients; local steps alone cause a part of it.
-_COST = "for a small GPT 5% raised the loss by 4%, and 24% by 10%"
-
 _TOP_TURNS, _RANDOM_TURNS = 20, 50  # how often a run should send the average entry
 _DENSITIES = (0.01, 0.02, 0.05, 0.1, 0.25, 0.5)
 
@@ -168,7 +165,8 @@ def describe_waiting(local_steps: int, density: float, steps: int) -> None:
     wait = local_steps / density
     text = (
         f"a change waits for about {wait:,.0f} steps until it is sent ({local_steps} local steps / "
-        f"density {density:g}), {wait / steps:.0%} of the run; {_COST}"
+        f"density {density:g}), {wait / steps:.0%} of the run; "
+        "a longer wait raises the final loss"
     )
     if wait > MAX_WAIT_LOCAL * steps:
         most = MAX_WAIT_LOCAL * steps

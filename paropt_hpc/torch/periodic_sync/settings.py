@@ -18,8 +18,8 @@ DENSITY, VALUES = 1 / 16, "two_bit"
 
 # Up to here a message to every other rank takes about as many bytes as re-selection.
 _MAX_DIRECT = 6
-# The mean of more ranks is less noisy, so it bears a longer step; bench_streaming.py measures 4 and
-# 16. At 2 a parameter that reaches its optimum within a round would oscillate for ever.
+# The mean of more ranks is less noisy, so it bears a longer step; the rates were chosen with a
+# small GPT. At 2 a parameter that reaches its optimum within a round would oscillate for ever.
 _OUTER_LR = {1: 1.0, 2: 1.0, 3: 1.0, 4: 1.4}
 _MAX_OUTER_LR = 1.5
 
