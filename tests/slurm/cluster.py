@@ -87,12 +87,12 @@ def ordinary_user():
     user = pwd.getpwnam(os.environ.get("SUDO_USER", "nobody"))
     trial = [sys.executable, "-P", "-c", "import paropt_hpc"]
     with contextlib.suppress(PermissionError):
-        if not subprocess.run(trial, capture_output=True, check=False, **_as(user)).returncode:
+        if not subprocess.run(trial, capture_output=True, check=False, **as_user(user)).returncode:
             return user
     return pwd.getpwuid(0)
 
 
-def _as(user):
+def as_user(user):
     return {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
 
 
@@ -237,7 +237,7 @@ class Cluster:
             timeout=timeout,
             check=False,
             env=self.environ | environ,
-            **({} if as_root else _as(self.user)),
+            **({} if as_root else as_user(self.user)),
         )
 
     def cancel_all(self):
