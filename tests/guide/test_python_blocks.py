@@ -11,7 +11,8 @@ from pathlib import Path
 
 import code_blocks
 import pytest
-from code_blocks import PAGES, ROOT, python_blocks
+from code_blocks import ROOT, python_blocks
+from tutorials import OTHER_PAGES
 
 
 def uses(page, *words):
@@ -40,7 +41,7 @@ def case(page):
     return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
 
 
-@pytest.mark.parametrize("page", [case(page) for page in PAGES if python_blocks(page)])
+@pytest.mark.parametrize("page", [case(page) for page in OTHER_PAGES if python_blocks(page)])
 def test_the_blocks_of_a_page_run(page, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     done = run(page, tmp_path)

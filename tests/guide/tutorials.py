@@ -104,7 +104,7 @@ def check(command, exports, **options):
     with subprocess.Popen(
         ["bash", "-c", "\n".join([*exports, command.text])],
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-        encoding="utf-8", start_new_session=True, **options,
+        encoding="utf-8", start_new_session=True, preexec_fn=heed_ctrl_c, **options,
     ) as shell:  # fmt: skip
         try:
             for line in shell.stdout:
@@ -120,6 +120,11 @@ def check(command, exports, **options):
     shown = "\n".join([f"{command.place}: $ {command.text}", *printed])
     assert matches(command.output, printed), f"another output than on the page, {shown}"
     assert keys or shell.returncode == 0, f"status {shell.returncode}, {shown}"
+
+
+def heed_ctrl_c():
+    """Tests that a shell has started in the background would hand down an ignored SIGINT."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
 def matches(shown, printed):

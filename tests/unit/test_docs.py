@@ -21,7 +21,8 @@ from typing import NamedTuple
 
 import numpy as np
 import pytest
-from code_blocks import PAGES, ROOT, blocks
+from code_blocks import ROOT, blocks
+from tutorials import OTHER_PAGES
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.train import Config, load_config, read_summary, train
@@ -80,7 +81,9 @@ class Command(NamedTuple):
 
 def sweep():
     """Return the experiment of the docs with one value on each axis of numbers."""
-    texts = (text for page in PAGES for _, language, text in blocks(page) if language == "toml")
+    texts = (
+        text for page in OTHER_PAGES for _, language, text in blocks(page) if language == "toml"
+    )
     text = next(text for text in texts if "[axes]" in text)
     return re.sub(r"= \[(\d+)(, \d+)+\]", r"= [\1]", text).replace("repeats = 3", "repeats = 2")
 
@@ -197,7 +200,7 @@ def dense_accuracy(folder):
 def test_every_command_works_and_learns(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
     commands = {}  # the same one on two pages runs once
-    for page in PAGES:
+    for page in OTHER_PAGES:
         for command in commands_of(page, tmp_path):
             settings = (command.folder / "run.toml") if "run.toml" in command.arguments else None
             key = command.ranks, *command.arguments, settings and settings.read_text()
