@@ -1,9 +1,10 @@
-"""Train a network over a slow link in three ways, and show which one learns fastest.
+"""Train a network over a slow link with dense gradients and with few bits, to the same loss.
 
     python examples/demo.py --mpiexec mpiexec
 
-Two ranks on this machine send dense gradients, 1 % of every gradient, or one compressed change
-after every fourth step. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK names
+Two ranks on this machine first train with dense gradients, 32 bits for each entry. Then they start
+anew with 4 bits for each entry, by the kernels of `compress_gradients`, and go on until they reach
+the dense run's final loss. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK names
 another one.
 """
 
@@ -14,17 +15,14 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from paropt_hpc.runs import read_metrics, read_summary
+from paropt_hpc.runs import read_summary
 
 EXAMPLES = Path(__file__).parent
-WAYS = {
-    "dense": "with dense gradients",
-    "topk": "with 1 % of every gradient",
-    "rarely": "when synchronising after every fourth step",
-}
+WAYS = {"dense": "dense gradients", "few_bits": "few bits"}
 FOLDERS = {way: Path("runs") / f"demo-{way}" for way in WAYS}
 CHART = Path("runs") / "demo.png"
 PAROPT = Path(sysconfig.get_path("scripts")) / "paropt"
+EPOCHS, MAX_EPOCHS = 10, 20
 
 
 def main() -> None:
@@ -35,33 +33,53 @@ def main() -> None:
     parser.add_argument("--mpiexec", default="mpiexec", help="launcher of the MPI in use")
     mpiexec = parser.parse_args().mpiexec
     link = os.environ.setdefault("PAROPT_LINK", "100Mbit,1ms")
-    for way, folder in FOLDERS.items():
-        command = [mpiexec, "-n", "2", PAROPT, "train", EXAMPLES / f"digits_{way}.toml"]
-        command += ["--set", f"run.dir={folder}", "--set", "run.overwrite=true"]
-        print("$", f"PAROPT_LINK={link}", *command, flush=True)
-        subprocess.run(command, check=True)
+    train_to_the_same_loss(mpiexec)
     subprocess.run([PAROPT, "compare", *FOLDERS.values(), "--plot", CHART], check=True)
     print(f"The chart as a picture: {CHART}\n\n{verdict(link)}")
 
 
+def train_to_the_same_loss(mpiexec: str) -> None:
+    """Train both ways equally long, then few bits epoch by epoch until they have caught up."""
+    for way in WAYS:
+        train(mpiexec, way, EPOCHS, "run.overwrite=true")
+    # The learning rate is constant after its warm-up, so more epochs leave the earlier ones valid.
+    for epochs in range(EPOCHS + 1, MAX_EPOCHS + 1):
+        if has_caught_up():
+            break
+        train(mpiexec, "few_bits", epochs, "run.resume=true")
+
+
+def train(mpiexec: str, way: str, epochs: int, setting: str) -> None:
+    """Print the command of a training, and run it."""
+    command = [mpiexec, "-n", "2", PAROPT, "train", EXAMPLES / f"digits_{way}.toml"]
+    for one in (f"run.dir={FOLDERS[way]}", f"train.epochs={epochs}", setting):
+        command += ["--set", one]
+    print("$", f"PAROPT_LINK={os.environ['PAROPT_LINK']}", *command, flush=True)
+    subprocess.run(command, check=True)
+
+
+def has_caught_up() -> bool:
+    """Return whether the model of few bits has at most the training loss of the dense one."""
+    dense, few = map(read_summary, FOLDERS.values())
+    return few["final_loss"] <= dense["final_loss"]
+
+
 def verdict(link: str) -> str:
-    """Return which way reaches the same loss first, and at what test accuracy, in one sentence."""
-    runs = {way: read_metrics(folder) for way, folder in FOLDERS.items()}
-    loss = max(min(record["loss"] for record in run) for run in runs.values())  # all reach it
-    seconds = {
-        way: next(record["wall_s"] for record in run if record["loss"] <= loss)
-        for way, run in runs.items()
-    }
-    results = [
-        f"{seconds[way]:.1f} s {WAYS[way]} "
-        f"(test accuracy {read_summary(FOLDERS[way])['test_accuracy']:.1%})"
-        for way in sorted(seconds, key=seconds.__getitem__)
+    """Return the steps and seconds of both ways to the same loss, and which one is faster."""
+    dense, few = runs = [read_summary(folder) for folder in FOLDERS.values()]
+    lines = [f"To the dense run's final loss, on an emulated link of {link}:"]
+    lines += [
+        f"  {name:<15} {run['steps']:>4} steps {run['wall_s']:>6.1f} s   "
+        f"loss {run['final_loss']:.3g}, test accuracy {run['test_accuracy']:.1%}"
+        for name, run in zip(WAYS.values(), runs, strict=True)
     ]
-    pays = "does not pay" if min(seconds, key=seconds.__getitem__) == "dense" else "pays"
-    return (
-        f"Sending less {pays} on a link of {link}: to reach a loss of {loss:.2g} takes "
-        f"{', '.join(results)}."
-    )
+    if not has_caught_up():
+        lines.append("Few bits do not pay here: they have not reached that loss.")
+    elif (ratio := dense["wall_s"] / few["wall_s"]) > 1:
+        lines.append(f"Few bits pay here: they are {ratio:.2f} times as fast.")
+    else:
+        lines.append(f"Few bits do not pay here: they take {1 / ratio:.2f} times as long.")
+    return "\n".join(lines)
 
 
 if __name__ == "__main__":

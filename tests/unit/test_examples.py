@@ -46,14 +46,14 @@ def test_a_custom_model_trains(tmp_path, monkeypatch):
     assert summary["test_accuracy"] > 0.9
 
 
-@pytest.mark.parametrize("name", ["topk", "rarely"])
+@pytest.mark.parametrize("name", ["topk", "rarely", "few_bits"])
 def test_the_digits_configurations_differ_in_synchronisation_only(name):
     dense, other = (
         tomllib.loads((EXAMPLES / f"digits_{one}.toml").read_text(encoding="utf-8"))
         for one in ("dense", name)
     )
     assert other.items() > dense.items()
-    assert other.keys() - dense.keys() <= {"strategy", "compress"}
+    assert other.keys() - dense.keys() <= {"strategy", "compress", "exchange"}
 
 
 @pytest.mark.slow
@@ -69,29 +69,50 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "on a link of 100Gbit,1us: to reach a loss of" in done.stdout.splitlines()[-1]
+    assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-4]
     assert (tmp_path / "runs" / "demo.png").stat().st_size > 10_000
-    ways = {way: read_summary(tmp_path / "runs" / f"demo-{way}") for way in DEMO.WAYS}
-    assert min(summary["test_accuracy"] for summary in ways.values()) > 0.96
-    dense = ways["dense"]["bytes_sent_per_rank"]
-    assert dense > 70 * ways["topk"]["bytes_sent_per_rank"]
-    assert dense > 30 * ways["rarely"]["bytes_sent_per_rank"]
+    dense, few = map(read_summary, DEMO.FOLDERS.values())
+    assert few["final_loss"] <= dense["final_loss"]
+    assert few["steps"] <= 1.3 * dense["steps"]
+    assert dense["bytes_sent_per_rank"] > 5.5 * few["bytes_sent_per_rank"]
+    assert min(dense["test_accuracy"], few["test_accuracy"]) > 0.95
 
 
-@pytest.mark.parametrize(("dense_s", "verdict"), [(1.0, "does not pay"), (9.0, "pays")])
-def test_the_demo_says_whether_compression_pays(tmp_path, monkeypatch, dense_s, verdict):
+def write_run(way, steps, seconds, loss):
+    DEMO.FOLDERS[way].mkdir(parents=True, exist_ok=True)
+    summary = {"steps": steps, "wall_s": seconds, "final_loss": loss, "test_accuracy": 0.9}
+    (DEMO.FOLDERS[way] / "summary.json").write_text(json.dumps(summary))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "loss", "verdict"),
+    [
+        (3.0, 0.1, "pay here: they are 2.00 times as fast."),
+        (12.0, 0.09, "do not pay here: they take 2.00 times as long."),
+        (3.0, 0.2, "do not pay here: they have not reached that loss."),
+    ],
+)
+def test_the_demo_says_whether_few_bits_pay(tmp_path, monkeypatch, seconds, loss, verdict):
     monkeypatch.chdir(tmp_path)
-    for way, seconds in {"dense": dense_s, "topk": 4.0, "rarely": 2.0}.items():
-        folder = tmp_path / "runs" / f"demo-{way}"
-        folder.mkdir(parents=True)
-        records = [{"loss": 0.5, "wall_s": seconds / 2}, {"loss": 0.01, "wall_s": seconds}]
-        (folder / "metrics.jsonl").write_text("\n".join(map(json.dumps, records)))
-        (folder / "summary.json").write_text('{"test_accuracy": 0.9}')
-    said = DEMO.verdict("1Gbit,1ms")
-    assert said.startswith(
-        f"Sending less {verdict} on a link of 1Gbit,1ms: to reach a loss of 0.01"
-    )
-    assert f"{dense_s} s with dense gradients (test accuracy 90.0%)" in said
+    write_run("dense", 20, 6.0, 0.1)
+    write_run("few_bits", 30, seconds, loss)
+    assert [" ".join(line.split()) for line in DEMO.verdict("1Gbit").splitlines()] == [
+        "To the dense run's final loss, on an emulated link of 1Gbit:",
+        "dense gradients 20 steps 6.0 s loss 0.1, test accuracy 90.0%",
+        f"few bits 30 steps {seconds} s loss {loss}, test accuracy 90.0%",
+        f"Few bits {verdict}",
+    ]
+
+
+@pytest.mark.parametrize(("slower", "epochs"), [(1, 10), (1.25, 13), (9, 20)])
+def test_few_bits_go_on_until_they_reach_the_dense_loss(tmp_path, monkeypatch, slower, epochs):
+    def train(mpiexec, way, epochs, setting):
+        write_run(way, epochs, 1.0, (1 if way == "dense" else slower) / epochs)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(DEMO.main.__globals__, "train", train)
+    DEMO.train_to_the_same_loss("mpiexec")
+    assert read_summary(DEMO.FOLDERS["few_bits"])["steps"] == epochs
 
 
 def paropt(*arguments, ranks=1):
