@@ -23,9 +23,11 @@ def bench_command(
     ] = None,
     seconds: Annotated[float, typer.Option(help="About how long it may take.")] = 60,
 ) -> None:
-    """Time all-reduce, Top-k and index coding beside this machine's MPI and NumPy.
+    """Time our all-reduce and kernels beside this machine's MPI and NumPy.
 
-    GPUs are timed too, if every rank has one. Writes a table, a chart and JSON.
+    The kernels are Top-k, index coding, quantisation, few bits and that of PeriodicSync. If every
+    rank has a GPU, all-reduce, Top-k and index coding are timed there too. Writes a table, a chart
+    and JSON.
     """
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
     with world() as comm:

@@ -9,6 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ParoptError
+from paropt_hpc.experiments.bench.gradient_kernels import CONTESTS, Contest
 from paropt_hpc.experiments.bench.timing import Call, Timer, hot
 from paropt_hpc.kernels import backend, device, index_codec, topk
 from paropt_hpc.kernels.index_codec import Codec
@@ -45,7 +47,17 @@ class Cases:
     def subjects(self) -> list[Callable[[int], None]]:
         """Return the measurements, each a collective function of the length of the vector."""
         kernels: list[Callable[[int], None]] = [self._topk, self._indices]
+        if not self._gpu:
+            kernels += [partial(self._contest, prepare) for prepare in CONTESTS]
         return [self._allreduce, *kernels] if self._comm.size > 1 else kernels
+
+    def _contest(self, prepare: Callable[[int, np.random.Generator], Contest], n: int) -> None:
+        work, n, ours, baselines, agree, rewrite = prepare(n, self._rng)
+        name = self._name(work, n)
+        for call in (rewrite, *ours.values(), *baselines.values()):
+            call()
+        self._expect(name, agree())
+        self._timer.case(name, ours, baselines, moved=4 * n, before=rewrite)
 
     def _allreduce(self, n: int) -> None:
         from mpi4py import MPI
@@ -64,7 +76,14 @@ class Cases:
             name: self._call(self._comm.allreduce, own, "sum", name) for name in ("ring", "auto")
         }
         library = {"MPI": lambda: MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, theirs)}
-        self._timer.case(self._name("all-reduce", n), ours, library, moved=4 * n, before=rewrite)
+        case = self._name("all-reduce", n)
+        for call in ours.values():
+            rewrite()
+            call()
+            library["MPI"]()
+            # The order of the terms differs, and with it the rounding.
+            self._expect(case, np.allclose(self._on_host(own), theirs, atol=1e-5 * self._comm.size))
+        self._timer.case(case, ours, library, moved=4 * n, before=rewrite)
 
     def _topk(self, n: int) -> None:
         x, k = self._rng.standard_normal(n, dtype=np.float32), int(n * _DENSITY)
@@ -79,7 +98,11 @@ class Cases:
             "NumPy partition": partition,
         }
         ours = {"select": self._call(topk.select, self._placed(x), k, out=out)}
-        self._timer.case(self._name("Top-k", n), ours, baselines, moved=4 * n)
+        case = self._name("Top-k", n)
+        ours["select"]()
+        found = np.sort(abs(self._on_host(out[1])))
+        self._expect(case, np.array_equal(found, np.sort(np.partition(abs(x), -k)[-k:])))
+        self._timer.case(case, ours, baselines, moved=4 * n)
 
     def _indices(self, n: int) -> None:
         k = int(n * _DENSITY)
@@ -89,6 +112,8 @@ class Cases:
         for codec in _GPU_CODECS if self._gpu else _CODECS:
             out = self._placed(np.zeros(index_codec.max_encoded_bytes(n, k, codec), np.uint8))
             data, name = index_codec.encode(own, n, codec, out), codec.name.lower()
+            restored = self._on_host(index_codec.decode(data, n, k, codec))
+            self._expect(self._name(f"{name} indices", n), np.array_equal(restored, x))
             if data.size < 2 * k:  # a bitmap is for higher densities
                 encoders[name] = hot(self._call(index_codec.encode, own, n, codec, out))
                 decoders[name] = hot(self._call(index_codec.decode, data, n, k, codec, decoded))
@@ -104,6 +129,18 @@ class Cases:
         sums = partial(gaps().cumsum, dtype=np.uint32, out=np.empty_like(x))
         case(self._name("encode indices", n), encoders, {"NumPy gaps": hot(gaps)})
         case(self._name("decode indices", n), decoders, {"NumPy gaps": hot(sums)})
+
+    def _expect(self, case: str, is_right: bool) -> None:
+        """Raise on all ranks if a result is wrong on one: its time would mean nothing."""
+        with self._comm.raise_on_all_ranks():
+            if not is_right:
+                raise ParoptError(
+                    f"{case}: the result is wrong; paropt selftest tells "
+                    "whether the installation is faulty"
+                )
+
+    def _on_host(self, array: Any) -> NDArray[Any]:
+        return device.as_host(array) if self._gpu else array
 
     def _name(self, work: str, n: int) -> str:
         return f"{'GPU ' if self._gpu else ''}{work}, {n:,}"

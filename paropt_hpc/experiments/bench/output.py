@@ -87,7 +87,7 @@ def _draw(measured: Measured, path: Path) -> bool:
     bars = axis.barh(names, [ratio - 1 for ratio in ratios], left=1, color=colors)
     axis.bar_label(bars, [f"{ratio:.2f}" for ratio in ratios], padding=3)
     axis.axvline(1, color="gray")
-    axis.set(xlim=(min(1, *ratios) / 2, max(1, *ratios) * 2), ylim=(len(rows), -1))
+    axis.set(xlim=(min(1, *ratios) / 2, max(1, *ratios) * 2.5), ylim=(len(rows), -1))
     axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
     axis.xaxis.set_major_formatter("{x:g}")
     axis.minorticks_off()

@@ -1,8 +1,10 @@
 """Run the cases of ``paropt bench`` within a budget of time."""
 
+import itertools
 import os
 import shlex
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -17,6 +19,7 @@ __all__ = ["Measured", "run_bench"]
 
 LENGTHS = (10**5, 10**6, 10**7)
 _MAX_REPEATS = 1000
+_MIN_TURNS = 5  # one checks, one warms up, and three are timed
 
 
 @dataclass
@@ -46,28 +49,44 @@ def run_bench(comm: Communicator, seconds: float) -> Measured:
         notes.append(f"GPU: {about['gpu']}. The baselines of its rows work on the host.")
     else:
         notes.append("GPUs are timed if every rank has one; see paropt info.")
-    timer.budget_s = seconds / (len(subjects) * len(LENGTHS))
     with one_thread():
-        for subject in subjects:
-            notes += _ascend(subject, timer)
-    return Measured(about, timer.rows, notes)
+        rows = _ascend(subjects, timer, seconds)
+    short = [own[-1][-1].case.rpartition(", ")[0] for own in rows if len(own) < len(LENGTHS)]
+    if short:
+        notes.append(f"Longer vectors need more --seconds: {'; '.join(short)}.")
+    return Measured(about, [row for own in rows for length in own for row in length], notes)
 
 
-def _ascend(subject: Callable[[int], None], timer: Timer) -> list[str]:
-    """Time ever longer vectors; return a note if one turn of the next would exceed its budget."""
-    for n, longer in zip(LENGTHS, [*LENGTHS[1:], 0], strict=True):
-        first = len(timer.rows)
+def _ascend(
+    subjects: list[Callable[[int], None]], timer: Timer, seconds: float
+) -> list[list[list[Row]]]:
+    """Return the rows of each subject at each length that fits into the time.
+
+    Short vectors come first, so that a lack of time costs no subject more than its long ones.
+    All times are those of the slowest rank, so all ranks decide alike.
+    """
+    began = time.perf_counter()
+    rows: list[list[list[Row]]] = [[] for _ in subjects]
+    cases = list(itertools.product(enumerate(LENGTHS), zip(subjects, rows, strict=True)))
+    for done, ((stage, n), (subject, own)) in enumerate(cases):
+        share = (seconds - timer.slowest(time.perf_counter() - began)) / (len(cases) - done)
+        if stage:
+            turn = sum(row.min_s for row in own[-1]) * n / LENGTHS[stage - 1]
+            if len(own) < stage or _MIN_TURNS * turn > share:
+                continue
+        timer.budget_s, first = share / 2, len(timer.rows)  # the rest is for inputs and checks
         subject(n)
-        # These are the times of the slowest rank, so all ranks decide alike.
-        if sum(row.min_s for row in timer.rows[first:]) * longer / n > timer.budget_s:
-            return [f"After {timer.rows[-1].case}, longer vectors need more --seconds."]
-    return []
+        own.append(timer.rows[first:])
+    return rows
 
 
 def _notes(comm: Communicator) -> list[str]:
     notes = [
         "Medians of the slowest rank, with one thread. Numbers are float32 entries of a vector; "
-        "Top-k and the indices take 1% of them. Indices are in the cache."
+        "Top-k and the indices take 1% of them. Indices are in the cache.",
+        "Few bits stand beside a plain conversion to bfloat16, which leaves about four times the "
+        "bytes; an average is of 4 messages.",
+        "Beside the kernel of PeriodicSync, NumPy has less to do: it neither encodes nor decodes.",
     ]
     if comm.size == 1:
         notes.append("All-reduce needs several ranks: mpiexec -n 2 paropt bench.")

@@ -2,13 +2,16 @@
 
 import json
 import sys
+from functools import partial
 
 import pytest
 
 from paropt_hpc.cli import bench
 from paropt_hpc.comm import SerialCommunicator
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, ParoptError
+from paropt_hpc.experiments.bench import run
 from paropt_hpc.experiments.bench.timing import Seconds, Timer
+from paropt_hpc.kernels import block_sync, few_bits, index_codec, quantize, topk
 
 NO_TIME = 1e-9
 
@@ -38,6 +41,40 @@ def test_table_chart_and_json(tmp_path, capsys):
     assert (tmp_path / "bench.png").read_bytes().startswith(b"\x89PNG")
 
 
+def test_every_kernel_stands_beside_its_baseline(monkeypatch):
+    monkeypatch.setattr(run, "LENGTHS", (5000,))
+    found = {}
+    for row in run.run_bench(SerialCommunicator(), NO_TIME).rows:
+        found.setdefault(row.case.partition(",")[0], set()).add(row.candidate)
+    assert {"packed", "rice", "NumPy gaps"} <= found["encode indices"] & found["decode indices"]
+    assert found["quantise"] == found["dequantise"] == {"int8", "NumPy in place"}
+    for work in ("encode", "average", "decode"):
+        assert found[f"few bits {work}"] == {"4 bits", "NumPy bfloat16"}
+    assert found["PeriodicSync select"] == {"fused", "NumPy argpartition"}
+    assert found["PeriodicSync apply"] == {"fused", "NumPy in place"}
+
+
+@pytest.mark.parametrize(
+    ("module", "kernel", "wrong", "case"),
+    [
+        (topk, "select", lambda real, x, k, out: real(2 * x, k, out=out), "Top-k"),
+        (index_codec, "decode", lambda real, *given: real(*given) + 1, "rice indices"),
+        (quantize, "encode", lambda real, x, kind, out: real(-x, kind, out=out), "quantise"),
+        (quantize, "decode", lambda *_: None, "dequantise"),
+        (few_bits, "encode", lambda *_: None, "few bits encode"),
+        (few_bits, "combine", lambda *_: None, "few bits average"),
+        (few_bits, "decode", lambda real, *x: real(*x[:3], 0.5, x[4]), "few bits decode"),
+        (block_sync, "select", lambda real, x, _, *more: real(x, 0, *more), "PeriodicSync select"),
+        (block_sync, "apply", lambda *_: None, "PeriodicSync apply"),
+    ],
+)
+def test_a_wrong_result_is_not_timed(monkeypatch, module, kernel, wrong, case):
+    monkeypatch.setattr(run, "LENGTHS", (5000,))
+    monkeypatch.setattr(module, kernel, partial(wrong, getattr(module, kernel)))
+    with pytest.raises(ParoptError, match=f"^{case}, .* the result is wrong"):
+        run.run_bench(SerialCommunicator(), NO_TIME)
+
+
 def test_without_matplotlib_only_the_chart_is_missing(tmp_path, monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "matplotlib.figure", None)
     bench.bench_command(tmp_path, NO_TIME)
@@ -54,3 +91,15 @@ def test_refusals_lose_nothing(tmp_path, folder, seconds, said):
     with pytest.raises(ConfigError, match=said):
         bench.bench_command(tmp_path / folder, seconds)
     assert (tmp_path / "bench.md").read_text() == "mine"
+
+
+def test_a_lack_of_time_costs_only_the_long_vectors_of_slow_subjects():
+    timer = Timer("", repeats=1)
+
+    def subject(name, seconds_per_entry):
+        return lambda n: timer.case(
+            name, {"a": lambda: Seconds(seconds_per_entry * n)}, {}, moved=n
+        )
+
+    rows = run._ascend([subject("slow", 1e-3), subject("fast", 1e-9)], timer, 600)
+    assert [[length[0].bytes for length in own] for own in rows] == [[10**5], [*run.LENGTHS]]
