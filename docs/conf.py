@@ -23,7 +23,6 @@ extensions = [
 myst_enable_extensions = ["colon_fence"]
 myst_heading_anchors = 3
 autodoc_typehints = "none"  # numpydoc's sections give types with shapes
-autodoc_default_options = {"members": True}  # the methods of each class
 autodoc_member_order = "bysource"
 numpydoc_show_class_members = False
 html_theme = "furo"
@@ -32,6 +31,11 @@ html_theme_options = {"light_css_variables": {"code-font-size": "75%"}}  # fits 
 html_static_path = ["_static"]
 html_css_files = ["phone.css"]
 exclude_patterns = ["_build"]
+
+AUTODOC_OPTIONS = {
+    "paropt_hpc.comm": [":inherited-members: tuple, object"],  # most methods of a communicator
+    "paropt_hpc.compress": [":exclude-members: saturated"],  # links to it would be ambiguous
+}
 
 
 def setup(app):
@@ -47,8 +51,7 @@ def add_docstrings(app, page, source):
         if kind != "names":
             return part[0]
         lines = [f".. automodule:: {words[0]}", f"   :members: {', '.join(names.members(*words))}"]
-        if words[0] == "paropt_hpc.comm":  # a communicator inherits most of its methods
-            lines.append("   :inherited-members: tuple, object")
+        lines += [f"   {option}" for option in AUTODOC_OPTIONS.get(words[0], [])]
         return "\n".join([part[0], "", "```{eval-rst}", *lines, "```"])
 
     source[0] = generate.PART.sub(extended, source[0])

@@ -89,6 +89,7 @@ def public_names():
     walked = pkgutil.walk_packages(paropt_hpc.__path__, "paropt_hpc.")
     modules = [paropt_hpc, *(import_module(one.name) for one in walked if "._" not in one.name)]
     pages = (Path(paropt_hpc.__file__).parents[1] / "docs").rglob("*.md")
+    pages = [page for page in pages if page.name != "arguments.md"]  # docstrings cite internals
     guide = "\n".join(page.read_text(encoding="utf-8") for page in pages)
     found, described = {module.__name__: [] for module in modules}, set()
     for module in modules:

@@ -128,7 +128,8 @@ def _few_bits(
 
     def agree() -> bool:
         reference(*arguments(expected := fresh.head()))
-        return all(np.array_equal(*pair) for pair in zip(own.head(), expected, strict=True))
+        found: tuple[NDArray[Any], ...] = own.head()
+        return all(np.array_equal(array, expected[at]) for at, array in enumerate(found))
 
     ours: dict[str, Call] = {f"{_BITS} bits": partial(kernel, *arguments(own))}
     baselines = {"NumPy bfloat16": baseline}
