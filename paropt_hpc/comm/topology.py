@@ -272,7 +272,8 @@ def make(name: str, size: int) -> Topology:
     Parameters
     ----------
     name : str
-        A key of `TOPOLOGIES`, such as ``"ring"``, or ``"torus"`` for a mesh whose ends are joined.
+        ``"ring"``, ``"torus"`` (a mesh whose ends are joined), ``"hypercube"``, ``"exponential"``,
+        ``"one-peer-exponential"``, ``"star"`` or ``"complete"``.
     size : int
         Number of ranks.
     """

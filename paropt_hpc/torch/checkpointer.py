@@ -1,6 +1,7 @@
 """Checkpoints for a script that a scheduler may stop, and start again on other nodes."""
 
 import contextlib
+import logging
 import os
 import signal
 import sys
@@ -22,12 +23,14 @@ from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.hooks.few_bits import GradientCompression
 from paropt_hpc.torch.periodic_sync import PeriodicSync
 from paropt_hpc.torch.periodic_sync.collective import Flag
-from paropt_hpc.torch.periodic_sync.guards import finiteness
+from paropt_hpc.torch.periodic_sync.guards import finiteness, watchdog
 from paropt_hpc.torch.periodic_sync.state import folder as stored
 from paropt_hpc.torch.periodic_sync.state import resuming
 from paropt_hpc.torch.periodic_sync.state.fitness import NOT_SAVED
 
 __all__ = ["Checkpointer"]
+
+_log = logging.getLogger(__name__)
 
 
 class Checkpointer:
@@ -98,7 +101,7 @@ class Checkpointer:
         """Call it last in each step; saves if it is time, and exits after a signal."""
         self._stop = self._stop or self._handlers.enter_context(StopRequest())
         if isinstance(self._training, _Replicated):
-            self._training.steps += 1
+            self._training.step()
         wish = Flag.WANTS_SAVE if time.monotonic() - self._saved >= self._seconds else Flag.NONE
         agreed = self._training._agree(Flag.WANTS_STOP if self._stop.number else wish)
         if agreed:
@@ -147,6 +150,17 @@ class _Replicated:
         params = [one for one in together.parameters() if one.requires_grad]
         self._finiteness = finiteness.Finiteness(together, params)
         self._device = params[0].device if params else torch.device("cpu")
+        self._watched = params
+
+    def step(self) -> None:
+        self.steps += 1
+        if any(map(watchdog.trains_apart, self._watched)):
+            _log.warning(
+                "Checkpointer: a PeriodicSync trains this model, and its unsent changes are not "
+                "saved, so a resumed run would differ; write Checkpointer(folder, sync) in place "
+                "of model= and optimizer="
+            )
+        self._watched = []  # the first step tells
 
     def save(self, folder: Path, **others: Stateful) -> None:
         comm = self._everybody()

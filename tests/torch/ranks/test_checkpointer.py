@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange import Dense
 from paropt_hpc.torch import Checkpointer, PeriodicSync
 
@@ -67,6 +67,31 @@ def test_the_clock_of_one_rank_saves_all(way, folder, rank):
 def test_no_rank_saves_while_others_are_out_of_batches(way, folder, rank, steps):
     train(way, folder, steps=steps + 5 * rank, minutes=0)
     assert 0 < train(way, folder, steps=0)[0] <= steps
+
+
+@pytest.mark.parametrize(
+    ("then", "now", "message"),
+    [("ddp", "streaming", "without PeriodicSync"), ("streaming", "ddp", "has no model")],
+)
+def test_a_checkpoint_of_another_method_is_refused(folder, then, now, message):
+    train(then, folder, steps=8, minutes=0)
+    with pytest.raises(DataError, match=message):
+        train(now, folder)
+    assert train(then, folder, steps=0)[0] >= 6
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_periodic_sync_that_is_left_out_is_named(folder, caplog, streams):
+    model = torch.nn.Linear(8, 4)
+    optimizer = torch.optim.SGD(model.parameters())
+    sync = PeriodicSync(model, optimizer)
+    with contextlib.closing(Checkpointer(folder, model=model, optimizer=optimizer)) as checkpointer:
+        for _ in range(2):
+            sync.step() if streams else sync.synchronize()
+            checkpointer.step()
+    sync.synchronize()
+    said = [text for text in caplog.messages if "Checkpointer(folder, sync)" in text]
+    assert len(said) == (streams and dist.get_rank() == 0 and dist.get_world_size() > 1)
 
 
 def test_wrong_arguments(folder):

@@ -122,6 +122,11 @@ class Watchdog:
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
 
+def trains_apart(param: Tensor) -> bool:
+    """Return whether a `PeriodicSync` lets the model of this first parameter differ; on rank 0."""
+    return id(param) in _unequal and id(param) in _latest
+
+
 def _after_backward(reference: "weakref.ref[Watchdog]", param: Tensor) -> None:
     if (watchdog := reference()) is not None and not is_capturing(param):
         watchdog.after_backward(param)

@@ -72,6 +72,12 @@ class Records:
 
     def check(self, record: Record) -> Record:
         """Raise DataError unless a record is of this model; return it with all its settings."""
+        if "outer" not in record:
+            raise DataError(
+                "the checkpoint was written by a Checkpointer without PeriodicSync; name another "
+                "folder, or load it by Checkpointer(folder, model=model, optimizer=optimizer) "
+                "before you create the PeriodicSync"
+            )
         self.model.check(record)
         self.optimizers.check(record["optimizer"])
         if not (state := record["outer"]):
