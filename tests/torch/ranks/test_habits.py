@@ -101,9 +101,9 @@ def test_changes_by_hand_count_as_training(options, rank, size):
         for param in run.model.parameters():
             param.data += 0.001 * rank
         stand_still(run, 1)
-    expected = Run(outer_lr=1, **options).train(6).result() + 0.006 * (size - 1)
+    expected = Run(outer_lr=1, **options).train(6).result(flush=True) + 0.006 * (size - 1)
     assert run.sync.bytes_sent < 2.5 * expected.nbytes  # whole only once
-    torch.testing.assert_close(run.result(), expected, atol=5e-4, rtol=0)
+    torch.testing.assert_close(run.result(flush=True), expected, atol=5e-4, rtol=0)
 
 
 @pytest.mark.parametrize("first", [True, False])
@@ -149,10 +149,12 @@ def test_a_critic_keeps_its_bounds_while_another_optimizer_steps(options):
 
 
 def test_a_short_run_ends_whole_after_a_cheap_evaluation(options):
+    options |= {"lr": 4e-5}  # so low that the whole residuals cannot overshoot
     run = Run(**options).train(9)
     run.result(flush=False)
     result = run.result()
-    torch.testing.assert_close(result, Run(**options).train(9).result(), atol=3e-4, rtol=0)
+    whole = Run(**options).train(9).result(flush=True)
+    torch.testing.assert_close(result, whole, atol=6e-6, rtol=0)
     assert torch.equal(run.result(), result)
 
 
@@ -183,7 +185,8 @@ def test_uneven_batches_all_count(options, rank, fewest, more):
             total += vector(run.model)
             run.sync.step()
         assert equal_on_all_ranks(run.result())
-    torch.testing.assert_close(run.result(), of_all_ranks(total).mean(0), atol=3e-4, rtol=0)
+    whole = run.result(flush=True)  # with what the cautious default has kept in the residuals
+    torch.testing.assert_close(whole, of_all_ranks(total).mean(0), atol=3e-4, rtol=0)
 
 
 def test_saving_after_uneven_batches_is_refused(options, rank, folder):
