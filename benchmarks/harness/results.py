@@ -92,16 +92,20 @@ class Runs:
         if path is not None and path.exists():
             self.runs = json.loads(path.read_text("utf-8"))["runs"]
 
+    def find(self, case: Result) -> Result | None:
+        """Return the stored run of a case, unless it is to be repeated."""
+        run = next((run for run in self.runs if case.items() <= run.items()), None)
+        return None if run and self._again and run["provenance"]["commit"] != _commit() else run
+
     def get(self, case: Result, ranks: int, measure: Callable[[], Result]) -> Result:
         """Return the run of a case; measure it unless it is stored."""
-        run = next((run for run in self.runs if case.items() <= run.items()), None)
-        if run and not (self._again and run["provenance"]["commit"] != _commit()):
+        if run := self.find(case):
             return run
         new = case | measure()
         print(new, flush=True)
         new["provenance"] = provenance(ranks)
         with self._storing:  # threads may measure side by side
-            self.keep_only([*(other for other in self.runs if other is not run), new])
+            self.keep_only([*(run for run in self.runs if not case.items() <= run.items()), new])
         return new
 
     def keep_only(self, runs: list[Result]) -> None:

@@ -21,13 +21,15 @@ def texts() -> dict[str, str]:
             key[0], f"`{key[1]}`, {key[2]:,}", of("baseline_misfit", ".3g"), of("baseline_needs"),
             of("needs"), of("misfit", ".3g"), of("evaluations"),
         ])  # fmt: skip
-    heads = ["example", "baseline, budget", "its misfit", "it needs", "least squares needs"]
+    heads = ["example", "baseline and its budget", "its final misfit", "its evaluations"]
+    heads += ["evaluations of least squares", "misfit at its end", "evaluations in all"]
     seeds = len({run["seed"] for run in runs})
     return {
         "calibration": wrapped(
-            "The table compares it with the default for a plain number, on the examples of the "
-            "gallery. It counts the evaluations until each comes within 1 % of the baseline's last "
-            f"misfit (`bench_calibration.py`, {seeds} {'seed' if seeds == 1 else 'seeds'})."
+            "The baseline is the default algorithm for such a number, with two budgets. The table "
+            "counts the evaluations until each side comes within 1 % of the baseline's final "
+            "misfit. Its last two columns tell where least squares ends "
+            f"(`bench_calibration.py`, ranges over {seeds} {'seed' if seeds == 1 else 'seeds'})."
         ),
-        "calibration table": table([*heads, "its last misfit", "it ends after"], rows),
+        "calibration table": table(heads, rows),
     }

@@ -13,8 +13,10 @@ once; the next call skips it.
 import itertools
 import platform
 import sys
+from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
@@ -83,12 +85,22 @@ def train_in_engine(
     return results_of(model, text, comm.traffic.bytes_sent / steps)
 
 
-def measure(ranks: int, method: str, **case: float) -> Result:
-    """Start the ranks of one training."""
-    train = train_in_torch if method in METHODS else train_in_engine
-    link, size = LINK if method == "Top-k" else None, ranks + (method == SERVER)
-    result = launch(train, size, link, emulated=True, method=method, **case)
-    return result | {"python": platform.python_version()}  # of the text
+def train(method: str, seeds: list[int], **case: Any) -> list[Result]:
+    """Train with each seed, as one of the ranks."""
+    once = train_in_torch if method in METHODS else train_in_engine
+    python = {"python": platform.python_version()}  # of the text
+    return [once(method, seed=seed, **case) | python for seed in seeds]
+
+
+def trained(runs: Runs, ranks: int, seeds: Iterable[int], **case: Any) -> list[Result]:
+    """Return the run of each seed. The missing ones share a job, since ranks are slow to start."""
+    cases = {seed: case | {"ranks": ranks, "seed": seed} for seed in seeds}
+    found, method = {}, case["method"]
+    if missing := [seed for seed, one in cases.items() if not runs.find(one)]:
+        link, size = LINK if method == "Top-k" else None, ranks + (method == SERVER)
+        results = launch(train, size, link, emulated=True, seeds=missing, **case)
+        found = dict(zip(missing, results, strict=True))
+    return [runs.get(one, ranks, partial(found.pop, seed)) for seed, one in cases.items()]
 
 
 def main() -> None:
@@ -101,14 +113,12 @@ def main() -> None:
     options = parser.parse_args()
     runs, sizes = Runs(options.json, again=options.again), SIZES | {"steps": options.steps}
 
-    def trained(method: str, ranks: int, seed: int, lr: float) -> Result:
-        case = sizes | {"method": method, "ranks": ranks, "lr": lr, "seed": seed}
-        return runs.get(case, ranks, partial(measure, **case))
+    def first_seed(method: str, lr: float) -> Result:
+        return trained(runs, 4, [0], **sizes, method=method, lr=lr)[0]
 
     for ranks, method in itertools.product(options.ranks, options.methods):
-        lr = search_rate(partial(trained, method, 4, 0), RATES[method])[0]["lr"]
-        for seed in range(options.seeds):
-            trained(method, ranks, seed, lr)
+        lr = search_rate(partial(first_seed, method), RATES[method])[0]["lr"]
+        trained(runs, ranks, range(options.seeds), **sizes, method=method, lr=lr)
 
 
 if __name__ == "__main__":
