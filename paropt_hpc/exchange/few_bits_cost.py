@@ -73,5 +73,5 @@ class Costs(NamedTuple):
     def periodic_sync(self) -> tuple[float, float]:
         """Predict the seconds of a step of `PeriodicSync`, and its steps over those of DDP."""
         transfer = self.entries * _PERIODIC_BITS / 8 * min(self.nodes - 1, 5) / self.bandwidth
-        steps = max(1.2, 0.6 + 0.35 * math.log2(self.nodes))  # 1.3 on 4 nodes and 2 on 16
+        steps = max(1.15, 0.7 * math.log2(self.nodes))  # as a small GPT needs on 2, 4 and 16 ranks
         return max(self.compute, transfer + self.latency), steps

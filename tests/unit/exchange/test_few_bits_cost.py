@@ -29,7 +29,7 @@ def test_other_methods_are_named_only_where_two_bits_wait():
     assert costs(1000).accumulation() is None
     batches, seconds = costs(100).accumulation()
     assert (batches, seconds) == (28, pytest.approx(1.1, abs=0.01))
-    assert costs(100).periodic_sync() == (1.0, pytest.approx(1.3))
+    assert costs(100).periodic_sync() == (1.0, pytest.approx(1.4))
 
 
 @given(
