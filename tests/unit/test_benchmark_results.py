@@ -48,28 +48,43 @@ def test_the_search_leaves_a_rate_that_diverges(load):
     assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
 
 
-def test_steps_to_a_loss(load):
-    curve, steps_to = [(10, 3), (20, 4), (30, 2)], load("slow_links.curves").steps_to
-    assert [steps_to(curve, goal) for goal in (5, 2.5, 1)] == [10, 27.5, None]
+def test_the_headline_counts_the_length_that_ends_at_the_loss_of_ddp(load):
+    def runs(lr, steps, *losses):
+        return [{"lr": lr, "steps": steps, "choose": x, "curve": [(steps, x)]} for x in losses]
+
+    page = load("pages.headline")
+    lucky = runs(1, 80, 0.5) + runs(2, 80, 0.5)  # one seed decides neither rate nor length
+    learnt = page.curves_of(lucky + runs(2, 90, 2.0, 2.4) + runs(2, 100, 1.7, 1.9))
+    line = page.Line(*learnt, step_s=[1, 2, 9], step_bytes=0)
+    assert (line.rate, line.length_for(2.1)) == (2, 100)
+    assert line.seconds_to(2.1) == pytest.approx(2 * 92.5)
+    assert line.steps_to(3) == 90  # no credit for a length that has not run
 
 
-def test_a_fine_tuning_counts_at_its_chosen_rate_and_with_its_end(load, monkeypatch):
-    def run(method, lr, choose, *losses):
-        curve = [*zip((10, 20), losses, strict=True)]
-        return {"method": method, "lr": lr, "choose": choose, "curve": curve}
+@pytest.mark.torch
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("goal", "first", "trained"),
+    [(1 / 8, 8, {8}), (1 / 9.5, 8, {8, 9, 10}), (1 / 9.5, 11, {9, 10, 11}), (1, 9, {8, 9})],
+)
+def test_lengths_are_tried_until_two_enclose_the_goal(load, goal, first, trained):
+    tried = set()
+    load("slow_links.bench_headline").bracket(lambda n: tried.add(n) or 1 / n, goal, first)
+    assert tried == trained
 
-    timed = {"name": "a/b", "steps": 20, "turns": 3, "first_loss": 4}
-    timed["provenance"] = {"cores": 2, "processor": "any"}
-    timed["step_s"] = {"PeriodicSync": [1, 2, 9], "DDP": [100] * 3}
-    timed["finish_s"] = {"PeriodicSync": 5, "DDP": 0}
-    runs = [run("PeriodicSync", 1, 3, 1, 1), run("PeriodicSync", 2, 2, 3, 2)]
-    runs += [run("PeriodicSync", 4, 5, 5, 5), run("DDP", 1, 1, 1.5, 1), timed]
-    page = load("pages.finetuning")
-    monkeypatch.setattr(page, "read", lambda _: {"runs": runs})
-    assert page.texts()["finetuning table"].splitlines()[2:] == [
-        "| PeriodicSync | 2 | 1.00 to 9.00 | 45 s | 45 s | 2.000 |",
-        "| DDP | 1† | 100.00 | 800 s | 2,000 s | 1.000 |",
-    ]
+
+@pytest.mark.torch
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", [1, 4, 16])
+def test_the_losses_of_the_ranks_average_to_that_of_the_batch(load, ranks):
+    import torch
+
+    language = load("slow_links.language_model")
+    torch.manual_seed(0)
+    model, text, starts = torch.nn.Embedding(9, 9), torch.randint(9, (999,)), torch.arange(8) * 99
+    each = [language.loss_of_rank(model, text, starts, rank, ranks) for rank in range(ranks)]
+    whole = language.loss_of(model, language.batch(text, starts))
+    torch.testing.assert_close(sum(each) / ranks, whole)
 
 
 def test_a_larger_codec_does_not_count(load):
@@ -87,5 +102,5 @@ def test_only_the_block_after_a_marker_is_replaced(load):
 
 @pytest.mark.parametrize(("loss", "ratio"), [(2.0, 1), (2.1, 2**0.5), (2.6, 4), (1.8, 0.5), (3, 8)])
 def test_steps_over_those_of_ddp(load, loss, ratio):
-    losses = {(1, 32, 800): [1.9, 2.1], (1, 32, 400): [2.2], (1, 32, 200): [2.6], (4, 4, 800): [9]}
-    assert load("pages.few_bits").steps_over_ddp(losses, loss) == pytest.approx(ratio)
+    ddp = {800: 2.0, 400: 2.2, 200: 2.6}
+    assert load("slow_links.curves").steps_over_ddp(ddp, loss) == pytest.approx(ratio)
