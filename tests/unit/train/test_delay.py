@@ -39,9 +39,9 @@ def test_least_density_is_at_most_one():
     ("compress", "sizes", "level", "text"),
     [
         ({}, (5000, 2, 3990), "WARNING", r"400 steps .* \(4 local steps / density 0\.01\), 10% of"),
-        ({}, (5000, 2, 960), "WARNING", "42% .* by 10%; keep .* below 96, or train for"),
+        ({}, (5000, 2, 960), "WARNING", "42% .* final loss; keep .* below 96, or train for"),
         ({}, (5000, 2, 4000), "INFO", "10% of the run; a longer wait raises"),
-        ({}, (5000, 2, 40_000), "INFO", " 1% of the run; for"),
+        ({}, (5000, 2, 40_000), "INFO", " 1% of the run; a longer"),
         ({}, (5000, 1, 10), "INFO", "is not used: one rank"),
         ({"method": "none"}, (5000, 2, 39), "WARNING", r"\(4 local steps / density 1\)"),
         ({"method": "none"}, (5000, 2, 40), None, ""),
