@@ -17,11 +17,9 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --rounds 3 --repeats 15 --gloo $(VENV) \
 	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
 	  --json benchmarks/results/allreduce.json
-	@for n in 4 8; do \
-	  $(BIN)/python benchmarks/collectives/bench_allreduce.py --ranks $$n --rounds 1 --repeats 5 \
-	    $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
-	    --json benchmarks/results/allreduce_$$n.json || exit 1; \
-	done
+	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --ranks 4 --rounds 1 --repeats 5 \
+	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
+	  --json benchmarks/results/allreduce_4.json
 	@$(BIN)/python benchmarks/report.py
 
 convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, and print how it converges

@@ -29,7 +29,7 @@ def texts() -> dict[str, str]:
         ),
         (
             "a step with 0.3 s of other computing, at 100 Mbit/s and 50 ms each way",
-            f"{slow / quick:.2f} times that without a link",
+            f"{slow:.2f} s, and {quick:.2f} s without a link",
         ),
     ]
     text = f"{result['millions']} million float32 parameters on two ranks, on {hardware(result)}:"

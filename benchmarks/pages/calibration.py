@@ -26,7 +26,7 @@ def texts() -> dict[str, str]:
     seeds = len({run["seed"] for run in runs})
     return {
         "calibration": wrapped(
-            "The baseline is the default algorithm for such a number, with two budgets. The table "
+            "The baseline is the default algorithm for such a number. The table "
             "counts the evaluations until each side comes within 1 % of the baseline's final "
             "misfit. Its last two columns tell where least squares ends "
             f"(`bench_calibration.py`, ranges over {seeds} {'seed' if seeds == 1 else 'seeds'})."

@@ -11,13 +11,24 @@ def times(*names: str) -> str:
     return span((factor for each in found for factor in each), ".1f") + " times as fast as"
 
 
+def ring() -> str:
+    """Return the ring between hosts beside the fastest library, and beside the link."""
+    cases = performance.ring_seconds().values()
+    gain = span((min(others) / own for _, own, *others in cases), ".2f")
+    share = span((100 * floor / own for floor, own, *_ in cases), ".0f")
+    return (
+        f"between hosts {gain} times as fast as the best of MPICH, Open MPI and gloo, "
+        f"at {share} % of the link's bandwidth"
+    )
+
+
 def training() -> tuple[str, str]:
     """Return the figures of few bits and of gossip."""
     lines, goal = headline.lines_of(read("headline")["runs"])
     gain = lines["DDP"].seconds_to(goal) / lines["compress_gradients"].seconds_to(goal)
     gossip = [methods.points_of(ranks)[methods.NAMES["gossip"]] for ranks in methods.RANKS]
     return (
-        f"DDP's final loss {gain:.1f} times as soon as DDP, at 100 Mbit/s",
+        f"{gain:.1f} times as fast as plain DDP to the same loss, at 100 Mbit/s",
         "no rank waits for all; on a ring of 4 and of 16 ranks it needs "
         f"{gossip[0].steps:.1f} and {gossip[1].steps:.1f} times the steps of DDP",
     )
@@ -40,7 +51,7 @@ def texts() -> dict[str, str]:
         (
             "[Ring all-reduce](docs/kernels.md#ring-all-reduce)",
             '`comm.allreduce(x, algorithm="ring")`',
-            f"between hosts {times('ring')} MPICH, Open MPI and gloo at their best",
+            ring(),
         ),
         (
             "[Top-k](docs/kernels.md#top-k)",

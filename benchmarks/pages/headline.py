@@ -82,9 +82,9 @@ def texts() -> dict[str, str]:
     seeds = min(len(each) for line in lines.values() for each in line.curves.values())
     text = (
         f"A GPT of {about['parameters'] / 1e6:.2f} million parameters learns Python code on two "
-        f"emulated hosts, each with one of {hardware(about)}, linked at 100 Mbit/s without added "
-        f"latency; the time is the steps until {seeds} seeds reach DDP's final loss of {goal:.3f} "
-        f"on average, times the median of {len(about['step_s']['DDP'])} timings of a step."
+        f"emulated hosts that share {hardware(about)} and a link of 100 Mbit/s without added "
+        f"latency, until {seeds} seeds reach DDP's final loss of {goal:.3f} on average; the "
+        f"seconds are those steps times the median of {len(about['step_s']['DDP'])} timings."
     )
     heads = "method", "learning rate", "kB in a step", "ms in a step", "final losses"
     return {

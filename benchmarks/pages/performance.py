@@ -36,7 +36,6 @@ WORKS = [
     Work("ring between hosts", "gloo", "ring", theirs="gloo", ours="ring, mpich default$"),
     Work("all-reduce, 2 ranks", "tuned MPI", "allreduce", ours="paropt, {}$"),
     Work("all-reduce, 4 ranks sharing cores", "tuned MPI", "allreduce_4", ours="paropt, {}$"),
-    Work("all-reduce, 8 ranks sharing cores", "tuned MPI", "allreduce_8", ours="paropt, {}$"),
     Work("all-gather", "MPICH", "collectives", "allgather", ours="paropt"),
     Work("reduce-scatter", "MPICH", "collectives", "reduce_scatter", ours="paropt"),
     Work(
@@ -49,7 +48,6 @@ WORKS = [
     Work("PyTorch all-reduce", "gloo", "torch", "all_reduce"),
     Work("DDP or FSDP2 step", "gloo", "torch", "DDP|FSDP2", "gloo"),
     Work("DDP step between hosts", "gloo", "ddp_hosts"),
-    Work("Top-k 1% step between hosts", "PowerSGD", "hooks", ours="paropt, Top-k 1"),
     Work("particle swarm", "pygmo", "metaheuristics", "pso,", "pygmo"),
     Work("differential evolution", "pygmo", "metaheuristics", "de,", "pygmo"),
     Work("genetic algorithm", "pygmo", "metaheuristics", "ga,", "pygmo"),
@@ -85,17 +83,23 @@ def measured() -> dict[Work, list[float]]:
     return {work: factors for work, factors in found.items() if factors}
 
 
-def ring_table() -> str:
-    """Return the milliseconds of the ring and of each baseline, at their best settings."""
-    rows, names = read("ring")["rows"], ("ring", "mpich", "openmpi", "gloo")
-    lines = []
+def ring_seconds() -> dict[str, list[float]]:
+    """Return by case the floor, and the times of our ring, MPICH, Open MPI and gloo."""
+    rows, found = read("ring")["rows"], {}
     for case in dict.fromkeys(row["case"] for row in rows):
         own = [row for row in rows if row["case"] == case]
-        default = next(row for row in own if row["candidate"] == "ring, mpich default")
-        best = (min(r["median_s"] for r in own if r["candidate"].startswith(n)) for n in names[1:])
-        floor = default["median_s"] * default["share_of_bandwidth"]
-        lines.append((case, *(f"{1e3 * s:.0f}" for s in (floor, default["median_s"], *best))))
-    return table(("link", "floor", "our ring", "MPICH", "Open MPI", "gloo"), lines)
+        ring = next(row for row in own if row["candidate"] == "ring, mpich default")
+        found[case] = [ring["median_s"] * ring["share_of_bandwidth"], ring["median_s"]] + [
+            min(row["median_s"] for row in own if row["candidate"].startswith(name))
+            for name in ("mpich", "openmpi", "gloo")
+        ]
+    return found
+
+
+def ring_table() -> str:
+    """Return these times in milliseconds."""
+    rows = [(case, *(f"{1e3 * s:.0f}" for s in each)) for case, each in ring_seconds().items()]
+    return table(("link", "floor", "our ring", "MPICH", "Open MPI", "gloo"), rows)
 
 
 def texts() -> dict[str, str]:

@@ -63,3 +63,10 @@ def test_a_faulty_block_is_named_by_its_line(tmp_path, code, error):
     assert done.returncode == 1
     assert 'page.md", line 11' in done.stderr
     assert done.stderr.splitlines()[-1].startswith(error)
+
+
+def test_the_worked_example_prints_what_its_page_shows(capsys):
+    found = code_blocks.blocks(ROOT / "docs" / "which-method.md")
+    code, shown = (block.text for block in found if block.language in ("python", "text"))
+    exec(code, {})
+    assert capsys.readouterr().out == shown

@@ -87,6 +87,23 @@ def test_the_losses_of_the_ranks_average_to_that_of_the_batch(load, ranks):
     torch.testing.assert_close(sum(each) / ranks, whole)
 
 
+@pytest.mark.slow
+def test_the_pages_show_the_stored_results(load):
+    report = load("report")
+    texts = report.texts_of(report.KNOWN)
+    pages = report.read_pages().values()
+    assert [name for name in texts if not any(f"<!-- {name} -->" in one for one in pages)] == []
+    assert all(report.filled(page, texts) == page for page in pages)
+
+
+def test_every_stored_result_names_its_commit_and_processor():
+    for path in (BENCHMARKS / "results").glob("*.json"):
+        result = json.loads(path.read_text())
+        for about in [run["provenance"] for run in result.get("runs", [result])]:
+            assert all(about[key] for key in ("commit", "processor")), path.name
+            assert "recovered" not in about, path.name
+
+
 def test_a_larger_codec_does_not_count(load):
     page = load("pages.performance")
     keys = ("candidate", "baseline", "median_s", "bits_per_index")

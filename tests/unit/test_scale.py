@@ -1,4 +1,4 @@
-"""Recorded times of a thousand simulated ranks, against the model that chooses an algorithm."""
+"""Recorded times of hundreds of simulated ranks, against the model that chooses an algorithm."""
 
 import json
 from pathlib import Path
