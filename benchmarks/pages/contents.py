@@ -17,7 +17,7 @@ def ring() -> str:
     gain = span((min(others) / own for _, own, *others in cases), ".2f")
     share = span((100 * floor / own for floor, own, *_ in cases), ".0f")
     return (
-        f"between hosts {gain} times as fast as the best of MPICH, Open MPI and gloo, "
+        f"between hosts, over MPICH, {gain} times as fast as the best of MPICH, Open MPI and gloo, "
         f"at {share} % of the link's bandwidth"
     )
 
@@ -61,7 +61,8 @@ def texts() -> dict[str, str]:
         (
             "[Index encoding](docs/kernels.md#index-encoding)",
             '`index_codec.encode(i, n, "packed")`',
-            f"{times('index encoding, packed')} pyfastpfor, in no more bits",
+            f"{times('index encoding, packed')} pyfastpfor with its pass for the gaps; "
+            "the default, a shorter code, is slower than that",
         ),
         (
             "[Data-parallel training with few bits](docs/few-bits.md)",

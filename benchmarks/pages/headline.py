@@ -13,7 +13,7 @@ from slow_links.curves import best_rate
 NAMES = {
     "compress_gradients": "`compress_gradients`, 4 bits",
     "PeriodicSync": "`PeriodicSync`",
-    "PowerSGD": "DDP with PowerSGD, rank 4",
+    "PowerSGD": "DDP with PowerSGD, matrix rank 4",
     "float16": "DDP with float16",
     "DDP": "DDP",
     "alone": "one host alone",
