@@ -93,8 +93,11 @@ def test_messages_take_the_time_of_the_link(comm, report_faults):
 
 
 def test_messages_to_one_rank_share_its_link(comm, report_faults):
+    from mpi4py import MPI
+
     faults, mail = [], Mailbox(comm)
     with takes_at_least(4 * N * (comm.size - 1) * BYTE, faults):
+        MPI.COMM_WORLD.Barrier()  # not emulated; no rank sends before all clocks run
         if comm.rank == 0:
             for source in range(1, comm.size):
                 mail.receive_bytes(source, 1)
