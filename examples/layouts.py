@@ -105,7 +105,9 @@ class Trainer:
 
     def __init__(self, layout):
         self.layout = layout
-        self.mesh = init_device_mesh("cpu", layout, mesh_dim_names=layout._fields)
+        # Tensor parallelism goes last, among neighbouring ranks; PyTorch 2.8 insists on that.
+        shape = layout.data, layout.stage, layout.tensor
+        self.mesh = init_device_mesh("cpu", shape, mesh_dim_names=("data", "stage", "tensor"))
         self.stage = self.mesh.get_local_rank("stage")
         self.model = GPT(self.stage, layout.stage).double()
         if layout.tensor > 1:
