@@ -130,7 +130,7 @@ class Trainer:
         """Compute the gradients of a batch, of which every rank has all; return the mean loss."""
         self.optimizer.zero_grad()
         number = self.mesh.get_local_rank("data")
-        x, y = (part.chunk(self.layout.data)[number] for part in (words, target))
+        x, y = (part.chunk(self.layout.data)[number].contiguous() for part in (words, target))
         if self.layout.stage == 1:
             loss = loss_of(self.model(x), y)
             loss.backward()
