@@ -158,6 +158,16 @@ def test_a_short_run_ends_whole_after_a_cheap_evaluation(options):
     assert torch.equal(run.result(), result)
 
 
+@pytest.mark.parametrize("steps", [9, 18])
+def test_by_default_a_short_run_ends_whole_or_at_the_mean_of_the_ranks(options, steps):
+    run = Run(**options).train(steps)
+    mean = of_all_ranks(vector(run.model)).mean(0)
+    result, whole = run.result(), Run(**options).train(steps).result(flush=True)
+    assert min((result - one).abs().max() for one in (whole, mean)) < 3e-4
+    unflushed = Run(**options).train(steps).result(flush=False)
+    assert (result - unflushed).abs().max() > 3e-4
+
+
 def test_a_pickled_model_does_not_need_this_package():
     stored = pickle.dumps(Run().model)
     assert b"paropt" not in stored
