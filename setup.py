@@ -51,6 +51,14 @@ SOURCES = {
     ],
     "_mpi": ["bindings/mpi.cpp", "base/*.cpp", "collectives/*.cpp"],
 }
+# The package keeps these, for NVRTC to compile where `_cuda` is not built.
+RUN_TIME_SOURCES = [
+    "cuda/few_bits.cu",
+    "cuda/warp.cuh",
+    "kernels/few_bits_format.hpp",
+    "base/scalars.hpp",
+    "base/half.hpp",
+]
 CXX = shlex.split(os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c++")
 # Fused multiply-adds would round differently from the reference implementations.
 CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidden", "-Icsrc"]
@@ -197,6 +205,10 @@ class Build(build):
         shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
         record_commit(self.build_lib)
+        for name in RUN_TIME_SOURCES:
+            target = Path(self.build_lib, "paropt_hpc", "kernels", "csrc", name)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(f"csrc/{name}", target)
 
 
 class BuildExt(build_ext):

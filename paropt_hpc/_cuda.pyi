@@ -156,6 +156,7 @@ def few_bits_decode(
     square: int,
     bits: int,
     rate: float,
+    surge: float,
     type: str,
     gradient: int,
     n: int,

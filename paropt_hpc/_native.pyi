@@ -218,7 +218,7 @@ def block_unpack(
 ) -> None: ...
 def few_bits_encode(
     pieces: list[_T],
-    residual: NDArray[np.uint16],
+    residual: NDArray[np.uint16] | None,
     square: NDArray[np.uint16],
     bits: int,
     out: _Bytes,
@@ -226,12 +226,18 @@ def few_bits_encode(
 ) -> None: ...
 def few_bits_combine(
     messages: _Bytes,
-    residual: NDArray[np.uint16],
+    residual: NDArray[np.uint16] | None,
     square: NDArray[np.uint16],
     bits: int,
     out: _Bytes,
     /,
 ) -> None: ...
 def few_bits_decode(
-    messages: _Bytes, square: NDArray[np.uint16], bits: int, rate: float, pieces: list[_T], /
+    messages: _Bytes,
+    square: NDArray[np.uint16],
+    bits: int,
+    rate: float,
+    pieces: list[_T],
+    surge: float,
+    /,
 ) -> None: ...

@@ -1,4 +1,4 @@
-// Shared by the kernels: the instruction sets and how one is chosen, errors, keys of floats, bytes.
+// Shared by the kernels: the instruction sets and how one is chosen, errors, bytes.
 //
 // Loops that profit from wide vectors are written once, in a file x_loops.hpp, and compiled for
 // every instruction set by foreach_isa.hpp. PAROPT_DISPATCH calls the version for the set in use.
@@ -10,7 +10,7 @@
 #include <cstring>
 #include <stdexcept>
 
-#include "half.hpp"
+#include "scalars.hpp"
 
 #if defined(__x86_64__) && defined(__GNUC__)
 #define PAROPT_X86 1
@@ -22,8 +22,6 @@
 #if defined(__BYTE_ORDER__) && __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
 #error "the native kernels need a little-endian machine; use the NumPy reference implementations"
 #endif
-
-#define PAROPT_ALWAYS_INLINE inline __attribute__((always_inline))
 
 namespace paropt {
 
@@ -79,57 +77,6 @@ struct FormatError : std::runtime_error {
 // Length of the longest vector that a message can describe.
 constexpr std::uint64_t kMaxEntries = std::uint64_t{1} << 40;
 
-// The key of a float is its bits without the sign, as an unsigned integer: keys order floats by
-// magnitude, infinity above every finite number and NaN above infinity.
-template <class T>
-struct FloatBits;
-
-template <>
-struct FloatBits<float> {
-  using Key = std::uint32_t;
-  static constexpr Key kMagnitude = 0x7fffffff;
-  static constexpr Key kInfinity = 0x7f800000;
-};
-
-template <>
-struct FloatBits<double> {
-  using Key = std::uint64_t;
-  static constexpr Key kMagnitude = 0x7fffffffffffffff;
-  static constexpr Key kInfinity = 0x7ff0000000000000;
-};
-
-template <>
-struct FloatBits<Float16> {
-  using Key = std::uint16_t;
-  static constexpr Key kMagnitude = 0x7fff;
-  static constexpr Key kInfinity = 0x7c00;
-};
-
-template <>
-struct FloatBits<BFloat16> {
-  using Key = std::uint16_t;
-  static constexpr Key kMagnitude = 0x7fff;
-  static constexpr Key kInfinity = 0x7f80;
-};
-
-// Keys are accepted in place of floats: a key is its own key.
-template <>
-struct FloatBits<std::uint16_t> : FloatBits<Float16> {};
-template <>
-struct FloatBits<std::uint32_t> : FloatBits<float> {};
-template <>
-struct FloatBits<std::uint64_t> : FloatBits<double> {};
-
-template <class T>
-using KeyOf = typename FloatBits<T>::Key;
-
-template <class T>
-PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE KeyOf<T> key_of(T x) {
-  KeyOf<T> bits;
-  std::memcpy(&bits, &x, sizeof bits);
-  return bits & FloatBits<T>::kMagnitude;
-}
-
 template <class U>
 PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE U load(const std::uint8_t* bytes) {
   U value;
@@ -172,10 +119,6 @@ constexpr ByteOnes make_byte_ones() {
 }
 
 constexpr ByteOnes kByteOnes = make_byte_ones();
-
-PAROPT_HOST_DEVICE inline std::size_t ceil_div(std::size_t a, std::size_t b) {
-  return a / b + (a % b != 0);
-}
 
 // Number of bits of x, 0 for 0.
 inline unsigned bit_width(std::uint64_t x) { return x == 0 ? 0 : 64 - __builtin_clzll(x); }

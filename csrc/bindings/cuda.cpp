@@ -117,11 +117,11 @@ void few_bits_combine(Address messages, std::size_t count, Address residual, Add
 }
 
 void few_bits_decode(Address messages, std::size_t count, Address square, int bits, float rate,
-                     char type, Address gradient, std::size_t n, Address stream) {
+                     float surge, char type, Address gradient, std::size_t n, Address stream) {
   const OnDevice device(square);
   with_gradient(type, [=](auto* t) {
     paropt::cuda::few_bits_decode({at<const std::uint8_t>(messages), count},
-                                  at<std::uint16_t>(square), bits, rate,
+                                  at<std::uint16_t>(square), bits, {rate, surge},
                                   at<Pointee<decltype(t)>>(gradient), n, at<CUstream_st>(stream));
   });
 }

@@ -13,11 +13,12 @@ namespace few_bits = paropt::few_bits;
 namespace {
 
 using Arrays = std::vector<py::array>;
+using Residual = std::optional<py::array>;
 
 std::size_t rows_of(const py::array& square) { return square.size() / few_bits::kRow; }
 
 template <class T>
-T* state_of(const py::array& array, std::size_t rows) {
+T* state_of(const std::optional<py::array>& array, std::size_t rows) {
   return entries<T>(array, rows * few_bits::kRow);
 }
 
@@ -50,7 +51,7 @@ void with_type(const Arrays& gradient, F f) {
   gradient[0].dtype().char_() == 'e' ? f(paropt::Float16{}) : f(paropt::BFloat16{});
 }
 
-void encode(const Arrays& gradient, py::array residual, py::array square, int bits, py::array out) {
+void encode(const Arrays& gradient, Residual residual, py::array square, int bits, py::array out) {
   const std::size_t rows = rows_of(square);
   auto* errors = state_of<std::uint16_t>(residual, rows);
   const auto* squares = state_of<const std::uint16_t>(square, rows);
@@ -62,7 +63,7 @@ void encode(const Arrays& gradient, py::array residual, py::array square, int bi
   });
 }
 
-void combine(py::array arrived, py::array residual, py::array square, int bits, py::array out) {
+void combine(py::array arrived, Residual residual, py::array square, int bits, py::array out) {
   const std::size_t rows = rows_of(square);
   const auto messages = messages_of(arrived, rows, bits);
   auto* errors = state_of<std::uint16_t>(residual, rows);
@@ -72,14 +73,15 @@ void combine(py::array arrived, py::array residual, py::array square, int bits, 
   few_bits::combine(messages, errors, squares, rows, bits, bytes);
 }
 
-void decode(py::array arrived, py::array square, int bits, float rate, const Arrays& gradient) {
+void decode(py::array arrived, py::array square, int bits, float rate, const Arrays& gradient,
+            float surge) {
   const std::size_t rows = rows_of(square);
   const auto messages = messages_of(arrived, rows, bits);
   auto* squares = state_of<std::uint16_t>(square, rows);
   with_type(gradient, [&](auto zero) {
     const auto pieces = pieces_of<decltype(zero)>(gradient, rows);
     const py::gil_scoped_release release;
-    few_bits::decode(messages, squares, bits, rate, pieces);
+    few_bits::decode(messages, squares, bits, {rate, surge}, pieces);
   });
 }
 

@@ -1,4 +1,4 @@
-// Shared by the CUDA sources: errors, launches, workspaces, and sums over warps and blocks.
+// Shared by the CUDA sources: errors, launches, workspaces, and sums over blocks.
 //
 // A launcher takes a stream and a workspace in device memory. It allocates nothing, waits for
 // nothing, and throws on errors of the CUDA runtime. Errors that only a kernel can find, such as
@@ -14,18 +14,12 @@
 #include <string>
 
 #include "base/common.hpp"
+#include "cuda/warp.cuh"
 
 #define CUDA_CHECK(expression) ::paropt::cuda_check((expression), #expression, __FILE__, __LINE__)
 
-// Threads per block. Experiments may set another power of two from 32 on.
-#ifndef PAROPT_CUDA_BLOCK
-#define PAROPT_CUDA_BLOCK 256
-#endif
-
 namespace paropt {
 
-constexpr unsigned kThreads = PAROPT_CUDA_BLOCK, kWarp = 32, kWarps = kThreads / kWarp;
-constexpr unsigned kAllLanes = 0xffffffff;
 constexpr unsigned kBlocksPerMultiprocessor = 2048 / kThreads;
 constexpr std::size_t kVectorBytes = 16;  // what one instruction loads
 
@@ -85,32 +79,6 @@ class Arena {
 
 // The 64-bit integer type of CUDA's atomics.
 using Count = unsigned long long;
-
-__device__ __forceinline__ unsigned lane_number() { return threadIdx.x % kWarp; }
-__device__ __forceinline__ unsigned warp_number() { return threadIdx.x / kWarp; }
-__device__ __forceinline__ unsigned lanes_below() { return (1u << lane_number()) - 1; }
-__device__ __forceinline__ std::size_t grid_thread() {
-  return static_cast<std::size_t>(blockIdx.x) * kThreads + threadIdx.x;
-}
-__device__ __forceinline__ std::size_t grid_threads() {
-  return static_cast<std::size_t>(gridDim.x) * kThreads;
-}
-
-// The sum over this lane and those below.
-template <class T>
-__device__ __forceinline__ T warp_sum_up_to(T x) {
-  for (unsigned by = 1; by < kWarp; by *= 2) {
-    const T below = __shfl_up_sync(kAllLanes, x, by);
-    if (lane_number() >= by) x += below;
-  }
-  return x;
-}
-
-template <class T>
-__device__ __forceinline__ T warp_sum(T x) {
-  for (unsigned by = kWarp / 2; by > 0; by /= 2) x += __shfl_xor_sync(kAllLanes, x, by);
-  return x;
-}
 
 // The sum over the threads of the block below this one; `total` is that of all. All threads must
 // call it; it synchronises them as __syncthreads does.

@@ -1,15 +1,26 @@
 // A warp takes a row at a time. Lane l keeps the entries l, l + 32 and so on in registers, so all
 // accesses coalesce, and no warp waits for another.
+//
+// nvcc builds this file into `_cuda`. Without that module, paropt_hpc/kernels/nvrtc.py compiles the
+// kernels alone at run time, and launches them: it names their parameters and the size of a block.
+#include <type_traits>
+
+#include "cuda/warp.cuh"
+#include "kernels/few_bits_format.hpp"
+
+#ifndef __CUDACC_RTC__
 #include "cuda_common.cuh"
 #include "few_bits.cuh"
+#endif
 
 namespace paropt::cuda {
-namespace {
+namespace few_bits_kernels {
 
 using few_bits::kRow;
 using few_bits::Layout;
 using few_bits::Messages;
 using few_bits::narrow;
+using few_bits::Update;
 using few_bits::widen;
 
 constexpr unsigned kEach = kRow / kWarp;  // entries of a lane
@@ -109,7 +120,32 @@ __device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Pe
   return peak.scale(energy, warp_sum(dot));
 }
 
-// Write the record of x, which is in units of the sizes, and keep its error in `residual`.
+// Add the residual to x, which is in units of the sizes, in each block in which it is not stale.
+// sum(k, error) is the k-th entry with its error.
+template <int kBits, class Sum>
+__device__ __forceinline__ void add_residual(float* x, const Sizes& sizes, std::size_t row,
+                                             const std::uint16_t* residual, Sum sum) {
+  constexpr unsigned kCount = Layout<kBits>::kBlock / kWarp;
+  if (residual == nullptr) return;
+#pragma unroll
+  for (unsigned first = 0; first < kEach; first += kCount) {
+    float error[kCount];
+    unsigned old_peak = 0, new_peak = 0;
+#pragma unroll
+    for (unsigned k = first; k < first + kCount; ++k) {
+      error[k - first] = widen(residual[entry_of(row, k)]);
+      const unsigned key = key_of(error[k - first] / sizes.of[k]);
+      old_peak = key > old_peak ? key : old_peak;
+      new_peak = key_of(x[k]) > new_peak ? key_of(x[k]) : new_peak;
+    }
+    old_peak = warp_largest(old_peak);
+    if (few_bits::is_stale<kBits>(old_peak, warp_largest(new_peak))) continue;
+#pragma unroll
+    for (unsigned k = first; k < first + kCount; ++k) x[k] = sum(k, error[k - first]);
+  }
+}
+
+// Write the record of x, which is in units of the sizes, and keep its error if there is a residual.
 template <int kBits>
 __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes, std::size_t row,
                                              std::uint16_t* residual, std::uint8_t* out) {
@@ -132,7 +168,7 @@ __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes,
 #pragma unroll
     for (unsigned k = first; k < first + kCount; ++k) {
       const float error = (x[k] - codes[k - first] * widen(scale)) * sizes.of[k];
-      residual[entry_of(row, k)] = kept ? narrow(error) : 0;
+      if (residual != nullptr) residual[entry_of(row, k)] = kept ? narrow(error) : 0;
       const float code = codes[k - first];
       levels[k] = kBits == 2 ? bits_of(code) >> 30 : static_cast<int>(code) + L::kZero;
     }
@@ -172,12 +208,16 @@ __global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* r
                               const std::uint16_t* square, std::uint8_t* out) {
   for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
     const Sizes sizes(square, row);
-    float x[kEach];
+    float entries[kEach], x[kEach];
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const std::size_t at = entry_of(row, k);
-      x[k] = ((at < n ? value_of(gradient[at]) : 0.0f) + widen(residual[at])) / sizes.of[k];
+      entries[k] = at < n ? value_of(gradient[at]) : 0.0f;
+      x[k] = entries[k] / sizes.of[k];
     }
+    add_residual<kBits>(x, sizes, row, residual, [&](unsigned k, float error) {
+      return (entries[k] + error) / sizes.of[k];
+    });
     quantize_row<kBits>(x, sizes, row, residual, out);
   }
 }
@@ -189,8 +229,8 @@ __global__ void combine_kernel(Messages messages, std::uint16_t* residual,
     const Sizes sizes(square, row);
     float x[kEach];
     mean_of<kBits>(messages, row, rows, x);
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k) x[k] += widen(residual[entry_of(row, k)]) / sizes.of[k];
+    add_residual<kBits>(x, sizes, row, residual,
+                        [&](unsigned k, float error) { return x[k] + error / sizes.of[k]; });
     quantize_row<kBits>(x, sizes, row, residual, out);
   }
 }
@@ -206,8 +246,19 @@ __device__ __forceinline__ T as_gradient(float mean) {
   }
 }
 
+// The sum of a row's deviations, on their grid; NaN counts as 0.
+__device__ __forceinline__ float total_deviation(const float* x) {
+  float total = 0;
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) {
+    const float counted = x[k] == x[k] ? fminf(fabsf(x[k]), few_bits::kMaxCounted) : 0.0f;
+    total += rintf(counted * few_bits::kCountGrid);
+  }
+  return warp_sum(total);
+}
+
 template <int kBits, class T>
-__global__ void decode_kernel(Messages messages, std::uint16_t* square, float rate, T* gradient,
+__global__ void decode_kernel(Messages messages, std::uint16_t* square, Update update, T* gradient,
                               std::size_t n) {
   const std::size_t rows = ceil_div(n, kRow);
   for (std::size_t row = first_row(); row < rows; row += row_step()) {
@@ -215,13 +266,15 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, float ra
     float x[kEach];
     unsigned largest = 0;
     mean_of<kBits>(messages, row, rows, x);
+    const few_bits::Damping damping(total_deviation(x), update.surge);
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
       const std::size_t at = entry_of(row, k);
       const float mean = x[k] * sizes.of[k], old = widen(sizes.square[k]);
       if (at < n) gradient[at] = as_gradient<T>(mean);
-      const float entry = fminf(fabsf(x[k]), few_bits::kMaxDeviation) * sizes.of[k];
-      const float moved = mean == mean ? old + rate * (entry * entry - old) : old;
+      const float deviation = fabsf(x[k]) * damping.factor + damping.common;
+      const float entry = fminf(deviation, few_bits::kMaxDeviation) * sizes.of[k];
+      const float moved = mean == mean ? old + update.rate * (entry * entry - old) : old;
       if (sizes.known) square[at] = few_bits::bounded_square(moved);
       largest = key_of(mean) > largest ? key_of(mean) : largest;
     }
@@ -232,9 +285,13 @@ __global__ void decode_kernel(Messages messages, std::uint16_t* square, float ra
   }
 }
 
-unsigned grid_of(std::size_t n) { return grid_for(ceil_div(n, kRow * kWarps)); }
+}  // namespace few_bits_kernels
 
-}  // namespace
+#ifndef __CUDACC_RTC__
+
+using namespace few_bits_kernels;
+
+static unsigned grid_of(std::size_t n) { return grid_for(ceil_div(n, kRow * kWarps)); }
 
 template <class T>
 void few_bits_encode(const T* gradient, std::size_t n, std::uint16_t* residual,
@@ -255,21 +312,23 @@ void few_bits_combine(Messages messages, std::uint16_t* residual, const std::uin
 }
 
 template <class T>
-void few_bits_decode(Messages messages, std::uint16_t* square, int bits, float rate, T* gradient,
+void few_bits_decode(Messages messages, std::uint16_t* square, int bits, Update update, T* gradient,
                      std::size_t n, cudaStream_t stream) {
   few_bits::with_bits(bits, [&](auto constant) {
-    launch(decode_kernel<decltype(constant)::value, T>, grid_of(n), stream, messages, square, rate,
-           gradient, n);
+    launch(decode_kernel<decltype(constant)::value, T>, grid_of(n), stream, messages, square,
+           update, gradient, n);
   });
 }
 
 #define PAROPT_CUDA_FEW_BITS(T)                                                                   \
   template void few_bits_encode(const T*, std::size_t, std::uint16_t*, const std::uint16_t*, int, \
                                 std::uint8_t*, cudaStream_t);                                     \
-  template void few_bits_decode(Messages, std::uint16_t*, int, float, T*, std::size_t,            \
+  template void few_bits_decode(Messages, std::uint16_t*, int, Update, T*, std::size_t,           \
                                 cudaStream_t);
 PAROPT_CUDA_FEW_BITS(float)
 PAROPT_CUDA_FEW_BITS(Float16)
 PAROPT_CUDA_FEW_BITS(BFloat16)
+
+#endif
 
 }  // namespace paropt::cuda

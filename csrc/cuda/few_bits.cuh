@@ -17,7 +17,7 @@ void few_bits_combine(few_bits::Messages messages, std::uint16_t* residual,
                       cudaStream_t stream);
 
 template <class T>
-void few_bits_decode(few_bits::Messages messages, std::uint16_t* square, int bits, float rate,
-                     T* gradient, std::size_t n, cudaStream_t stream);
+void few_bits_decode(few_bits::Messages messages, std::uint16_t* square, int bits,
+                     few_bits::Update update, T* gradient, std::size_t n, cudaStream_t stream);
 
 }  // namespace paropt::cuda

@@ -43,6 +43,10 @@ std::size_t rows_of(const std::vector<Piece<T>>& pieces) {
   return ceil_div(n, kRow);
 }
 
+std::uint16_t* row_of(std::uint16_t* residual, std::size_t row) {
+  return residual == nullptr ? nullptr : residual + row * kRow;
+}
+
 // Walks through the pieces of a gradient, row by row.
 template <class T>
 class Rows {
@@ -95,7 +99,7 @@ void encode(const std::vector<Piece<const T>>& gradient, std::uint16_t* residual
         rows.parts([&](const T* part, auto at, auto n) { std::copy_n(part, n, joined + at); });
         entries = joined;
       }
-      encode_one(entries, residual + row * kRow, square + row * kRow, out + row * bytes);
+      encode_one(entries, row_of(residual, row), square + row * kRow, out + row * bytes);
     }
   });
 }
@@ -108,13 +112,13 @@ void combine(Messages messages, std::uint16_t* residual, const std::uint16_t* sq
   share_rows(rows, [&](std::size_t first, std::size_t end) {
     for (std::size_t row = first; row < end; ++row) {
       const Records records = {messages.bytes + row * bytes, messages.count, rows * bytes};
-      combine_one(records, residual + row * kRow, square + row * kRow, out + row * bytes);
+      combine_one(records, row_of(residual, row), square + row * kRow, out + row * bytes);
     }
   });
 }
 
 template <class T>
-void decode(Messages messages, std::uint16_t* square, int bits, float rate,
+void decode(Messages messages, std::uint16_t* square, int bits, Update update,
             const std::vector<Piece<T>>& gradient) {
   const std::size_t bytes = record_bytes(bits), count = rows_of(gradient);
   const auto decode_one =
@@ -125,7 +129,7 @@ void decode(Messages messages, std::uint16_t* square, int bits, float rate,
     for (std::size_t row = first; row < end; ++row) {
       T* entries = rows.whole();
       const Records records = {messages.bytes + row * bytes, messages.count, count * bytes};
-      decode_one(records, square + row * kRow, rate, entries == nullptr ? joined : entries);
+      decode_one(records, square + row * kRow, update, entries == nullptr ? joined : entries);
       if (entries == nullptr) {
         rows.parts([&](T* part, auto at, auto n) { std::copy_n(joined + at, n, part); });
       }
@@ -136,7 +140,7 @@ void decode(Messages messages, std::uint16_t* square, int bits, float rate,
 #define PAROPT_FEW_BITS(T)                                                                       \
   template void encode(const std::vector<Piece<const T>>&, std::uint16_t*, const std::uint16_t*, \
                        int, std::uint8_t*);                                                      \
-  template void decode(Messages, std::uint16_t*, int, float, const std::vector<Piece<T>>&);
+  template void decode(Messages, std::uint16_t*, int, Update, const std::vector<Piece<T>>&);
 PAROPT_FEW_BITS(float)
 PAROPT_FEW_BITS(Float16)
 PAROPT_FEW_BITS(BFloat16)

@@ -1,14 +1,18 @@
 // Gradients in 2, 3, 4 or 8 bits: the three passes of paropt_hpc/kernels/few_bits.py.
 //
 // A row of 256 entries stays in the cache while all its work is done. T is float, Float16 or
-// BFloat16. Residual and square hold bfloat16 numbers for whole rows. No two arrays overlap, and no
-// result depends on the number of threads. Other bits throw std::invalid_argument.
+// BFloat16. Residual and square hold bfloat16 numbers for whole rows; a null residual means no
+// error feedback. No two arrays overlap, and no result depends on the number of threads. Other bits
+// throw std::invalid_argument.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
+#include <stdexcept>
+#include <type_traits>
 #include <vector>
 
+#include "base/common.hpp"
 #include "few_bits_format.hpp"
 
 namespace paropt::few_bits {
@@ -20,11 +24,19 @@ struct Piece {
   std::size_t n;
 };
 
-// `count` messages of all rows, at least one, one after the other. Any bytes decode.
-struct Messages {
-  const std::uint8_t* bytes;
-  std::size_t count;
-};
+// Call f with the bits as an integral_constant.
+template <class F>
+auto with_bits(int bits, F f) {
+  if (bits == 2) return f(std::integral_constant<int, 2>{});
+  if (bits == 3) return f(std::integral_constant<int, 3>{});
+  if (bits == 4) return f(std::integral_constant<int, 4>{});
+  if (bits == 8) return f(std::integral_constant<int, 8>{});
+  throw std::invalid_argument("bits must be 2, 3, 4 or 8");
+}
+
+inline std::size_t record_bytes(int bits) {
+  return with_bits(bits, [](auto constant) { return Layout<constant()>::kBytes; });
+}
 
 template <class T>
 void encode(const std::vector<Piece<const T>>& gradient, std::uint16_t* residual,
@@ -34,7 +46,7 @@ void combine(Messages messages, std::uint16_t* residual, const std::uint16_t* sq
              std::size_t rows, int bits, std::uint8_t* out);
 
 template <class T>
-void decode(Messages messages, std::uint16_t* square, int bits, float rate,
+void decode(Messages messages, std::uint16_t* square, int bits, Update update,
             const std::vector<Piece<T>>& gradient);
 
 }  // namespace paropt::few_bits

@@ -1,15 +1,13 @@
 // The constants of gradients in few bits, and the rules for a row and a block, for CPU and GPU.
 //
 // paropt_hpc/kernels/few_bits.py has the method, reference_few_bits.py the meaning of the
-// constants, and docs/message-format.md the bytes.
+// constants, and docs/message-format.md the bytes. NVRTC compiles it too, so it has no host code.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
-#include <stdexcept>
-#include <type_traits>
 
-#include "base/common.hpp"
+#include "base/scalars.hpp"
 
 namespace paropt::few_bits {
 
@@ -17,6 +15,8 @@ constexpr std::size_t kRow = 256;
 constexpr float kSmallestPeak = 0x1p-100f, kLargestPeak = 0x1p120f, kGrid = 255;
 constexpr float kMinFedBack = 0x1p-20f, kMaxFedBack = 16, kMaxDeviation = 32;
 constexpr float kPrior = 0.0625f, kLargeCode = 4, kMaxFloat16 = 65504;
+// A row's mean deviation is estimated from entries that are bounded, and rounded to a grid.
+constexpr float kMaxCounted = 1024, kCountGrid = 16;
 // The bits of bfloat16 numbers. A size is (square + kOne) >> 1, which halves the exponent.
 constexpr std::uint16_t kOne = 127 << 7, kMinSquare = 7 << 7, kMaxSquare = 237 << 7;
 constexpr std::uint16_t kFloorBelow = 10 << 7, kNan = 0x7fc0;
@@ -34,19 +34,11 @@ struct Layout {
   static constexpr float kReach = kZero - 0.5078125f;
 };
 
-// Call f with the bits as an integral_constant.
-template <class F>
-auto with_bits(int bits, F f) {
-  if (bits == 2) return f(std::integral_constant<int, 2>{});
-  if (bits == 3) return f(std::integral_constant<int, 3>{});
-  if (bits == 4) return f(std::integral_constant<int, 4>{});
-  if (bits == 8) return f(std::integral_constant<int, 8>{});
-  throw std::invalid_argument("bits must be 2, 3, 4 or 8");
-}
-
-inline std::size_t record_bytes(int bits) {
-  return with_bits(bits, [](auto constant) { return Layout<constant()>::kBytes; });
-}
+// `count` messages of all rows, at least one, one after the other. Any bytes decode.
+struct Messages {
+  const std::uint8_t* bytes;
+  std::size_t count;
+};
 
 PAROPT_HOST_DEVICE inline float widen(std::uint32_t half) { return float_of(half << 16); }
 PAROPT_HOST_DEVICE inline std::uint16_t narrow(float x) {
@@ -73,9 +65,32 @@ PAROPT_HOST_DEVICE inline bool feeds_back(float scale) {
   return scale >= kMinFedBack && scale <= kMaxFedBack;
 }
 
+// Whether the residual of a block is too large to belong with its new entries; of both, the key of
+// the largest one in units of the sizes.
+template <int kBits>
+PAROPT_HOST_DEVICE inline bool is_stale(std::uint32_t residual, std::uint32_t fresh) {
+  return float_of(residual) > float_of(fresh) * (kBits == 2 ? 1.0f : 0.5f);
+}
+
 // At two bits, a level is the two highest bits of its code, -4, -1, 1 or 4. A macro, since it
 // serves words and the vectors of any instruction set.
 #define PAROPT_TWO_BIT_CODE(level) (0x3f800000 + (((level) & 1) << 24) + (((level) & 2) << 30))
+
+// How a step moves the squares: its weight, and the mean deviation above which a row has surged.
+struct Update {
+  float rate, surge;
+};
+
+// In the squares, a deviation d counts as d * factor + common. `total` is the row's sum on the
+// grid.
+struct Damping {
+  float factor = 1, common = 0;
+
+  PAROPT_HOST_DEVICE Damping(float total, float surge) {
+    const float mean = total / (kCountGrid * kRow);
+    if (mean > surge) factor = surge / mean, common = mean - surge;
+  }
+};
 
 // What the largest magnitude of a block decides.
 struct Peak {

@@ -190,7 +190,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std
   return peak.scale(total, sum_of(dot));
 }
 
-// Write the record of a row, and keep its error in `residual`.
+// Write the record of a row, and keep its error in `residual` unless that is null.
 template <int kBits>
 PAROPT_TARGET __attribute__((noinline)) void quantize_row(Scaled& row,
                                                           std::uint16_t* __restrict residual,
@@ -218,6 +218,7 @@ PAROPT_TARGET __attribute__((noinline)) void quantize_row(Scaled& row,
   }
   planes.write(kBits > 3 ? bits_of(kRounder) : 0, record);
   std::memcpy(record, scales, sizeof scales);
+  if (residual == nullptr) return;
   for (std::size_t block = 0; block < L::kBlocks; ++block) {
     const float scale = few_bits::widen(scales[block]);
     if (!row.known || !few_bits::feeds_back(scale)) {
@@ -288,48 +289,84 @@ PAROPT_TARGET __attribute__((noinline)) bool mean_of(Records records, Floats* me
 
 template <class T>
 PAROPT_TARGET __attribute__((noinline)) void scale_gradient(const T* gradient,
-                                                            const std::uint16_t* residual,
                                                             const std::uint16_t* square,
                                                             Scaled& row) {
   const Sizes sizes(square);
 #pragma GCC unroll 2
   for (std::size_t i = 0; i < kRowVectors; i += 2) {
-    fetch_later_row(residual, i), fetch_later_row(square, i);
-    Floats size[2], error[2];
+    fetch_later_row(square, i);
+    Floats size[2];
     sizes.of(load_pair(square + i * kFloats), size);
-    widen_pair(load_pair(residual + i * kFloats), error);
     for (std::size_t j = 0; j < 2; ++j) {
       fetch_later_row(gradient, i + j);
-      row.x[i + j] = (read<Floats>(gradient + (i + j) * kFloats) + error[j]) / size[j];
+      row.x[i + j] = read<Floats>(gradient + (i + j) * kFloats) / size[j];
       row.size[i + j] = size[j];
     }
   }
   row.known = sizes.known;
 }
 
+// Add the residual to each block in which it is not stale. T is void if the row is a mean of
+// records; a gradient is read again, since it is added to the residual before the division.
+template <int kBits, class T>
+PAROPT_TARGET __attribute__((noinline)) void add_residual([[maybe_unused]] const T* gradient,
+                                                          const std::uint16_t* residual,
+                                                          Scaled& row) {
+  constexpr std::size_t kVectors = Layout<kBits>::kBlock / kFloats;
+  for (std::size_t first = 0; first < kRowVectors; first += kVectors) {
+    Floats error[kVectors], scaled[kVectors];
+    Keys old_peak{}, new_peak{};
+#pragma GCC unroll 8
+    for (std::size_t i = 0; i < kVectors; i += 2) {
+      fetch_later_row(residual, first + i);
+      widen_pair(load_pair(residual + (first + i) * kFloats), error + i);
+    }
+#pragma GCC unroll 8
+    for (std::size_t i = 0; i < kVectors; ++i) {
+      scaled[i] = error[i] / row.size[first + i];
+      old_peak = larger(old_peak, magnitudes(scaled[i]));
+      new_peak = larger(new_peak, magnitudes(row.x[first + i]));
+    }
+    if (few_bits::is_stale<kBits>(fold<std::uint32_t, true>(&old_peak),
+                                  fold<std::uint32_t, true>(&new_peak))) {
+      continue;
+    }
+#pragma GCC unroll 8
+    for (std::size_t i = 0; i < kVectors; ++i) {
+      const std::size_t at = first + i;
+      if constexpr (std::is_void_v<T>) {
+        row.x[at] += scaled[i];
+      } else {
+        row.x[at] = (read<Floats>(gradient + at * kFloats) + error[i]) / row.size[at];
+      }
+    }
+  }
+}
+
 template <int kBits, class T>
 PAROPT_TARGET void encode_row(const T* gradient, std::uint16_t* residual,
                               const std::uint16_t* square, std::uint8_t* record) {
   Scaled row;
-  scale_gradient(gradient, residual, square, row);
+  scale_gradient(gradient, square, row);
+  if (residual != nullptr) add_residual<kBits>(gradient, residual, row);
   quantize_row<kBits>(row, residual, record);
 }
 
 template <int kBits>
 PAROPT_TARGET void combine_row(Records records, std::uint16_t* residual,
                                const std::uint16_t* square, std::uint8_t* record) {
-  const Sizes sizes(square);
   Scaled row;
   mean_of<kBits>(records, row.x);
+  if (residual != nullptr) {
+    const Sizes sizes(square);
 #pragma GCC unroll 2
-  for (std::size_t i = 0; i < kRowVectors; i += 2) {
-    fetch_later_row(residual, i), fetch_later_row(square, i);
-    Floats error[2];
-    sizes.of(load_pair(square + i * kFloats), row.size + i);
-    widen_pair(load_pair(residual + i * kFloats), error);
-    for (std::size_t j = 0; j < 2; ++j) row.x[i + j] += error[j] / row.size[i + j];
+    for (std::size_t i = 0; i < kRowVectors; i += 2) {
+      fetch_later_row(square, i);
+      sizes.of(load_pair(square + i * kFloats), row.size + i);
+    }
+    row.known = sizes.known;
+    add_residual<kBits, void>(nullptr, residual, row);
   }
-  row.known = sizes.known;
   quantize_row<kBits>(row, residual, record);
 }
 
@@ -354,14 +391,29 @@ PAROPT_TARGET __attribute__((noinline)) void begin_row(const Floats* mean, std::
   std::fill_n(square, kRow, few_bits::first_square(fold<std::uint32_t, true>(&largest)));
 }
 
+// The sum of a row's deviations, on their grid; NaN counts as 0.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE float total_deviation(const Floats* mean) {
+  const Keys limit = keys_of(few_bits::kMaxCounted);
+  Floats total[2] = {};
+#pragma GCC unroll 8
+  for (std::size_t i = 0; i < kRowVectors; ++i) {
+    const Keys key = mean[i] == mean[i] ? magnitudes(mean[i]) : Keys{};
+    total[i % 2] +=
+        as_floats(key < limit ? key : limit) * few_bits::kCountGrid + kRounder - kRounder;
+  }
+  return sum_of(total[0] + total[1]);
+}
+
 // Write the gradient of a row, and move its squares. With kTame the mean has no NaN.
 template <bool kTame, class T>
 PAROPT_TARGET __attribute__((noinline)) void continue_row(const Floats* __restrict mean,
-                                                          const Sizes sizes, float rate,
+                                                          const Sizes sizes,
+                                                          few_bits::Update update,
                                                           std::uint16_t* __restrict square,
                                                           T* __restrict gradient) {
   const Pair least = Pair{} + few_bits::kMinSquare, most = Pair{} + few_bits::kMaxSquare;
   const Keys limit = keys_of(few_bits::kMaxDeviation);
+  const few_bits::Damping damping(total_deviation(mean), update.surge);
 #pragma GCC unroll 2
   for (std::size_t i = 0; i < kRowVectors; i += 2) {
     fetch_later_row(square, i);
@@ -372,9 +424,10 @@ PAROPT_TARGET __attribute__((noinline)) void continue_row(const Floats* __restri
     for (std::size_t j = 0; j < 2; ++j) {
       fetch_later_row(gradient, i + j);
       write_gradient<kTame>(gradient + (i + j) * kFloats, mean[i + j] * size[j]);
-      const Keys key = magnitudes(mean[i + j]);
+      const Keys key =
+          magnitudes(as_floats(magnitudes(mean[i + j])) * damping.factor + damping.common);
       const Floats entry = as_floats(key < limit ? key : limit) * size[j], old = moved[j];
-      moved[j] = old + rate * (entry * entry - old);
+      moved[j] = old + update.rate * (entry * entry - old);
       if constexpr (!kTame) moved[j] = mean[i + j] == mean[i + j] ? moved[j] : old;
     }
     Pair after = narrow_pair(moved);
@@ -385,10 +438,11 @@ PAROPT_TARGET __attribute__((noinline)) void continue_row(const Floats* __restri
 }
 
 template <int kBits, class T>
-PAROPT_TARGET void decode_row(Records records, std::uint16_t* square, float rate, T* gradient) {
+PAROPT_TARGET void decode_row(Records records, std::uint16_t* square, few_bits::Update update,
+                              T* gradient) {
   const Sizes sizes(square);
   Floats mean[kRowVectors];
   const bool tame = mean_of<kBits>(records, mean);
   if (!sizes.known) return begin_row(mean, square, gradient);
-  (tame ? continue_row<true, T> : continue_row<false, T>)(mean, sizes, rate, square, gradient);
+  (tame ? continue_row<true, T> : continue_row<false, T>)(mean, sizes, update, square, gradient);
 }

@@ -83,24 +83,26 @@ def add(out: Any, array: Any) -> None:
 
 def few_bits_encode(pieces: list[Any], residual: Any, square: Any, bits: int, out: Any) -> None:
     """Quantise gradient plus residual."""
-    g, r, s, o = view(_only(pieces)), view(residual), view(square), _records(out)
+    g, r, s, o = view(_only(pieces)), _residual(residual), view(square), _records(out)
     args = (g.dtype.char, g.pointer, g.size, r.pointer, s.pointer, bits, o.pointer)
     device.required().few_bits_encode(*args, device.stream_of(g, r, s, o))
 
 
 def few_bits_combine(messages: Any, residual: Any, square: Any, bits: int, out: Any) -> None:
     """Quantise the mean of the messages plus the residual."""
-    m, r, s, o = _records(messages), view(residual), view(square), _records(out)
+    m, r, s, o = _records(messages), _residual(residual), view(square), _records(out)
     rows = s.size // reference_few_bits.ROW
     args = (m.pointer, m.size // o.size, r.pointer, s.pointer, rows, bits, o.pointer)
     device.required().few_bits_combine(*args, device.stream_of(m, r, s, o))
 
 
-def few_bits_decode(messages: Any, square: Any, bits: int, rate: float, pieces: list[Any]) -> None:
+def few_bits_decode(
+    messages: Any, square: Any, bits: int, rate: float, pieces: list[Any], surge: float = np.inf
+) -> None:
     """Write the mean of the messages, and update the running square."""
     m, s, g = _records(messages), view(square), view(_only(pieces))
     count = m.size // (s.size // reference_few_bits.ROW * reference_few_bits.record_bytes(bits))
-    args = (m.pointer, count, s.pointer, bits, rate, g.dtype.char, g.pointer, g.size)
+    args = (m.pointer, count, s.pointer, bits, rate, surge, g.dtype.char, g.pointer, g.size)
     device.required().few_bits_decode(*args, device.stream_of(m, s, g))
 
 
@@ -108,6 +110,11 @@ def _only(pieces: list[Any]) -> Any:
     if len(pieces) != 1:
         raise ValueError(f"a gradient on a GPU must be one array, got {len(pieces)}; join them")
     return pieces[0]
+
+
+def _residual(array: Any) -> View:
+    """Return the null pointer for None."""
+    return View(0, (0,), np.dtype(np.uint16), True, True, 0) if array is None else view(array)
 
 
 def _records(array: Any) -> View:

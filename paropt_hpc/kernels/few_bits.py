@@ -13,6 +13,10 @@ drown the small entries. ``Q`` rounds a block of 128 entries (64 at two bits) to
 times the scale ``<x, x> / <x, c>``, that of DRIVE [1]_. Unlike the scale of least squares it does
 not shrink the block, so that error feedback [2]_ delays no part of a gradient.
 
+A residual belongs to the gradients that follow only if they are like its own. So a block drops a
+residual that dwarfs its new entries, as after a much larger loss. Without any residual (None), no
+part of one gradient reaches another; from 4 bits on that costs no steps.
+
 An outlier or a NaN leaves no lasting trace: its block keeps no residual, and the square grows by a
 bounded factor, or not at all. A block with an entry that is not finite decodes to NaN.
 
@@ -27,6 +31,7 @@ References
    schemes", ICML 2019.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -59,7 +64,7 @@ def nbytes(n: int, bits: int) -> int:
 
 
 def encode(
-    gradient: Array | Sequence[Array], residual: Array, square: Array, bits: int, out: Array
+    gradient: Array | Sequence[Array], residual: Array | None, square: Array, bits: int, out: Array
 ) -> None:
     """Write the message of a gradient, and update the residual.
 
@@ -67,9 +72,10 @@ def encode(
     ----------
     gradient : ndarray, shape (n,), float32, float16 or bfloat16
         Not modified. On the host it may also be a list of such pieces, which count as one vector.
-    residual : ndarray, shape (padded(n),), uint16
+    residual : ndarray, shape (padded(n),), uint16, or None
         The rounding error of this rank's last message, as the bits of bfloat16 numbers. Start with
-        zeros. It is added to the gradient, and overwritten with the new error.
+        zeros. It is added to the gradient, and overwritten with the new error. None means no error
+        feedback.
     square : ndarray, shape (padded(n),), uint16
         The running square of the mean gradient, by whose root each entry is divided before it is
         rounded. Start with zeros; `decode` updates it.
@@ -86,7 +92,7 @@ def encode(
         _kernels(memory).few_bits_encode(pieces, residual, square, bits, out)
 
 
-def combine(messages: Array, residual: Array, square: Array, bits: int, out: Array) -> None:
+def combine(messages: Array, residual: Array | None, square: Array, bits: int, out: Array) -> None:
     """Write the message of the mean of several, and update the residual of their owner.
 
     With more than two ranks, each rank owns a range of the gradient and calls this for that range.
@@ -95,7 +101,7 @@ def combine(messages: Array, residual: Array, square: Array, bits: int, out: Arr
     ----------
     messages : ndarray, uint8
         One or more messages of the size of `out`, one after the other.
-    residual : ndarray, shape (padded(n),), uint16
+    residual : ndarray, shape (padded(n),), uint16, or None
         The rounding error of the owner's last mean, apart from that of `encode`. It is updated.
     square : ndarray, shape (padded(n),), uint16
         The running square of the same range, as in `encode`.
@@ -119,7 +125,13 @@ def combine(messages: Array, residual: Array, square: Array, bits: int, out: Arr
 
 
 def decode(
-    messages: Array, square: Array, bits: int, rate: float, gradient: Array | Sequence[Array]
+    messages: Array,
+    square: Array,
+    bits: int,
+    rate: float,
+    gradient: Array | Sequence[Array],
+    *,
+    surge: float = math.inf,
 ) -> None:
     """Overwrite `gradient` with the mean of the messages, and update the square.
 
@@ -136,6 +148,10 @@ def decode(
     gradient : ndarray, shape (n,), float32, float16 or bfloat16
         Overwritten with the mean; float16 saturates at 65504. On the host it may also be a list of
         such pieces.
+    surge : float
+        If the entries of a row are in the mean more than this many times their sizes, the excess
+        raises all its squares alike. Otherwise one large batch would imprint its pattern on them,
+        and later gradients would be rounded badly. All ranks must pass the same number.
 
     Raises
     ------
@@ -146,10 +162,12 @@ def decode(
     _check_messages(memory, messages, nbytes(square.size, bits))
     if not 0 <= rate <= 1:
         raise ValueError(f"rate must be in [0, 1], got {rate}")
+    if not surge > 0:
+        raise ValueError(f"surge must be positive, got {surge}")
     for piece in pieces:
         memory.check_separate("gradient", piece, "messages", messages)
     if square.size:
-        _kernels(memory).few_bits_decode(messages, square, bits, rate, pieces)
+        _kernels(memory).few_bits_decode(messages, square, bits, rate, pieces, surge)
 
 
 def _kernels(memory: Memory) -> Any:
@@ -168,11 +186,14 @@ def _checked_pieces(gradient: Any, square: Array, *, writable: bool) -> tuple[Me
     return memory, pieces
 
 
-def _check_outputs(memory: Memory, residual: Array, square: Array, bits: int, out: Array) -> None:
-    memory.check_array("residual", residual, _HALVES, writable=True, length=square.size)
+def _check_outputs(
+    memory: Memory, residual: Array | None, square: Array, bits: int, out: Array
+) -> None:
     size = nbytes(square.size, bits)
     memory.check_array("out", out, _BYTES, writable=True, length=size, word=_WORD)
-    memory.check_separate("residual", residual, "square", square)
+    if residual is not None:
+        memory.check_array("residual", residual, _HALVES, writable=True, length=square.size)
+        memory.check_separate("residual", residual, "square", square)
 
 
 def _check_messages(memory: Memory, messages: Array, each: int) -> None:

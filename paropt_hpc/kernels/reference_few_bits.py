@@ -23,6 +23,8 @@ GRID = 255.0  # the scale of a block is estimated from entries that are rounded 
 # the residual would only fade into subnormal numbers.
 MIN_FED_BACK, MAX_FED_BACK = 2.0**-20, 16.0
 MAX_DEVIATION = 32.0  # in sizes; a larger entry counts as this large in the running square
+# The mean deviation of a row is estimated from entries that are bounded, and rounded to a grid.
+MAX_COUNTED, COUNT_GRID = 1024.0, 16.0
 PRIOR = 1 / 16  # the first running square of a row, over the square of its largest entry
 LARGE_CODE = 4  # at two bits, beside 1
 # The bits of bfloat16 numbers. Squares stay in [2**-120, 2**110], so that their update is finite,
@@ -45,6 +47,14 @@ def record_bytes(bits: int) -> int:
     return 2 * ROW // block_of(bits) + ROW * bits // 8
 
 
+def stale_above(bits: int) -> float:
+    """Return the share of a block's largest new entry above which its residual is dropped.
+
+    Rounding a like block leaves about 0.45 of it at two bits, and a seventh at three.
+    """
+    return 1.0 if bits == 2 else 0.5
+
+
 def reach(bits: int) -> float:
     """Return the code that the largest entry of a block has before it is rounded."""
     return 2 ** (bits - 1) - 0.5078125
@@ -52,34 +62,46 @@ def reach(bits: int) -> float:
 
 @np.errstate(all="ignore")
 def few_bits_encode(
-    pieces: Sequence[NDArray[Any]], residual: Halves, square: Halves, bits: int, out: Bytes
+    pieces: Sequence[NDArray[Any]], residual: Halves | None, square: Halves, bits: int, out: Bytes
 ) -> None:
     """Quantise gradient plus residual."""
     gradient = np.zeros(square.size, np.float32)
     gradient[: sum(map(len, pieces))] = np.concatenate(pieces)
     sizes, known = _sizes(square)
-    x = (gradient + _widen(residual)).reshape(-1, ROW) / sizes
+    x = gradient.reshape(-1, ROW) / sizes
+    if residual is not None:
+        errors = _widen(residual).reshape(-1, ROW)
+        with_errors = (gradient.reshape(-1, ROW) + errors) / sizes
+        x = np.where(_is_stale(errors / sizes, x, bits), x, with_errors)
     _quantize(x, sizes, known, bits, residual, out)
 
 
 @np.errstate(all="ignore")
 def few_bits_combine(
-    messages: Bytes, residual: Halves, square: Halves, bits: int, out: Bytes
+    messages: Bytes, residual: Halves | None, square: Halves, bits: int, out: Bytes
 ) -> None:
     """Quantise the mean of the messages plus the residual."""
     sizes, known = _sizes(square)
-    x = _mean(messages, len(sizes), bits) + _widen(residual).reshape(-1, ROW) / sizes
+    x = _mean(messages, len(sizes), bits)
+    if residual is not None:
+        errors = _widen(residual).reshape(-1, ROW) / sizes
+        x = np.where(_is_stale(errors, x, bits), x, x + errors)
     _quantize(x, sizes, known, bits, residual, out)
 
 
 @np.errstate(all="ignore")
 def few_bits_decode(
-    messages: Bytes, square: Halves, bits: int, rate: float, pieces: Sequence[NDArray[Any]]
+    messages: Bytes,
+    square: Halves,
+    bits: int,
+    rate: float,
+    pieces: Sequence[NDArray[Any]],
+    surge: float = np.inf,
 ) -> None:
     """Write the mean of the messages, and move the running square towards its square."""
     sizes, known = _sizes(square)
     scaled, old = _mean(messages, len(sizes), bits), _widen(square).reshape(-1, ROW)
-    mean, entry = scaled * sizes, np.minimum(abs(scaled), MAX_DEVIATION) * sizes
+    mean, entry = scaled * sizes, np.minimum(_damped(abs(scaled), surge), MAX_DEVIATION) * sizes
     moved = np.where(np.isnan(mean), old, old + np.float32(rate) * (entry * entry - old))
     # One step says little of an entry's size, so a row starts with one square for all.
     peak = abs(mean).max(axis=1, keepdims=True)
@@ -91,6 +113,14 @@ def few_bits_decode(
     ends = np.cumsum([len(piece) for piece in pieces])
     for piece, entries in zip(pieces, np.split(gradient, ends), strict=False):
         piece[:] = entries
+
+
+def _damped(deviations: Floats, surge: float) -> Floats:
+    """Return the deviations, with what a row has in the mean beyond `surge` spread evenly."""
+    counted = np.where(np.isnan(deviations), 0, np.minimum(deviations, MAX_COUNTED))
+    mean = np.rint(counted * COUNT_GRID).sum(axis=1, keepdims=True) / np.float32(COUNT_GRID * ROW)
+    limit = np.float32(surge)
+    return np.where(mean > limit, deviations * (limit / mean) + (mean - limit), deviations)
 
 
 def _widen(halves: Halves) -> Floats:
@@ -111,8 +141,19 @@ def _sizes(square: Halves) -> tuple[Floats, NDArray[np.bool_]]:
     return _widen(roots.astype(np.uint16)), largest > 0
 
 
+def _is_stale(errors: Floats, x: Floats, bits: int) -> NDArray[np.bool_]:
+    """Return, for each entry, whether the errors of its block dwarf the new entries `x`."""
+    old, new = (abs(one).reshape(-1, block_of(bits)).max(axis=1) for one in (errors, x))
+    return (old > new * np.float32(stale_above(bits))).repeat(block_of(bits)).reshape(x.shape)
+
+
 def _quantize(
-    x: Floats, sizes: Floats, known: NDArray[np.bool_], bits: int, residual: Halves, out: Bytes
+    x: Floats,
+    sizes: Floats,
+    known: NDArray[np.bool_],
+    bits: int,
+    residual: Halves | None,
+    out: Bytes,
 ) -> None:
     """Write the records of `x`, which is in units of `sizes`, and keep their error."""
     blocks = x.reshape(len(x), ROW // block_of(bits), block_of(bits))
@@ -132,7 +173,8 @@ def _quantize(
     scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
     errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)
     kept = known[:, :, None] & (_widen(scales) >= MIN_FED_BACK) & (_widen(scales) <= MAX_FED_BACK)
-    residual[:] = _narrow(np.where(kept, errors, 0)).ravel()
+    if residual is not None:
+        residual[:] = _narrow(np.where(kept, errors, 0)).ravel()
     levels = 2 * (codes < 0) + (abs(codes) > 1) if bits == 2 else codes + 2 ** (bits - 1)
     fields = [np.where(overflows, np.uint16(NAN), scales)[:, :, 0].view(np.uint8)]
     fields += _packed(levels.reshape(-1, ROW).astype(np.uint32), bits)

@@ -149,7 +149,7 @@ void run_few_bits(std::size_t n, int bits) {
   float* gradient = upload(normal(n));
   cuda::few_bits_encode(gradient, n, residual, square, bits, sent, nullptr);
   cuda::few_bits_combine({sent, 1}, residual, square, rows, bits, combined, nullptr);
-  cuda::few_bits_decode({combined, 1}, square, bits, 0.5f, gradient, n, nullptr);
+  cuda::few_bits_decode({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, n, nullptr);
 }
 
 void run_all() {

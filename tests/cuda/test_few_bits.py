@@ -13,9 +13,9 @@ pytestmark = pytest.mark.usefixtures("gpu")
 
 
 def on_gpu(function):
-    def call(*arguments):
+    def call(*arguments, **options):
         copies = [as_device(one) if isinstance(one, np.ndarray) else one for one in arguments]
-        function(*copies)
+        function(*copies, **options)
         for one, copy in zip(arguments, copies, strict=True):
             if isinstance(one, np.ndarray):
                 one[:] = as_host(copy)

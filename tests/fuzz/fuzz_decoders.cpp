@@ -282,7 +282,8 @@ void fuzz_few_bits(const std::uint8_t* data, std::size_t size) {
   namespace few = paropt::few_bits;
   if (size < 4) return;
   const int bits = std::array{2, 3, 4, 8}[data[0] % 4];
-  const std::size_t count = 1 + data[0] / 4 % 3, n = 1 + paropt::load<std::uint16_t>(data + 1) % 700;
+  const std::size_t count = 1 + data[0] / 4 % 3,
+                    n = 1 + paropt::load<std::uint16_t>(data + 1) % 700;
   const std::size_t rows = paropt::ceil_div(n, few::kRow), cut = data[3] * n / 256;
   std::vector<std::uint8_t> bytes(count * rows * few::record_bytes(bits));
   std::copy_n(data + 4, std::min(size - 4, bytes.size()), bytes.begin());
@@ -291,7 +292,7 @@ void fuzz_few_bits(const std::uint8_t* data, std::size_t size) {
     std::vector<std::uint8_t> out(bytes.size() / count), again(out);
     std::vector<float> first(cut), second(n - cut);
     for (const float rate : {1.0f, 0.02f}) {
-      few::decode<float>({bytes.data(), count}, square.data(), bits, rate,
+      few::decode<float>({bytes.data(), count}, square.data(), bits, {rate, 1.5f},
                          {{first.data(), cut}, {second.data(), n - cut}});
       few::combine({bytes.data(), count}, residual.data(), square.data(), rows, bits, out.data());
       few::encode<float>({{first.data(), cut}, {second.data(), n - cut}}, residual.data(),

@@ -28,7 +28,7 @@ def test_pieces_count_as_one_vector(bits, seed, cuts):
     whole, split = Ranks(900, bits, 1), Ranks(900, bits, 1)
     pieces = [piece.copy() for piece in np.split(gradient, sorted(cuts))]
     few_bits.encode(pieces, split.residuals[0], split.square, bits, split.sent)
-    few_bits.decode(split.sent, split.square, bits, 1.0, pieces)
+    few_bits.decode(split.sent, split.square, bits, 1.0, pieces, surge=whole.surge)
     expected = whole.step([gradient], owner=False)
     assert np.concatenate(pieces).tobytes() == expected.tobytes()
     assert split.state() == whole.state()
@@ -66,6 +66,27 @@ def test_errors_do_not_add_up(bits):
         own = list(0.3 + rng.standard_normal((3, 1024), np.float32))
         behind += np.mean(own, axis=0) - ranks.step(own)
     assert behind.std() < 2 * 2.0 ** (2 - bits)  # the error of about one step, not of 200
+
+
+@each_bits
+@pytest.mark.parametrize("drop", [10, 30, 1e3, 1e9, np.inf])
+def test_a_residual_that_dwarfs_the_gradient_is_dropped(path, bits, drop):
+    rng, ranks = np.random.default_rng(0), Ranks(1024, bits, 3)
+    for _ in range(5):
+        ranks.step(list(rng.standard_normal((3, 1024), np.float32)))
+    own = list(rng.standard_normal((3, 1024), np.float32) / np.float32(drop * 2 ** (bits - 2)))
+    without = Ranks(1024, bits, 3, feedback=False)
+    without.square[:] = ranks.square
+    np.testing.assert_array_equal(ranks.step(own), without.step(own))
+
+
+@pytest.mark.parametrize(("surge", "least", "most"), [(1.5, 0, 0.18), (np.inf, 0.25, 1)])
+def test_a_large_batch_leaves_no_pattern_in_the_squares(path, surge, least, most):
+    rng, ranks = np.random.default_rng(0), Ranks(4096, 4, 1, feedback=False, surge=surge)
+    for factor in 1, 1, 1, 30, 1:
+        gradient = factor * rng.standard_normal(4096, np.float32)
+        mean = ranks.step([gradient], owner=False)
+    assert least < np.linalg.norm(mean - gradient) / np.linalg.norm(gradient) < most
 
 
 @pytest.mark.parametrize("bits", [3, 4, 8])
@@ -121,6 +142,8 @@ def test_wrong_arguments_are_refused():
         few_bits.encode(gradient[:200], *state, 4, ranks.sent)
     with pytest.raises(ValueError, match="must not overlap"):
         few_bits.encode(gradient, ranks.square, ranks.square, 4, ranks.sent)
+    with pytest.raises(ValueError, match="surge must be positive, got 0"):
+        few_bits.decode(ranks.sent, ranks.square, 4, 0.5, gradient, surge=0)
     for damaged in ranks.sent[:-1], ranks.sent[:0]:
         with pytest.raises(MessageError, match="264 bytes each"):
             few_bits.decode(damaged, ranks.square, 4, 0.5, gradient)
