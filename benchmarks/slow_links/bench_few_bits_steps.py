@@ -29,9 +29,9 @@ from slow_links.methods import clipped_adamw, schedule
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from paropt_hpc.exchange.few_bits import RATE
+from paropt_hpc.exchange.few_bits import RATE, SURGE, WITH_FEEDBACK
 from paropt_hpc.kernels import few_bits
-from paropt_hpc.torch.hooks.few_bits.state import WHITENED
+from paropt_hpc.torch.hooks.few_bits.rule import WHITENED
 from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
 from paropt_hpc.torch.muon import Muon, muon_and_adamw
 
@@ -126,15 +126,23 @@ TASKS = {
 class Ranks:
     """The states of all ranks; an owner's work does not depend on who does it."""
 
-    def __init__(self, n: int, ranks: int, bits: int) -> None:
+    def __init__(self, params: list[Tensor], ranks: int, bits: int) -> None:
         self.bits, self.steps = bits, 0
-        self.square, self.owned, *self.residuals = np.zeros((2 + ranks, few_bits.padded(n)), "u2")
+        self.starts = np.cumsum([0, *(few_bits.padded(one.numel()) for one in params)])
+        n = self.starts[-1]
+        self.vector, self.square = np.zeros(n, np.float32), np.zeros(n, np.uint16)
+        feedback = bits in WITH_FEEDBACK
+        self.owned, *self.residuals = (
+            np.zeros((1 + ranks, n), "u2") if feedback else [None] * (1 + ranks)
+        )
         self.sent = np.empty((ranks, few_bits.nbytes(n, bits)), np.uint8)
 
     def encode(self, rank: int, gradients: list[Tensor]) -> None:
-        """Write the message of a rank."""
-        pieces = [one.contiguous().view(-1).numpy() for one in gradients]
-        few_bits.encode(pieces, self.residuals[rank], self.square, self.bits, self.sent[rank])
+        """Write the message of a rank; each parameter begins at a row."""
+        self.vector[:] = 0
+        for start, one in zip(self.starts, gradients, strict=False):
+            self.vector[start : start + one.numel()] = one.flatten().numpy()
+        few_bits.encode(self.vector, self.residuals[rank], self.square, self.bits, self.sent[rank])
 
     def decode(self, gradients: list[Tensor]) -> None:
         """Overwrite the gradients with the mean."""
@@ -143,8 +151,10 @@ class Ranks:
             combined = np.empty_like(self.sent[0])
             few_bits.combine(messages, self.owned, self.square, self.bits, combined)
             messages = combined
-        pieces = [one.view(-1).numpy() for one in gradients]
-        few_bits.decode(messages, self.square, self.bits, max(RATE, 1 / (self.steps + 1)), pieces)
+        rate = max(RATE, 1 / (self.steps + 1))
+        few_bits.decode(messages, self.square, self.bits, rate, self.vector, surge=SURGE)
+        for start, one in zip(self.starts, gradients, strict=False):
+            one.view(-1).numpy()[:] = self.vector[start : start + one.numel()]
 
 
 def losses_of_ranks(model: nn.Module, text: Tensor, starts: Tensor, ranks: int) -> Iterator[Tensor]:
@@ -170,7 +180,7 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
         torch.optim.lr_scheduler.LambdaLR(one, lambda at: kind.factor(at, steps))
         for one in optimizers
     ]
-    states = Ranks(sum(map(torch.numel, params)), ranks, bits) if ranks > 1 else None
+    states = Ranks(params, ranks, bits) if ranks > 1 else None
     muons = [one for one in optimizers if isinstance(one, Muon) and states and bits in WHITENED]
     matrices = [param for one in muons for param in one.param_groups[0]["params"]]
     whiteners = {param: Whitener(param.shape, param.device) for param in matrices}

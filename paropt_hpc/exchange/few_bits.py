@@ -5,7 +5,7 @@ combines the messages, and every rank decodes the same result. Two ranks need no
 all to the other, for the same bytes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -22,15 +22,18 @@ from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
 __all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
 
 RATE = 0.02  # of the running square; it is a plain mean in the first 50 steps
+SURGE = 1.5  # of `few_bits.decode`; the entries of a steady gradient are 0.8 sizes in the mean
+# Error feedback saves steps only at these bits. Without it no gradient inherits from the last one.
+WITH_FEEDBACK = (2, 3)
 VECTORS = ("residual", "square", "owned")
 
 
 class Passes:
     """The kernels and their memory, for the arrays of the module `xp`; one for each thread."""
 
-    encode = staticmethod(few_bits.encode)
-    combine = staticmethod(few_bits.combine)
-    decode = staticmethod(few_bits.decode)
+    encode: Callable[..., None] = staticmethod(few_bits.encode)
+    combine: Callable[..., None] = staticmethod(few_bits.combine)
+    decode: Callable[..., None] = staticmethod(few_bits.decode)
 
     def __init__(self, xp: Any = np) -> None:
         self._xp, self._scratch = xp, (Scratch(), Scratch())
@@ -52,30 +55,44 @@ class FewBitMean:
     peers : Peers
         Two ranks or more.
     passes : Passes
+        The kernels, for the memory that the vector is in.
     n : int
+        Entries of the vector.
     turn : int
-        Of `ranges_of`.
+        The first owner that gets a longer range, if the rows do not divide evenly.
 
     Attributes
     ----------
-    residual, square, owned : array
-        The state: this rank's error, the running square, and its error as an owner.
+    square : array
+        The running second moment of the mean, equal on all ranks.
+    residual, owned : array
+        The rounding errors of this rank's message, and of the mean of the range that it owns.
+        Without error feedback they are empty.
     steps : int
     """
 
     def __init__(self, peers: Peers, passes: Passes, n: int, turn: int = 0) -> None:
         self._peers, self._passes, self.steps = peers, passes, 0
         self._ranges = ranges_of(padded(n), peers.size, ROW, turn)
-        self.residual, self.square = passes.zeros(padded(n)), passes.zeros(padded(n))
-        longest = max(one.stop - one.start for one in self._ranges)  # one shape on all ranks
-        self.owned = passes.zeros(longest if peers.size > 2 else 0)
+        self.square = passes.zeros(padded(n))
+        self.residual = self.owned = passes.zeros(0)
+
+    def prepare(self, bits: int) -> None:
+        """Allocate the residuals if these bits have error feedback, else free them."""
+        n = len(self.square) if bits in WITH_FEEDBACK else 0
+        if len(self.residual) != n:
+            longest = max(one.stop - one.start for one in self._ranges)  # one shape on all ranks
+            self.residual = self._passes.zeros(n)
+            self.owned = self._passes.zeros(longest if n and self._peers.size > 2 else 0)
 
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
         """Replace the gradient by the mean, in place; collective. Return the bytes sent."""
+        self.prepare(bits)
         exchange = self._with_owners if self._peers.size > 2 else self._in_pair
         messages, sent = exchange(gradient, bits)
         self.steps += 1
-        self._passes.decode(messages, self.square, bits, max(RATE, 1 / (self.steps + 1)), gradient)
+        rate = max(RATE, 1 / (self.steps + 1))
+        self._passes.decode(messages, self.square, bits, rate, gradient, surge=SURGE)
         return sent
 
     def _in_pair(self, gradient: Any, bits: int) -> tuple[Array, int]:
@@ -83,7 +100,7 @@ class FewBitMean:
         both = self._passes.buffer(0, 2 * size)
         messages = cut(both, [size, size])
         own = messages[self._peers.rank]
-        self._passes.encode(gradient, self.residual, self.square, bits, own)
+        self._passes.encode(gradient, _if_any(self.residual), self.square, bits, own)
         self._peers.swap([own, own], messages)
         return both, size
 
@@ -91,23 +108,28 @@ class FewBitMean:
         passes, rank, count = self._passes, self._peers.rank, self._peers.size
         sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
         whole, arrived = passes.buffer(0, sum(sizes)), passes.buffer(1, count * sizes[rank])
-        passes.encode(gradient, self.residual, self.square, bits, whole)
+        passes.encode(gradient, _if_any(self.residual), self.square, bits, whole)
         ranges, square = cut(whole, sizes), self.square[self._ranges[rank]]
 
         def combine(_: object) -> Combined:
-            passes.combine(arrived, self.owned[: len(square)], square, bits, ranges[rank])
+            owned = _if_any(self.owned[: len(square)])
+            passes.combine(arrived, owned, square, bits, ranges[rank])
             return Combined(ranges[rank], ranges)
 
         reduce_at_owners(self._peers, ranges, cut(arrived, [sizes[rank]] * count), combine)
         return whole, sum(sizes) + (count - 2) * sizes[rank]
 
 
+def _if_any(residual: Array) -> Array | None:
+    return residual if len(residual) else None
+
+
 class FewBits(Exchange):
     """Averages gradients that travel in 2, 3, 4 or 8 bits.
 
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
-    are sent whole. The state has 4 bytes for each entry; on another number of ranks it starts
-    afresh, which loses the rounding error of one step.
+    are sent whole. The state has 2 bytes for each entry, and 4 with the error feedback of 2 and 3
+    bits. On another number of ranks it starts afresh.
 
     Parameters
     ----------
@@ -130,12 +152,14 @@ class FewBits(Exchange):
         super().start(n, dtype, xp)
         self.sent_whole = why_whole(n, self.comm.size)
         self._mean = None if self.sent_whole else FewBitMean(self.comm, Passes(xp), n)
+        if self._mean is not None:
+            self._mean.prepare(self.bits)
         self._narrow = xp.empty(n, np.float32) if dtype.itemsize > 4 else None
 
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Encode, combine and decode; collective. See `Exchange.finish`.
 
-        A NaN on one rank reaches all, and only its own block forgets its residual.
+        A NaN on one rank reaches all, and leaves no trace in the state.
         """
         if self._mean is None:
             self.comm.allreduce(gradient, "mean")
@@ -161,7 +185,9 @@ class FewBits(Exchange):
         if self._mean is not None and saved and int(saved["ranks"]) == self.comm.size:
             self._mean.steps = int(saved["steps"])
             for name in VECTORS:
-                getattr(self._mean, name)[:] = saved[name]
+                # With other bits, or from release 0.4.0, only one side may have residuals.
+                if len(own := getattr(self._mean, name)) and len(saved[name]):
+                    own[:] = saved[name]
 
 
 class FewBitsConfig(ExchangeConfig):

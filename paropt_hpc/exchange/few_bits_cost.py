@@ -1,7 +1,7 @@
 """Which number of bits reaches a loss soonest, from the times of a step and of a link; pure."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from paropt_hpc.kernels.few_bits import ROW, nbytes
@@ -18,6 +18,10 @@ it is the worst of them, since the cost then depends much on the model; 3 bits l
 MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25}
 """The same for a model whose matrices Muon trains."""
 
+EXACTING_STEPS = {WHOLE: 1.0, 8: 1.01}
+"""The same for an optimizer that fewer bits mislead: L-BFGS, or Muon without whitening."""
+
+_MAX_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
 
@@ -57,9 +61,17 @@ class Costs(NamedTuple):
         """Predict the seconds for the progress of one step with whole gradients."""
         return self.step(bits) * self.steps[bits]
 
-    def best(self) -> int:
+    def gain(self, bits: int, over: int) -> float:
+        """Predict how many times as fast these bits reach a loss as others do."""
+        return self.to_loss(over) / self.to_loss(bits)
+
+    def harmless(self) -> list[int]:
+        """Return the bits that learn like whole gradients; 2 bits have no code for zero."""
+        return [bits for bits, steps in self.steps.items() if steps <= _MAX_STEPS and bits > 2]
+
+    def best(self, among: Iterable[int] | None = None) -> int:
         """Return the bits that reach a loss soonest; the most of equally good ones."""
-        return min(self.steps, key=self.to_loss)
+        return min(self.steps if among is None else among, key=self.to_loss)
 
     def accumulation(self) -> tuple[int, float] | None:
         """Return the batches in a step at which 2 bits hardly wait, and the seconds of a batch.

@@ -36,6 +36,11 @@ def version(tensor: Tensor) -> int:
     return tensor._version
 
 
+def base_of(view: Tensor) -> Tensor | None:
+    """Return the tensor whose memory a view shares; None if that is not known."""
+    return view._base
+
+
 def uncompiled(model: nn.Module) -> nn.Module:
     """Return the module inside the wrapper of `torch.compile`; any other as it is."""
     return getattr(model, "_orig_mod", model)

@@ -1,9 +1,10 @@
 """The private names of DDP and FSDP2 that `compress_gradients` uses; review with `_private`."""
 
+import contextlib
 import copy
 import dataclasses
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -53,16 +54,26 @@ def check_join(ddp: Any) -> None:
         )
 
 
-def use_smaller_buckets(ddp: Any, nbytes: int) -> int | None:
+def broadcast_buffers(ddp: Any) -> tuple[dict[str, int], str]:
+    """Return the bytes of each buffer that DDP broadcasts in every step, and the option for it."""
+    option = "forward_sync_buffers" if hasattr(ddp, "forward_sync_buffers") else "broadcast_buffers"
+    sent = getattr(ddp, option) and not hasattr(ddp, "buffer_hook")
+    return {name: one.nbytes for name, one in ddp.named_module_buffers.items() if sent}, option
+
+
+def has_default_buckets(ddp: Any) -> bool:
+    """Return whether the script has left the size of the buckets to DDP."""
+    listed = getattr(ddp, "bucket_bytes_cap_list", None)
+    return ddp.bucket_bytes_cap == _DEFAULT_BUCKET_BYTES and not listed
+
+
+def use_smaller_buckets(ddp: Any, nbytes: int, graph_bytes: int) -> int | None:
     """Give DDP buckets of this size, unless the script has chosen one, and let it skip none.
 
     DDP has no setter for either, so it gets a new reducer, as it does when it is unpickled.
-    Returns the size if it has changed.
+    ``torch.compile`` then splits its graph every `graph_bytes`. Returns the size if it has changed.
     """
-    chosen = ddp.bucket_bytes_cap != _DEFAULT_BUCKET_BYTES or getattr(
-        ddp, "bucket_bytes_cap_list", None
-    )
-    resizes = not chosen and nbytes < _DEFAULT_BUCKET_BYTES
+    resizes = has_default_buckets(ddp) and nbytes < _DEFAULT_BUCKET_BYTES
     if not (resizes or ddp.skip_all_reduce_unused_params):
         return None
     ddp.skip_all_reduce_unused_params = False  # a part would wait for ever for a skipped bucket
@@ -83,8 +94,34 @@ def use_smaller_buckets(ddp: Any, nbytes: int) -> int | None:
         ddp.static_graph = False
         ddp._set_static_graph()
     if resizes:  # torch.compile splits its graph by this size, and takes no smaller one
-        ddp.bucket_bytes_cap = max(nbytes, 1 << 20)
+        ddp.bucket_bytes_cap = min(max(graph_bytes, 1 << 20), _DEFAULT_BUCKET_BYTES)
     return nbytes if resizes else None
+
+
+def other_wrapper(model: nn.Module) -> str | None:
+    """Return "FSDP1" or "replicate" if one of them averages the gradients of the model."""
+    for module in model.modules():
+        for kind in type(module).__mro__:
+            if kind.__name__ == "FullyShardedDataParallel":
+                return "FSDP1"
+            if kind.__module__ == "torch.distributed._composable.replicate":
+                return "replicate"
+    return None
+
+
+@contextlib.contextmanager
+def without_splitting() -> Iterator[None]:
+    """Let `new_group` connect the members alone.
+
+    After ``init_process_group(device_id=...)`` it would split the world's NCCL communicator, which
+    waits for all ranks of the job.
+    """
+    world: Any = dist.group.WORLD
+    device, world.bound_device_id = world.bound_device_id, None
+    try:
+        yield
+    finally:
+        world.bound_device_id = device
 
 
 # ---- FSDP2 ----------------------------------------------------------------------------------
@@ -108,9 +145,41 @@ def replicas_of(parameters: Any) -> dist.ProcessGroup | None:
     return getattr(parameters.mesh_info, "replicate_process_group", None)
 
 
-def ranks_in_mesh(parameters: Any) -> int:
-    """Return the number of ranks that shard and replicate these parameters."""
-    return int(parameters.mesh_info.mesh.size())
+class Shard(NamedTuple):
+    """The shard that this rank has of one parameter."""
+
+    entries: int  # in the vector that the hook gets, with FSDP2's padding
+    parameter: Any  # a DTensor
+
+
+def shards_of(parameters: Any) -> list[Shard]:
+    """Return the shards of a group, in their order in the vector of gradients."""
+    return [
+        Shard(one.padded_sharded_param_size.numel(), one.sharded_param)
+        for one in parameters.fsdp_params
+    ]
+
+
+def before_reducing(parameters: Any, note: Callable[[list[bool]], None]) -> None:
+    """Call `note` before each reduction, with whether each parameter takes part in it.
+
+    FSDP2 leaves those without a gradient out of the vector, and does not tell the hook which.
+    """
+    post_backward = parameters.post_backward
+
+    def takes_part(one: Any) -> bool:
+        if not hasattr(one, "_unsharded_param"):
+            return False
+        if one.unsharded_accumulated_grad is not None or one._unsharded_param.grad is not None:
+            return True
+        as_zeros = getattr(parameters, "reduce_scatter_unused_params", False)
+        return bool(as_zeros and one._unsharded_param.requires_grad)
+
+    def noted(*unused: Any) -> None:
+        note([takes_part(one) for one in parameters.fsdp_params])
+        post_backward(*unused)
+
+    parameters.post_backward = noted
 
 
 def has_all_reduce_hook(parameters: Any) -> bool:

@@ -15,15 +15,18 @@ sys.path.insert(0, str(Path(sys.argv[1], "fake")))
 from stand_in import DEVICE, counts
 
 from paropt_hpc.torch.hooks.few_bits import GradientCompression, ddp
+from paropt_hpc.torch.hooks.few_bits.advice import Advisor
+from paropt_hpc.torch.hooks.few_bits.parts import cut
 
 
 def train(device, bits, tensors, steps=4):
     """Return the means of some steps, and the counts of the last one."""
     params = {torch.empty(12_000 // tensors): str(number) for number in range(tensors)}
     state = GradientCompression(dist.group.WORLD, device, bits)
-    assert state._open()
-    part = ddp.Part("all", [(name, slice(None)) for name in params.values()])
-    reducer, means = ddp.Reducer(state, params, [part]), []
+    averager = state._averager
+    assert averager.open(Advisor(averager.ranks, list(params), ""), {})
+    averager.parts = cut([{name: len(param) for param, name in params.items()}])
+    reducer, means = ddp.Reducer(state, params), []
     for step in range(steps):
         generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
         buffer = torch.randint(-99, 99, (12_000,), generator=generator).float().to(device)
@@ -32,7 +35,6 @@ def train(device, bits, tensors, steps=4):
             is_last=lambda: True,
             parameters=lambda: list(params),
             buffer=lambda buffer=buffer: buffer,
-            gradients=lambda buffer=buffer: buffer.chunk(tensors),
         )
         counts.clear()
         reducer.reduce(bucket).wait()

@@ -23,27 +23,29 @@ def as_tensor(array):
 
 
 def in_torch(function, gradient=None):
-    def call(*arguments):
+    def call(*arguments, **options):
         given = [as_tensor(one) if isinstance(one, np.ndarray) else one for one in arguments]
         if gradient is not None:
             given[gradient] = given[gradient].tensor_split(3)
-        function(*given)
+        function(*given, **options)
 
     return call
 
 
+PASSES = TorchPasses(torch.device("cpu"))
 PLAIN = SimpleNamespace(
-    encode=in_torch(TorchPasses.encode, 0),
-    combine=in_torch(TorchPasses.combine),
-    decode=in_torch(TorchPasses.decode, -1),
+    encode=in_torch(PASSES.encode, 0),
+    combine=in_torch(PASSES.combine),
+    decode=in_torch(PASSES.decode, -1),
 )
 
 
 @pytest.mark.parametrize("bits", BITS)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("n", [1, 257, 9000])
-def test_plain_pytorch_equals_the_reference(bits, dtype, n):
-    plain, reference = Ranks(n, bits, 2, PLAIN), Ranks(n, bits, 2, None)
+@pytest.mark.parametrize("feedback", [False, True])
+def test_plain_pytorch_equals_the_reference(bits, dtype, n, feedback):
+    plain, reference = (Ranks(n, bits, 2, kernels, feedback) for kernels in (PLAIN, None))
     for step in range(4):
         own = gradients(n, 2, dtype, step)
         found, expected = (

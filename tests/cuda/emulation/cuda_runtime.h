@@ -638,7 +638,9 @@ inline cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes,
                                             const void* pointer) {
   auto& all = emulation::allocations();
   const auto found = all.lower_bound(static_cast<const char*>(pointer));
-  const bool ours = found != all.end() && found->second.start <= pointer;
+  // Tensors of the host may stand in for those of a GPU.
+  const bool ours = std::getenv("EMULATED_UNIFIED_MEMORY") != nullptr ||
+                    (found != all.end() && found->second.start <= pointer);
   *attributes = {ours ? cudaMemoryTypeDevice : cudaMemoryTypeUnregistered, 0};
   return cudaSuccess;
 }

@@ -65,6 +65,13 @@ def compile_all(sources, flags, target):
         build_once(target, [*flags, *pool.map(compile_one, sources)])
 
 
+def emulated_driver():
+    """Build the stand-in for NVIDIA's driver, and return its path."""
+    compiler_or_skip()
+    flags = [*FLAGS, "-shared", "-fPIC", "-fno-gnu-unique"]
+    return build_once(folder_for(flags) / "libcuda.so.1", [*flags, EMULATION / "driver.cpp"])
+
+
 def emulated_module(block):
     """Build and load the module of CUDA kernels for the CPU."""
     import pybind11

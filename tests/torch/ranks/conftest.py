@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 from mpi4py import MPI
 
+from paropt_hpc.torch.hooks.few_bits import ddp, lanes
+
 
 @pytest.hookimpl(trylast=True)
 def pytest_configure(config):
@@ -56,3 +58,33 @@ def folder():
     dist.barrier()
     if made:
         made.cleanup()
+
+
+@pytest.fixture
+def nodes(monkeypatch):
+    """For compress_gradients, make each rank a node and parts small.
+
+    Returns a function that makes other nodes.
+    """
+    monkeypatch.setattr(ddp, "_MIN_ENTRIES", 4000)
+    monkeypatch.setattr(ddp, "_MIN_RANGE", 256)
+    real = lanes.Nodes.__init__
+
+    def place(node_of):
+        def pretend(self, comm):
+            ranks = [r for r in range(comm.size) if node_of(r) == node_of(comm.rank)]
+            with monkeypatch.context() as patch:
+                patch.setattr(comm, "node_ranks", tuple(ranks))
+                real(self, comm)
+
+        monkeypatch.setattr(lanes.Nodes, "__init__", pretend)
+
+    place(lambda rank: rank)
+    return place
+
+
+@pytest.fixture(params=["fused", "plain"])
+def passes(request, monkeypatch):
+    """Also take the way of a GPU, with tensors of the host."""
+    if request.param == "plain":
+        monkeypatch.setattr(lanes, "is_host", lambda device: False)

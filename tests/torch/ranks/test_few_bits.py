@@ -10,10 +10,19 @@ import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from few_bits_training import (
+    ERROR,
+    WIDTH,
+    assert_near_the_mean,
+    compressed,
+    gradient,
+    loss,
+    network,
+    sharded,
+    train,
+)
 from regression import equal_on_all_ranks, of_all_ranks, vector
 from torch import nn
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
@@ -21,83 +30,9 @@ from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.torch import Checkpointer, Muon, MuonAdamW, compress_gradients
 from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
-from paropt_hpc.torch.hooks.few_bits import ddp, lanes, trial
+from paropt_hpc.torch.hooks.few_bits import lanes, trial
 
-pytestmark = pytest.mark.mpi(min_size=2)
-
-WIDTH = 64
-ERROR = {2: 1.3, 3: 0.75, 4: 0.4, 8: 0.03}  # of a step, with an owner's second rounding
-
-
-@pytest.fixture(autouse=True)
-def nodes(monkeypatch):
-    """Make each rank a node, and parts small; return a function that makes other nodes."""
-    monkeypatch.setattr(ddp, "_MIN_ENTRIES", 4000)
-    monkeypatch.setattr(ddp, "_MIN_RANGE", 256)
-    real = lanes.Nodes.__init__
-
-    def place(node_of):
-        def pretend(self, comm):
-            ranks = [r for r in range(comm.size) if node_of(r) == node_of(comm.rank)]
-            with monkeypatch.context() as patch:
-                patch.setattr(comm, "node_ranks", tuple(ranks))
-                real(self, comm)
-
-        monkeypatch.setattr(lanes.Nodes, "__init__", pretend)
-
-    place(lambda rank: rank)
-    return place
-
-
-@pytest.fixture(params=["fused", "plain"])
-def passes(request, monkeypatch):
-    """Also take the way of a GPU, with tensors of the host."""
-    if request.param == "plain":
-        monkeypatch.setattr(lanes, "is_host", lambda device: False)
-
-
-def network(dtype=torch.float32):
-    torch.manual_seed(0)
-    layers = [one for _ in range(4) for one in (nn.Linear(WIDTH, WIDTH), nn.Tanh())]
-    return nn.Sequential(*layers, nn.Linear(WIDTH, 1)).to(dtype)
-
-
-def loss(model, step):
-    x = torch.randn(
-        32, WIDTH, generator=torch.Generator().manual_seed(100 * step + dist.get_rank())
-    )
-    predicted = model(x.to(next(model.parameters()).dtype))
-    return nn.functional.mse_loss(predicted.float(), x[:, :3].sum(1, keepdim=True))
-
-
-def gradient(model, step, factor=1.0):
-    model.zero_grad()
-    (factor * loss(model, step)).backward()
-    found = [one.grad for one in model.parameters() if one.grad is not None]
-    whole = [one.full_tensor() if hasattr(one, "full_tensor") else one.to_dense() for one in found]
-    return torch.cat([one.flatten().float() for one in whole])
-
-
-def compressed(bits=4, model=None, **options):
-    wrapped = DistributedDataParallel(network() if model is None else model, **options)
-    return wrapped, compress_gradients(wrapped, bits)
-
-
-def assert_near_the_mean(model, exact, bits=4, steps=(0, 1, 2, 3)):
-    found, expected = (
-        torch.stack([gradient(one, step) for step in steps]) for one in (model, exact)
-    )
-    assert equal_on_all_ranks(found)
-    assert 0 < (found - expected).norm() < ERROR[bits] * expected.norm()
-    behind = (found - expected).sum(0).norm() / expected.sum(0).norm()
-    assert behind < 2 * ERROR[bits] / len(steps), "the errors of the steps do not add up"
-
-
-def train(model, optimizer, steps):
-    for step in steps:
-        gradient(model, step)
-        optimizer.step()
-    return vector(model)
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 
 
 @pytest.mark.gate
@@ -131,8 +66,10 @@ def test_a_bucket_arrives_while_the_backward_pass_goes_on(monkeypatch):
     (model, _), arrived, seen = compressed(), threading.Event(), []
     for step in range(2):
         gradient(model, step)
-    average = lanes.Lane.average
-    monkeypatch.setattr(lanes.Lane, "average", lambda *given: (average(*given), arrived.set())[0])
+    average = lanes.HostLane.average
+    monkeypatch.setattr(
+        lanes.HostLane, "average", lambda *given: (average(*given), arrived.set())[0]
+    )
     model.module[0].weight.register_hook(lambda _: seen.append(arrived.wait(20)))
     gradient(model, 2)
     assert seen == [True]
@@ -237,7 +174,7 @@ def test_a_copy_of_the_model_is_a_plain_ddp():
 
 
 def test_two_models_keep_each_other_s_timeout_running():
-    (first, *_), (second, *_) = (compressed()[1]._lanes for _ in range(2))
+    (first, *_), (second, *_) = (compressed()[1]._averager.lanes for _ in range(2))
     for lane, awaited in (first, True), (second, True), (second, False):
         lane.hurry(awaited)
     assert not first.peers._idle()
@@ -364,7 +301,7 @@ def test_a_checkpoint_from_before_the_compression_loads(folder):
     assert_near_the_mean(model, DistributedDataParallel(network()))
 
 
-@pytest.mark.parametrize(("bandwidth", "bits"), [(1e13, 32), (1e3, 2)])
+@pytest.mark.parametrize(("bandwidth", "bits"), [(1e13, 32), (1e3, 4)])
 def test_auto_chooses_by_the_link_and_says_so_once(
     passes, monkeypatch, caplog, rank, bandwidth, bits
 ):
@@ -377,20 +314,12 @@ def test_auto_chooses_by_the_link_and_says_so_once(
     assert state.bits == bits
     lines = [line for line in caplog.messages if f"pin it with bits={bits}" in line]
     assert len(lines) == (rank == 0)
-    assert all(("accumulating" in line and "PeriodicSync" in line) == (bits == 2) for line in lines)
+    for words in "accumulating", "PeriodicSync", "bits=2 would reach a loss 1.", "10% more steps":
+        assert all((words in line) == (bits == 4) for line in lines)
     resumed, loaded = compressed("auto")
     loaded.load_state_dict(state.state_dict())
     torch.testing.assert_close(gradient(resumed, 10), gradient(model, 10))
     assert loaded.bits == bits
-
-
-def sharded(size):
-    mesh = init_device_mesh("cpu", (2, 2) if size == 4 else (size, 1), mesh_dim_names=("r", "s"))
-    torch.manual_seed(0)
-    model = nn.Sequential(nn.Linear(WIDTH, 256), nn.Linear(256, 128), nn.Linear(128, 1))
-    for module in model[0], model[1], model:
-        fully_shard(module, mesh=mesh)
-    return model
 
 
 @pytest.mark.parametrize("bits", [4, "auto"])
@@ -476,7 +405,7 @@ def test_only_the_matrices_of_muon_are_whitened_also_if_one_rank_trains_them(ran
         for step in range(3):  # accumulated
             loss(model, step).backward()
         train(model, optimizer, range(5))
-        assert state._muon.whiteners.keys() == expected
+        assert state._averager.rule.whiteners(4).keys() == expected
 
 
 @pytest.mark.parametrize("before", [1, 5])

@@ -20,6 +20,13 @@ def test_fewer_bits_only_where_they_save_more_than_they_cost(mbit, bits):
     assert costs(mbit).best() == bits
 
 
+def test_only_bits_that_keep_zeros_and_cost_few_steps_are_harmless():
+    assert costs(100).harmless() == [WHOLE, 8, 4]
+    assert costs(100)._replace(steps={WHOLE: 1, 4: 1.06, 3: 1.05, 2: 1}).harmless() == [WHOLE, 3]
+    assert costs(100).best(costs(100).harmless()) == 4
+    assert costs(10).gain(2, over=4) == pytest.approx(4.125 / 2.25 * 1.02 / 1.1, rel=0.02)
+
+
 def test_bytes_are_those_of_a_ring():
     assert costs(1).nbytes(WHOLE) == 1.5 * 4e8
     assert costs(1, nodes=2).nbytes(4) == 4.125 / 8 * 1e8

@@ -1,24 +1,39 @@
 """`compress_gradients`: DDP's loss with gradients in a few bits.
 
-The way of a gradient: `ddp` or `hsdp` hands a part of it to a lane of `lanes`. The lane sums it
-inside the node, and averages it between the nodes by `paropt_hpc.exchange.few_bits`.
+The way of a gradient: `ddp` or `hsdp` hands each of its `parts` to the `averager`, whose `rule`
+makes a job of it for one of the `lanes`. The lane sums the part inside the node, and averages it
+between the nodes by `paropt_hpc.exchange.few_bits`.
 """
 
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch.hooks.few_bits import ddp, hsdp
 from paropt_hpc.torch.hooks.few_bits.state import GradientCompression, check_bits
 from paropt_hpc.torch.hooks.plan import wrapper_in
 
 __all__ = ["GradientCompression", "compress_gradients"]
 
+_OTHER_WRAPPERS = {
+    "FSDP1": (
+        "expected DistributedDataParallel or fully_shard, got FullyShardedDataParallel (FSDP1); "
+        "use torch.distributed.fsdp.fully_shard in its place, on a mesh of the shape (nodes, ranks "
+        "of a node)"
+    ),
+    "replicate": (
+        "expected DistributedDataParallel or fully_shard, got a model after replicate(), which "
+        "hides its buckets; use model = DistributedDataParallel(model) in place of that call"
+    ),
+}
+
 
 def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCompression:
     """Send gradients between nodes in a few bits; collective over the ranks of the model.
 
-    All ranks get the same mean gradient in the same step, so any optimizer and any loop work as
-    before. Inside a node gradients are summed whole, and on a single node nothing changes.
+    All ranks get the same mean gradient in the same step, so the optimizer and the loop stay as
+    they are; only L-BFGS needs 8 bits. Inside a node gradients are summed uncompressed, and on a
+    single node nothing changes.
 
     Parameters
     ----------
@@ -27,9 +42,9 @@ def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCo
         ``fully_shard`` on a mesh of two dimensions, whose replicas then exchange few bits.
     bits : {"auto", 2, 3, 4, 8, 32}
         Bits for each entry of a gradient. Fewer bits make a step shorter on a slow link, and may
-        need more steps; 32 sends gradients whole. ``"auto"`` sends 4 bits in the first steps and
-        times the computation and the link. It then keeps the number with which it expects to reach
-        a given loss soonest.
+        need more steps; 32 sends them uncompressed. ``"auto"`` sends 4 bits in the first steps
+        and times the computation and the link. Of the settings that keep zeros and cost at most
+        5 % more steps, it then keeps the one that it expects to reach a given loss soonest.
 
     Returns
     -------
@@ -53,6 +68,8 @@ def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCo
         return ddp.attach(wrapper, bits)
     if sharded := hsdp.sharded_modules(model):
         return hsdp.attach(sharded, bits)
+    if other := _private_ddp.other_wrapper(model):
+        raise ConfigError(_OTHER_WRAPPERS[other])
     raise ConfigError(
         f"expected a model that averages gradients, got a plain {type(model).__name__}; wrap it "
         "first: model = DistributedDataParallel(model)"

@@ -5,12 +5,12 @@ same bits. They predict the final buckets; where that is wrong, a part waits for
 """
 
 import functools
+import itertools
 import threading
 import time
 import weakref
-import zlib
-from collections import defaultdict
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -21,42 +21,38 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import WHOLE
-from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch._private import GradBucket
-from paropt_hpc.torch.hooks.few_bits.lanes import streams_of
-from paropt_hpc.torch.hooks.few_bits.muon_matrices import MuonMatrices
+from paropt_hpc.torch.hooks.few_bits.advice import Advisor
+from paropt_hpc.torch.hooks.few_bits.lanes import Lane, streams_of
+from paropt_hpc.torch.hooks.few_bits.migration import unpadded_parts
+from paropt_hpc.torch.hooks.few_bits.parts import MAX_ENTRIES, Part, cut, tapered
+from paropt_hpc.torch.hooks.few_bits.rule import Job
 from paropt_hpc.torch.hooks.few_bits.state import GradientCompression
 from paropt_hpc.torch.hooks.plan import Plan
 from paropt_hpc.torch.work import as_torch
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
-# The last bucket cannot overlap the backward pass, so there should be several. But each costs
-# calls in Python and a latency, and its ranges should not be mere scraps.
-_BUCKETS, _MIN_ENTRIES, _MIN_RANGE, _MAX_BYTES = 8, 1 << 16, 1 << 12, 25 << 20
-
-
-class Part(NamedTuple):
-    """Entries that are averaged together."""
-
-    name: str
-    pieces: list[tuple[str, slice]]  # a parameter, and a range of its entries
+# As shares of the model: a bucket, which is the smallest part, and the largest part.
+_BUCKETS, _PARTS = 32, 8
+# Each part costs calls in Python and a latency, and its ranges should not be mere scraps.
+_MIN_ENTRIES, _MIN_RANGE = 1 << 15, 1 << 12
 
 
 def attach(ddp: DistributedDataParallel, bits: Any) -> GradientCompression:
     """Register the hook, unless DDP's own all-reduce will do; collective."""
     dense = [one for one in _private_ddp.dense_parameters(ddp) if one.dtype in DTYPES]
     state = GradientCompression(ddp.process_group, next(ddp.parameters()).device, bits)
-    entries = sum(one.numel() for one in dense)
-    if state._open(why_whole(entries, 2)):
-        each = max(entries // _BUCKETS, _MIN_ENTRIES, _MIN_RANGE * ddp.process_group.size())
-        nbytes = each * sum(one.nbytes for one in dense) // entries
-        plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, min(nbytes, _MAX_BYTES)))
-        parts = parts_of(plan, {plan.names[one] for one in dense}, min(each, _MAX_BYTES // 4))
-        state._muon = MuonMatrices({plan.names[one]: one for one in dense})
+    averager, names = state._averager, Plan(ddp).names
+    buffers = _private_ddp.broadcast_buffers(ddp)
+    advisor = Advisor(averager.ranks, dense, "inside `with model.no_sync():`", *buffers)
+    too_small = why_whole(sum(one.numel() for one in dense), 2)
+    if averager.open(advisor, {names[one]: one for one in dense}, too_small):
+        averager.unpadded_parts = unpadded_parts(ddp, dense)
+        averager.parts = _plan_parts(ddp, dense)
         check = functools.partial(_private_ddp.check_join, weakref.proxy(ddp))
-        ddp.register_comm_hook(Reducer(state, plan.names, parts, check), few_bits_hook)
+        ddp.register_comm_hook(Reducer(state, names, check), few_bits_hook)
     return state
 
 
@@ -65,21 +61,80 @@ def few_bits_hook(reducer: "Reducer", bucket: GradBucket) -> Future[Tensor]:
     return reducer.reduce(bucket)
 
 
-def parts_of(plan: Plan, compressed: set[str], entries: int) -> list[Part]:
-    """Return DDP's buckets as parts; a large one as several, whose passes and transfers overlap."""
-    parts = []
-    for bucket in plan.parts:
-        names = [name for name in bucket if name in compressed]
-        total = plan.entries(names)
-        for wanted in ranges_of(total, max(1, total // entries), ROW) if total else ():
-            pieces, at = [], 0
-            for name in names:
-                n = plan.entries([name])
-                if (start := max(wanted.start - at, 0)) < (stop := min(wanted.stop - at, n)):
-                    pieces.append((name, slice(start, stop)))
-                at += n
-            parts.append(Part(f"{pieces[0][0]} {zlib.crc32(repr(pieces).encode()):08x}", pieces))
-    return parts
+def _plan_parts(ddp: DistributedDataParallel, dense: list[Tensor]) -> list[Part]:
+    """Give DDP small buckets, and return the parts that are made of them."""
+    entries = sum(one.numel() for one in dense)
+    itemsize = sum(one.nbytes for one in dense) / entries
+    smallest = max(entries // _BUCKETS, _MIN_ENTRIES, _MIN_RANGE * ddp.process_group.size())
+    largest = min(max(entries // _PARTS, 2 * smallest), MAX_ENTRIES)
+    sizes = int(smallest * itemsize), int(largest * itemsize)
+    plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, *sizes))
+    wanted = {plan.names[one] for one in dense}
+    buckets = [[name for name in bucket if name in wanted] for bucket in plan.parts]
+    # The backward pass reaches last what the model has registered first.
+    order = {name: number for number, name in enumerate(plan.trained)}
+    buckets = sorted(filter(None, buckets), key=lambda bucket: -min(map(order.__getitem__, bucket)))
+    groups = []
+    for _, alike in itertools.groupby(buckets, lambda bucket: plan.trained[bucket[0]].dtype):
+        groups += tapered([{name: plan.entries([name]) for name in one} for one in alike], largest)
+    return cut(groups, largest)
+
+
+class _Run(NamedTuple):
+    """Consecutive entries in one of DDP's buckets."""
+
+    bucket: int
+    start: int
+    stop: int
+
+
+class _Contents(NamedTuple):
+    """What one of DDP's buckets holds."""
+
+    key: list[int]  # differs if DDP has rebuilt the bucket
+    names: list[str]
+    pieces: Mapping[int, int]  # how many it has of each part, by the part's index
+
+
+class _Places:
+    """Where the pieces of the parts lie in DDP's buckets; worked out again only if those change."""
+
+    def __init__(self, names: dict[Tensor, str], parts: list[Part]) -> None:
+        self._names, self._parts = names, parts
+        self._parts_of: dict[str, list[int]] = defaultdict(list)
+        for index, part in enumerate(parts):
+            for piece in part.pieces:
+                self._parts_of[piece.parameter].append(index)
+        self._contents: dict[int, _Contents] = {}
+        self._runs: dict[int, list[_Run]] = {}
+        self.parameters: dict[str, _Run] = {}
+
+    def contents(self, bucket: GradBucket) -> _Contents:
+        """Return what a bucket holds, and note where."""
+        params, index = bucket.parameters(), bucket.index()
+        key, known = list(map(id, params)), self._contents.get(index)
+        if known is None or known.key != key:
+            names, at = [self._names[one] for one in params], 0
+            for name, one in zip(names, params, strict=True):
+                self.parameters[name] = _Run(index, at, at := at + one.numel())
+            pieces = Counter(part for name in names for part in self._parts_of.get(name, ()))
+            known = self._contents[index] = _Contents(key, names, dict(sorted(pieces.items())))
+            self._runs.clear()
+        return known
+
+    def runs(self, index: int) -> list[_Run]:
+        """Return the pieces of a part; neighbours that need no padding between them as one."""
+        if index not in self._runs:
+            runs = self._runs[index] = []
+            for name, start, stop in self._parts[index].pieces:
+                bucket, offset, _ = self.parameters[name]
+                run, last = _Run(bucket, offset + start, offset + stop), runs[-1] if runs else None
+                follows = last and (last.bucket, last.stop) == (bucket, run.start)
+                if last and follows and (last.stop - last.start) % ROW == 0:
+                    runs[-1] = last._replace(stop=run.stop)
+                else:
+                    runs.append(run)
+        return self._runs[index]
 
 
 class _Bucket:
@@ -89,9 +144,8 @@ class _Bucket:
         self.buffer, self.missing = buffer, parts
         self.error: Exception | None = None
         self.restores: list[Callable[[], None]] = []  # for when all parts are there
-        self.ended: Future[Tensor] = Future(
-            devices=[buffer.device] * bool(streams_of(buffer.device))
-        )
+        on_streams = not buffer.is_cpu and streams_of(buffer.device)
+        self.ended: Future[Tensor] = Future(devices=[buffer.device] if on_streams else [])
 
     def future(self) -> Future[Tensor]:
         """Return the future; C++ sees an error only if a callback raises it."""
@@ -119,19 +173,14 @@ class Reducer:
         self,
         state: GradientCompression,
         names: dict[Tensor, str],
-        parts: list[Part],
         check: Callable[[], None] = lambda: None,
     ) -> None:
         self._check = check  # before each step
-        self._state, self._names, self._parts = state, names, parts
-        self._parts_of: dict[str, list[int]] = defaultdict(list)
-        for number, part in enumerate(parts):
-            for name, _ in part.pieces:
-                self._parts_of[name].append(number)
+        self._counters, self._averager = state, state._averager
+        self._places = _Places(names, self._averager.parts)
         self._lock = threading.Lock()  # for what the lanes count
-        self._gradients: dict[str, Tensor] = {}
-        self._buckets: dict[int, list[_Bucket]] = defaultdict(list)
         self._unfinished, self._waiting_since = 0, 0.0
+        self._forget_step()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Stay out of a copy of the model, whose new DDP has no hook anyway."""
@@ -139,63 +188,77 @@ class Reducer:
 
     def reduce(self, bucket: GradBucket) -> Future[Tensor]:
         """Take a bucket, and return the future of its mean; collective."""
-        state = self._state
+        averager = self._averager
         if bucket.index() == 0:
-            self._gradients, self._buckets = {}, defaultdict(list)
+            self._forget_step()
             self._check()
-            state._begin_step()
+            averager.begin_step()
         if bucket.is_last():
-            self._end_backward()
-        names = [] if state.bits == WHOLE else [self._names[one] for one in bucket.parameters()]
-        numbers = sorted({number for name in names for number in self._parts_of.get(name, ())})
-        future = self._in_few_bits(bucket, names, numbers) if numbers else self._whole(bucket)
+            self._begin(time.perf_counter())
+            for lane in averager.lanes:
+                lane.hurry(True)
+        contents = None if averager.bits == WHOLE else self._places.contents(bucket)
+        if contents and contents.pieces:
+            future = self._compressed(bucket, contents)
+        else:
+            future = self._uncompressed(bucket)
+        if averager.trial is None:
+            self._start_jobs()
+        elif bucket.is_last():
+            with averager.trial.exchange(averager.lanes):
+                self._start_jobs()
         if bucket.is_last():
-            self._gradients = {}
-            if state._trial is not None and streams_of(state._device):
-                state._lanes[0].wait()
+            self._forget_step()
             self._finish(0)
         return future
 
-    def _end_backward(self) -> None:
-        if (trial := self._state._trial) is not None:
-            if streams := streams_of(self._state._device):
-                streams.current_stream(self._state._device).synchronize()
-            trial.end_backward()
-        self._begin(time.perf_counter())
-        for lane in self._state._lanes:
-            lane.hurry(True)
+    def _forget_step(self) -> None:
+        self._buffers: dict[int, Tensor] = {}  # by the index of their bucket
+        self._arrived: Counter[int] = Counter()  # pieces, by the index of their part
+        self._waiting: dict[int, list[_Bucket]] = defaultdict(list)
+        self._ready: list[tuple[Lane, Job, list[_Bucket]]] = []
 
-    def _whole(self, bucket: GradBucket) -> Future[Tensor]:
-        buffer, group = bucket.buffer(), self._state._group
-        self._state._count_whole((buffer._values() if buffer.is_sparse else buffer).nbytes)
+    def _uncompressed(self, bucket: GradBucket) -> Future[Tensor]:
+        buffer, group = bucket.buffer(), self._averager.ranks.group
+        size = (buffer._values() if buffer.is_sparse else buffer).nbytes
         self._begin()
         work = dist.all_reduce(buffer.div_(group.size()), group=group, async_op=True)
 
         def outcome(ended: Future[list[Tensor]]) -> Tensor:
-            self._finish(0)
+            self._finish(self._averager.uncompressed_bytes(size))
             return ended.value()[0]
 
         return work.get_future().then(outcome)
 
-    def _in_few_bits(
-        self, given: GradBucket, names: list[str], numbers: list[int]
-    ) -> Future[Tensor]:
-        self._gradients.update(zip(names, given.gradients(), strict=True))
-        bucket = _Bucket(given.buffer(), len(numbers))
-        for name, whitener in self._state._whiteners(names).items():
-            whitener.whiten(self._gradients[name])
-            bucket.restores.append(functools.partial(whitener.restore, self._gradients[name]))
-        for number in numbers:
-            part = self._parts[number]
-            self._buckets[number].append(bucket)
-            if all(name in self._gradients for name, _ in part.pieces):
-                pieces = [self._gradients[name].view(-1)[entries] for name, entries in part.pieces]
-                lane, average = self._state._job(part.name, number, pieces)
-                self._begin()
-                lane.start(functools.partial(self._run, average, self._buckets.pop(number)))
+    def _compressed(self, given: GradBucket, contents: _Contents) -> Future[Tensor]:
+        """Prepare the jobs of the parts that this bucket completes."""
+        averager, buffer = self._averager, given.buffer()
+        bucket = _Bucket(buffer, len(contents.pieces))
+        self._buffers[given.index()] = buffer
+        whiteners = averager.rule.whiteners(averager.bits)
+        for name in filter(whiteners.__contains__, contents.names):
+            gradient = self._entries(self._places.parameters[name])
+            whiteners[name].whiten(gradient)
+            bucket.restores.append(functools.partial(whiteners[name].restore, gradient))
+        for index, count in contents.pieces.items():
+            part = averager.parts[index]
+            self._waiting[index].append(bucket)
+            self._arrived[index] += count
+            if self._arrived[index] == len(part.pieces):
+                gradients = [self._entries(run) for run in self._places.runs(index)]
+                self._ready.append((*averager.job(part, gradients), self._waiting.pop(index)))
         return bucket.future()
 
-    def _run(self, average: Callable[[], int], buckets: list[_Bucket]) -> None:
+    def _entries(self, run: _Run) -> Tensor:
+        return self._buffers[run.bucket][run.start : run.stop]
+
+    def _start_jobs(self) -> None:
+        ready, self._ready = self._ready, []
+        for lane, job, buckets in ready:
+            self._begin()
+            lane.start(functools.partial(self._run, job, buckets))
+
+    def _run(self, average: Job, buckets: list[_Bucket]) -> None:
         sent, failure = 0, None
         try:
             sent = average()
@@ -217,10 +280,10 @@ class Reducer:
 
     def _finish(self, sent: int) -> None:
         with self._lock:
-            self._state.bytes_sent += sent
+            self._counters.bytes_sent += sent
             self._unfinished -= 1
             if self._unfinished == 0 and self._waiting_since:
-                self._state.seconds_waited += time.perf_counter() - self._waiting_since
+                self._counters.seconds_waited += time.perf_counter() - self._waiting_since
                 self._waiting_since = 0.0
-                for lane in self._state._lanes:
+                for lane in self._averager.lanes:
                     lane.hurry(False)

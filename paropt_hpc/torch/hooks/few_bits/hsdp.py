@@ -5,7 +5,9 @@ replicas, and then calls a hook. Here the all-reduce gets a group of one rank, a
 averages. It runs on FSDP2's own stream, beside the backward pass; on CPUs FSDP2 waits for it.
 """
 
+import contextlib
 import functools
+import math
 import time
 from typing import Any
 
@@ -16,9 +18,13 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.few_bits_cost import WHOLE
 from paropt_hpc.torch import _private_ddp
-from paropt_hpc.torch._private import timeout_of
+from paropt_hpc.torch.hooks.few_bits import lanes
+from paropt_hpc.torch.hooks.few_bits.advice import Advisor
 from paropt_hpc.torch.hooks.few_bits.ddp import DTYPES
+from paropt_hpc.torch.hooks.few_bits.parts import MAX_ENTRIES, Part, Piece, cut
 from paropt_hpc.torch.hooks.few_bits.state import GradientCompression
+
+_NO_SYNC = "after model.set_requires_all_reduce(False)"
 
 
 def sharded_modules(model: nn.Module) -> dict[str, Any]:
@@ -33,54 +39,131 @@ def attach(sharded: dict[str, Any], bits: Any) -> GradientCompression:
     if len(groups) != 1 or None in groups:
         raise ConfigError(
             f"the modules must have one group of replicas, got {len(groups)}; pass fully_shard a "
-            "mesh of the shape (nodes, ranks of a node)"
+            "mesh of the shape (nodes, ranks of a node), with which the model must fit into a node"
         )
     if any(_private_ddp.has_all_reduce_hook(one) for one in replicated.values()):
         raise ConfigError("the model has an all-reduce hook already; compress_gradients needs it")
     (group,), first = groups, next(iter(replicated.values()))
     assert group is not None
-    whole_job = _private_ddp.ranks_in_mesh(first) == dist.get_world_size()
+    params = [
+        shard.parameter for one in replicated.values() for shard in _private_ddp.shards_of(one)
+    ]
+    # With tensor parallelism, the mesh of a split parameter has a third dimension.
+    whole_job = max(one.device_mesh.size() for one in params) == dist.get_world_size()
     state = GradientCompression(group, first.device, bits, dist.group.WORLD if whole_job else None)
-    if state._open():
-        alone = dist.new_group(
-            [dist.get_rank()],
-            timeout_of(group),
-            dist.get_backend(group),
-            use_local_synchronization=True,
-        )
-        reducer = _Reducer(state)
-        for name, one in replicated.items():
-            hook = functools.partial(reducer.reduce, name, one)
-            _private_ddp.replace_all_reduce(one, alone, hook)
+    averager = state._averager
+    if averager.open(Advisor(averager.ranks, params, _NO_SYNC), {}):
+        if averager.trial is not None:
+            averager.trial.overlaps = not lanes.is_host(first.device)
+        alone = lanes.new_group([dist.get_rank()], like=group, local=True)
+        modules = [_Module(name, one) for name, one in replicated.items()]
+        reducer = _Reducer(state, modules)
+        for module in modules:
+            hook = functools.partial(reducer.reduce, module)
+            _private_ddp.replace_all_reduce(module.parameters, alone, hook)
     return state
+
+
+class _Module:
+    """The parameters that FSDP2 shards together, and their parts."""
+
+    def __init__(self, name: str, parameters: Any) -> None:
+        self.name, self.parameters = name, parameters
+        shards = _private_ddp.shards_of(parameters)
+        self._shards = {f"{name}.{number}": shard for number, shard in enumerate(shards)}
+        self._trained: set[str] = set()
+        self._present: list[str] = []  # those in the vector that the hook gets next
+        self.parts: list[Part] = []
+        _private_ddp.before_reducing(parameters, self._note)
+
+    def plan(self) -> bool:
+        """Let the parts cover all that has been trained so far; return whether they changed."""
+        trained = {name for name, one in self._shards.items() if one.parameter.requires_grad}
+        if self._trained >= (trained := trained.union(self._present)):
+            return False
+        self._trained |= trained
+        shards = {name: one for name, one in self._shards.items() if name in self._trained}
+        # By the mean size of a shard, which is the same on all ranks of a tensor-parallel split.
+        entries = sum(one.parameter.numel() // _slices(one.parameter) for one in shards.values())
+        lengths = {name: one.entries for name, one in shards.items()}
+        self.parts = [] if why_whole(entries, 2) else cut([lengths], MAX_ENTRIES)
+        return True
+
+    def unpadded_part(self) -> Part:
+        """Return the one part that release 0.4.0 made of the module."""
+        trained = ((name, one) for name, one in self._shards.items() if name in self._trained)
+        return Part(self.name, 0, tuple(Piece(name, 0, one.entries) for name, one in trained))
+
+    def gradients(self, vector: Tensor) -> dict[str, Tensor]:
+        """Return the gradients in FSDP2's vector, by parameter."""
+        lengths = [self._shards[name].entries for name in self._present]
+        if sum(lengths) != len(vector):
+            raise RuntimeError(
+                f"expected {sum(lengths)} entries from FSDP2 for module {self.name!r}, got "
+                f"{len(vector)}; compress_gradients does not know this version of PyTorch"
+            )
+        return dict(zip(self._present, vector.split(lengths), strict=True))
+
+    def _note(self, takes_part: list[bool]) -> None:
+        self._present = [name for name, one in zip(self._shards, takes_part, strict=True) if one]
+
+
+def _slices(parameter: Any) -> int:
+    """Return the number of different shards of a DTensor."""
+    sizes = zip(parameter.device_mesh.shape, parameter.placements, strict=True)
+    return math.prod(size for size, placement in sizes if not placement.is_replicate())
 
 
 class _Reducer:
     """Averages the shards of one model."""
 
-    def __init__(self, state: GradientCompression) -> None:
-        self._state = state
+    def __init__(self, state: GradientCompression, modules: list[_Module]) -> None:
+        self._counters, self._averager, self._modules = state, state._averager, modules
         self._seen: set[str] = set()
+        self._plan(modules)
 
-    def reduce(self, name: str, parameters: Any, shard: Tensor) -> None:
-        state = self._state
-        if name in self._seen or not self._seen or state._loaded is not None:  # the next step
+    def reduce(self, module: _Module, vector: Tensor) -> None:
+        """Replace this rank's shard of a module's gradients by the mean; collective."""
+        averager = self._averager
+        is_next_step = module.name in self._seen or not self._seen or averager.resume is not None
+        self._plan(self._modules if is_next_step else [module])
+        if is_next_step:
             self._seen.clear()
-            state._begin_step()
-        self._seen.add(name)
-        if state._trial is not None:
-            state._lanes[0].wait()  # what a device has still to compute is no waiting
-        began, replicas = time.perf_counter(), state._group.size()
-        if state.bits == WHOLE or shard.dtype not in DTYPES or why_whole(len(shard), replicas):
-            state._count_whole(shard.nbytes)
-            dist.all_reduce(shard.div_(replicas), group=state._group)
-        else:
-            lane, average = state._job(name, 0, [shard])
-            lane.hurry(True)
-            state.bytes_sent += average()
+            averager.begin_step()
+        self._seen.add(module.name)
+        began, replicas = time.perf_counter(), averager.ranks.group.size()
+        with (
+            averager.trial.exchange(averager.lanes) if averager.trial else contextlib.nullcontext()
+        ):
+            if averager.bits == WHOLE or vector.dtype not in DTYPES or not module.parts:
+                self._counters.bytes_sent += averager.uncompressed_bytes(vector.nbytes)
+                dist.all_reduce(vector.div_(replicas), group=averager.ranks.group)
+            else:
+                gradients = module.gradients(vector)
+                for part in module.parts:
+                    self._average(part, gradients, vector)
+        if _private_ddp.sums_replicas(module.parameters):
+            vector.mul_(replicas)
+        self._counters.seconds_waited += time.perf_counter() - began
+
+    def _plan(self, modules: list[_Module]) -> None:
+        if sum(module.plan() for module in modules):
+            self._averager.parts = [part for module in self._modules for part in module.parts]
+            self._averager.unpadded_parts = [
+                one.unpadded_part() for one in self._modules if one.parts
+            ]
+
+    def _average(self, part: Part, gradients: dict[str, Tensor], like: Tensor) -> None:
+        """Run the job of a part at once; a parameter without a gradient counts as zeros."""
+        if not any(piece.parameter in gradients for piece in part.pieces):
+            return
+        pieces = [
+            gradients[name][start:stop] if name in gradients else like.new_zeros(stop - start)
+            for name, start, stop in part.pieces
+        ]
+        lane, job = self._averager.job(part, pieces)
+        lane.hurry(True)
+        try:
+            self._counters.bytes_sent += job()
+        finally:
             lane.hurry(False)
-            if state._trial is not None:
-                lane.wait()
-        if _private_ddp.sums_replicas(parameters):
-            shard.mul_(replicas)
-        state.seconds_waited += time.perf_counter() - began

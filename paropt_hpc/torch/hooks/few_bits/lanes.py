@@ -1,13 +1,14 @@
 """Lanes average the parts of a gradient in the background, one after the other.
 
-The ranks of a node sum a part whole. Each then takes one share of it, and averages that in few bits
-with its *peers*, the ranks at the same place in the other nodes. At last the node gathers the
-shares. If nodes differ in size, the smallest sets the number of shares.
+The ranks of a node sum a part uncompressed. Each then takes one share of it, and averages that in
+few bits with its *peers*, the ranks with the same local rank in the other nodes. At last the node
+gathers the shares. If nodes differ in size, the smallest sets the number of shares.
 """
 
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from typing import Any
 
 import torch
@@ -18,13 +19,15 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits import FewBitMean, Passes
 from paropt_hpc.exchange.owners import Peers, ranges_of
 from paropt_hpc.kernels.few_bits import ROW
-from paropt_hpc.torch._private import timeout_of
+from paropt_hpc.torch._private import base_of, timeout_of
+from paropt_hpc.torch._private_ddp import without_splitting
 from paropt_hpc.torch.arrays import as_array, as_bytes
 from paropt_hpc.torch.hooks.few_bits.passes import TorchPasses, spread
 from paropt_hpc.torch.link import shared
 
 _HOST_LANES = 2  # one part is encoded while another travels, and their latencies overlap
 _POLL_SECONDS = 0.001
+_ZEROS, _DISCARDED = 0, 1  # the rows of a padding: one is only read, the other only written
 
 
 class Nodes:
@@ -32,22 +35,30 @@ class Nodes:
 
     Attributes
     ----------
-    firsts, places : tuple of int
-        For each rank the first rank of its node, and its place there.
+    leaders, local_ranks : tuple of int
+        For each rank the first rank of its node, and its own number within that node.
     count, shares : int
-        The nodes, and the ranks of the smallest.
+        The number of nodes, and of ranks in the smallest.
     """
 
     def __init__(self, comm: Communicator) -> None:
         own = comm.node_ranks[0], comm.node_ranks.index(comm.rank)
-        self.firsts, self.places = map(tuple, comm.gather_vectors(own).astype(int).T.tolist())
-        self.rank, self.size, self.place = comm.rank, comm.size, own[1]
-        self.count = len(set(self.firsts))
-        self.shares = min(map(self.firsts.count, set(self.firsts)))
+        self.leaders, self.local_ranks = map(tuple, comm.gather_vectors(own).astype(int).T.tolist())
+        self.rank, self.size, self.local_rank = comm.rank, comm.size, own[1]
+        self.local_size, self.count = len(comm.node_ranks), len(set(self.leaders))
+        self.shares = min(map(self.leaders.count, set(self.leaders)))
 
     def alike(self, labels: Sequence[int]) -> list[int]:
         """Return the ranks that have the label of this one."""
         return [rank for rank, label in enumerate(labels) if label == labels[self.rank]]
+
+    def shares_of(self, n: int) -> list[slice]:
+        """Return, for each rank of this node, the range of n entries that it sends to others."""
+        return ranges_of(n, self.shares, ROW) + [slice(0, 0)] * (self.local_size - self.shares)
+
+    def share_of(self, n: int) -> slice:
+        """Return the range of n entries that this rank sends to other nodes."""
+        return self.shares_of(n)[self.local_rank]
 
 
 class Lane(ABC):
@@ -57,35 +68,49 @@ class Lane(ABC):
     passes: Passes
 
     def __init__(self, nodes: Nodes) -> None:
-        self.nodes, self._local = nodes, len(nodes.alike(nodes.firsts))
+        self.nodes = nodes
+        self._paddings: dict[torch.dtype, Tensor] = {}
 
     def mean_for(self, n: int, turn: int) -> FewBitMean | None:
         """Return a new state for this rank's share of a part; None if it has no share."""
-        own = self._shares(n)[self.nodes.place]
+        own = self.nodes.share_of(n)
         length = own.stop - own.start
         return FewBitMean(self.peers, self.passes, length, turn) if length else None
 
     def average(self, mean: FewBitMean | None, pieces: list[Tensor], bits: int) -> int:
         """Average a part in place, inside a job; return the bytes sent to other nodes."""
-        weight = self.nodes.count / self.nodes.size  # the mean of the nodes is that of the ranks
-        if self._local == 1:
-            assert mean is not None
-            if weight != 1:
-                spread(torch.cat(pieces).mul_(weight), pieces)
-            return mean.average([self.view(piece) for piece in pieces], bits)
-        whole = pieces[0] if len(pieces) == 1 else torch.cat(pieces)
-        self._sum_in_node(whole.mul_(weight))
-        shares = [whole[one] for one in self._shares(len(whole))]
-        sent = 0 if mean is None else mean.average([self.view(shares[self.nodes.place])], bits)
-        self._gather_in_node(shares)
+        vector = pieces[0] if len(pieces) == 1 else torch.cat(self._padded(pieces, _ZEROS))
+        sent = self._average_vector(mean, vector, bits)
         if len(pieces) > 1:
-            spread(whole, pieces)
+            spread(vector, self._padded(pieces, _DISCARDED))
         return sent
 
-    def _shares(self, n: int) -> list[slice]:
-        return ranges_of(n, self.nodes.shares, ROW) + [slice(0, 0)] * (
-            self._local - self.nodes.shares
-        )
+    def _average_vector(self, mean: FewBitMean | None, vector: Tensor, bits: int) -> int:
+        nodes = self.nodes
+        shares = [vector[one] for one in nodes.shares_of(len(vector))]
+        own, weight = shares[nodes.local_rank], nodes.count / nodes.size
+        # With this weight the mean of the nodes' sums is that of the ranks. It is cheaper on the
+        # share, but a sum of float16 numbers could overflow.
+        if weight != 1 and vector.dtype == torch.float16:
+            vector, weight = vector.mul_(weight), 1
+        if nodes.local_size > 1:
+            self._sum_in_node(vector)
+        if weight != 1:
+            own.mul_(weight)
+        sent = 0 if mean is None else mean.average([self.view(own)], bits)
+        if nodes.local_size > 1:
+            self._gather_in_node(shares)
+        return sent
+
+    def _padded(self, pieces: list[Tensor], row: int) -> list[Tensor]:
+        """Return the pieces, and between them what fills their last rows."""
+        if (padding := self._paddings.get(pieces[0].dtype)) is None:
+            padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
+        found = []
+        for piece in pieces[:-1]:
+            missing = -len(piece) % ROW
+            found += [piece, padding[row, :missing]] if missing else [piece]
+        return [*found, pieces[-1]]
 
     @abstractmethod
     def view(self, tensor: Tensor) -> Any:
@@ -115,11 +140,19 @@ class HostLane(Lane):
     def __init__(self, everybody: Communicator, nodes: Nodes, number: int) -> None:
         super().__init__(nodes)
         purpose = f"gradients {number}"
-        self._node = shared.split(everybody, nodes.firsts, nodes.places, purpose)
-        peers = shared.split(everybody, nodes.places, nodes.firsts, purpose)
+        self._node = shared.split(everybody, nodes.leaders, nodes.local_ranks, purpose)
+        peers = shared.split(everybody, nodes.local_ranks, nodes.leaders, purpose)
         self._node.timeout = peers.timeout = everybody.timeout
         self.peers = self._link = shared.link(peers, "compress_gradients", _POLL_SECONDS)
         self.passes = Passes()
+
+    def average(self, mean: FewBitMean | None, pieces: list[Tensor], bits: int) -> int:
+        """Average a part in place; if each rank is a node, without joining its pieces."""
+        if mean is None or self.nodes.count < self.nodes.size:
+            return super().average(mean, pieces, bits)
+        arrays = [as_array(one) for one in self._padded(pieces, _DISCARDED)]
+        as_array(self._paddings[pieces[0].dtype])[_DISCARDED] = 0  # here it is read too
+        return mean.average(arrays, bits)
 
     def view(self, tensor: Tensor) -> Any:
         """Return a tensor as an array."""
@@ -154,22 +187,40 @@ class GroupPeers:
     def swap(self, outgoing: Sequence[Tensor], incoming: Sequence[Tensor]) -> None:
         """Send a tensor to each rank, and fill one from each; NCCL lets only the stream wait."""
         sent, expected = ([len(one) for one in each] for each in (outgoing, incoming))
-        arrived = incoming[0].new_empty(sum(expected))
-        dist.all_to_all_single(arrived, torch.cat(list(outgoing)), expected, sent, self.group)
-        spread(arrived, incoming)
+        source, target = _as_one(outgoing), _as_one(incoming)
+        source = torch.cat(list(outgoing)) if source is None else source
+        arrived = incoming[0].new_empty(sum(expected)) if target is None else target
+        dist.all_to_all_single(arrived, source, expected, sent, self.group)
+        if target is None:
+            spread(arrived, incoming)
+
+
+def _as_one(vectors: Sequence[Tensor]) -> Tensor | None:
+    """Return consecutive views of one tensor as a single view; None for other vectors."""
+    filled = [one for one in vectors if len(one)]
+    if not filled or (base := base_of(filled[0])) is None:
+        return None
+    for one, following in pairwise(filled):
+        end = int(one.storage_offset()) + len(one)
+        if base_of(following) is not base or following.storage_offset() != end:
+            return None
+    return filled[0].as_strided((sum(map(len, filled)),), (1,))
 
 
 class DeviceLane(Lane):
-    """A stream that runs plain PyTorch, and sends over the backend of the model's group."""
+    """A stream that runs the passes, and sends over the backend of the model's group."""
 
-    def __init__(self, group: dist.ProcessGroup, nodes: Nodes, device: torch.device) -> None:
+    def __init__(
+        self, group: dist.ProcessGroup, nodes: Nodes, device: torch.device, passes: TorchPasses
+    ) -> None:
         super().__init__(nodes)
         if nodes.count < nodes.size:
-            self._node = GroupPeers(_subgroup(group, nodes.firsts))
-        self.peers = GroupPeers(_subgroup(group, nodes.places))
-        self.passes, self._device = TorchPasses(device), device
+            self._node = _connected(_subgroup(group, nodes.leaders), device)
+        self.peers = _connected(_subgroup(group, nodes.local_ranks), device)
+        self.passes, self._device = passes, device
         self._streams = streams_of(device)
-        self._stream = self._streams and self._streams.Stream(device)
+        # With a high priority its short kernels need not wait for those of the backward pass.
+        self._stream = self._streams and self._streams.Stream(device, priority=-1)
 
     def view(self, tensor: Tensor) -> Tensor:
         """Return the tensor."""
@@ -207,6 +258,16 @@ def streams_of(device: torch.device) -> Any:
     return module if hasattr(module, "stream") and hasattr(module, "Stream") else None
 
 
+def _connected(group: dist.ProcessGroup, device: torch.device) -> GroupPeers:
+    """Swap a few bytes: NCCL connects at its first use, and then needs memory of its own.
+
+    Amid a backward pass PyTorch's allocator may hold all of that.
+    """
+    peers, buffers = GroupPeers(group), torch.zeros(2, group.size(), 4, device=device)
+    peers.swap(*(list(one) for one in buffers))
+    return peers
+
+
 def _subgroup(group: dist.ProcessGroup, labels: Sequence[int]) -> dist.ProcessGroup:
     """Return the ranks of a group that have the label of this one; collective over the group."""
     if len(set(labels)) == 1:
@@ -215,28 +276,31 @@ def _subgroup(group: dist.ProcessGroup, labels: Sequence[int]) -> dist.ProcessGr
     # Only where it must be: before 2.16, PyTorch names such a group by how many each member has.
     local = len(ranks) < dist.get_world_size()
     made = {
-        label: dist.new_group(
+        label: new_group(
             [rank for rank, other in zip(ranks, labels, strict=True) if other == label],
-            timeout_of(group),
-            dist.get_backend(group),
-            use_local_synchronization=local,
+            like=group,
+            local=local,
         )
         for label in ([labels[group.rank()]] if local else sorted(set(labels)))
     }
-    own: dist.ProcessGroup = made[labels[group.rank()]]
-    return own
+    return made[labels[group.rank()]]
+
+
+def new_group(ranks: list[int], like: dist.ProcessGroup, *, local: bool) -> dist.ProcessGroup:
+    """Return a group with the backend of another; with `local`, only its members call this."""
+    with without_splitting():
+        made: dist.ProcessGroup = dist.new_group(
+            ranks, timeout_of(like), dist.get_backend(like), use_local_synchronization=local
+        )
+    return made
 
 
 def is_host(device: torch.device) -> bool:
-    """Return whether the fused kernels serve this device."""
+    """Return whether the lanes of this device are threads of the host."""
     return device.type == "cpu"
 
 
-def lanes_for(
-    everybody: Communicator, group: dist.ProcessGroup, nodes: Nodes, device: torch.device
-) -> list[Lane]:
-    """Return the lanes of a model on a device; collective."""
-    if not is_host(device):
-        return [DeviceLane(group, nodes, device)]
+def host_lanes(everybody: Communicator, nodes: Nodes) -> list[Lane]:
+    """Return the lanes of a model on the host; collective."""
     shared.forget_destroyed()
     return [HostLane(everybody, nodes, number) for number in range(_HOST_LANES)]

@@ -4,16 +4,13 @@
 them until the first has stepped.
 """
 
-import functools
-import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from paropt_hpc.torch.hooks.few_bits import optimizers
 from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
 
 _LAST_STEP = 64  # a scaler or accumulation may put off the first step of the optimizers until then
@@ -33,10 +30,15 @@ class MuonMatrices:
     def __init__(self, params: dict[str, Tensor]) -> None:
         self._params = {name: one for name, one in params.items() if _is_matrix(one)}
         self._names = {one: name for name, one in self._params.items()}
-        self._unwatch: Callable[[], object] = lambda: None
         self._seen: dict[str, bool] | None = None  # None once the ranks have decided
         self.whiteners: dict[str, Whitener] = {}
         self.load_state_dict({})
+        optimizers.watch(self)
+
+    @property
+    def is_searching(self) -> bool:
+        """Whether matrices may still get a whitener."""
+        return self._seen is not None
 
     def begin_step(self, largest_of_ranks: Callable[[Sequence[float]], Sequence[float]]) -> None:
         """Count a step; in the second, or a later power of two, the ranks pool what they saw."""
@@ -57,7 +59,7 @@ class MuonMatrices:
             return
         for group in optimizer.param_groups:
             for name in filter(None, map(self._names.get, group["params"])):
-                seen[name] = seen.get(name, False) or _is_muon(optimizer, group)
+                seen[name] = seen.get(name, False) or optimizers.is_muon(optimizer, group)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state, on the host."""
@@ -79,27 +81,12 @@ class MuonMatrices:
         self._steps: int = state.get("steps", 0)
         if self._params and (seen := state.get("seen", {})) is not None:
             self._seen = dict(seen)
-            hook = functools.partial(torch.compiler.disable(_before_step), weakref.ref(self))
-            self._unwatch = weakref.finalize(self, register_optimizer_step_pre_hook(hook).remove)
 
     def _decide(self, names: list[str]) -> None:
-        self._unwatch()
         self._seen = None
         params = self._params
         self.whiteners = {name: Whitener(params[name].shape, params[name].device) for name in names}
 
 
-def _before_step(owner: "weakref.ref[MuonMatrices]", optimizer: Optimizer, *_: object) -> None:
-    if (matrices := owner()) is not None:
-        matrices.note(optimizer)
-
-
 def _is_matrix(param: Tensor) -> bool:
     return param.ndim > 1 and min(len(param), param.shape[1:].numel()) >= _MIN_SIDE
-
-
-def _is_muon(optimizer: Optimizer, group: dict[str, Any]) -> bool:
-    """Go by the name of the class; one that also holds AdamW says which groups are Muon's."""
-    if not any("muon" in kind.__name__.lower() for kind in type(optimizer).__mro__):
-        return False
-    return bool(group.get("use_muon", True)) and group.get("algorithm", "muon") == "muon"

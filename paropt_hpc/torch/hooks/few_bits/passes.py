@@ -32,30 +32,47 @@ class TorchPasses(Passes):
         """Return a buffer for messages; PyTorch's allocator keeps its memory."""
         return torch.empty(size, dtype=torch.uint8, device=self._device)
 
-    @staticmethod
-    def encode(gradient: Any, residual: Tensor, square: Tensor, bits: int, out: Tensor) -> None:
+    def encode(
+        self, gradient: Any, residual: Tensor | None, square: Tensor, bits: int, out: Tensor
+    ) -> None:
         """Write the message of a gradient, and update the residual."""
         padding = gradient[0].new_zeros(len(square) - sum(map(len, gradient)))
         sizes, known = _sizes(square)
-        x = torch.cat([*gradient, padding]).float().add_(residual).view(-1, ROW).div_(sizes)
+        entries = torch.cat([*gradient, padding]).float().view(-1, ROW)
+        x = entries / sizes
+        if residual is not None:
+            errors = residual.view(-1, ROW)
+            x = _unless_stale(entries.add_(errors).div_(sizes), errors / sizes, x, bits)
         _quantize(x, sizes, known, bits, residual, out)
 
-    @staticmethod
-    def combine(messages: Tensor, residual: Tensor, square: Tensor, bits: int, out: Tensor) -> None:
+    def combine(
+        self, messages: Tensor, residual: Tensor | None, square: Tensor, bits: int, out: Tensor
+    ) -> None:
         """Write the message of the mean of several, and update the residual of their owner."""
         if len(square):
             sizes, known = _sizes(square)
-            x = _mean(messages, len(sizes), bits).add_(residual.view(-1, ROW) / sizes)
+            x = _mean(messages, len(sizes), bits)
+            if residual is not None:
+                errors = residual.view(-1, ROW) / sizes
+                x = _unless_stale(x + errors, errors, x, bits)
             _quantize(x, sizes, known, bits, residual, out)
 
-    @staticmethod
-    def decode(messages: Tensor, square: Tensor, bits: int, rate: float, gradient: Any) -> None:
+    def decode(
+        self,
+        messages: Tensor,
+        square: Tensor,
+        bits: int,
+        rate: float,
+        gradient: Any,
+        *,
+        surge: float = math.inf,
+    ) -> None:
         """Overwrite `gradient` with the mean of the messages, and update the square."""
         sizes, known = _sizes(square)
         mean, old = _mean(messages, len(sizes), bits), square.view(-1, ROW)
         entry = mean.abs()
         peak = entry.amax(1, keepdim=True)
-        entry.clamp_(max=rule.MAX_DEVIATION).mul_(sizes)
+        _damp(entry, surge).clamp_(max=rule.MAX_DEVIATION).mul_(sizes)
         moved = entry.square_().sub_(old).mul_(rate).add_(old)
         new = torch.where(known, torch.where(moved.isnan(), old, moved), peak * peak * rule.PRIOR)
         bounded = _narrow(new).view(torch.int16).clamp_(rule.MIN_SQUARE, rule.MAX_SQUARE)
@@ -69,7 +86,8 @@ class TorchPasses(Passes):
 def spread(vector: Tensor, pieces: Sequence[Tensor]) -> None:
     """Copy the start of a vector into consecutive pieces, in one operation."""
     lengths = [len(piece) for piece in pieces]
-    torch.split_with_sizes_copy(vector[: sum(lengths)], lengths, out=list(pieces))
+    if sum(lengths):  # on CUDA an empty vector ends the process by a division by zero
+        torch.split_with_sizes_copy(vector[: sum(lengths)], lengths, out=list(pieces))
 
 
 def _narrow(x: Tensor) -> Tensor:
@@ -85,8 +103,24 @@ def _sizes(square: Tensor) -> tuple[Tensor, Tensor]:
     return roots.view(torch.bfloat16).float(), largest > 0
 
 
+def _damp(deviations: Tensor, surge: float) -> Tensor:
+    """Spread evenly what a row has in the mean beyond `surge`, in place."""
+    counted = deviations.clamp(max=rule.MAX_COUNTED).nan_to_num_(0).mul_(rule.COUNT_GRID).round_()
+    mean = counted.sum(1, keepdim=True).div_(rule.COUNT_GRID * ROW)
+    limit = mean.clamp(max=surge)
+    return deviations.mul_(torch.where(mean > limit, limit / mean, 1)).add_(mean - limit)
+
+
+def _unless_stale(with_errors: Tensor, errors: Tensor, x: Tensor, bits: int) -> Tensor:
+    """Return `with_errors`, but `x` in the blocks whose errors dwarf it."""
+    shape = -1, block_of(bits)
+    old, new = (one.view(shape).abs().amax(1, keepdim=True) for one in (errors, x))
+    stale = old > new * rule.stale_above(bits)
+    return torch.where(stale, x.view(shape), with_errors.view(shape)).view_as(x)
+
+
 def _quantize(
-    x: Tensor, sizes: Tensor, known: Tensor, bits: int, residual: Tensor, out: Tensor
+    x: Tensor, sizes: Tensor, known: Tensor, bits: int, residual: Tensor | None, out: Tensor
 ) -> None:
     blocks = x.view(len(x), -1, block_of(bits))
     peak = blocks.abs().amax(2, keepdim=True)
@@ -104,9 +138,10 @@ def _quantize(
         codes = (blocks * (torch.full_like(peak, rule.reach(bits)) / peak)).round_().add_(0)
     dot = grid.mul_(codes).sum(2, keepdim=True)
     scales = _narrow((energy / dot / to_grid).masked_fill_(unusable, 0))
-    errors = blocks.sub_(codes * scales).mul_(sizes.view_as(blocks))
-    dropped = ~known[:, :, None] | (scales < rule.MIN_FED_BACK) | (scales > rule.MAX_FED_BACK)
-    residual.copy_(_narrow(errors.masked_fill_(dropped, 0)).view(-1))
+    if residual is not None:
+        errors = blocks.sub_(codes * scales).mul_(sizes.view_as(blocks))
+        dropped = ~known[:, :, None] | (scales < rule.MIN_FED_BACK) | (scales > rule.MAX_FED_BACK)
+        residual.copy_(_narrow(errors.masked_fill_(dropped, 0)).view(-1))
     levels = codes.view(torch.int32) >> 30 if bits == 2 else codes.add_(2 ** (bits - 1)).int()
     fields = [
         scales.masked_fill_(~bounded, math.nan).view(len(x), -1),

@@ -1,136 +1,30 @@
 """Names the collectives of the script and its libraries that cross nodes in every step.
 
-Each makes the training wait for the link, which `PeriodicSync` otherwise hides. PyTorch has no hook
-for collectives, so for a few steps the methods of its process groups are wrapped.
+Each makes the training wait for the link, which `PeriodicSync` otherwise hides.
 """
 
-import collections
-import contextlib
-import functools
 import logging
-import sys
-import weakref
-from collections.abc import Callable, Collection, Iterator
-from typing import Any
+from collections.abc import Collection
 
-import torch.distributed as dist
-from torch import Tensor
-from torch.utils._pytree import tree_leaves
-
-from paropt_hpc.torch._private import GroupMethods
-from paropt_hpc.torch.process_group import ParoptProcessGroup
+from paropt_hpc.torch import traffic
 
 _log = logging.getLogger(__name__)
-
-_Caller = tuple[str, str]  # a module, and a function in it
-
-_METHODS = (
-    *("allreduce", "allreduce_coalesced", "broadcast", "reduce", "barrier", "gather", "scatter"),
-    *("allgather", "all_gather_single", "_allgather_base", "alltoall", "alltoall_base"),
-    *("all_to_all_single", "reduce_scatter", "reduce_scatter_single", "_reduce_scatter_base"),
-)
-_FIRST_STEP, _STEPS = 2, 4  # that are watched; the first has collectives of the start
-# Modules that only pass a collective on; their caller is named.
-_HELPERS = (
-    *("torch.distributed.distributed_c10d", "torch.distributed.c10d_logger", "torch.utils."),
-    *("accelerate.utils.", "accelerate.accelerator", "lightning.fabric.", "lightning_utilities."),
-    *("lightning.pytorch.strategies.", "transformers.trainer_pt_utils"),
-    *("typing_extensions", "warnings", "torch._dynamo."),
-)
-_REMEDIES = {
-    "zero_redundancy": "give ZeroRedundancyOptimizer process_group=node_group()",
-    "accelerate.data_loader": (
-        "if each rank can read the data itself, pass dispatch_batches=False in accelerate's "
-        "DataLoaderConfiguration or in the accelerator_config of TrainingArguments"
-    ),
-    "torch.nn.modules._functions": "give SyncBatchNorm process_group=node_group()",
-    "lightning.pytorch.trainer.connectors.logger": "log in training_step without sync_dist",
-}
-_REMEDY = "call it less often, or with group=node_group()"
 
 
 class Traffic:
     """Watches the first steps of one rank, whose node has the global ranks `node`."""
 
     def __init__(self, node: Collection[int], few_bits: str) -> None:
-        self._node, self._few_bits = set(node), few_bits
-        self._step = self._before = 0
-        self._calls: dict[_Caller, list[tuple[int, int]]] = collections.defaultdict(list)
-        self._wrapped = contextlib.ExitStack()
-        weakref.finalize(self, self._wrapped.close)
+        self._traffic, self._few_bits = traffic.Traffic(node), few_bits
 
     def step(self, bytes_sent: int) -> None:
         """Note the end of a step, and the bytes that `PeriodicSync` has sent so far."""
-        self._step += 1
-        if self._step == _FIRST_STEP - 1:
-            self._before = bytes_sent
-            self._wrapped.enter_context(_listening(self))
-        elif self._step == _FIRST_STEP + _STEPS - 1:
-            self._wrapped.close()
-            self._warn((bytes_sent - self._before) / _STEPS)
-
-    def note(self, group: dist.ProcessGroup, caller: _Caller, nbytes: int) -> None:
-        """Count a collective if its group has ranks of other nodes."""
-        with contextlib.suppress(KeyError, ValueError):  # a group inside a backend has no ranks
-            if not self._node.issuperset(dist.get_process_group_ranks(group)):
-                self._calls[caller].append((self._step, nbytes))
-
-    def _warn(self, own_bytes: float) -> None:
-        modules: dict[str, dict[str, list[int]]] = collections.defaultdict(dict)
-        for (module, function), calls in self._calls.items():
-            if len({step for step, _ in calls}) == _STEPS:
-                modules[module][function] = [nbytes for _, nbytes in calls]
-        for module, functions in modules.items():
-            sizes = [nbytes for each in functions.values() for nbytes in each]
+        sources, own_bytes = self._traffic.step(bytes_sent) or ([], 0.0)
+        for source in sources:
             _log.warning(
                 "PeriodicSync: in every step %s (%s) makes %.3g collective call(s) between nodes, "
                 "on %s bytes beside the %s that PeriodicSync sends, and waits for the link; %s. "
                 "If it must stay, consider %s",
-                *(module, ", ".join(functions), len(sizes) / _STEPS),
-                *(f"{sum(sizes) // _STEPS:,}", f"{own_bytes:,.0f}"),
-                next((one for key, one in _REMEDIES.items() if key in module), _REMEDY),
-                self._few_bits,
+                *(source.module, ", ".join(source.functions), source.calls),
+                *(f"{source.nbytes:,}", f"{own_bytes:,.0f}", source.remedy, self._few_bits),
             )
-
-
-_listeners: weakref.WeakSet[Traffic] = weakref.WeakSet()
-_originals: dict[tuple[type, str], tuple[Any, Any]] = {}  # and the wrapper in the place of each
-
-
-@contextlib.contextmanager
-def _listening(listener: Traffic) -> Iterator[None]:
-    _listeners.add(listener)
-    reference = weakref.ref(listener)
-    del listener  # it may die while it listens
-    for kind in () if _originals else (dist.ProcessGroup, ParoptProcessGroup, GroupMethods):
-        for name in vars(kind).keys() & _METHODS:
-            _originals[kind, name] = vars(kind)[name], _noting(getattr(kind, name))
-            setattr(kind, name, _originals[kind, name][1])
-    try:
-        yield
-    finally:
-        if (alive := reference()) is not None:
-            _listeners.discard(alive)
-        while _originals and not list(_listeners):
-            (owner, name), (original, wrapper) = _originals.popitem()
-            if vars(owner)[name] is wrapper:
-                setattr(owner, name, original)
-
-
-def _noting(method: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def noted(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
-        if _listeners and not (caller := _caller())[0].startswith("paropt_hpc.torch."):
-            tensors = [one for one in tree_leaves(args[:1]) if isinstance(one, Tensor)]
-            for listener in list(_listeners):
-                listener.note(group, caller, sum(one.numel() * one.itemsize for one in tensors))
-        return method(group, *args, **kwargs)
-
-    return noted
-
-
-def _caller() -> _Caller:
-    frame = sys._getframe(2)
-    while frame.f_back and frame.f_globals.get("__name__", "").startswith(_HELPERS):
-        frame = frame.f_back
-    return frame.f_globals.get("__name__", ""), frame.f_code.co_qualname

@@ -1,0 +1,98 @@
+"""Carries a stored state over to other parts, parameter by parameter.
+
+Release 0.4.0 had larger parts, without padding between parameters, and did not store their pieces.
+A later state has other parts if the script has changed the size of DDP's buckets.
+"""
+
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels.few_bits import ROW, padded
+from paropt_hpc.torch import _private_ddp
+from paropt_hpc.torch.hooks.few_bits.lanes import Lane
+from paropt_hpc.torch.hooks.few_bits.parts import Part, pieces_in
+from paropt_hpc.torch.hooks.plan import Plan
+
+_DDP_BYTES = 25 << 20
+
+
+def unpadded_parts(ddp: DistributedDataParallel, dense: Sequence[Tensor]) -> list[Part]:
+    """Return the parts that release 0.4.0 cut from these parameters, and so must not change.
+
+    DDP must still have the buckets that the script gave it.
+    """
+    entries = sum(one.numel() for one in dense)
+    each = max(entries // 8, 1 << 16, ddp.process_group.size() << 12)
+    nbytes = each * sum(one.nbytes for one in dense) // entries
+    resized = _private_ddp.has_default_buckets(ddp) and nbytes < _DDP_BYTES
+    plan = Plan(ddp, nbytes if resized else None)
+    names, parts = {plan.names[one] for one in dense}, list[Part]()
+    for bucket in plan.parts:
+        lengths = {name: plan.entries([name]) for name in bucket if name in names}
+        total = sum(lengths.values())
+        count = max(1, total // min(each, _DDP_BYTES // 4))
+        for wanted in ranges_of(total, count, ROW) if total else ():
+            pieces = pieces_in(lengths, wanted)
+            crc = zlib.crc32(repr([(name, slice(a, b)) for name, a, b in pieces]).encode())
+            parts.append(Part(f"{pieces[0].parameter} {crc:08x}", len(parts), tuple(pieces)))
+    return parts
+
+
+class ByParameter:
+    """The second moments and residuals of a node, for each parameter.
+
+    Parameters
+    ----------
+    lane : Lane
+        Knows this rank's share of a part, and its place among its peers.
+    node : Communicator
+        The ranks of this node, which hold the other shares.
+    """
+
+    def __init__(self, lane: Lane, node: Communicator) -> None:
+        self._lane, self._node, self._steps = lane, node, 0
+        self._vectors: dict[str, Tensor] = {}  # two rows each
+
+    def read(self, parts: Sequence[Part], stored: Mapping[str, Any], *, is_padded: bool) -> None:
+        """Take the states of some parts from this rank and its node; collective over the node."""
+        for name, _, stop in (piece for part in parts for piece in part.pieces):
+            if name not in self._vectors or self._vectors[name].shape[1] < stop:
+                self._vectors[name] = torch.zeros(
+                    2, padded(stop), dtype=torch.bfloat16, device="cpu"
+                )
+        for part in parts:
+            lengths = [padded(one.entries) if is_padded else one.entries for one in part.pieces]
+            vectors = self._gathered(stored.get(part.name), sum(lengths), part.number)
+            for piece, entries in zip(part.pieces, vectors.split(lengths, 1), strict=True):
+                self._vectors[piece.parameter][:, piece.start :][:, : entries.shape[1]] = entries
+
+    def written(self, part: Part) -> dict[str, Any]:
+        """Return this rank's state for a part; entries that were not stored start afresh."""
+        vectors, at = torch.zeros(2, part.entries, dtype=torch.bfloat16, device="cpu"), 0
+        for name, start, stop in part.pieces:
+            found = self._vectors.get(name, vectors[:, :0])[:, start : padded(stop)]
+            vectors[:, at : at + found.shape[1]] = found
+            at += padded(stop - start)
+        square, residual = (one[self._lane.nodes.share_of(at)].clone() for one in vectors)
+        return {"square": square, "residual": residual, "owned": square[:0], "steps": self._steps}
+
+    def _gathered(self, saved: Mapping[str, Any] | None, n: int, turn: int) -> Tensor:
+        vectors = torch.zeros(2, padded(n), dtype=torch.float32, device="cpu")
+        square, residual = vectors[:, self._lane.nodes.share_of(padded(n))]
+        if saved and len(saved["square"]) == len(square):  # else the model has changed
+            self._steps, peers = max(self._steps, saved["steps"]), self._lane.peers
+            square.copy_(saved["square"])
+            residual[: len(saved["residual"])] = saved["residual"]
+            # An owner's error is one of the mean, to which this rank gives a share of its own.
+            owned = residual[ranges_of(len(square), peers.size, ROW, turn)[peers.rank]]
+            if len(saved["owned"]):
+                owned += peers.size * saved["owned"][: len(owned)].float().cpu()
+        self._node.allreduce(vectors.view(-1).numpy())
+        return vectors[:, :n]
