@@ -26,8 +26,8 @@ def bench_command(
     """Time our all-reduce and kernels beside this machine's MPI and NumPy.
 
     The kernels are Top-k, index coding, quantisation, few bits and that of PeriodicSync. If every
-    rank has a GPU, all-reduce, Top-k and index coding are timed there too. Writes a table, a chart
-    and JSON.
+    rank has a GPU, all-reduce, Top-k and index coding are timed there too, and the kernels of
+    compress_gradients are checked and timed beside plain PyTorch. Writes a table, a chart and JSON.
     """
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
     with world() as comm:

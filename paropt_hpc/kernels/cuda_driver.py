@@ -48,6 +48,14 @@ KERNELS: dict[tuple[str, int, str], str] = {
 """The C++ name of each variant, by its pass, bits and type of gradient."""
 
 
+def has_gpu() -> bool:
+    """Return whether NVIDIA's driver is installed and finds a GPU."""
+    try:
+        return bool(ctypes.CDLL(LIBRARY).cuInit(0) == 0)
+    except OSError:
+        return False
+
+
 class _Messages(ctypes.Structure):
     _fields_ = (("bytes", c_void_p), ("count", c_size_t))
 

@@ -19,8 +19,10 @@ import emulated_gpu
 from few_bits_training import WIDTH, gradient, network, sharded
 
 from paropt_hpc.errors import ConfigError, ParoptError
+from paropt_hpc.experiments.bench import compression_on_gpu, output, run
 from paropt_hpc.kernels.nvrtc import Nvrtc
 from paropt_hpc.torch import compress_gradients
+from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.hooks.few_bits import ddp, gpu, hsdp, lanes, trial
 
 
@@ -175,6 +177,24 @@ def built(path):
     results("built with the package")
 
 
+def bench():
+    """`paropt bench` says which path runs, and times the kernels if they are right."""
+    comm = connect().comm
+    compression_on_gpu.device_of, run.LENGTHS = lambda comm: torch.device("cpu"), (3000,)
+    run.Cases.subjects, run._MAX_REPEATS = lambda self: [], 3
+    run.native.library = lambda: None
+    measured = run.run_bench(comm, 1)
+    assert "our CUDA kernels encode the gradients" in output.text_of(measured)
+    assert [(row.case, row.candidate) for row in measured.rows] == [
+        ("GPU compress_gradients, 3,072", name) for name in ("4 bits", "plain PyTorch")
+    ]
+    gpu._checked_kernels.cache_clear()
+    driver["fault"].value = emulated_gpu.FAULTS.index("computes wrongly")
+    measured = run.run_bench(comm, 1)
+    assert not measured.rows
+    assert any("decode differs from plain PyTorch at 8 bits" in note for note in measured.notes)
+
+
 def nodes_of_two():
     work(2)
 
@@ -182,7 +202,7 @@ def nodes_of_two():
 driver, streams = emulated_gpu.install(sys.argv[2])
 lines, compile_once = [], functools.cache(Nvrtc(emulated_gpu.CUDA).compile)
 Nvrtc.compile = lambda _, kernels, capability: compile_once(tuple(kernels), capability)
-logging.getLogger("paropt_hpc.torch").addHandler(Listener())
+logging.getLogger("paropt_hpc.torch.hooks").addHandler(Listener())
 ddp._MIN_ENTRIES = ddp._MIN_RANGE = 256
 torch.set_num_threads(1)
 dist.init_process_group("gloo")

@@ -46,5 +46,10 @@ def test_any_fault_falls_back_on_all_ranks_or_names_the_switch(check):
 
 
 @pytest.mark.full
+def test_paropt_bench_checks_and_times_the_path(check):
+    check(2, "bench")
+
+
+@pytest.mark.full
 def test_the_built_module_is_preferred(check):
     check(3, "built", emulated_module(256).__file__)

@@ -81,7 +81,7 @@ def _draw(measured: Measured, path: Path) -> bool:
         return False
     rows, _, ratios = zip(*_compared(measured.rows), strict=True)
     figure = Figure(figsize=(9, 1.2 + 0.25 * len(rows)), layout="constrained")
-    axis = figure.add_subplot(xscale="log", xlabel="times as fast as MPI or NumPy")
+    axis = figure.add_subplot(xscale="log", xlabel="times as fast as the baseline")
     names = [f"{row.case}: {row.candidate}" for row in rows]
     colors = ["tab:red" if ratio < 1 else "tab:blue" for ratio in ratios]
     bars = axis.barh(names, [ratio - 1 for ratio in ratios], left=1, color=colors)

@@ -1,5 +1,6 @@
 """Run the cases of ``paropt bench`` within a budget of time."""
 
+import importlib.util
 import itertools
 import os
 import shlex
@@ -13,7 +14,7 @@ from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.experiments.bench.cases import Cases, one_thread
 from paropt_hpc.experiments.bench.machine import machine
 from paropt_hpc.experiments.bench.timing import Row, Timer
-from paropt_hpc.kernels import backend, device
+from paropt_hpc.kernels import backend, cuda_driver, device
 
 __all__ = ["Measured", "run_bench"]
 
@@ -46,15 +47,36 @@ def run_bench(comm: Communicator, seconds: float) -> Measured:
         device.required().set_device(number)  # unlike device.use, this needs no CuPy
         about["gpu"] = device.devices()[number].name
         subjects += Cases(comm, timer, gpu=True).subjects()
-        notes.append(f"GPU: {about['gpu']}. The baselines of its rows work on the host.")
+        notes.append(f"GPU: {about['gpu']}. The baselines MPI and NumPy work on the host.")
     else:
         notes.append("GPUs are timed if every rank has one; see paropt info.")
+    subjects += _compression_on_gpu(comm, timer, notes)
     with one_thread():
         rows = _ascend(subjects, timer, seconds)
     short = [own[-1][-1].case.rpartition(", ")[0] for own in rows if len(own) < len(LENGTHS)]
     if short:
         notes.append(f"Longer vectors need more --seconds: {'; '.join(short)}.")
     return Measured(about, [row for own in rows for length in own for row in length], notes)
+
+
+def _compression_on_gpu(
+    comm: Communicator, timer: Timer, notes: list[str]
+) -> list[Callable[[int], None]]:
+    """Check the GPU path of `compress_gradients`, note the outcome, and return its measurement."""
+    # PyTorch takes seconds to import, so the driver is asked first.
+    if not comm.gather_scalars(cuda_driver.has_gpu()).all():
+        return []
+    found = None
+    if comm.gather_scalars(importlib.util.find_spec("torch") is not None).all():
+        from paropt_hpc.experiments.bench import compression_on_gpu
+
+        found = compression_on_gpu.device_of(comm)
+    if not comm.gather_scalars(found is not None).all() or found is None:
+        notes.append("compress_gradients is checked on the GPU if PyTorch is installed with CUDA.")
+        return []
+    compression = compression_on_gpu.Compression(comm, timer, found)
+    notes.append(f"In compress_gradients, {compression.line}.")
+    return [compression.measure] if compression.has_kernels else []
 
 
 def _ascend(

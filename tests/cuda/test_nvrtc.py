@@ -1,0 +1,84 @@
+"""The real NVRTC compiles the kernels, and our calls have the types of NVIDIA's headers."""
+
+import ctypes
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from paropt_hpc.kernels import cuda_driver
+from paropt_hpc.kernels import nvrtc as module
+from paropt_hpc.kernels.nvrtc import Nvrtc
+
+pytestmark = pytest.mark.slow
+
+KERNELS = list(cuda_driver.KERNELS.values())
+
+
+@pytest.fixture(scope="module")
+def nvrtc():
+    return Nvrtc(13)
+
+
+def test_all_variants_compile_from_sm_75_to_the_newest_without_spills(nvrtc):
+    architectures = nvrtc.architectures()
+    assert architectures[0] == 75
+    assert architectures[-1] >= 121
+    for capability in architectures:
+        compiled = nvrtc.compile(KERNELS, capability, "--ptxas-options=-v")
+        assert compiled.image.startswith(b"\x7fELF")
+        assert len({name for name in compiled.symbols.values() if name in compiled.image}) == 28
+        assert "warning" not in compiled.log
+        usage = re.findall(r"\d+ bytes stack frame.*", compiled.log)
+        assert set(usage) == {"0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads"}
+
+
+def test_a_newer_gpu_gets_ptx_that_rounds_as_the_reference(nvrtc):
+    image = nvrtc.compile(KERNELS, 990).image
+    assert image.endswith(b"\0")
+    assert f".target sm_{nvrtc.architectures()[-1]}".encode() in image
+    assert b"div.rn.f32" in image
+    assert not re.search(rb"fma\.|\.approx|\.ftz|div\.full|\b(mul|add)\.f32", image)
+
+
+def test_failures_name_their_cause(nvrtc):
+    with pytest.raises(RuntimeError, match="does not compile for sm_35"):
+        nvrtc.compile(KERNELS, 35)
+    with pytest.raises(RuntimeError, match=r"(?s)cannot compile the kernels.*missing_kernel"):
+        nvrtc.compile(["missing_kernel"], 80)
+    with pytest.raises(OSError, match=r"libnvrtc\.so\.1\b"):
+        Nvrtc(1)
+
+
+def kind_of(declaration):
+    if "*" in declaration or re.search(
+        r"CU(context|module|function|stream)|nvrtcProgram", declaration
+    ):
+        return "pointer"
+    return "unsigned" if "unsigned" in declaration else "int"
+
+
+@pytest.mark.parametrize(
+    ("header", "signatures"), [("cuda.h", cuda_driver.SIGNATURES), ("nvrtc.h", module.SIGNATURES)]
+)
+def test_our_calls_have_the_parameters_of_the_headers(header, signatures):
+    path = next(
+        one for folder in sys.path for one in Path(folder).glob(f"nvidia/*/include/{header}")
+    )
+    text = re.sub(r"(?s)/\*.*?\*/", "", path.read_text())
+    for symbol, ours in signatures.items():
+        name = symbol.removesuffix("_v2")
+        renamed = re.findall(rf"#define {name} +(?:__CUDA_API_PT\w\w\()?(\w+)", text)
+        assert (renamed or [name])[0] == symbol
+        declared = re.search(rf"(?:CUresult CUDAAPI|nvrtcResult) {name}\((.*?)\)", text, re.DOTALL)
+        kinds = {ctypes.c_int: "int", ctypes.c_uint: "unsigned"}
+        assert [kinds.get(one, "pointer") for one in ours] == list(
+            map(kind_of, declared[1].split(","))
+        )
+    for name, number in {
+        "MULTIPROCESSOR_COUNT": cuda_driver._MULTIPROCESSORS,
+        "COMPUTE_CAPABILITY_MAJOR": cuda_driver._MAJOR,
+        "COMPUTE_CAPABILITY_MINOR": cuda_driver._MINOR,
+    }.items():
+        assert header != "cuda.h" or f"CU_DEVICE_ATTRIBUTE_{name} = {number}," in text
