@@ -1,0 +1,75 @@
+"""How much of the link `compress_gradients` hides behind the backward pass.
+
+    sudo python benchmarks/slow_links/bench_overlap.py --json FILE [--models 1.8M 10M]
+
+Two test hosts at 100 Mbit/s train a GPT at 4 bits. In turns with it, each trains the same model on
+the same windows without any exchange, and without DDP.
+"""
+
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import torch.distributed as dist
+from harness.launching import launch, slowest
+from harness.results import Result, Runs, runs_parser
+from harness.timing import Bench
+from slow_links.language_model import LENGTH, Text, loss_of_rank
+from slow_links.methods import METHODS, Training
+
+LINK = 1e8, 0.0
+MODELS = {
+    "1.8M": {"width": 192, "blocks": 4, "windows": 16},
+    "10M": {"width": 384, "blocks": 6, "windows": 16},
+}
+UNTIMED, TIMED = 8, 4  # steps at the start, and in a turn
+
+
+def backward_seconds(training: Training) -> float:
+    """Return the median seconds of a backward pass."""
+    starts, times = LENGTH * training.text.train[: training.windows], []
+    for _ in range(5):
+        loss = loss_of_rank(training.model, training.text.train, starts, dist.get_rank(), 2)
+        began = time.perf_counter()
+        loss.backward()
+        times.append(time.perf_counter() - began)
+    return slowest(median(times))
+
+
+def time_steps(repeats: int, **sizes: int) -> Result:
+    """Return the seconds of a step in every turn, with the exchange and without."""
+    text, ways = Text.read(None), ("alone", "compress_gradients")
+    trainings = {way: Training(METHODS[way], 1e-3, 0, 800, text, **sizes) for way in ways}
+    for training in trainings.values():
+        training.run(UNTIMED)
+    calls = {way: partial(training.run, TIMED) for way, training in trainings.items()}
+    turns = Bench("steps", repeats, dist.barrier, slowest).measure(calls)
+    state, steps = trainings[ways[1]].forward.compression, UNTIMED + TIMED * (repeats + 1)
+    return {
+        "step_s": {way: [seconds / TIMED for seconds in each] for way, each in turns.items()},
+        "link_s": 8 * state.bytes_sent / steps / LINK[0],
+        "waited_s": state.seconds_waited / steps,
+        "backward_s": backward_seconds(trainings["alone"]),
+        "parameters": sum(param.numel() for param in trainings["alone"].model.parameters()),
+        "repeats": repeats,
+    }
+
+
+def main() -> None:
+    """Measure what is not stored yet."""
+    parser = runs_parser(__doc__)
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--repeats", type=int, default=21, help="turns of the steps")
+    options = parser.parse_args()
+    runs = Runs(options.json, again=options.again)
+    for name in options.models:
+        sizes = MODELS[name]
+        runs.get(sizes, 2, partial(launch, time_steps, 2, LINK, repeats=options.repeats, **sizes))
+
+
+if __name__ == "__main__":
+    main()
