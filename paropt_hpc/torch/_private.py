@@ -225,6 +225,12 @@ def store_of(group: dist.ProcessGroup) -> Store:
     return dist.distributed_c10d._get_process_group_store(group)
 
 
+def options_class(collective: str) -> type:
+    """Return the class of a collective's options; `torch.distributed` lacks some of them."""
+    kind: type = getattr(torch._C._distributed_c10d, f"{collective}Options")
+    return kind
+
+
 def timeout_of(group: dist.ProcessGroup) -> timedelta:
     """Return the timeout of a group of gloo or NCCL; torch's default for other backends."""
     timeout: timedelta = dist.constants.default_pg_timeout
@@ -271,15 +277,17 @@ class GroupMethods:
             return self.sequence.start(lambda: None, [])  # ends after those before it
         return self.elsewhere(device)._end_coalescing(device)
 
-    def _allgather_base(self: Any, output: Tensor, *arguments: Any) -> Any:
+    def _allgather_base(self: Any, *arguments: Any, **named: Any) -> Any:
+        output = arguments[0] if arguments else named["output"]
         if output.is_cpu:
-            return self.all_gather_single(output, *arguments)
-        return self.elsewhere(output.device)._allgather_base(output, *arguments)
+            return self.all_gather_single(*arguments, **named)
+        return self.elsewhere(output.device)._allgather_base(*arguments, **named)
 
-    def _reduce_scatter_base(self: Any, output: Tensor, *arguments: Any) -> Any:
+    def _reduce_scatter_base(self: Any, *arguments: Any, **named: Any) -> Any:
+        output = arguments[0] if arguments else named["outputTensor"]
         if output.is_cpu:
-            return self.reduce_scatter_single(output, *arguments)
-        return self.elsewhere(output.device)._reduce_scatter_base(output, *arguments)
+            return self.reduce_scatter_single(*arguments, **named)
+        return self.elsewhere(output.device)._reduce_scatter_base(*arguments, **named)
 
 
 class MessageMethods:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import _private, tested, work
+from paropt_hpc.torch import _private, overloads, tested, work
 from paropt_hpc.torch.arrays import as_array, as_bytes, in_place
 from paropt_hpc.torch.other_devices import OtherDevices
 
@@ -50,23 +50,24 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
 
     Its first argument holds the tensors of the result, its last one torch's options. Unless these
     have ``asyncOp = False``, it runs on the group's thread. Tensors of other devices go to the
-    backend of their device, by `name` or that of the function.
+    backend of their device, by `name` or that of the function. It takes all of torch's overloads.
     """
     name = name or operation.__name__
 
     @functools.wraps(operation)
-    def method(self: ParoptProcessGroup, result: Any, *arguments: Any) -> work.Work:
+    def method(self: ParoptProcessGroup, *arguments: Any, **named: Any) -> work.Work:
+        if named or not overloads.is_full_form(name, arguments):
+            arguments = overloads.full_form(name, arguments, named)
+        result = arguments[0]
         tensor = _first(result)
-        if tensor is None and arguments:  # `gather` has a result on one rank only
-            tensor = _first(arguments[0])
+        if tensor is None:  # `gather` has a result on one rank only
+            tensor = _first(arguments[1])
         if isinstance(tensor, torch.Tensor) and not tensor.is_cpu:
-            other: work.Work = getattr(self.elsewhere(tensor.device), name)(result, *arguments)
+            other: work.Work = getattr(self.elsewhere(tensor.device), name)(*arguments)
             return other
-        if getattr(arguments[-1] if arguments else None, "asyncOp", True):
-            return self.sequence.start(
-                functools.partial(operation, self, result, *arguments), result
-            )
-        self.sequence.run(operation, self, result, *arguments)
+        if getattr(arguments[-1], "asyncOp", True):
+            return self.sequence.start(functools.partial(operation, self, *arguments), result)
+        self.sequence.run(operation, self, *arguments)
         return _DONE  # torch only waits for it
 
     _private.never_compile(method)
@@ -267,9 +268,11 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
             parts = np.concatenate([as_bytes(tensor.contiguous()) for tensor in inputs[0]])
         in_place(outputs[0], lambda whole: self.comm.scatter(parts, as_bytes(whole), root))
 
-    def barrier(self, opts: Any = None) -> work.Work:
-        """Wait until every rank has called this."""
-        if opts is not None and opts.asyncOp:
+    def barrier(  # type: ignore[override]
+        self, opts: Any = None, timeout: timedelta | None = None
+    ) -> work.Work:
+        """Wait until every rank has called this, as long as the group's timeout allows."""
+        if timeout is not None or isinstance(opts, timedelta) or (opts and opts.asyncOp):
             return self.sequence.start(self.comm.barrier, [])
         self.sequence.run(self.comm.barrier)
         return work.Done([])
@@ -285,6 +288,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
 
     # ---- messages ---------------------------------------------------------------------------
 
+    @overloads.peer_as("dstRank")
     def send(self, tensors: list[torch.Tensor], rank: int, tag: int = 0) -> work.Work:
         """Begin to send a tensor to a rank."""
         if not tensors[0].is_cpu:
@@ -292,6 +296,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         request = self.comm.isend(as_bytes(tensors[0].contiguous()), rank, tag)
         return work.Message(request, tensors)
 
+    @overloads.peer_as("srcRank")
     def recv(self, tensors: list[torch.Tensor], rank: int | None, tag: int = 0) -> work.Work:
         """Begin to receive a tensor from a rank; None for any."""
         if not tensors[0].is_cpu:
