@@ -6,6 +6,7 @@ import weakref
 from dataclasses import dataclass
 from datetime import timedelta
 
+import torch
 import torch.distributed as dist
 
 from paropt_hpc import launchers
@@ -45,6 +46,17 @@ def connect(group: dist.ProcessGroup | None = None) -> Connection:
     if group not in _opened:
         _opened[group] = _open(group)
     return _opened[group]
+
+
+def start_mpi_for_hooks(group: dist.ProcessGroup | None) -> None:
+    """Start MPI now if a hook would start it later; then collective.
+
+    On a GPU hooks run on a thread of autograd. But MPI must be ended by the thread that has started
+    it, and it is the main thread that ends it.
+    """
+    group = dist.group.WORLD if group is None else group
+    if isinstance(group, dist.ProcessGroup) and torch.cuda.is_initialized():
+        _is_mpi_job(group)
 
 
 def _open(group: dist.ProcessGroup) -> Connection:

@@ -281,3 +281,26 @@ assert "mpi4py.MPI" not in sys.modules
     finally:
         for one in ranks:
             one.kill()
+
+
+@pytest.mark.slow
+def test_no_hook_starts_mpi_on_the_thread_of_autograd(start, tmp_path):
+    """As on a GPU, the backward pass runs on another thread than the script."""
+    script = """
+import os, sys, threading, torch, torch.distributed as dist
+from paropt_hpc.torch.hooks import TopKState, topk_hook
+dist.init_process_group("gloo", f"file://{sys.argv[1]}", rank=int(os.environ["RANK"]), world_size=2)
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(100, 100))
+TopKState()
+assert "mpi4py.MPI" not in sys.modules
+real, torch.cuda.is_initialized = torch.cuda.is_initialized, lambda: True
+model.register_comm_hook(TopKState(), topk_hook)
+torch.cuda.is_initialized = real
+autograd = threading.Thread(target=model(torch.ones(100)).sum().backward)
+autograd.start()
+autograd.join()
+assert "mpi4py.MPI" in sys.modules and sys.modules["mpi4py.MPI"].Is_thread_main()
+assert model.module.weight.grad.any()
+"""
+    done = start(script, ranks=2, arguments=[tmp_path / "store"])
+    assert done.returncode == 0, done.stderr

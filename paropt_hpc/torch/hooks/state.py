@@ -13,7 +13,7 @@ from paropt_hpc.compress import Compressor, why_whole
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.kernels import device
 from paropt_hpc.torch._private import GradBucket
-from paropt_hpc.torch.connection import Connection, connect
+from paropt_hpc.torch.connection import Connection, connect, start_mpi_for_hooks
 from paropt_hpc.torch.hooks import stored
 from paropt_hpc.torch.hooks.backward import Backward
 from paropt_hpc.torch.hooks.part import Part
@@ -25,7 +25,8 @@ class CompressionState(ABC):
     """The state of a communication hook; each model needs its own.
 
     It can be saved with ``torch.distributed.checkpoint``, like the model. Each rank saves its own
-    residuals, so a run resumes exactly only on the same number of ranks.
+    residuals, so a run resumes exactly only on the same number of ranks. On GPUs all ranks must
+    make their state, since that may start MPI.
 
     Parameters
     ----------
@@ -52,6 +53,7 @@ class CompressionState(ABC):
             self._group = ddp.process_group
         self._residuals = Residuals({}, {})
         self._backward: Backward | None = None
+        start_mpi_for_hooks(self._group)
 
     @abstractmethod
     def make_compressor(self, rank: int) -> Compressor:
