@@ -247,6 +247,22 @@ def set_timeout(group: Any, device: torch.device, timeout: timedelta) -> None:
         backend_of(group, device)._set_default_timeout(timeout)
 
 
+def gloo_device(interface: str, address: str) -> Any:
+    """Return a device of gloo on an interface, at an address, or else its default one."""
+    gloo: Any = dist.ProcessGroupGloo
+    if interface or address:
+        return gloo.create_device(hostname=address, interface=interface)
+    return gloo.create_default_device()
+
+
+def gloo_group(store: Store, rank: int, size: int, timeout: timedelta, device: Any) -> Any:
+    """Connect ranks by gloo, each through its device; torch's tables do not list the group."""
+    gloo: Any = dist.ProcessGroupGloo
+    options = gloo._Options()
+    options._devices, options._timeout = [device], timeout
+    return gloo(store, rank, size, options)
+
+
 def coalesced(group: Any, device: torch.device, calls: list[Callable[[], Work]]) -> Work:
     """Start several operations of a group as one."""
     group._start_coalescing(device)

@@ -32,11 +32,13 @@ class GlooCommunicator(Communicator):
 
     _transport: GlooTransport
 
-    def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
+    def __init__(
+        self, store: Store, rank: int, size: int, timeout: float, *, address: str | None = None
+    ) -> None:
         text = os.environ.get(emulated_link.VARIABLE, "").strip()
         link = _emulated_link(text) if text else None
         options = LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, timeout, None, 1, link)
-        transport = GlooTransport(store, rank, size, options)
+        transport = GlooTransport(store, rank, size, options, address)
         table = None if link is None else link.table(transport.shape)
         Collectives.__init__(self, transport, Choice(transport.shape, table))
         self._dense = GlooReducer(transport, self.choice)
@@ -83,7 +85,8 @@ class GlooCommunicator(Communicator):
     def subgroup(self, ranks: Sequence[int]) -> Communicator:
         """Return a new communicator of some ranks; collective over these ranks only."""
         store = PrefixStore(str(list(ranks)), self._transport.store)
-        return GlooCommunicator(store, ranks.index(self.rank), len(ranks), self.timeout)
+        rank, address = ranks.index(self.rank), self._transport.address
+        return GlooCommunicator(store, rank, len(ranks), self.timeout, address=address)
 
     def _raise_agreed(self, error: Exception | None, codes: NDArray[Any]) -> NoReturn:
         if error is not None and (codes == codes[0]).all():

@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.cost_model import Shape
@@ -19,7 +18,8 @@ from paropt_hpc.comm.lanes import LaneOptions
 from paropt_hpc.comm.patience import HOW_TO_WAIT
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
-from paropt_hpc.torch._private import PrefixStore, Store
+from paropt_hpc.torch._private import Store
+from paropt_hpc.torch.gloo.connecting import connect
 
 Bytes = NDArray[np.uint8]
 
@@ -35,23 +35,17 @@ class GlooTransport(Transport):
     ----------
     store : torch.distributed.Store
         A part of the given store that no earlier transport has used.
+    address : str
+        Where this rank listens. A transport among some of these ranks takes it, to skip the search.
     """
 
-    def __init__(self, store: Store, rank: int, size: int, options: LaneOptions) -> None:
+    def __init__(
+        self, store: Store, rank: int, size: int, options: LaneOptions, address: str | None = None
+    ) -> None:
         super().__init__(options)
         self.rank, self.size = rank, size
-        # torchrun's store outlives groups and restarts, and keeps their addresses.
-        self.store = PrefixStore(f"paropt/{store.add('paropt/connected', 0)}", store)
-        try:
-            self._gloo: Any = dist.ProcessGroupGloo(self.store, rank, size, self._limit())
-        except RuntimeError as error:
-            raise RankFailed(
-                f"rank {rank} could not connect to all {size} ranks ({error}); all must make this "
-                "call; between nodes, set GLOO_SOCKET_IFNAME to the network interface"
-            ) from error
+        self._gloo, self.store, self.address = connect(store, rank, size, self._limit(), address)
         self._find_nodes()
-        if rank == 0:
-            store.add("paropt/connected", 1)
         self.barrier("connect")
 
     def _find_nodes(self) -> None:

@@ -1,5 +1,8 @@
 """The communicator over gloo gives the results of the one over MPI."""
 
+import time
+from datetime import timedelta
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -9,7 +12,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.gloo import GlooCommunicator
+from paropt_hpc.torch.gloo import GlooCommunicator, connecting
 
 
 @pytest.fixture
@@ -74,6 +77,26 @@ def test_errors_reach_all_ranks(gloo, rank, size):
         divmod(1, size - 1 - rank)
     with pytest.raises(ConfigError, match="mpiexec"):
         gloo.isend(np.zeros(1), 0)
+
+
+@pytest.mark.slow
+def test_gloo_may_connect_where_probes_fail_and_keeps_its_timeout(monkeypatch, request, rank, size):
+    monkeypatch.setattr(connecting.addresses, "network_stack", lambda: str(rank))
+    monkeypatch.setattr(connecting.addresses, "candidates", list)
+    monkeypatch.setattr(connecting, "_BRIEFLY", timedelta(seconds=2))
+    gloo = request.getfixturevalue("gloo")
+    time.sleep(2.5 * (rank == 0))
+    assert gloo.gather_scalars(rank).tolist() == list(range(size))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_wrong_interface_on_one_rank_is_an_error_on_all_and_can_be_corrected(folder, rank, size):
+    store = dist.FileStore(f"{folder}/store")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GLOO_SOCKET_IFNAME", "missing0" if rank == 1 else "lo")
+        with pytest.raises(RankFailed, match="rank 1 cannot listen on missing0"):
+            GlooCommunicator(store, rank, size, 60)
+    assert GlooCommunicator(store, rank, size, 60).gather_scalars(1).sum() == size
 
 
 def test_a_missing_rank_is_named(gloo, rank, size):
