@@ -75,10 +75,12 @@ test: build $(VENV)/.torch  ## the quick tests of every package, with PyTorch, o
 # One of SHARES shares of the slow tests and of other numbers of ranks; the commit chooses it.
 SHARES := 24
 DRAW    = $$((0x$$(git rev-parse --short=7 HEAD 2>/dev/null || echo 0)))
-test-gate: build $(VENV)/.torch  ## the slow tests that .ci/run adds: earlier releases, a few named ones, and a share of all
+# Of the tests that need the frameworks, only those marked gate: each takes long to import them.
+GATE_MARKS := slow and not full and (gate or not frameworks)
+test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: earlier releases, a few named ones, and a share of all
 	@draw=$(DRAW); share=$(or $(SHARE),$$((draw % $(SHARES) + 1))/$(SHARES)); status=0; \
 	echo "== share $$share"; part="$(MAKE) -k -o build LEAN=1 SHARE=$$share"; \
-	$$part test-scripts MARKS="slow and not (full or frameworks)" NP=2 || status=1; \
+	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
 	$$part test-mpi NP="3 $$((draw / $(SHARES) % 2 ? 1 : 4))" || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
 	exit $$status
@@ -233,9 +235,10 @@ $(VENV)/.torch: $(VENV)/.test-tools
 	@$(INSTALL) $(PINNED_TORCH)
 	@touch $@
 
+FRAMEWORK_EXTRAS := extra["finetune"] + extra["accelerate"] + extra["lightning"]
 # After the pinned PyTorch, or peft would bring the newest one.
 $(VENV)/.finetune-tools: $(VENV)/.torch
-	@$(call requirements,extra["finetune"] + extra["accelerate"] + extra["lightning"]) > $@.txt
+	@$(call requirements,$(FRAMEWORK_EXTRAS)) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
 	@$(INSTALL) -r $@.txt
 	@touch $@
@@ -271,9 +274,9 @@ develop: test-tools $(VENV)/.lint-tools $(VENV)/.docs-tools  ## install all that
 # All requirements in one call of pip, which runs while the kernels compile.
 gate-tools: $(VENV)/.installed $(VENV)/.gate-tools
 $(VENV)/.gate-tools: $(VENV)/.dependencies
-	@$(call requirements,extra["test"] + extra["lint"] + extra["docs"]) > $@.txt
+	@$(call requirements,extra["test"] + extra["lint"] + extra["docs"] + $(FRAMEWORK_EXTRAS)) > $@.txt
 	@$(INSTALL) $(PINNED_TORCH) -r $@.txt
-	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch gate-tools)
+	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch finetune-tools gate-tools)
 $(VENV)/.installed: | $(if $(filter gate-tools,$(MAKECMDGOALS)),$(VENV)/.gate-tools)
 
 ACTIONLINT = $(or $(shell command -v actionlint),$(VENV)/actionlint/bin/actionlint)

@@ -45,6 +45,7 @@ def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tm
 
 @pytest.mark.slow
 @pytest.mark.frameworks
+@pytest.mark.gate
 def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path):
     variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
     script, given = (RANKS / "checks.py").read_text(), ["compress", tmp_path]

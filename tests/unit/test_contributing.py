@@ -1,8 +1,12 @@
 """The workflow, the pre-commit hooks and CONTRIBUTING.md follow the Makefile and pyproject.toml."""
 
 import re
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
 
@@ -18,6 +22,17 @@ def test_the_workflow_runs_the_gate_and_every_part():
     workflow = text(".github/workflows/ci.yml")
     assert "run: .ci/run" in workflow
     assert re.search(r"part: \[(.*)\]", workflow)[1].split(", ") == PARTS
+
+
+@pytest.mark.slow
+@pytest.mark.gate
+@pytest.mark.parametrize("share", ["1/24", "2/24"])
+def test_every_share_of_the_gate_has_few_bits_inside_the_frameworks(share):
+    marks = re.search(r"GATE_MARKS := (.*)", text("Makefile"))[1]
+    chosen = ["-m", marks, f"--share={share}", "tests/torch/test_frameworks.py"]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *chosen]
+    listed = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
+    assert re.findall(r"::(\w+)", listed) == ["test_frameworks_send_few_bits_and_resume_to_the_bit"]
 
 
 def test_the_guide_for_contributors_names_every_part_and_folder():
