@@ -1,6 +1,24 @@
+import tarfile
+from pathlib import Path
+
 import pytest
+
+RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 
 
 def pytest_itemcollected(item):
     """No change may break an earlier release."""
     item.add_marker(pytest.mark.gate)
+
+
+@pytest.fixture
+def unpack_release(tmp_path, monkeypatch):
+    """Return a function that unpacks an archive of a release into the working folder."""
+
+    def unpack(commit, name):
+        with tarfile.open(RELEASES / commit / f"{name}.tar.xz") as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(tmp_path)
+        monkeypatch.chdir(tmp_path)
+
+    return unpack

@@ -39,6 +39,10 @@ TRAININGS = {
     "choco": TOPK + "strategy.name='choco' train.momentum=0.0",
 }
 WITH_EXCHANGE = {"float16": "exchange.dtype='float16' exchange.loss_scale_period=3"}
+WITH_FEW_BITS = {
+    "few-bits": LARGE + "exchange.name='few-bits'",
+    "few-bits-2": LARGE + "exchange.name='few-bits' exchange.bits=2",
+}
 BEFORE_EXCHANGE = {
     "float16": "strategy.wire='float16' strategy.loss_scale_period=3",
     "reselect": TOPK + "strategy.sparse_scheme='reselect' compress.min_entries=2000 "
@@ -52,6 +56,7 @@ target.value = 0.3
 axes.ranks = [2]
 """
 HAS_EXCHANGE = "exchange" in Config.model_fields
+HAS_FEW_BITS = HAS_EXCHANGE and find_spec("paropt_hpc.exchange.few_bits") is not None
 HAS_TABLES = find_spec("paropt_hpc.train.data.tables") is not None
 HOUSES = "id,area,town,built,price,kind\n" + "".join(
     f"{i},{'' if i % 41 == 0 else i % 97 + 0.5},{('Ulm', 'Köln', 'Graz')[i % 3]},"
@@ -68,7 +73,8 @@ TABLES = {
 
 
 def write_settings():
-    for name, own in (TRAININGS | (WITH_EXCHANGE if HAS_EXCHANGE else BEFORE_EXCHANGE)).items():
+    trainings = TRAININGS | (WITH_EXCHANGE if HAS_EXCHANGE else BEFORE_EXCHANGE)
+    for name, own in (trainings | (WITH_FEW_BITS if HAS_FEW_BITS else {})).items():
         lines = f"model.hidden=[4] train.epochs=3 train.batch=128 train.lr=0.05 {own}".split()
         values = dict(line.split("=") for line in lines)
         Path(f"{name}.toml").write_text("".join(f"{k} = {v}\n" for k, v in values.items()))

@@ -112,6 +112,7 @@ ONLY = {
 ONLY["2e68fe8"] = ONLY["9670a7c"] | {
     "maximize": population("de", None, "objective.maximize = true"),
 }
+ONLY["b1666b2"] = ONLY["2e68fe8"] | {"classic-de": population("classic-de")}
 ASYNCHRONOUS = population(
     "de", RASTRIGIN, "islands = {count = 2, interval = 2, asynchronous = true}", evaluations=320
 )

@@ -4,6 +4,9 @@ To record a release, with its source tree built in place and PyTorch installed:
 
     PYTHONPATH=TREE python tests/compat/surface.py > tests/fixture/releases/COMMIT/surface.json
 
+The names are those that docs/api.md lists. The surfaces up to b1666b2 also have the path of every
+module, and most names of an ``__all__``; these stay, since each surface is checked by itself.
+
 It inspects live objects. A static tool such as griffe sees neither the names that are loaded on
 demand, nor settings and flags.
 """
@@ -30,7 +33,6 @@ SETTINGS = {
     "tune": "paropt_hpc.experiments.optimise:TuneConfig",
     "experiment": "paropt_hpc.experiments:Sweep",
 }
-PUBLIC_MODULES = r"paropt_hpc\.(errors|settings|torch\.\w+|kernels\.(?!reference)\w+)"
 
 
 def written(default):
@@ -84,27 +86,29 @@ def members(cls):
     return {name: arguments(one) if inspect.isroutine(one) else [] for name, one in found.items()}
 
 
-def public_names():
-    """Return what docs/api.md calls public, and the path of every module."""
-    walked = pkgutil.walk_packages(paropt_hpc.__path__, "paropt_hpc.")
-    modules = [paropt_hpc, *(import_module(one.name) for one in walked if "._" not in one.name)]
-    pages = (Path(paropt_hpc.__file__).parents[1] / "docs").rglob("*.md")
-    pages = [page for page in pages if page.name != "arguments.md"]  # docstrings cite internals
-    guide = "\n".join(page.read_text(encoding="utf-8") for page in pages)
-    found, described = {module.__name__: [] for module in modules}, set()
-    for module in modules:
-        path = module.__name__
-        whole = hasattr(module, "__path__") or re.fullmatch(PUBLIC_MODULES, path)
-        whole = whole or bool(re.search(rf"(automodule::|generated: names) {path}\s", guide))
-        for name in getattr(module, "__all__", ()):
-            thing = getattr(module, name)
-            if id(thing) in described:
-                found[f"{path}:{name}"] = []
-            elif whole or re.search(rf"{path}(\.| import .*)\b{name}\b", guide):
-                described.add(id(thing))
-                found[f"{path}:{name}"] = arguments(thing)
-                if inspect.isclass(thing):
-                    found |= {f"{path}:{name}.{key}": one for key, one in members(thing).items()}
+def listed(page):
+    """Return the names that the reference lists, as ``module:name``.
+
+    They stand below the heading of their module: first in a row of its table, or among its
+    constants.
+    """
+    found = []
+    for module, text in re.findall(r"^### `([\w.]+)`\n((?:(?!#).*\n)*)", page, re.MULTILINE):
+        names = re.findall(r"^\| `(\w+)` \|", text, re.MULTILINE)
+        for others in re.findall(r"^Constants, tables and types:([^.]*)", text, re.MULTILINE):
+            names += re.findall(r"`(\w+)`", others)
+        found += [f"{module}:{name}" for name in names]
+    return found
+
+
+def public_names(page):
+    """Return the names that the reference lists, with their modules and members."""
+    found = {}
+    for name in listed(page):
+        thing = pkgutil.resolve_name(name)
+        found |= {name.partition(":")[0]: [], name: arguments(thing)}
+        if inspect.isclass(thing):
+            found |= {f"{name}.{key}": one for key, one in members(thing).items()}
     return found
 
 
@@ -155,12 +159,9 @@ def all_settings(roots):
 
 
 def main():
-    names = public_names()
-    roots = dict(SETTINGS)
-    if roots["experiment"] not in names:
-        roots["experiment"] = "paropt_hpc.experiments:Matrix"
-        roots["tune"] = "paropt_hpc.experiments:TuneConfig"
-    parts = {"names": names, "settings": all_settings(roots), "flags": flags()}
+    reference = Path(paropt_hpc.__file__).parents[1] / "docs" / "api.md"
+    names = public_names(reference.read_text(encoding="utf-8"))
+    parts = {"names": names, "settings": all_settings(SETTINGS), "flags": flags()}
     # One line for each entry, so that a search shows it whole.
     blocks = (
         f'"{part}": {{\n'

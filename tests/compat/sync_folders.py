@@ -47,6 +47,11 @@ def replicated(folder, seed):
     return model, optimizer, Checkpointer(folder, model=model, optimizer=optimizer)
 
 
+def with_checkpointer(folder, seed):
+    run = Run(network(seed, width=60))
+    return run, Checkpointer(folder, run.sync)
+
+
 def write(root, own):
     for name in SETTINGS:
         run, scheduler = fresh(name, 0)
@@ -63,6 +68,12 @@ def write(root, own):
     checkpointer.step()
     checkpointer.save()
     torch.save(held(model, optimizer), root / f"ddp-{own}")
+    run, checkpointer = with_checkpointer(root / "checkpointer", 0)
+    for step in range(10):
+        run.train(step, step + 1)
+        checkpointer.step()
+    checkpointer.save()
+    torch.save(outcome(run), root / f"checkpointer-{own}")
 
 
 def check(root, own):
@@ -84,6 +95,10 @@ def check(root, own):
     model, optimizer, checkpointer = replicated(root / "ddp", 1)
     assert checkpointer.load() == 1
     assert_as_then(held(model, optimizer), "ddp")
+    if (root / "checkpointer").exists():  # from b1666b2 on
+        run, checkpointer = with_checkpointer(root / "checkpointer", 1)
+        assert checkpointer.load() == 10
+        assert_as_then(outcome(run), "checkpointer")
 
 
 if __name__ == "__main__":

@@ -106,8 +106,9 @@ def test_stored_searches_are_compared_plotted_and_loaded(commit, capsys):
         assert plot_evaluations(folder, columns, records, {}).read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_stored_migration_log_loads_whole():
-    unpack("2e68fe8", "asynchronous")
+@pytest.mark.parametrize("commit", ["2e68fe8", "b1666b2"])
+def test_a_stored_migration_log_loads_whole(commit):
+    unpack(commit, "asynchronous")
     folder = Path("runs/asynchronous")
     log = MigrationLog.load(folder / "migration.jsonl")
     lines = (folder / "migration.jsonl").read_text().splitlines()

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 
 import pytest
 
+import paropt_hpc
 from paropt_hpc._compat.search_tuning.settings import OldKeys
 from paropt_hpc._compat.table import MOVED_SETTINGS, OLD
 from paropt_hpc.metaheuristics import SAMPLERS
@@ -26,6 +27,13 @@ FOLDER = Path(__file__).parents[1] / "fixture" / "releases"
 RELEASES = {
     path.parent.name: json.loads(path.read_text()) for path in FOLDER.glob("*/surface.json")
 }
+ROOT = Path(__file__).parents[2]
+LISTED = surface.listed((ROOT / "docs" / "api.md").read_text(encoding="utf-8"))
+NEEDS = [
+    "nothing",
+    pytest.param("torch", marks=pytest.mark.torch),
+    pytest.param("frameworks", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.frameworks]),
+]
 # Every entry is explained in docs/upgrading.md.
 CORRECTED = {"AdaptivePenalty(weight)", "submit --signal-before"}
 CHANGED = {
@@ -44,6 +52,7 @@ CHANGED = {
     },
     "9670a7c": {*CORRECTED, "PeriodicSync(exchange)", "PeriodicSync(outer_lr)"},
     "2e68fe8": set(),
+    "b1666b2": set(),
 }
 
 
@@ -90,16 +99,7 @@ def faults(name, then):
 
 
 @pytest.mark.parametrize("release", CHANGED)
-@pytest.mark.parametrize(
-    "needs",
-    [
-        "nothing",
-        pytest.param("torch", marks=pytest.mark.torch),
-        pytest.param(
-            "frameworks", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.frameworks]
-        ),
-    ],
-)
+@pytest.mark.parametrize("needs", NEEDS)
 def test_names_arguments_and_defaults(release, needs):
     names = RELEASES[release]["names"]
     chosen = (name for name in names if needed_by(name) == needs)
@@ -152,6 +152,62 @@ def test_the_check_sees_each_kind_of_break(today, broken):
 @pytest.mark.parametrize("name", ["gone", "train:Gone", "train:SGD.gone", "train.wire:Gone"])
 def test_the_check_sees_a_missing_name(name):
     assert faults(f"paropt_hpc.{name}", []) == [f"paropt_hpc.{name}"]
+
+
+def test_every_recorded_release_is_checked():
+    assert RELEASES.keys() == CHANGED.keys()
+
+
+def test_only_what_the_reference_lists_is_recorded(tmp_path, monkeypatch):
+    (tmp_path / "unlisted.py").write_text('__all__ = ["new"]\ndef new(): ...')
+    (tmp_path / "listed.py").write_text(
+        '__all__ = ["Shown", "cited", "hidden", "A", "B"]\n'
+        "class Shown:\n    def run(self, n=1): ...\n    def _step(self): ...\n"
+        "cited = hidden = A = B = 1"
+    )
+    monkeypatch.setattr(paropt_hpc, "__path__", [*paropt_hpc.__path__, str(tmp_path)])
+    page = (
+        "### `paropt_hpc.listed`\n\n| name | purpose |\n|---|---|\n| `Shown` | Not `cited`. |\n\n"
+        "Constants, tables and types: `A`,\n`B`.\n\n## Next\n\n| `hidden` | Of no module. |\n"
+    )
+    found = surface.public_names(page)
+    del sys.modules["paropt_hpc.listed"], paropt_hpc.listed
+    names = ["", ":Shown", ":Shown.run", ":A", ":B"]
+    assert [*found] == [f"paropt_hpc.listed{name}" for name in names]
+    assert found["paropt_hpc.listed:Shown.run"] == ["self", "n=1"]
+
+
+@pytest.mark.parametrize("needs", NEEDS)
+def test_the_names_of_the_reference_exist(needs):
+    chosen = [name for name in LISTED if needed_by(name) == needs]
+    assert chosen
+    assert [fault for name in chosen for fault in faults(name, [])] == []
+
+
+def imported_by(text):
+    """Return the modules and names of the package that a page or a program imports."""
+    found = {*re.findall(r"^ *import (paropt_hpc[\w.]*)", text, re.MULTILINE)}
+    for module, names in re.findall(r"from (paropt_hpc[\w.]*) import (\([^)]*|[\w, ]+)", text):
+        found |= {f"{module}:{name}" for name in re.findall(r"(\w+)(?: as \w+)?", names)}
+    return found
+
+
+def private_among(names):
+    public = {*LISTED, *(name.partition(":")[0] for name in LISTED)}
+    public = public.union(*(release["names"] for release in RELEASES.values()))
+    return sorted(name for name in names if not {name, name.replace(":", ".")} & public)
+
+
+def test_the_guide_and_the_examples_import_only_public_names():
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.py")]
+    names = set().union(*(imported_by(file.read_text(encoding="utf-8")) for file in files))
+    assert "paropt_hpc.torch:compress_gradients" in names
+    assert private_among(names) == []
+
+
+def test_the_check_sees_a_private_import():
+    text = "import paropt_hpc.new\nfrom paropt_hpc.torch import (\n  Muon as M,\n  New,\n  hooks)"
+    assert private_among(imported_by(text)) == ["paropt_hpc.new", "paropt_hpc.torch:New"]
 
 
 def test_every_old_name_warns_at_the_line_of_its_user():

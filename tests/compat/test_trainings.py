@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import numpy as np
@@ -27,8 +26,8 @@ RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 EXAMPLES = RELEASES / "2dad7c3" / "examples"
 MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
 first_only = pytest.mark.parametrize("names", ["2dad7c3"], indirect=True)
-from_second = pytest.mark.parametrize("names", ["9670a7c", "2e68fe8"], indirect=True)
-from_third = pytest.mark.parametrize("names", ["2e68fe8"], indirect=True)
+from_second = pytest.mark.parametrize("names", ["9670a7c", "2e68fe8", "b1666b2"], indirect=True)
+from_third = pytest.mark.parametrize("names", ["2e68fe8", "b1666b2"], indirect=True)
 # Stopped once more, so that the second start reads what the migration has left.
 REQUEUE = """
 import sys
@@ -47,13 +46,10 @@ with world() as comm:
 """
 
 
-@pytest.fixture(params=["2dad7c3", "9670a7c", "2e68fe8"])
-def names(request, tmp_path, monkeypatch):
+@pytest.fixture(params=["2dad7c3", "9670a7c", "2e68fe8", "b1666b2"])
+def names(request, unpack_release):
     """Unpack the folders of a release into the working folder; return its trainings."""
-    with tarfile.open(RELEASES / request.param / "training.tar.xz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall(tmp_path)
-    monkeypatch.chdir(tmp_path)
+    unpack_release(request.param, "training")
     return sorted(folder.name for folder in Path("stopped").iterdir())
 
 
@@ -83,7 +79,8 @@ def test_a_requeued_job_ends_as_it_would_have(names):
         now, then = (read_summary(Path(kind, name)) for kind in ("stopped", "finished"))
         assert read_metrics(Path("stopped", name))[0] == first[name], "it has started again"
         assert now["steps"] == then["steps"]
-        close = 0.2 if name == "async-gossip" else 1e-4
+        # Few bits may be rounded otherwise than by their release.
+        close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03}.get(name, 1e-4)
         assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close), name
 
 
