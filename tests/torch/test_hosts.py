@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -80,9 +81,10 @@ class Hosts:
 
 
 def reports_of(processes):
-    lines = [line for one in processes for line in one.communicate(timeout=150)[0].splitlines()]
+    outputs = [one.communicate(timeout=150)[0] for one in processes]
     assert [one.returncode for one in processes] == [0] * len(processes)
-    return [json.loads(line) for line in lines]
+    # In PyTorch 2.8 gloo prints lines too.
+    return [json.loads(re.search(r"\{.*\}", output)[0]) for output in outputs]
 
 
 def addresses_of(reports):
