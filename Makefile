@@ -152,9 +152,10 @@ $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
 
-# Only some slow tests need the frameworks, or an _mpi built for the other MPI wheel; MPI=system has
-# no other. Slow tests also have the most ranks for each core, see tests/sleeping_yield.c.
+# Only some slow tests need NVRTC, the frameworks, or an _mpi built for the other MPI wheel, of which
+# MPI=system has none. Slow tests also have the most ranks for each core, see tests/sleeping_yield.c.
 ifneq ($(MARKS),not slow)
+  NVRTC := $(VENV)/.nvrtc-tools
   ifndef LEAN
     OTHER_MPI  := $(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI)))
     FRAMEWORKS := $(VENV)/.finetune-tools
@@ -167,11 +168,11 @@ endif
 
 # The long tests first, so that no process has many of them left at the end.
 UNIT ?= tests/chaos tests/cuda tests/compat tests/guide tests/unit
-test-unit: build $(VENV)/.test-tools $(OTHER_MPI)
+test-unit: build $(VENV)/.test-tools $(NVRTC) $(OTHER_MPI)
 	@$(CROWDED) $(call in_workers,not torch,8) $(UNIT)
 
 # Those of test-unit and test-torch-scripts at once, so that no core waits between them.
-test-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(OTHER_MPI)
+test-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC) $(OTHER_MPI)
 	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch or not torch,3) \
 	  --ignore tests/torch/ranks tests/torch $(UNIT)
 
@@ -184,7 +185,7 @@ test-torch: test-torch-scripts test-torch-ranks  ## the tests that need PyTorch,
 test-torch-versions:
 	@$(MAKE) test-all PARTS="test-lowest test-newest"
 
-test-torch-scripts: build $(VENV)/.torch $(FRAMEWORKS)
+test-torch-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC)
 	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) --ignore tests/torch/ranks tests/torch \
 	  $$(grep -rl --include='test_*.py' mark.torch $(UNIT))
 
@@ -195,7 +196,7 @@ test-torch-ranks: build $(VENV)/.torch
 test-finetune: build $(VENV)/.finetune-tools
 	@$(BIN)/python $(PYTEST) tests/torch/test_finetune.py
 
-test-tools: build $(VENV)/.finetune-tools $(OTHER_MPI)
+test-tools: build $(VENV)/.finetune-tools $(NVRTC) $(OTHER_MPI)
 
 KERNELS := $(wildcard csrc/base/*.cpp csrc/kernels/*.cpp)
 
@@ -274,9 +275,9 @@ develop: test-tools $(VENV)/.lint-tools $(VENV)/.docs-tools  ## install all that
 # All requirements in one call of pip, which runs while the kernels compile.
 gate-tools: $(VENV)/.installed $(VENV)/.gate-tools
 $(VENV)/.gate-tools: $(VENV)/.dependencies
-	@$(call requirements,extra["test"] + extra["lint"] + extra["docs"] + $(FRAMEWORK_EXTRAS)) > $@.txt
+	@$(call requirements,extra["test"] + extra["lint"] + extra["docs"] + extra["nvrtc"] + $(FRAMEWORK_EXTRAS)) > $@.txt
 	@$(INSTALL) $(PINNED_TORCH) -r $@.txt
-	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch finetune-tools gate-tools)
+	@touch $(patsubst %,$(VENV)/.%,test-tools lint-tools docs-tools torch finetune-tools nvrtc-tools gate-tools)
 $(VENV)/.installed: | $(if $(filter gate-tools,$(MAKECMDGOALS)),$(VENV)/.gate-tools)
 
 ACTIONLINT = $(or $(shell command -v actionlint),$(VENV)/actionlint/bin/actionlint)

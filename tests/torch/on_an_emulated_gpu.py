@@ -102,6 +102,7 @@ def work(per_node=1):
         return sent
 
     lanes.Nodes.__init__, lanes.DeviceLane.average = place, counting
+    ddp._MIN_ENTRIES = 1 << 20  # one part, whose pieces must be joined
     for bits in 4, 2:
         layers = [nn.Linear(WIDTH, 250), nn.Linear(250, 250), nn.Linear(250, 1)]  # all are padded
         model = DistributedDataParallel(nn.Sequential(*layers))
