@@ -98,9 +98,16 @@ struct Plane {
   }
 };
 
+// Raise a number below 1 to 1, with the probability of its magnitude.
+__device__ __forceinline__ float lifted(float x) {
+  const float draw =
+      static_cast<float>(key_of(x) * few_bits::kDrawFactor >> 8) * few_bits::kDrawUnit;
+  return draw < fabsf(x) ? copysignf(fmaxf(fabsf(x), 1.0f), x) : x;
+}
+
 // Write the codes of a lane's entries of a block, and return its scale.
 template <int kBits, unsigned kCount>
-__device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Peak peak,
+__device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Peak peak, bool lifts,
                                                     float* codes) {
   float grid[kCount], energy = 0, dot = 0;
 #pragma unroll
@@ -112,9 +119,10 @@ __device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Pe
 #pragma unroll
   for (unsigned k = 0; k < kCount; ++k) {
     const float entry = peak.usable ? x[k] : 0.0f;
+    const float exact = entry * (Layout<kBits>::kReach / peak.value);
     codes[k] = kBits == 2
                    ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
-                   : rintf(entry * (Layout<kBits>::kReach / peak.value)) + 0.0f;  // no -0
+                   : rintf(lifts ? lifted(exact) : exact) + 0.0f;  // no -0
     dot += grid[k] * codes[k];
   }
   return peak.scale(energy, warp_sum(dot));
@@ -162,7 +170,8 @@ __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes,
     }
     const few_bits::Peak peak(float_of(warp_largest(largest)));
     float codes[kCount];
-    const std::uint16_t scale = code_block<kBits, kCount>(x + first, peak, codes);
+    const std::uint16_t scale =
+        code_block<kBits, kCount>(x + first, peak, residual == nullptr, codes);
     if (lane_number() == 0) reinterpret_cast<std::uint16_t*>(record)[first / kCount] = scale;
     const bool kept = sizes.known && few_bits::feeds_back(widen(scale));
 #pragma unroll

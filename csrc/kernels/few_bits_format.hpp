@@ -17,6 +17,9 @@ constexpr float kMinFedBack = 0x1p-20f, kMaxFedBack = 16, kMaxDeviation = 32;
 constexpr float kPrior = 0.0625f, kLargeCode = 4, kMaxFloat16 = 65504;
 // A row's mean deviation is estimated from entries that are bounded, and rounded to a grid.
 constexpr float kMaxCounted = 1024, kCountGrid = 16;
+// A number's bits times this odd one, without the lowest 8, give its draw in units of kDrawUnit.
+constexpr std::uint32_t kDrawFactor = 0x61c88647;
+constexpr float kDrawUnit = 0x1p-24f;
 // The bits of bfloat16 numbers. A size is (square + kOne) >> 1, which halves the exponent.
 constexpr std::uint16_t kOne = 127 << 7, kMinSquare = 7 << 7, kMaxSquare = 237 << 7;
 constexpr std::uint16_t kFloorBelow = 10 << 7, kNan = 0x7fc0;
@@ -69,7 +72,7 @@ PAROPT_HOST_DEVICE inline bool feeds_back(float scale) {
 // the largest one in units of the sizes.
 template <int kBits>
 PAROPT_HOST_DEVICE inline bool is_stale(std::uint32_t residual, std::uint32_t fresh) {
-  return float_of(residual) > float_of(fresh) * (kBits == 2 ? 1.0f : 0.5f);
+  return float_of(residual) > float_of(fresh) * (kBits == 2 ? 1.0f : 0.3f);
 }
 
 // At two bits, a level is the two highest bits of its code, -4, -1, 1 or 4. A macro, since it

@@ -156,11 +156,21 @@ struct Planes {
   }
 };
 
+// Raise a number below 1 to 1, with the probability of its magnitude.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Floats lifted(Floats x) {
+  const Keys key = magnitudes(x), one = keys_of(1);
+  const auto hash =
+      reinterpret_cast<Keys>(reinterpret_cast<Words>(key) * few_bits::kDrawFactor >> 8);
+  const Floats draw = __builtin_convertvector(hash, Floats) * few_bits::kDrawUnit;
+  const Keys sign = reinterpret_cast<Keys>(x) ^ key;
+  return as_floats((draw < as_floats(key) ? larger(key, one) : key) | sign);
+}
+
 // Write the codes of the block that begins at a vector, and return its scale.
 template <int kBits>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std::size_t first,
-                                                            few_bits::Peak peak, Floats* codes,
-                                                            Planes<kBits>& planes) {
+                                                            few_bits::Peak peak, bool lifts,
+                                                            Floats* codes, Planes<kBits>& planes) {
   constexpr std::size_t kVectors = Layout<kBits>::kBlock / kFloats;
   constexpr float kToLevel = kRounder + Layout<kBits>::kZero;
   const float to_grid = peak.to_grid(), to_code = Layout<kBits>::kReach / peak.value;
@@ -170,7 +180,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint16_t code_block(const Floats* x, std
     const Floats rounded = grid[i - first] = x[i] * to_grid + kRounder - kRounder;
     energy += rounded * rounded;
     if constexpr (kBits != 2) {
-      const Floats level = x[i] * to_code + kToLevel;
+      const Floats exact = x[i] * to_code, level = (lifts ? lifted(exact) : exact) + kToLevel;
       planes.add(i, reinterpret_cast<Words>(level));
       dot += rounded * (codes[i] = level - kToLevel);
     }
@@ -213,8 +223,8 @@ PAROPT_TARGET __attribute__((noinline)) void quantize_row(Scaled& row,
   std::uint16_t scales[L::kBlocks];
 #pragma GCC unroll 4
   for (std::size_t block = 0; block < L::kBlocks; ++block) {
-    scales[block] =
-        code_block<kBits>(row.x, block * kVectors, few_bits::Peak(peaks[block]), codes, planes);
+    scales[block] = code_block<kBits>(row.x, block * kVectors, few_bits::Peak(peaks[block]),
+                                      residual == nullptr, codes, planes);
   }
   planes.write(kBits > 3 ? bits_of(kRounder) : 0, record);
   std::memcpy(record, scales, sizeof scales);

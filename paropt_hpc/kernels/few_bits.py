@@ -15,7 +15,9 @@ not shrink the block, so that error feedback [2]_ delays no part of a gradient.
 
 A residual belongs to the gradients that follow only if they are like its own. So a block drops a
 residual that dwarfs its new entries, as after a much larger loss. Without any residual (None), no
-part of one gradient reaches another; from 4 bits on that costs no steps.
+part of one gradient reaches another. An entry far below its neighbours would then always round to
+0 and never learn, so it becomes ±1 with the probability of its magnitude, as in QSGD [3]_. The draw
+is a hash of its bits: equal gradients get equal codes, and zeros stay zeros.
 
 An outlier or a NaN leaves no lasting trace: its block keeps no residual, and the square grows by a
 bounded factor, or not at all. A block with an entry that is not finite decodes to NaN.
@@ -29,6 +31,8 @@ References
 .. [1] S. Vargaftik et al., "DRIVE: one-bit distributed mean estimation", NeurIPS 2021.
 .. [2] S. P. Karimireddy et al., "Error feedback fixes SignSGD and other gradient compression
    schemes", ICML 2019.
+.. [3] D. Alistarh et al., "QSGD: Communication-efficient SGD via gradient quantization and
+   encoding", NeurIPS 2017.
 """
 
 import math

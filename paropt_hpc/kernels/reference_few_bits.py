@@ -25,6 +25,7 @@ MIN_FED_BACK, MAX_FED_BACK = 2.0**-20, 16.0
 MAX_DEVIATION = 32.0  # in sizes; a larger entry counts as this large in the running square
 # The mean deviation of a row is estimated from entries that are bounded, and rounded to a grid.
 MAX_COUNTED, COUNT_GRID = 1024.0, 16.0
+DRAW_FACTOR = 0x61C88647  # 2**32 over the square of the golden ratio: Knuth's multiplicative hash
 PRIOR = 1 / 16  # the first running square of a row, over the square of its largest entry
 LARGE_CODE = 4  # at two bits, beside 1
 # The bits of bfloat16 numbers. Squares stay in [2**-120, 2**110], so that their update is finite,
@@ -52,7 +53,7 @@ def stale_above(bits: int) -> float:
 
     Rounding a like block leaves about 0.45 of it at two bits, and a seventh at three.
     """
-    return 1.0 if bits == 2 else 0.5
+    return 1.0 if bits == 2 else 0.3
 
 
 def reach(bits: int) -> float:
@@ -141,6 +142,13 @@ def _sizes(square: Halves) -> tuple[Floats, NDArray[np.bool_]]:
     return _widen(roots.astype(np.uint16)), largest > 0
 
 
+def _lifted(x: Floats) -> Floats:
+    """Raise each number below 1 to 1, with the probability of its magnitude; its bits decide."""
+    hashes = abs(x).view(np.uint32) * np.uint32(DRAW_FACTOR) >> np.uint32(8)
+    draws = hashes.astype(np.float32) * np.float32(2.0**-24)
+    return np.where(draws < abs(x), np.copysign(np.maximum(abs(x), 1), x), x)
+
+
 def _is_stale(errors: Floats, x: Floats, bits: int) -> NDArray[np.bool_]:
     """Return, for each entry, whether the errors of its block dwarf the new entries `x`."""
     old, new = (abs(one).reshape(-1, block_of(bits)).max(axis=1) for one in (errors, x))
@@ -168,7 +176,8 @@ def _quantize(
         large = grid * grid * 64 > energy
         codes = np.copysign(np.where(large, LARGE_CODE, 1).astype(np.float32), blocks)
     else:
-        codes = np.rint(blocks * (np.float32(reach(bits)) / peak)) + np.float32(0)  # no -0
+        exact = blocks * (np.float32(reach(bits)) / peak)
+        codes = np.rint(_lifted(exact) if residual is None else exact) + np.float32(0)  # no -0
     # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
     scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
     errors = (blocks - codes * _widen(scales)) * sizes.reshape(blocks.shape)

@@ -149,15 +149,17 @@ class Shard(NamedTuple):
     """The shard that this rank has of one parameter."""
 
     entries: int  # in the vector that the hook gets, with FSDP2's padding
-    parameter: Any  # a DTensor
+    owner: Any  # FSDP2's object for the parameter
+
+    @property
+    def parameter(self) -> Any:
+        """The DTensor; ``load_state_dict(assign=True)`` replaces it."""
+        return self.owner.sharded_param
 
 
 def shards_of(parameters: Any) -> list[Shard]:
     """Return the shards of a group, in their order in the vector of gradients."""
-    return [
-        Shard(one.padded_sharded_param_size.numel(), one.sharded_param)
-        for one in parameters.fsdp_params
-    ]
+    return [Shard(one.padded_sharded_param_size.numel(), one) for one in parameters.fsdp_params]
 
 
 def before_reducing(parameters: Any, note: Callable[[list[bool]], None]) -> None:

@@ -8,6 +8,7 @@ import contextlib
 import ctypes
 import itertools
 import time
+from types import SimpleNamespace
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -40,6 +41,9 @@ class Stream:
     def wait_stream(self, other):
         pass
 
+    def synchronize(self):
+        Streams.waits += 1
+
 
 class Event:
     """The clock of this GPU is that of the host, times `pace`."""
@@ -64,10 +68,13 @@ class Event:
 class Streams:
     """What compress_gradients uses of torch.cuda."""
 
-    Stream, Event = Stream, Event
+    Stream, Event, waits = Stream, Event, 0
 
     def __init__(self, driver):
-        self._driver, self._current, self.waits = driver, Stream(), 0
+        self._driver, self._current = driver, Stream()
+
+    def get_device_properties(self, device):
+        return SimpleNamespace(multi_processor_count=1)
 
     def current_stream(self, device):
         return self._current
@@ -81,7 +88,7 @@ class Streams:
             self._current = before
 
     def synchronize(self, device):
-        self.waits += 1
+        Streams.waits += 1
         if self._driver["is_broken"].value:
             raise RuntimeError("CUDA error: unspecified launch failure")
 

@@ -24,7 +24,7 @@ def train(device, bits, tensors, steps=4):
     params = {torch.empty(12_000 // tensors): str(number) for number in range(tensors)}
     state = GradientCompression(dist.group.WORLD, device, bits)
     averager = state._averager
-    assert averager.open(Advisor(averager.ranks, list(params), ""), {})
+    assert averager.open(Advisor(averager.ranks, lambda: list(params), ""), {})
     averager.parts = cut([{name: len(param) for param, name in params.items()}])
     reducer, means = ddp.Reducer(state, params), []
     for step in range(steps):

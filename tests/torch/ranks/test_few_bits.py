@@ -28,6 +28,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.kernels.few_bits import padded
 from paropt_hpc.torch import Checkpointer, Muon, MuonAdamW, compress_gradients
 from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
 from paropt_hpc.torch.hooks.few_bits import lanes, trial
@@ -82,9 +83,10 @@ def test_ranks_of_a_node_share_the_way_between_nodes(passes, nodes, size):
     dist.new_group([0])  # the ranks are now in different numbers of groups
     model, state = compressed(8)
     assert_near_the_mean(model, DistributedDataParallel(network()), 8)
-    sent = of_all_ranks(torch.tensor(state.bytes_sent)) / 4 / len(vector(model))
-    assert sent[:2].sum() == pytest.approx(1.02, abs=0.06)
-    assert size != 4 or sent.max() < 0.58
+    entries = sum(padded(one.numel()) for one in model.parameters())
+    sent = of_all_ranks(torch.tensor(state.bytes_sent)) / 4 / entries
+    assert sent[:2].sum() == pytest.approx(8.125 / 8)
+    assert size != 4 or sent.max() < 0.55
 
 
 @pytest.mark.parametrize("case", ["one node", "tiny", "asked for"])

@@ -75,6 +75,33 @@ def test_from_4_bits_on_the_state_has_no_residual(rank, bits):
     assert {len(part[name]) for part in parts for name in ("residual", "owned")} == {0}
 
 
+def test_outputs_with_a_small_weight_in_the_loss_are_learnt(rank):
+    torch.manual_seed(0)
+    target, weights = torch.randn(256, 32) / 6, torch.tensor([1, 1e-3]).repeat(128)
+    model, _ = compressed(4, nn.Linear(32, 256, bias=False))
+    optimizer = torch.optim.Adam(model.parameters(), 0.01, eps=1e-12)
+    torch.manual_seed(1 + rank)
+    for _ in range(200):
+        x = torch.randn(64, 32)
+        optimizer.zero_grad()
+        ((model(x) - x @ target.T).square() * weights).mean().backward()
+        optimizer.step()
+    assert (model.module.weight - target)[1::2].norm() < 0.4 * target[1::2].norm()
+
+
+def test_bits_that_were_set_are_resumed_unless_they_are_set_again():
+    model, state = compressed(4)
+    state.bits = 8
+    gradient(model, 0)
+    for again in None, 3:
+        resumed, loaded = compressed(4)
+        loaded.load_state_dict(state.state_dict())
+        if again:
+            loaded.bits = again
+        gradient(resumed, 1)
+        assert loaded.bits == (again or 8)
+
+
 class Between(nn.Module):
     """A layer between neighbours of any size, whose gradients have any size."""
 
@@ -229,6 +256,21 @@ def test_fsdp2_with_parameters_that_come_and_go(monkeypatch, size):
             model.experts[0].requires_grad_(step > 2)
         assert 0 < error(*models, step) < ERROR[4]
     assert max(part.entries for part in state._averager.parts) <= 5000 + 256
+
+
+def test_fsdp2_resumes_to_the_bit_after_a_layer_was_trained_for_a_while(size):
+    def frozen():
+        model = sharded(size)
+        model[0].requires_grad_(False)
+        model[1].bias.requires_grad_(False)
+        return model, compress_gradients(model, 4)
+
+    (model, state), (resumed, loaded) = frozen(), frozen()
+    for step in range(6):
+        model[0].requires_grad_(step in (2, 3))
+        gradient(model, step)
+    loaded.load_state_dict(state.state_dict())
+    assert all(torch.equal(gradient(resumed, step), gradient(model, step)) for step in (6, 7, 8))
 
 
 @pytest.mark.parametrize("backend", ["paropt", "gloo"])

@@ -69,13 +69,13 @@ def test_errors_do_not_add_up(bits):
 
 
 @each_bits
-@pytest.mark.parametrize("drop", [10, 30, 1e3, 1e9, np.inf])
+@pytest.mark.parametrize("drop", [10, 30, 1e3, 1e9])
 def test_a_residual_that_dwarfs_the_gradient_is_dropped(path, bits, drop):
     rng, ranks = np.random.default_rng(0), Ranks(1024, bits, 3)
     for _ in range(5):
         ranks.step(list(rng.standard_normal((3, 1024), np.float32)))
     own = list(rng.standard_normal((3, 1024), np.float32) / np.float32(drop * 2 ** (bits - 2)))
-    without = Ranks(1024, bits, 3, feedback=False)
+    without = Ranks(1024, bits, 3)
     without.square[:] = ranks.square
     np.testing.assert_array_equal(ranks.step(own), without.step(own))
 
@@ -89,9 +89,22 @@ def test_a_large_batch_leaves_no_pattern_in_the_squares(path, surge, least, most
     assert least < np.linalg.norm(mean - gradient) / np.linalg.norm(gradient) < most
 
 
+@pytest.mark.parametrize(("bits", "small"), [(4, 1e-2), (4, 1e-3), (8, 1e-4)])
+@pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
+def test_without_feedback_tiny_entries_arrive_in_the_mean(bits, small, dtype):
+    rng, ranks, total = np.random.default_rng(0), Ranks(8192, bits, 3, feedback=False), 0
+    for _ in range(100):
+        own = rng.standard_normal((3, 8192))
+        own[:, ::2] = small
+        total += ranks.step(list(own.astype(dtype)))[::2].astype(float).mean()
+    assert total / 100 == pytest.approx(small, rel=0.1)
+
+
 @pytest.mark.parametrize("bits", [3, 4, 8])
-def test_zeros_stay_zeros(bits):
-    rng, ranks, used = np.random.default_rng(0), Ranks(1000, bits, 3), np.arange(1000) % 7 > 1
+@pytest.mark.parametrize("feedback", [False, True])
+def test_zeros_stay_zeros(bits, feedback):
+    rng, used = np.random.default_rng(0), np.arange(1000) % 7 > 1
+    ranks = Ranks(1000, bits, 3, feedback=feedback)
     for _ in range(20):
         assert not ranks.step(list(used * rng.standard_normal((3, 1000), np.float32)))[~used].any()
 

@@ -23,8 +23,10 @@ class Advisor:
 
     Parameters
     ----------
+    params : callable
+        Returns the parameters.
     no_sync : str
-        How the script keeps a backward pass from exchanging gradients.
+        Tells how to accumulate gradients with a single exchange.
     buffers : mapping
         The bytes of each buffer that is broadcast in every step, by its name.
     option : str
@@ -39,12 +41,12 @@ class Advisor:
     def __init__(
         self,
         ranks: Ranks,
-        params: Sequence[Tensor],
+        params: Callable[[], Sequence[Tensor]],
         no_sync: str,
         buffers: Mapping[str, int] | None = None,
         option: str = "",
     ) -> None:
-        self._ranks, self._params, self._no_sync = ranks, list(params), no_sync
+        self._ranks, self._params, self._no_sync = ranks, params, no_sync
         self._buffers, self._option = dict(buffers or {}), option
         self._traffic = Traffic(set(range(dist.get_world_size())) - ranks.elsewhere, share=0.5)
         self._passes = self._bytes = self._optimizer_steps = 0
@@ -61,7 +63,7 @@ class Advisor:
         if optimizer in self._examined:
             return
         self._examined.add(optimizer)
-        own, name = set(map(id, self._params)), type(optimizer).__name__
+        own, name = set(map(id, self._params())), type(optimizer).__name__
         for group in optimizer.param_groups:
             if not own.isdisjoint(map(id, group["params"])):
                 self.knows_optimizers = True
@@ -95,12 +97,13 @@ class Advisor:
             if found := self._traffic.step(self._bytes):
                 self._name_traffic(*found)
         # Fused optimizers leave the version of a parameter as it is, and a loop may have none.
-        progress = self._optimizer_steps, version(self._params[0]), version(self._params[-1])
+        params = self._params()
+        progress = self._optimizer_steps, version(params[0]), version(params[-1])
         if passes := self._accumulation.count(progress):
             self._say_once(
                 "accumulation",
                 f"{passes} backward passes exchange gradients for each step of the optimizer, "
-                f"which sends {passes} times the bytes; run all but the last {self._no_sync}",
+                f"which sends {passes} times the bytes; {self._no_sync}",
             )
 
     def _name_traffic(self, sources: list[Source], own_bytes: float) -> None:
@@ -118,6 +121,8 @@ class Advisor:
                 self._ranks.say(
                     f"{source.module} ({', '.join(source.functions)}) sends {source.nbytes:,} "
                     f"bytes a step between nodes, {beside}; {source.remedy}"
+                    + " (node_group is in paropt_hpc.torch)"
+                    * ("node_group" in source.remedy)
                 )
 
     def _say_once(self, topic: str, text: str) -> None:

@@ -122,5 +122,5 @@ class Averager:
         # bits. They cannot be asked, so their timings must not decide.
         among: Sequence[int] = costs.harmless() if self.ranks.are_all else [max(4, min(steps))]
         self.use(int(self.ranks.agreeing().gather_scalars(costs.best(among))[0]))
-        knows = self._muon.knows_optimizers or self._advisor.knows_optimizers
+        knows = self._advisor.knows_optimizers
         self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))

@@ -38,6 +38,7 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 _BUCKETS, _PARTS = 32, 8
 # Each part costs calls in Python and a latency, and its ranges should not be mere scraps.
 _MIN_ENTRIES, _MIN_RANGE = 1 << 15, 1 << 12
+_NO_SYNC = "run all but the last inside `with model.no_sync():`"
 
 
 def attach(ddp: DistributedDataParallel, bits: Any) -> GradientCompression:
@@ -46,7 +47,7 @@ def attach(ddp: DistributedDataParallel, bits: Any) -> GradientCompression:
     state = GradientCompression(ddp.process_group, next(ddp.parameters()).device, bits)
     averager, names = state._averager, Plan(ddp).names
     buffers = _private_ddp.broadcast_buffers(ddp)
-    advisor = Advisor(averager.ranks, dense, "inside `with model.no_sync():`", *buffers)
+    advisor = Advisor(averager.ranks, lambda: dense, _NO_SYNC, *buffers)
     too_small = why_whole(sum(one.numel() for one in dense), 2)
     if averager.open(advisor, {names[one]: one for one in dense}, too_small):
         averager.unpadded_parts = unpadded_parts(ddp, dense)

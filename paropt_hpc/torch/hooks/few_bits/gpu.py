@@ -27,6 +27,7 @@ from paropt_hpc.torch.hooks.few_bits.passes import TorchPasses
 
 _LETTERS = {torch.float32: "f", torch.float16: "e", torch.bfloat16: "E"}  # NumPy's
 _SWITCH_OFF = "PAROPT_CUDA_KERNELS=0 switches them off"
+_MAX_WARPS = 64  # that the kernels start on a multiprocessor
 _CHECKED_ENTRIES = 9 * ROW + 7  # more than one block of threads, and a last row that is not full
 
 
@@ -136,7 +137,22 @@ def _checked_kernels(device: torch.device) -> tuple[KernelPasses, str]:
         for (name, own), (_, plain) in zip(found, expected, strict=True):
             if not torch.allclose(own.cpu().float(), plain.float(), 0, 0, equal_nan=True):
                 raise ParoptError(f"{name} differs from plain PyTorch at {bits} bits for {dtype}")
+    _check_long_vector(passes, device)
     return passes, f"{origin}, and checked"
+
+
+def _check_long_vector(passes: KernelPasses, device: torch.device) -> None:
+    """Raise unless copies of a row give equal results, where each warp takes several rows."""
+    multiprocessors = lanes.streams_of(device).get_device_properties(device).multi_processor_count
+    rows = multiprocessors * _MAX_WARPS + 1
+    gradient = _hard_gradients()[0, 0, :ROW].to(device).repeat(rows)
+    square, size = passes.zeros(len(gradient)), nbytes(len(gradient), 4)
+    message, combined = passes.buffer(0, size), passes.buffer(1, size)
+    passes.encode([gradient], None, square, 4, message)
+    passes.combine(message, None, square, 4, combined)
+    passes.decode(combined, square, 4, 0.3, [gradient])
+    if not all((one.view(rows, -1) == one.view(rows, -1)[0]).all() for one in (gradient, square)):
+        raise ParoptError("equal rows of a long vector give different results")
 
 
 def _results(
@@ -144,10 +160,11 @@ def _results(
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield all that the passes write in three steps of two ranks, with the name of the pass."""
     n, size = padded(_CHECKED_ENTRIES), nbytes(_CHECKED_ENTRIES, bits)
-    square, messages, combined = passes.zeros(n), passes.buffer(0, 2 * size), passes.buffer(1, size)
+    square, messages, combined = passes.zeros(n), passes.buffer(0, 3 * size), passes.buffer(1, size)
     *residuals, owned = (passes.zeros(n) if bits in WITH_FEEDBACK else None for _ in range(3))
+    messages.zero_()  # the third stays so: a sum of three numbers would depend on their order
     for step, gradients in enumerate(_hard_gradients().to(dtype).to(device)):
-        for gradient, residual, out in zip(gradients, residuals, messages.chunk(2), strict=True):
+        for gradient, residual, out in zip(gradients, residuals, messages.chunk(3), strict=False):
             passes.encode([gradient], residual, square, bits, out)
         yield from (("encode", one) for one in (messages, *residuals) if one is not None)
         passes.combine(messages, owned, square, bits, combined)

@@ -24,7 +24,7 @@ from paropt_hpc.torch.hooks.few_bits.ddp import DTYPES
 from paropt_hpc.torch.hooks.few_bits.parts import MAX_ENTRIES, Part, Piece, cut
 from paropt_hpc.torch.hooks.few_bits.state import GradientCompression
 
-_NO_SYNC = "after model.set_requires_all_reduce(False)"
+_NO_SYNC = "before each, call model.set_requires_all_reduce(is_last) with True only for the last"
 
 
 def sharded_modules(model: nn.Module) -> dict[str, Any]:
@@ -45,17 +45,17 @@ def attach(sharded: dict[str, Any], bits: Any) -> GradientCompression:
         raise ConfigError("the model has an all-reduce hook already; compress_gradients needs it")
     (group,), first = groups, next(iter(replicated.values()))
     assert group is not None
-    params = [
-        shard.parameter for one in replicated.values() for shard in _private_ddp.shards_of(one)
-    ]
+    shards = [shard for one in replicated.values() for shard in _private_ddp.shards_of(one)]
     # With tensor parallelism, the mesh of a split parameter has a third dimension.
-    whole_job = max(one.device_mesh.size() for one in params) == dist.get_world_size()
+    whole_job = max(one.parameter.device_mesh.size() for one in shards) == dist.get_world_size()
     state = GradientCompression(group, first.device, bits, dist.group.WORLD if whole_job else None)
     averager = state._averager
-    if averager.open(Advisor(averager.ranks, params, _NO_SYNC), {}):
+    advisor = Advisor(averager.ranks, lambda: [one.parameter for one in shards], _NO_SYNC)
+    if averager.open(advisor, {}):
         if averager.trial is not None:
             averager.trial.overlaps = not lanes.is_host(first.device)
         alone = lanes.new_group([dist.get_rank()], like=group, local=True)
+        lanes.connected(alone, first.device)
         modules = [_Module(name, one) for name, one in replicated.items()]
         reducer = _Reducer(state, modules)
         for module in modules:

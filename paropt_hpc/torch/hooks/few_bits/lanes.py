@@ -215,8 +215,8 @@ class DeviceLane(Lane):
     ) -> None:
         super().__init__(nodes)
         if nodes.count < nodes.size:
-            self._node = _connected(_subgroup(group, nodes.leaders), device)
-        self.peers = _connected(_subgroup(group, nodes.local_ranks), device)
+            self._node = connected(_subgroup(group, nodes.leaders), device)
+        self.peers = connected(_subgroup(group, nodes.local_ranks), device)
         self.passes, self._device = passes, device
         self._streams = streams_of(device)
         # With a high priority its short kernels need not wait for those of the backward pass.
@@ -232,9 +232,9 @@ class DeviceLane(Lane):
             job()
 
     def wait(self) -> None:
-        """Wait for the device."""
+        """Wait for the stream; the whole device may wait for a message that needs this rank."""
         if self._streams:
-            self._streams.synchronize(self._device)
+            self._stream.synchronize()
 
     @contextlib.contextmanager
     def _on_stream(self) -> Iterator[None]:
@@ -258,13 +258,14 @@ def streams_of(device: torch.device) -> Any:
     return module if hasattr(module, "stream") and hasattr(module, "Stream") else None
 
 
-def _connected(group: dist.ProcessGroup, device: torch.device) -> GroupPeers:
+def connected(group: dist.ProcessGroup, device: torch.device) -> GroupPeers:
     """Swap a few bytes: NCCL connects at its first use, and then needs memory of its own.
 
     Amid a backward pass PyTorch's allocator may hold all of that.
     """
     peers, buffers = GroupPeers(group), torch.zeros(2, group.size(), 4, device=device)
     peers.swap(*(list(one) for one in buffers))
+    dist.all_reduce(buffers, group=group)  # it has connections of its own
     return peers
 
 

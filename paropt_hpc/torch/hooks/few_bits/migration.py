@@ -5,6 +5,7 @@ A later state has other parts if the script has changed the size of DDP's bucket
 """
 
 import zlib
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -57,7 +58,8 @@ class ByParameter:
     """
 
     def __init__(self, lane: Lane, node: Communicator) -> None:
-        self._lane, self._node, self._steps = lane, node, 0
+        self._lane, self._node = lane, node
+        self._steps: Counter[str] = Counter()
         self._vectors: dict[str, Tensor] = {}  # two rows each
 
     def read(self, parts: Sequence[Part], stored: Mapping[str, Any], *, is_padded: bool) -> None:
@@ -70,7 +72,9 @@ class ByParameter:
         for part in parts:
             lengths = [padded(one.entries) if is_padded else one.entries for one in part.pieces]
             vectors = self._gathered(stored.get(part.name), sum(lengths), part.number)
+            steps = stored.get(part.name, {}).get("steps", 0)
             for piece, entries in zip(part.pieces, vectors.split(lengths, 1), strict=True):
+                self._steps[piece.parameter] = max(self._steps[piece.parameter], steps)
                 self._vectors[piece.parameter][:, piece.start :][:, : entries.shape[1]] = entries
 
     def written(self, part: Part) -> dict[str, Any]:
@@ -81,13 +85,14 @@ class ByParameter:
             vectors[:, at : at + found.shape[1]] = found
             at += padded(stop - start)
         square, residual = (one[self._lane.nodes.share_of(at)].clone() for one in vectors)
-        return {"square": square, "residual": residual, "owned": square[:0], "steps": self._steps}
+        steps = max(self._steps[piece.parameter] for piece in part.pieces)
+        return {"square": square, "residual": residual, "owned": square[:0], "steps": steps}
 
     def _gathered(self, saved: Mapping[str, Any] | None, n: int, turn: int) -> Tensor:
         vectors = torch.zeros(2, padded(n), dtype=torch.float32, device="cpu")
         square, residual = vectors[:, self._lane.nodes.share_of(padded(n))]
         if saved and len(saved["square"]) == len(square):  # else the model has changed
-            self._steps, peers = max(self._steps, saved["steps"]), self._lane.peers
+            peers = self._lane.peers
             square.copy_(saved["square"])
             residual[: len(saved["residual"])] = saved["residual"]
             # An owner's error is one of the mean, to which this rank gives a share of its own.

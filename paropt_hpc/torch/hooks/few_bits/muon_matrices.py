@@ -23,8 +23,6 @@ class MuonMatrices:
     Attributes
     ----------
     whiteners : dict
-    knows_optimizers : bool
-        Whether it has seen any step on these parameters; it cannot on copies of them.
     """
 
     def __init__(self, params: dict[str, Tensor]) -> None:
@@ -47,8 +45,7 @@ class MuonMatrices:
         self._steps += 1
         if self._steps > 1 and self._steps.bit_count() == 1:
             found = largest_of_ranks([self._seen.get(name, -1) for name in self._params])
-            self.knows_optimizers = max(found) >= 0
-            if self.knows_optimizers or self._steps == _LAST_STEP:
+            if max(found) >= 0 or self._steps == _LAST_STEP:
                 self._decide(
                     [name for name, one in zip(self._params, found, strict=True) if one > 0]
                 )
@@ -77,7 +74,6 @@ class MuonMatrices:
             for own, saved in zip(one.tensors(), state["whiteners"][name], strict=True):
                 if own.shape == saved.shape:  # else the model has changed
                     own.copy_(saved)
-        self.knows_optimizers = state.get("seen", {}) is None
         self._steps: int = state.get("steps", 0)
         if self._params and (seen := state.get("seen", {})) is not None:
             self._seen = dict(seen)

@@ -111,6 +111,14 @@ def _damp(deviations: Tensor, surge: float) -> Tensor:
     return deviations.mul_(torch.where(mean > limit, limit / mean, 1)).add_(mean - limit)
 
 
+def _lifted(x: Tensor) -> Tensor:
+    """Raise each number below 1 to 1, with the probability of its magnitude; its bits decide."""
+    magnitudes = x.abs()
+    hashes = (magnitudes.view(torch.int32) * rule.DRAW_FACTOR).bitwise_right_shift_(8)
+    is_drawn = hashes.bitwise_and_(2**24 - 1).float().mul_(2.0**-24).lt_(magnitudes)
+    return torch.maximum(magnitudes, is_drawn, out=magnitudes).copysign_(x)
+
+
 def _unless_stale(with_errors: Tensor, errors: Tensor, x: Tensor, bits: int) -> Tensor:
     """Return `with_errors`, but `x` in the blocks whose errors dwarf it."""
     shape = -1, block_of(bits)
@@ -135,7 +143,8 @@ def _quantize(
     if bits == 2:
         codes = squares.gt_(energy / 64).mul_(rule.LARGE_CODE - 1).add_(1).copysign_(blocks)
     else:
-        codes = (blocks * (torch.full_like(peak, rule.reach(bits)) / peak)).round_().add_(0)
+        exact = blocks * (torch.full_like(peak, rule.reach(bits)) / peak)
+        codes = (_lifted(exact) if residual is None else exact).round_().add_(0)
     dot = grid.mul_(codes).sum(2, keepdim=True)
     scales = _narrow((energy / dot / to_grid).masked_fill_(unusable, 0))
     if residual is not None:

@@ -61,6 +61,7 @@ class GradientCompression:
         check_agreement(ranks.agreeing(), {"the bits of compress_gradients": str(bits)})
         self._averager, self._automatic = Averager(ranks, device, bits), bits == "auto"
         self.bytes_sent, self.seconds_waited = 0, 0.0
+        self._assigned = False  # whether the script has set the bits since the call
         self._loaded: dict[str, Any] = {}  # until the next step takes it over
         self._averager.resume = self._take_over
 
@@ -76,9 +77,11 @@ class GradientCompression:
             raise ConfigError(
                 'expected a number of bits, got "auto"; pass that to compress_gradients'
             )
-        self._automatic = False
         if self._averager.lanes:
             self._averager.use(operator.index(bits))
+            self._assigned = True
+            if self._loaded:
+                self._loaded |= {"bits": self.bits, "assigned": True}
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -94,6 +97,7 @@ class GradientCompression:
         averager = self._averager
         record = self._loaded or {
             "bits": None if averager.trial or not averager.lanes else self.bits,
+            "assigned": self._assigned,
             "layout": averager.ranks.layout(),
             "counters": (self.bytes_sent, self.seconds_waited),
             "pieces": _described(averager.parts),
@@ -112,22 +116,26 @@ class GradientCompression:
         self._loaded = _FORMAT.read(own[0], "the loaded state") if own else {}
         self.bytes_sent, self.seconds_waited = self._loaded.get("counters", (0, 0.0))
         self._averager.resume = self._take_over
-        if self._automatic and self._averager.lanes and self._loaded.get("bits"):
-            self._averager.bits = self._loaded["bits"]
+        if self._averager.lanes:
+            self._averager.bits = self._bits_of(self._loaded) or self.bits
+
+    def _bits_of(self, record: dict[str, Any]) -> int:
+        """Return the bits of a loaded state if they replace those of the call, else 0."""
+        return (record.get("bits") or 0) if self._automatic or record.get("assigned") else 0
 
     def _take_over(self) -> None:
         """Continue from the loaded state if all ranks have theirs, else afresh; collective."""
         averager, ranks = self._averager, self._averager.ranks
         record, self._loaded = self._loaded, {}
-        lacks, any_loaded, bits = ranks.largest(
-            [not self._fits(record), bool(record), record.get("bits") or 0]
-        )
+        own = not self._fits(record), bool(record), self._bits_of(record), record.get("assigned", 0)
+        lacks, any_loaded, bits, assigned = ranks.largest(own)
         averager.rule.load_state_dict({} if lacks else self._in_current_parts(record))
         if lacks and any_loaded:
             ranks.say("the loaded state is of other ranks, or some lack theirs; it starts afresh")
-        if self._automatic and bits:
+        if bits:
             averager.use(int(bits))
-            if averager.bits < trial.BITS:
+            self._assigned = bool(assigned)
+            if averager.bits < trial.BITS and not assigned:
                 ranks.say(
                     f"sending {averager.bits} bits as the loaded state did, for "
                     f"{trial.price(averager.bits, STEPS)}; pass bits={trial.BITS} to avoid that"
