@@ -38,7 +38,7 @@ SlurmctldLogFile={folder}/log/slurmctld.log
 SlurmdLogFile={folder}/log/slurmd.%n.log
 TmpFS={folder}/tmp/%n
 MailProg=/bin/true
-ProctrackType=proctrack/linuxproc
+ProctrackType=proctrack/{proctrack}
 TaskPlugin=task/none
 SwitchType=switch/none
 JobAcctGatherType=jobacct_gather/none
@@ -99,11 +99,12 @@ def as_user(user):
 class Cluster:
     """Nodes of four (imagined) cores and two fake GPUs each; a context manager.
 
-    With `hyperthreads` each core has two, which Slurm counts as CPUs.
+    With `hyperthreads` each core has two, which Slurm counts as CPUs. `proctrack` is the plugin by
+    which Slurm finds the processes of a step, to signal and to kill them.
     """
 
-    def __init__(self, nodes=3, *, hyperthreads=False):
-        self.user, self._hyperthreads = ordinary_user(), hyperthreads
+    def __init__(self, nodes=3, *, hyperthreads=False, proctrack="pgid"):
+        self.user, self._hyperthreads, self._proctrack = ordinary_user(), hyperthreads, proctrack
         self.nodes = [f"n{number + 1}" for number in range(nodes)]
         # munge needs a socket that other users can reach; pytest's folders are private.
         self.folder = Path(tempfile.mkdtemp(prefix="paropt-slurm-"))
@@ -151,6 +152,7 @@ class Cluster:
             job=time.time_ns() // 1000 % 10**7 + 1,
             node_ports=",".join(map(str, node_ports)),
             count=len(self.nodes),
+            proctrack=self._proctrack,
             unit="CR_Core" if self._hyperthreads else "CR_CPU",
             cpus="Sockets=1 CoresPerSocket=4 ThreadsPerCore=2" if self._hyperthreads else "CPUs=4",
         )

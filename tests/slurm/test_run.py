@@ -7,6 +7,7 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from batch_job import Job
 from cluster import Cluster, _until
 
 pytestmark = pytest.mark.timeout(280)
@@ -48,33 +49,6 @@ os._exit(75)
 """
 
 
-class Job:
-    def __init__(self, slurm, folder, *arguments, **environ):
-        done = slurm.run("sbatch", "--parsable", *arguments, **environ)
-        assert done.returncode == 0, done.stderr
-        self.slurm, self.folder, self.number = slurm, folder, done.stdout.strip()
-
-    @classmethod
-    def of(cls, slurm, folder, options, *lines, **environ):
-        """Submit a script as a user would write it."""
-        (folder / "job.sh").write_text("\n".join(["#!/bin/bash", f"#SBATCH {options}", *lines, ""]))
-        return cls(slurm, folder, "job.sh", **environ)
-
-    def log(self):
-        return "".join(log.read_text() for log in sorted(self.folder.glob("**/*.out")))
-
-    def shows(self, text):
-        _until(lambda: text in self.log(), repr(text), 100, self.log)
-
-    def has_started(self):
-        _until((self.folder / "started").exists, "the program", 60, self.log)
-
-    def end(self, element=""):
-        states = "COMPLETED", "FAILED", "CANCELLED", "TIMEOUT"
-        ended = self.slurm.wait(self.number + element, *states, seconds=200)
-        return ended["JobState"], int(ended["Restarts"])
-
-
 @pytest.fixture(autouse=True)
 def idle_nodes(slurm):
     yield
@@ -96,7 +70,7 @@ def test_it_takes_the_place_of_srun(slurm, folder):
         "paropt run -n 1 -N 1 -- bash -c 'exit 3'",
         "echo $?",
     )
-    job = Job.of(slurm, folder, "-N2 --ntasks-per-node=2 -c2", *lines, OMP_NUM_THREADS="7")
+    job = Job.of(slurm, folder, "-N2 --ntasks-per-node=2 -c2", *lines, OMP_NUM_THREADS="")
     assert job.end() == ("COMPLETED", 0)
     assert "3: 4 ranks, 2 threads" in job.log()
     assert job.log().endswith("\n3\n")

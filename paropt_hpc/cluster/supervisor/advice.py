@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 
 from paropt_hpc.cluster.supervisor.batch_script import BatchScript
 from paropt_hpc.cluster.supervisor.decisions import JobState
-from paropt_hpc.cluster.supervisor.plan import Request
+from paropt_hpc.cluster.supervisor.plan import _THREADS, Request
 from paropt_hpc.launchers import number
 
 __all__ = ["missing_lines", "shares_cores"]
@@ -45,6 +45,14 @@ def missing_lines(
             "`#SBATCH --signal=B:...` ends the script's shell before the ranks have saved; write "
             "`exec paropt run`, or remove the line: paropt run watches the time limit itself"
         )
+
+
+def _threads_line(variables: Mapping[str, str], environ: Mapping[str, str]) -> str:
+    """Return the numbers of threads that the program gets, and which were found in `environ`."""
+    kept = [f"{name}={variables[name]}" for name in _THREADS if environ.get(name)]
+    chosen = [f"{name}={variables[name]}" for name in _THREADS if not environ.get(name)]
+    parts = (("keeping", kept), ("setting", chosen))
+    return "; ".join(" ".join([verb, *values]) for verb, values in parts if values)
 
 
 def shares_cores(

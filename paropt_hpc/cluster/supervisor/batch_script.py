@@ -30,7 +30,6 @@ class BatchScript(NamedTuple):
     appends: bool  # to its log
     signal: SignalLine | None
     has_trap: bool
-    assigned: frozenset[str]  # variables
     ignores_status: bool  # it would end with 0 although `paropt run` in it has not
     is_known: bool  # False: there is no text
 
@@ -47,7 +46,6 @@ def read_script(text: str) -> BatchScript:
         appends=options.get("open-mode", "").startswith("a"),
         signal=_signal_line(options.get("signal", "")),
         has_trap=bool(re.search(r"^trap ", code, re.MULTILINE)),
-        assigned=frozenset(re.findall(r"\b(\w+)=", code)),
         ignores_status=_ignores_status(code),
         is_known=bool(text),
     )

@@ -127,11 +127,13 @@ class Controller:
             done = self._run("scontrol", "requeue", self.job)
             if not done.returncode:
                 return ""
-            if not _SILENCE.search(done.stderr):
-                return done.stderr.strip() or f"scontrol has ended with status {done.returncode}"
-            time.sleep(_RETRY)
-            if not self.await_state().is_running:  # it may have arrived, or a cancellation has
+            if is_silent := _SILENCE.search(done.stderr):
+                time.sleep(_RETRY)
+            # The answer may be lost, and the SIGTERM of a requeue may end scontrol itself.
+            if not self.await_state().is_running:
                 return ""
+            if not is_silent:
+                return done.stderr.strip() or f"scontrol has ended with status {done.returncode}"
 
     def on_each_node(self, hosts: Sequence[str], *command: str) -> subprocess.CompletedProcess[str]:
         """Run a short command on each node; its output stays out of the log."""

@@ -93,6 +93,7 @@ class Ending(NamedTuple):
     node_lost: bool = False
     result_missing: bool = False  # the file of --result
     result_new: bool = False
+    killed: bool = False  # by a stop signal that no rank has caught
 
 
 class Verdict(enum.Enum):

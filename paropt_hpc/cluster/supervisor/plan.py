@@ -1,5 +1,6 @@
 """What to run and how, from the command line, the batch script and the job's variables; pure."""
 
+import math
 import re
 import signal
 from collections.abc import Mapping
@@ -17,7 +18,9 @@ __all__ = ["Plan", "Request", "make_plan"]
 
 # With one of these srun options the user, not the allocation, decides on the ranks.
 _LAYOUT = {"ntasks", "nodes", "nodelist", "exclude", "ntasks-per-gpu", "multi-prog"}
+_CPUS = ("SRUN_CPUS_PER_TASK", "SLURM_CPUS_PER_TASK")
 _THREADS = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+_KILL_WAIT = 30  # seconds; Slurm's default between SIGTERM and SIGKILL
 
 
 class Request(NamedTuple):
@@ -46,6 +49,7 @@ class Plan(NamedTuple):
     warning: int  # the signal that Slurm sends this process before the time limit; 0 for none
     stands_by: bool
     variables: dict[str, str]  # for the program
+    grace: float = math.inf  # seconds in which ranks may save after another one has left
 
 
 def make_plan(
@@ -65,23 +69,27 @@ def make_plan(
         )
     nodes = number(environ, ["SLURM_JOB_NUM_NODES"]) or len(job.hosts)
     least = request.min_nodes or script.min_nodes
-    cpus = _count(given, "cpus-per-task") or number(environ, ["SLURM_CPUS_PER_TASK"])
+    cpus = _count(given, "cpus-per-task") or number(environ, _CPUS)
     per_node = _count(given, "ntasks-per-node") or (_equal_share(environ, nodes) if least else None)
     if _LAYOUT & given.keys():
         per_node = None
     # The step manager runs beside the batch script, and may hand out a lost node again.
     shrinks = per_node is not None and "SLURM_STEPMGR" not in environ
     to_ranks = [script.signal.number] if script.signal and not script.signal.to_shell else []
+    lead = _lead(request.signal_before, script.signal, job.limit)
+    grace = max(_KILL_WAIT, lead, script.signal.seconds if to_ranks and script.signal else 0)
+    are_independent = given.get("kill-on-bad-exit", environ.get("SLURM_KILL_BAD_EXIT")) == "0"
     return Plan(
         request,
         cpus_per_task=cpus,
         ranks_per_node=per_node,
         min_nodes=min(least, nodes) if least and shrinks else nodes,
-        lead=_lead(request.signal_before, script.signal, job.limit),
+        lead=lead,
         stop_signals=(signal.SIGTERM, *to_ranks),
         warning=script.signal.number if script.signal and script.signal.to_shell else 0,
         stands_by=job.is_batch and nodes > 1 and (bool(least) or script.no_kill),
-        variables=_variables(request, script, environ, cpus or 1),
+        variables=_variables(request, environ, cpus or 1, grace),
+        grace=math.inf if are_independent else grace,
     )
 
 
@@ -113,17 +121,17 @@ def _lead(given: int | None, asked: SignalLine | None, limit: float) -> int:
 
 
 def _variables(
-    request: Request, script: BatchScript, environ: Mapping[str, str], cpus: int
+    request: Request, environ: Mapping[str, str], cpus: int, grace: int
 ) -> dict[str, str]:
-    """Return the program's variables.
+    """Return the program's variables; those that are set keep their values.
 
-    A number of threads that the script sets is kept; one from the login shell was not chosen for
-    this job. OMP_PROC_BIND is left to each rank: where Slurm does not bind ranks, it would pin all
-    of them to the first cores.
+    OMP_PROC_BIND is left to each rank: where Slurm does not bind ranks, it would pin all of them to
+    the first cores.
     """
-    kept = {name: environ[name] for name in _THREADS if name in script.assigned & environ.keys()}
-    variables = dict.fromkeys(_THREADS, kept.get("OMP_NUM_THREADS", str(cpus))) | kept
-    variables["PYTHONUNBUFFERED"] = "1"  # the log shows the output of a rank at once
+    defaults = dict.fromkeys(_THREADS, environ.get("OMP_NUM_THREADS") or str(cpus))
+    defaults["PYTHONUNBUFFERED"] = "1"  # the log shows the output of a rank at once
+    defaults["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(grace)  # torchrun kills its workers after it
+    variables = {name: environ.get(name) or value for name, value in defaults.items()}
     if request.mpi and not request.srun:
         variables["SLURM_MPI_TYPE"] = request.mpi
     return variables

@@ -40,14 +40,16 @@ def standing_by(
     environ = controller.environ
     orders = {
         "plan": plan,
-        "slurm": {name: value for name, value in environ.items() if name.startswith("SLURM_")},
+        "slurm": {name: environ[name] for name in filter(steps._OF_SLURM.fullmatch, environ)},
         "batch_node": environ.get("SLURMD_NODENAME", hosts[0]),
         "notes": str(notes.path),
         "log": str(log or os.devnull),
     }
     options = "--no-kill", "--kill-on-bad-exit=0", "--wait=0"
+    # Without srun the program would run inside this step, and have only its GPUs.
+    on_each_node = steps.on_each_node(hosts, STANDBY, gpus=not plan.request.srun)
     with subprocess.Popen(
-        [*steps.on_each_node(hosts, STANDBY), *options, *steps.helper("standby")],
+        [*on_each_node, *options, *steps.helper("standby")],
         env=steps.helper_environment(environ, hosts) | {_ORDERS: json.dumps(orders)},
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -13,7 +13,7 @@ from pathlib import Path
 from paropt_hpc import launchers
 from paropt_hpc.cluster.plugin import plugin_of_library, pmi2_library
 from paropt_hpc.cluster.supervisor import shared_memory, steps
-from paropt_hpc.cluster.supervisor.advice import missing_lines, shares_cores
+from paropt_hpc.cluster.supervisor.advice import _threads_line, missing_lines, shares_cores
 from paropt_hpc.cluster.supervisor.batch_script import BatchScript, read_script
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import JobState
@@ -131,7 +131,7 @@ def _planned(request: Request, script: BatchScript, controller: Controller, job:
     """Make the plan, and tell the user what the job lacks and what is going to run."""
     environ = controller.environ
     mpi = request.mpi or environ.get("SLURM_MPI_TYPE") or plugin_of_library()
-    plan = make_plan(request._replace(mpi=mpi), script, environ, job)
+    plan = make_plan(request._replace(mpi=mpi), script, os.environ, job)
     if mpi == "pmi2" and "I_MPI_PMI_LIBRARY" not in environ and (library := pmi2_library()):
         plan.variables["I_MPI_PMI_LIBRARY"] = library  # other MPIs ignore it
     for text in missing_lines(request, script, environ, job, in_shell=_is_in_shell()):
@@ -146,7 +146,10 @@ def _planned(request: Request, script: BatchScript, controller: Controller, job:
         )
     if "SLURM_STEPMGR" in environ and plan.stands_by:
         _log.info("with Slurm's step manager the job is requeued if it loses a node")
+    if steps._starts_directly(plan, environ):
+        _log.info("srun starts this command directly: it must be the process that saves (use exec)")
     signals = plan.lead and math.isfinite(job.limit)
     stops = f"; SIGTERM {plan.lead} s before the time limit" if signals else ""
     _log.info("job %s runs on %s%s", controller.job, job.nodelist, stops)
+    _log.info("%s", _threads_line(plan.variables, environ))
     return plan

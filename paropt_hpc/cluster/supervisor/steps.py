@@ -1,11 +1,13 @@
 """The commands and variables of job steps; pure."""
 
+import os
 import re
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
 
 from paropt_hpc.cluster.directives import long_options
+from paropt_hpc.cluster.supervisor import _task
 from paropt_hpc.cluster.supervisor.plan import Plan
 from paropt_hpc.launchers import number
 
@@ -21,11 +23,16 @@ __all__ = [
 
 # They would send queries to another cluster, filter them, or set the number of CPUs twice.
 _FOREIGN = re.compile(r"SLURM_CLUSTERS|SRUN_CPUS_PER_TASK|(SQUEUE|SCANCEL|SCONTROL)_.*")
-# Inputs of srun that are meant for the ranks, and would misplace a helper or redirect its output.
-_FOR_RANKS = re.compile(
-    r"SRUN_(INPUT|OUTPUT|ERROR)|SLURM_(NTASKS_PER_.*|GPUS(_PER_.*)?|CPUS_PER_GPU|TRES_.*|GPU_BIND"
-    r"|CPU_BIND.*|DISTRIBUTION|LABELIO|STD.*MODE|EXACT|EXCLUSIVE)"
+# Inputs of srun and its plugins. They are meant for the ranks, and may keep a helper from starting.
+_OF_SLURM = re.compile(r"(_?SLURM|SRUN|PYXIS)_.*")
+# Those among them by which srun finds the controller and the job.
+_OF_JOB = re.compile(
+    r"SLURM_(CONF.*|JWT|SACK_.*|CLUSTER_NAME|WORKING_CLUSTER|STEPMGR|EXPORT_ENV"
+    r"|JOB_?ID|JOB_NODELIST|JOB_NUM_NODES)"
 )
+# With these the command is no program, or runs where this Python may be missing.
+_ELSEWHERE = re.compile(r"multi-prog|bcast|container(-id|-image|-name)?")
+_ELSEWHERE_VARIABLES = re.compile(r"SLURM_BCAST|SRUN_CONTAINER(_ID)?|PYXIS_CONTAINER_(IMAGE|NAME)")
 _BINDING = {"cpu-bind", "cpu_bind", "hint", "threads-per-core"}
 _BINDING_VARIABLES = {"SLURM_CPU_BIND", "SLURM_HINT", "SLURM_THREADS_PER_CORE"}
 
@@ -70,12 +77,26 @@ def program_environment(
     return variables
 
 
-def commands(plan: Plan, environ: Mapping[str, str]) -> list[list[str]]:
-    """Return the commands that run the program; each starts if those before it have succeeded."""
+def _starts_directly(plan: Plan, environ: Mapping[str, str]) -> bool:
+    """Return whether srun must start the command itself, without `_task`."""
+    by_option = any(map(_ELSEWHERE.fullmatch, long_options(plan.request.srun_options)))
+    by_variable = any(map(_ELSEWHERE_VARIABLES.fullmatch, environ))
+    return plan.request.srun and (by_option or by_variable)
+
+
+def commands(plan: Plan, environ: Mapping[str, str], records: str = os.devnull) -> list[list[str]]:
+    """Return the commands that run the program; each starts if those before it have succeeded.
+
+    The ranks note in the folder `records` how they have ended.
+    """
     request = plan.request
+    stops = ",".join(f"{one:d}" for one in plan.stop_signals)
+    task = [sys.executable, "-I", "-S", _task.__file__, records, stops]
+    if _starts_directly(plan, environ):
+        task = []
     if not request.srun:
-        return [[*request.command]]
-    srun = ["srun", "--kill-on-bad-exit=1"]
+        return [[*task, *request.command]]
+    srun = ["srun"] if "SLURM_KILL_BAD_EXIT" in environ else ["srun", "--kill-on-bad-exit=1"]
     if plan.cpus_per_task:  # since Slurm 22.05 srun may not take it from the job
         srun.append(f"--cpus-per-task={plan.cpus_per_task}")
     if request.mpi:
@@ -89,10 +110,10 @@ def commands(plan: Plan, environ: Mapping[str, str]) -> list[list[str]]:
     if plan.cpus_per_task and not chosen and not _BINDING_VARIABLES & environ.keys():
         srun.append("--cpu-bind=cores")
     srun += request.srun_options
-    check = [sys.executable, "-P", "-m", "mpi4py", "-m", "paropt_hpc", "info"]
+    check = [*task, sys.executable, "-P", "-m", "mpi4py", "-m", "paropt_hpc", "info"]
     # The input of the script is for the program.
     first = [[*srun, "--input=none", *check, f"--check={request.check}"]] if request.check else []
-    return [*first, [*srun, *request.command]]
+    return [*first, [*srun, *task, *request.command]]
 
 
 def helper(*arguments: str) -> list[str]:
@@ -100,13 +121,21 @@ def helper(*arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", "paropt_hpc.cluster.supervisor", *arguments]
 
 
-def on_each_node(hosts: Sequence[str], name: str) -> list[str]:
-    """Return srun and its options for one task on each node, beside whatever runs there."""
+def on_each_node(hosts: Sequence[str], name: str, *, gpus: bool = False) -> list[str]:
+    """Return srun and its options for one task on each node, beside whatever runs there.
+
+    With `gpus` the step inherits the job's demand for them, which only all its nodes may meet.
+    """
     counts = [f"--ntasks={len(hosts)}", "--ntasks-per-node=1", "--cpus-per-task=1"]
+    counts += [] if gpus else ["--gres=none"]
     return ["srun", "--overlap", "--mpi=none", "--input=none", f"--job-name={name}", *counts]
 
 
 def helper_environment(environ: Mapping[str, str], hosts: Sequence[str]) -> dict[str, str]:
     """Return the environment for `on_each_node`."""
     named = _on_hosts(environ, hosts)
-    return {name: value for name, value in named.items() if not _FOR_RANKS.fullmatch(name)}
+    return {
+        name: value
+        for name, value in named.items()
+        if _OF_JOB.fullmatch(name) or not _OF_SLURM.fullmatch(name)
+    }

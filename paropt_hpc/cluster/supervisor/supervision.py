@@ -2,6 +2,7 @@
 
 import contextlib
 import logging
+import math
 import os
 import signal
 import subprocess
@@ -9,7 +10,8 @@ import time
 from pathlib import Path
 
 from paropt_hpc.cluster import clients
-from paropt_hpc.cluster.supervisor import decisions, steps
+from paropt_hpc.cluster.supervisor import _progress, decisions, steps
+from paropt_hpc.cluster.supervisor._records import Records
 from paropt_hpc.cluster.supervisor.controller import Controller
 from paropt_hpc.cluster.supervisor.decisions import Action, Ending, Verdict, ZeroExit
 from paropt_hpc.cluster.supervisor.notes import Notes
@@ -48,13 +50,18 @@ class Supervision:
         if self._plan.lead and not self._lead:
             _log.info("the program has twice ended with 0 regardless of SIGTERM; it gets none now")
             self._note(ZeroExit(0, 0))
+        begun, node = time.time(), self._controller.environ.get("SLURMD_NODENAME", "")
         while self._may_start():
-            ending = self._attempt()
+            with Records(self._notes.path, f"{self._job.restarts}-{node}") as records:
+                ending = self._attempt(records)
             verdict = decisions.verdict(ending)
             if verdict is Verdict.RESUME:
                 self._controller.signal("KILL", sorted(self._controller.steps()))
             elif verdict is Verdict.REQUEUE:
                 self._explain(ending)
+                self._await_other_steps(ending)
+                if self._may_requeue and (doubt := _progress.doubt(ending, begun, self._job.log)):
+                    _log.warning("%s", doubt)
                 break
             elif verdict is Verdict.FAILED and not ending.status:
                 _log.warning("the run has ended without %s: it is not complete", self._result)
@@ -87,7 +94,8 @@ class Supervision:
         """Return why the job is not requeued; empty if it is."""
         refusal = decisions.why_not_requeue(self._job, self._plan.request.max_restarts)
         if not refusal:
-            _log.info("requeueing the job")
+            restart, most = self._job.restarts + 1, self._plan.request.max_restarts
+            _log.info("requeueing the job, for restart %d of at most %d", restart, most)
             self._stop.number = 0
             refusal = self._controller.requeue()
         self._requeued = not refusal
@@ -96,6 +104,10 @@ class Supervision:
     @property
     def _result(self) -> str | None:
         return self._plan.request.result
+
+    @property
+    def _may_requeue(self) -> bool:
+        return not decisions.why_not_requeue(self._job, self._plan.request.max_restarts)
 
     @property
     def _is_asked_to_stop(self) -> bool:
@@ -133,19 +145,20 @@ class Supervision:
     def _environment(self) -> dict[str, str]:
         job, environ = self._job, self._controller.environ
         variables = steps.program_environment(self._plan, environ, job.hosts)
-        if not decisions.why_not_requeue(job, self._plan.request.max_restarts):
+        if self._may_requeue:
             variables["PAROPT_REQUEUES"] = "1"  # a stopped run says that the job restarts itself
         return variables
 
-    def _attempt(self) -> Ending:
+    def _attempt(self, records: Records) -> Ending:
         """Run the program once, on the present nodes."""
         hosts, environ, before = self._job.hosts, self._environment(), _stamp(self._result)
         status, witness = 0, Witness(self._controller, hosts, self._plan.stop_signals)
-        for command in steps.commands(self._plan, environ):
+        for command in steps.commands(self._plan, environ, records.folder):
             if self._is_asked_to_stop:
                 status = StoppedError.status
             if not status:
-                status = self._watch(subprocess.Popen(command, env=environ), hosts, witness)
+                process = subprocess.Popen(command, env=environ)
+                status = records.status(self._watch(process, hosts, witness, records))
         witness.close()
         witnessed = witness.number
         self._refresh(wait=True)
@@ -158,6 +171,7 @@ class Supervision:
             node_lost=lost or self._job.has_lost(hosts),
             result_missing=self._result is not None and after is None,
             result_new=after not in (None, before),
+            killed=status - 128 in self._plan.stop_signals and not records.is_caught(),
         )
 
     def _is_interrupted(self, witnessed: int) -> bool:
@@ -165,16 +179,22 @@ class Supervision:
         return by_slurm or self._is_asked_to_stop
 
     def _watch(
-        self, process: subprocess.Popen[bytes], hosts: tuple[str, ...], witness: Witness
+        self,
+        process: subprocess.Popen[bytes],
+        hosts: tuple[str, ...],
+        witness: Witness,
+        records: Records,
     ) -> int:
         """Wait for a process, and return its status as a shell would."""
-        done = Action.WAIT
+        done, is_ended = Action.WAIT, False
         while True:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 status = process.wait(0.2)
                 return status if status >= 0 else 128 - status
             if not self._plan.request.srun:
                 self._forward(witness.number, process)
+            if not is_ended and records.seconds_since_left() > self._grace:
+                is_ended = self._end_the_rest(process)
             pause = POLL if self._plan.stands_by or done is not Action.WAIT else _POLL_FIXED
             if self._action(hosts) is not done:
                 pause = _POLL_URGENT
@@ -182,6 +202,36 @@ class Supervision:
                 self._refresh()  # also before each action: the time limit may have been extended
                 if self._act(action := self._action(hosts), process):
                     done = action
+
+    @property
+    def _grace(self) -> float:
+        """Seconds for saving; after a preemption Slurm's grace time is the job's time limit."""
+        return math.inf if self._job.preempted else max(self._plan.grace, self._lead)
+
+    def _end_the_rest(self, process: subprocess.Popen[bytes]) -> bool:
+        """End ranks that may be waiting for one that has left; return whether that is done."""
+        self._refresh()
+        if self._job.preempted:
+            return False
+        _log.warning("the program has not ended in %.0f s; see --signal-before", self._grace)
+        # At SIGTERM srun kills its step, which would outlive a SIGKILL.
+        process.send_signal(signal.SIGTERM if self._plan.request.srun else signal.SIGKILL)
+        return True
+
+    def _await_other_steps(self, ending: Ending) -> None:
+        """Let programs beside this one save as well: a requeue ends all steps of the job."""
+        if ending.node_lost or not self._controller.steps():
+            return
+        if not ending.interrupted:
+            if not self._may_requeue:
+                return
+            self._controller.signal("TERM", [self._controller.job])
+        hosts, deadline = self._job.hosts, time.monotonic() + self._grace
+        while self._job.is_running and self._action(hosts) in (Action.WAIT, Action.SIGNAL):
+            if time.monotonic() > deadline or not self._controller.steps():
+                return
+            time.sleep(_POLL_URGENT)
+            self._refresh()
 
     def _forward(self, witnessed: int, process: subprocess.Popen[bytes]) -> None:
         """Pass Slurm's signal for the job's steps on to a process that is none of them."""

@@ -5,6 +5,7 @@ script, and the status of the ranks does not always tell.
 """
 
 import contextlib
+import logging
 import os
 import select
 import signal
@@ -16,6 +17,8 @@ from paropt_hpc.cluster.supervisor import steps
 from paropt_hpc.cluster.supervisor.controller import WITNESS, Controller
 
 __all__ = ["Witness"]
+
+_log = logging.getLogger(__name__)
 
 _PATIENCE = 10  # seconds for the step to start, and to end
 _READY = b"the witness is ready\n"
@@ -44,7 +47,12 @@ class Witness:
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
         )
-        _await_echo(self._srun)
+        if not _await_echo(self._srun):
+            _log.warning(
+                "the step %s has not started, so status 0 after `scancel --signal` may count as "
+                "finished; give paropt run the option --result",
+                WITNESS,
+            )
 
     @property
     def number(self) -> int:
@@ -62,8 +70,8 @@ class Witness:
             self._srun.wait()
 
 
-def _await_echo(srun: subprocess.Popen[bytes]) -> None:
-    """Wait until the step runs, so that no signal reaches the program alone."""
+def _await_echo(srun: subprocess.Popen[bytes]) -> bool:
+    """Wait until the step runs, so that no signal reaches the program alone; False if in vain."""
     assert srun.stdin is not None
     assert srun.stdout is not None
     text, deadline = b"", time.monotonic() + _PATIENCE
@@ -71,7 +79,8 @@ def _await_echo(srun: subprocess.Popen[bytes]) -> None:
         srun.stdin.write(_READY)
     while _READY not in text and (left := deadline - time.monotonic()) > 0:
         if not select.select([srun.stdout], [], [], left)[0]:
-            return
+            break
         if not (more := os.read(srun.stdout.fileno(), 65536)):
-            return
+            break
         text += more
+    return _READY in text

@@ -1,0 +1,47 @@
+"""Signs that a job is requeued without getting further.
+
+They are reasons for a warning, and not for ending the job: only the program knows where it saves.
+"""
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+from paropt_hpc.cluster.supervisor.decisions import Ending
+
+_PATIENCE = 1  # seconds for the search of a folder; the time limit may be near
+
+
+def doubt(ending: Ending, begun: float, log: str) -> str:
+    """Return why a program that has run since `begun` may have saved nothing; empty otherwise."""
+    remedy = "if each start repeats the same work, cancel the job, and let the program save"
+    if ending.killed:
+        return (
+            "the signal has killed the program, which has saved nothing at this stop: without an "
+            f"earlier checkpoint it makes no progress; {remedy} after SIGTERM"
+        )
+    with contextlib.suppress(OSError):
+        if _is_unchanged(folder := Path.cwd(), begun, log):
+            return (
+                f"the program has changed no file in {folder}: unless its checkpoint is elsewhere, "
+                f"it makes no progress; {remedy} and resume"
+            )
+    return ""
+
+
+def _is_unchanged(folder: Path, since: float, log: str) -> bool:
+    """Return whether nothing but the log was written below a folder; False if it is too large."""
+    deadline = time.monotonic() + _PATIENCE
+    logs = {Path(name).resolve() for name in (log, "/proc/self/fd/1", "/proc/self/fd/2")}
+    for parent, folders, files in os.walk(folder):
+        # A link may lead to the checkpoints, on another file system.
+        if time.monotonic() > deadline or any(Path(parent, one).is_symlink() for one in folders):
+            return False
+        for file in (Path(parent, name) for name in files):
+            if time.monotonic() > deadline:
+                return False
+            is_ours = file in logs or "/.paropt-" in str(file) or file.suffix == ".pyc"
+            if not is_ours and file.lstat().st_ctime >= since:
+                return False
+    return True

@@ -1,0 +1,81 @@
+"""How the ranks have ended: a hidden folder beside the log, in which `_task` notes it.
+
+The status of srun cannot tell. It is the highest of all ranks, those that srun has killed included,
+and a rank that has stopped must show it 0, or srun would kill those that are still saving.
+"""
+
+import contextlib
+import glob
+import logging
+import math
+import os
+import shutil
+import tempfile
+import time
+from pathlib import Path
+from typing import Self
+
+from paropt_hpc.cluster.supervisor import _task
+
+_log = logging.getLogger(__name__)
+
+_POLL = 2  # seconds between two questions to the file server
+
+
+class Records:
+    """The folder for one run of the program; a context manager.
+
+    Parameters
+    ----------
+    notes : Path
+        The file of the command's notes, after which the folder is named.
+    owner : str
+        Names the start of the job and the supervising node. Folders of other owners are removed:
+        their supervisors were killed.
+    """
+
+    def __init__(self, notes: Path, owner: str) -> None:
+        self._left, self._asked = math.inf, time.monotonic()
+        prefix = f"{notes.stem}-{owner}-"
+        try:
+            for old in notes.parent.glob(f"{glob.escape(notes.stem)}-*"):
+                if not old.name.startswith(prefix):
+                    shutil.rmtree(old, ignore_errors=True)
+            self.folder = tempfile.mkdtemp(prefix=prefix, dir=notes.parent)
+        except OSError as error:
+            self.folder = os.devnull
+            _log.warning(
+                "cannot write in %s (%s), so the first rank that stops ends the others; "
+                "let the job write its log to a folder of yours",
+                notes.parent,
+                error.strerror,
+            )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.folder != os.devnull:
+            shutil.rmtree(self.folder, ignore_errors=True)
+
+    def status(self, of_srun: int) -> int:
+        """Return the status of the program: that of the rank that was first to end unasked."""
+        return self._read(_task.OWN) or of_srun or self._read(_task.STOPPED) or 0
+
+    def is_caught(self) -> bool:
+        """Return whether a rank has caught a signal."""
+        return self._read(_task.CAUGHT) is not None
+
+    def seconds_since_left(self) -> float:
+        """Return how long ago the first rank has stopped; negative if none has."""
+        now = time.monotonic()
+        if self._left > now and now - self._asked >= _POLL:
+            self._asked = now
+            self._left = math.inf if self._read(_task.LEFT) is None else now
+        return now - self._left
+
+    def _read(self, name: str) -> int | None:
+        with contextlib.suppress(OSError, ValueError):
+            os.scandir(self.folder).close()  # NFS then forgets that the name was missing
+            return int(Path(self.folder, name).readlink().name)
+        return None
