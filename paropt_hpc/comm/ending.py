@@ -1,7 +1,10 @@
 """End MPI: abort all ranks after a failure, or finalise so that each has its own exit status."""
 
+import contextlib
+import os
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 from paropt_hpc.comm.lanes import drain
@@ -19,6 +22,10 @@ def abort(status: int) -> None:
     """
     mpi = _running()
     if mpi is not None:
+        # Slurm kills all ranks at an abort, so `paropt run` would not learn the status.
+        if record := os.environ.get("PAROPT_ABORT_RECORD"):
+            with contextlib.suppress(OSError):
+                Path(record).symlink_to(str(status))
         time.sleep(_OUTPUT_DELAY)
         mpi.COMM_WORLD.Abort(status)
 

@@ -154,8 +154,10 @@ def test_a_failed_job_has_the_status_of_the_rank_that_failed(
     assert slurm.job(job.number)["ExitCode"] == f"{status}:0"
 
 
-def test_a_job_has_the_status_of_mpi_abort(slurm, folder):
-    program = "from mpi4py.MPI import COMM_WORLD as c; c.Abort(5) if c.rank else c.Barrier()"
+def test_a_job_has_the_status_with_which_a_rank_aborts(slurm, folder):
+    program = (
+        'from paropt_hpc.comm import world; c = world(); c.rank and c.abort("no", 5); c.barrier()'
+    )
     job = Job.of(slurm, folder, "-N2", f"exec paropt run -- python -c '{program}'")
     assert job.end() == ("FAILED", 0), job.log()
     assert slurm.job(job.number)["ExitCode"] == "5:0", job.log()

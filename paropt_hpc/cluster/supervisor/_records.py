@@ -10,6 +10,7 @@ import logging
 import math
 import os
 import shutil
+import signal
 import tempfile
 import time
 from pathlib import Path
@@ -19,6 +20,7 @@ from paropt_hpc.cluster.supervisor import _task
 
 _log = logging.getLogger(__name__)
 
+_ABORTED = "aborted"  # `comm.ending.abort` makes this link
 _POLL = 2  # seconds between two questions to the file server
 
 
@@ -58,8 +60,15 @@ class Records:
         if self.folder != os.devnull:
             shutil.rmtree(self.folder, ignore_errors=True)
 
+    @property
+    def variables(self) -> dict[str, str]:
+        """The variables by which the program finds the folder."""
+        return {"PAROPT_ABORT_RECORD": str(Path(self.folder, _ABORTED))}
+
     def status(self, of_srun: int) -> int:
         """Return the status of the program: that of the rank that was first to end unasked."""
+        if of_srun == 128 + signal.SIGKILL:
+            of_srun = self._read(_ABORTED) or of_srun
         return self._read(_task.OWN) or of_srun or self._read(_task.STOPPED) or 0
 
     def is_caught(self) -> bool:

@@ -16,7 +16,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -109,6 +109,12 @@ def _reached(
             yield from _reached(children.get(process.pid, []), children, number)
 
 
+def _descendants(pids: Sequence[int], children: Mapping[int, list[Process]]) -> Iterator[int]:
+    for pid in pids:
+        below = [child.pid for child in children.get(pid, [])]
+        yield from (*below, *_descendants(below, children))
+
+
 def _is_spared(process: Process, reached: Sequence[Process], number: int) -> bool:
     """Return whether the signal would only kill a process on which the saving may depend.
 
@@ -132,6 +138,7 @@ class Task:
         self._terminated = -float("inf")
         self._awaited: set[int] = set()
         self._spared: set[int] = set()
+        self._below: set[int] = set()  # left to parents that handle the signal
         self._code: int | None = None  # negative for a signal
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
@@ -143,7 +150,7 @@ class Task:
     def run(self) -> int:
         """Wait for the program; return the code for Slurm, at which it ends the other ranks."""
         while self._code is None:
-            self._await_signal(None)
+            self._await_signal(_SETTLE if self._below else None)
         code = self._code
         status = code if code >= 0 else 128 - code
         if not self._number and status - 128 in self._stop_signals:
@@ -171,14 +178,13 @@ class Task:
     def _await_signal(self, seconds: float | None) -> None:
         numbers = signal.valid_signals()
         got = signal.sigtimedwait(numbers, seconds) if seconds else signal.sigwaitinfo(numbers)
-        if got is None:
-            return
-        if got.si_signo == signal.SIGCHLD:
+        if got is None or got.si_signo == signal.SIGCHLD:
             self._reap()
         elif got.si_signo in (signal.SIGTSTP, signal.SIGCONT):  # Slurm suspends or resumes the job
             _kill(-self._pid, signal.SIGSTOP if got.si_signo == signal.SIGTSTP else signal.SIGCONT)
         else:
-            self._pass_on(got.si_signo)
+            self._receive(got.si_signo)
+        self._pass_on_to_orphans()
 
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):
@@ -186,31 +192,47 @@ class Task:
                 if ended[0] == self._pid:
                     self._code = os.waitstatus_to_exitcode(ended[1])
 
-    def _pass_on(self, number: int) -> None:
+    def _receive(self, number: int) -> None:
         if number == signal.SIGTERM:
             if time.monotonic() - self._terminated < _REPEAT:
                 return
             self._terminated = time.monotonic()
+        if not self._has_reached_guard(number):
+            time.sleep(_SETTLE)
         if self._number not in self._stop_signals:
             self._number, self._awaited, self._spared = number, set(), set()
-        if not (by_slurm := self._has_reached_guard(number)):
-            time.sleep(_SETTLE)
-            by_slurm = self._has_reached_guard(number)
+        self._pass_on(number)
+
+    def _pass_on(self, number: int, among: Container[int] | None = None) -> None:
+        """Signal the children of this process, or some of them, and those that they wrap."""
         children = _children()
-        own = children.get(os.getpid(), [])
-        roots = [one for one in own if one.pid == self._pid or one.session == self._session]
+        roots = [
+            one
+            for one in children.get(os.getpid(), [])
+            if one.pid == self._pid or one.session == self._session
+            if among is None or one.pid in among
+        ]
         reached = [*_reached(roots, children, number)]
         spared = {one.pid for one in reached if _is_spared(one, reached, number)} - {self._pid}
         targets = [one for one in reached if one.pid not in spared]
-        for process in [] if by_slurm else targets:
+        for process in [] if self._has_reached_guard(number) else targets:
             if process.name != "srun":  # it would kill its step, which Slurm signals anyway
                 _kill(process.pid, number)
-        if number == self._number:
-            self._spared |= spared
-            self._awaited |= {one.pid for one in targets}
-        is_caught = any(one.handles(number) and not one.is_shell for one in targets)
-        if is_caught and number in self._stop_signals:
-            self._record(CAUGHT)
+        if number != self._number:
+            return
+        self._spared |= spared
+        self._awaited |= {one.pid for one in targets}
+        if number in self._stop_signals:
+            self._below |= {*_descendants([one.pid for one in roots], children)}
+            self._below -= self._awaited | self._spared
+            if any(one.handles(number) and not one.is_shell for one in targets):
+                self._record(CAUGHT)
+
+    def _pass_on_to_orphans(self) -> None:
+        """Signal what a launcher has left behind by passing the signal only to a shell."""
+        if orphans := {pid for pid in self._below if _fields(pid).get("PPid") == str(os.getpid())}:
+            self._below -= orphans
+            self._pass_on(self._number, orphans)
 
     def _has_reached_guard(self, number: int) -> bool:
         """Return whether Slurm signals all descendants itself, as ``proctrack/linuxproc`` does."""

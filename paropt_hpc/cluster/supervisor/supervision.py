@@ -157,7 +157,7 @@ class Supervision:
             if self._is_asked_to_stop:
                 status = StoppedError.status
             if not status:
-                process = subprocess.Popen(command, env=environ)
+                process = subprocess.Popen(command, env=environ | records.variables)
                 status = records.status(self._watch(process, hosts, witness, records))
         witness.close()
         witnessed = witness.number
@@ -167,7 +167,8 @@ class Supervision:
         after = _stamp(self._result)
         return Ending(
             status,
-            interrupted=self._is_interrupted(witnessed),
+            # A signal to the program's step alone passes the witness by.
+            interrupted=self._is_interrupted(witnessed) or (not status and records.is_caught()),
             node_lost=lost or self._job.has_lost(hosts),
             result_missing=self._result is not None and after is None,
             result_new=after not in (None, before),

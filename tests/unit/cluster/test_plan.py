@@ -1,14 +1,16 @@
 """From a command line and a batch script to the commands of job steps."""
 
 import math
+import os
 import signal
+import sys
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc.cluster.directives import directives
-from paropt_hpc.cluster.supervisor import steps
+from paropt_hpc.cluster.supervisor import _task, steps
 from paropt_hpc.cluster.supervisor.advice import missing_lines, shares_cores
 from paropt_hpc.cluster.supervisor.batch_script import read_script
 from paropt_hpc.cluster.supervisor.decisions import JobState
@@ -20,6 +22,7 @@ HOSTS = ("n1", "n2", "n3", "n4")
 JOB = JobState("RUNNING", HOSTS, start=0, end=3600)
 ENVIRON = {"SLURM_JOB_NUM_NODES": "4", "SLURM_CPUS_PER_TASK": "2"}
 RANGE = "#SBATCH --nodes=2-4 --no-kill"
+TASK = [sys.executable, "-I", "-S", _task.__file__, os.devnull, "15"]
 
 
 def plan(script="", options="", job=JOB, environ=None, **request):
@@ -119,16 +122,51 @@ def test_an_impossible_request(arguments, text):
 
 
 @pytest.mark.parametrize(
-    ("script", "options", "threads"),
+    ("environ", "options", "threads"),
     [
-        ("", "", "2"),
-        ("# export OMP_NUM_THREADS=7", "-c4", "4"),
-        ("export OMP_NUM_THREADS=7", "", "7"),
+        ({}, "", "2 2 2"),
+        ({"OMP_NUM_THREADS": ""}, "-c4", "4 4 4"),
+        ({"SRUN_CPUS_PER_TASK": "3"}, "", "3 3 3"),
+        ({"OMP_NUM_THREADS": "7"}, "-c4", "7 7 7"),
+        ({"MKL_NUM_THREADS": "5"}, "", "2 2 5"),
+        ({"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "6"}, "", "1 6 1"),
     ],
 )
-def test_only_the_script_overrides_the_number_of_threads(script, options, threads):
-    variables = plan(script, options, environ={"OMP_NUM_THREADS": "7"}).variables
-    assert variables["OMP_NUM_THREADS"] == variables["OPENBLAS_NUM_THREADS"] == threads
+def test_a_number_of_threads_that_is_set_stays(environ, options, threads):
+    variables = plan(options=options, environ=environ).variables
+    names = "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"
+    assert [variables[name] for name in names] == threads.split()
+
+
+def test_other_settings_of_the_user_stay():
+    own = {"PYTHONUNBUFFERED": "0", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "9"}
+    assert own.items() <= plan(environ=own).variables.items()
+    independent = {"SLURM_KILL_BAD_EXIT": "0"}
+    made = plan(environ=independent)
+    assert "--kill-on-bad-exit=1" not in steps.commands(made, independent)[0]
+    assert made.grace == math.inf
+
+
+@pytest.mark.parametrize(
+    ("arguments", "seconds"),
+    [
+        ({}, 120),
+        ({"signal_before": 600}, 600),
+        ({"signal_before": 5}, 30),
+        ({"script": "#SBATCH --signal=USR1@300"}, 300),
+    ],
+)
+def test_ranks_and_the_workers_of_torchrun_get_the_time_for_saving(arguments, seconds):
+    made = plan(**arguments)
+    assert made.grace == int(made.variables["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]) == seconds
+
+
+def test_a_helper_inherits_nothing_that_is_meant_for_ranks():
+    of_job = {"SLURM_JOB_ID": "7", "SLURM_CONF": "/a", "SLURM_JOB_NUM_NODES": "4", "PATH": "/bin"}
+    names = "GPUS", "GRES", "MEM_PER_GPU", "HOSTFILE", "TASK_PROLOG", "WAIT", "OF_A_LATER_VERSION"
+    others = [*(f"SLURM_{name}" for name in names), "SRUN_OUTPUT", "PYXIS_CONTAINER_IMAGE"]
+    assert steps.helper_environment(of_job | dict.fromkeys(others, "1"), HOSTS) == of_job
+    assert "--gres=none" in steps.on_each_node(HOSTS, "a")
 
 
 @pytest.mark.parametrize(
@@ -196,15 +234,20 @@ def test_hyperthreads_are_noticed():
 def test_the_commands_of_a_program():
     check, program = steps.commands(plan(RANGE, "--label", mpi="pmix", check="runs/a"), {})
     srun = "srun --kill-on-bad-exit=1 --cpus-per-task=2 --mpi=pmix --ntasks-per-node=1 --overlap"
-    assert " ".join(program) == f"{srun} --cpu-bind=cores --label ./train"
+    assert program == [*srun.split(), "--cpu-bind=cores", "--label", *TASK, "./train"]
     assert check[-2:] == ["info", "--check=runs/a"]
     assert "--input=none" in check
-    assert steps.commands(plan(srun=False), {}) == [["./train"]]
+    assert steps.commands(plan(srun=False), {}) == [[*TASK, "./train"]]
+
+
+@pytest.mark.parametrize("option", ["--multi-prog", "--bcast=/tmp/a", "--container-image=a"])
+def test_srun_gets_the_command_itself_if_it_is_no_program_of_this_system(option):
+    assert steps.commands(plan(options=option), {})[0][-2:] == [option, "./train"]
 
 
 def test_ranks_are_not_confined_to_one_cpu_unless_the_job_says_so():
     made = plan("#SBATCH --exclusive", environ={"SLURM_CPUS_PER_TASK": ""})
-    assert steps.commands(made, {}) == [["srun", "--kill-on-bad-exit=1", "./train"]]
+    assert steps.commands(made, {}) == [["srun", "--kill-on-bad-exit=1", *TASK, "./train"]]
 
 
 def test_a_choice_about_hyperthreads_is_not_overridden():

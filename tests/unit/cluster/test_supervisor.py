@@ -29,14 +29,14 @@ env > environment; echo $$ > step; exec "$@"
 SCONTROL = """
 case "$*" in
   *"show job"*) [ ! -e silent ] || { rm silent; exit 1; }; echo JobId=7 $(cat job) ;;
-  *"show step"*) cat steps ;;
+  *"show step"*) if kill -0 "$(cat step)"; then cat steps; else grep -v Name=a steps; fi ;;
   *hostnames*) tr , '\\n' <<< "$3" ;;
   --version) cat version ;;
   write*) cat script ;;
   requeue*) kill -TERM $PPID ;;
 esac
 """
-STOPS = "trap 'exit {}' TERM; kill -USR1 $PPID; for _ in {{1..200}}; do sleep 0.05; done; exit 9"
+STOPS = "trap 'exit {}' TERM; kill -USR1 $SUPERVISOR; sleep 10; exit 9"
 
 
 def describe(**fields):
@@ -60,6 +60,10 @@ def run(fake_program, tmp_path, monkeypatch, capsys):
     for name, value in {"JOB_ID": "7", "JOB_NUM_NODES": "2", "JOB_NODELIST": "n1,n2"}.items():
         monkeypatch.setenv(f"SLURM_{name}", value)
     monkeypatch.setenv("SLURM_TASK_PID", "1")
+    monkeypatch.setenv("SUPERVISOR", str(os.getpid()))
+    monkeypatch.setattr(start, "_log_file", lambda job: tmp_path / "log")
+    for name in ("OMP", "OPENBLAS", "MKL"):
+        monkeypatch.delenv(f"{name}_NUM_THREADS", raising=False)
     monkeypatch.setattr(supervision, "_POLL_URGENT", 0)
     monkeypatch.setattr(supervision, "_AWAIT_END", 0.1)
     monkeypatch.setattr(controller, "_RETRY", 0)
@@ -81,7 +85,41 @@ def run(fake_program, tmp_path, monkeypatch, capsys):
 def test_the_status_of_an_undisturbed_program_is_the_jobs(run, status):
     ended, said = run(f"exit {status}")
     assert (ended, calls("scontrol requeue")) == (status, [])
-    assert said == "paropt: job 7 runs on n1,n2; SIGTERM 120 s before the time limit"
+    assert said == (
+        "paropt: job 7 runs on n1,n2; SIGTERM 120 s before the time limit "
+        "paropt: setting OMP_NUM_THREADS=1 OPENBLAS_NUM_THREADS=1 MKL_NUM_THREADS=1"
+    )
+
+
+def test_the_log_names_a_number_of_threads_that_is_kept(run, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "3")
+    status, said = run('exit "$OMP_NUM_THREADS"')
+    assert status == 3
+    assert "keeping OMP_NUM_THREADS=3; setting OPENBLAS_NUM_THREADS=3" in said
+
+
+@pytest.mark.parametrize(("state", "is_refused"), [("COMPLETING", False), ("RUNNING", True)])
+def test_the_state_of_the_job_tells_whether_a_requeue_has_failed(
+    run, fake_program, state, is_refused
+):
+    failing = f"echo JobState={state} >> job; kill $$"
+    fake_program("scontrol", SCONTROL.replace("kill -TERM $PPID", failing))
+    Path("script").write_text("paropt run -- a\necho done\n")
+    assert ("cancelling the job" in run("exit 75")[1]) == is_refused
+
+
+def test_a_witness_that_does_not_start_is_named(run, fake_program):
+    fake_program("srun", SRUN.replace("head -n 1", "exit 1"))
+    assert "paropt-witness has not started" in run("true")[1]
+
+
+@pytest.mark.slow
+def test_a_requeue_without_a_sign_of_progress_is_named(run):
+    killed = "kill -USR1 $SUPERVISOR; sleep 10"
+    assert "has saved nothing at this stop" in run(killed)[1]
+    assert "restart 1 of at most 50" in run("exit 75")[1]
+    assert "no progress" not in run("date > checkpoint; exit 75")[1]
+    assert "no progress" not in run("echo JobState=CANCELLED >> job; exit 143")[1]
 
 
 @pytest.mark.parametrize("status", [0, 1, 75])
@@ -94,7 +132,7 @@ def test_a_signalled_program_is_requeued_whatever_its_status(run, status):
 def test_the_signal_comes_before_a_time_limit_that_was_shortened(run, monkeypatch):
     monkeypatch.setattr(supervision, "_POLL_FIXED", 0)
     shorten = f"echo EndTime={int(time.time()) + 100} >> job"
-    status, said = run(STOPS.format(0).replace("kill -USR1 $PPID", shorten))
+    status, said = run(STOPS.format(0).replace("kill -USR1 $SUPERVISOR", shorten))
     assert (status, calls("scontrol requeue")) == (75, ["scontrol requeue 7"])
     assert "the time limit is near" in said
 
@@ -105,6 +143,7 @@ def test_no_program_starts_just_before_the_time_limit(run):
     assert (Path("started").exists(), calls("scontrol requeue")) == (False, ["scontrol requeue 7"])
 
 
+@pytest.mark.slow
 def test_a_new_result_ends_a_signalled_program_but_an_old_one_does_not(run):
     assert run(f"echo 1 > done; {STOPS.format(0)}", "--result=done")[0] == 0
     assert run(STOPS.format(0), "--result=done")[0] == 75
@@ -116,7 +155,14 @@ def test_status_0_without_the_result_is_a_failure(run):
     assert "without summary.json: it is not complete" in said
 
 
-@pytest.mark.parametrize("line", ["echo PreemptTime=1700000000 >> job", "touch signalled"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "echo PreemptTime=1700000000 >> job",
+        "touch signalled",
+        "trap 'exit 0' TERM; kill $PPID; sleep 10",
+    ],
+)
 def test_a_program_that_slurm_has_signalled_is_requeued(run, line):
     assert run(line)[0] == 75
     assert calls("scontrol requeue") == ["scontrol requeue 7"]
@@ -185,11 +231,11 @@ def test_the_script_may_ask_for_any_warning(run):
     assert calls("scontrol requeue") == ["scontrol requeue 7"]
 
 
-def test_a_program_that_always_finishes_after_slurms_warning_completes(run, tmp_path, monkeypatch):
-    monkeypatch.setattr(start, "_log_file", lambda job: None)
+@pytest.mark.slow
+def test_a_program_that_always_finishes_after_slurms_warning_completes(run, tmp_path):
     Path("script").write_text("#SBATCH --signal=B:USR1@60\nexec paropt run -- a")
     describe(StartTime=int(time.time()) - 3600, EndTime=int(time.time()) + 100, Restarts=1)
-    line = "trap '' TERM; kill -USR1 $PPID; sleep 0.5"
+    line = "trap '' TERM; kill -USR1 $SUPERVISOR; sleep 0.5"
     assert run(line)[0] == 75
     notes = Notes(notes_path(tmp_path, "7", ["bash", "-c", line]))
     (first,) = notes.zero_exits
@@ -238,8 +284,7 @@ def test_a_token_reaches_the_standby_in_no_command_line(run, monkeypatch):
     assert calls("scancel") == ["scancel --signal=KILL 7.0"]
 
 
-def test_the_status_from_a_standby_ends_the_next_start_only(run, tmp_path, monkeypatch):
-    monkeypatch.setattr(start, "_log_file", lambda job: None)
+def test_the_status_from_a_standby_ends_the_next_start_only(run, tmp_path):
     notes = Notes(notes_path(tmp_path, "7", ["bash", "-c", "true"]))
     notes.status = 3
     notes.save()
