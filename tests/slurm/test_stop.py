@@ -72,15 +72,22 @@ def test_a_slurm_that_signals_all_descendants_does_so_alone(monkeypatch):
         "pass",
         "signal.signal(signal.SIGTERM, signal.SIG_DFL)",
         'Path("state-started-1").touch(); sys.exit(0)',
-        'Path("state-started-1").touch(); sys.exit(75)',
     ],
-    ids=["stops", "dies", "has finished", "has stopped"],
+    ids=["stops", "dies", "has finished"],
 )
 def test_a_rank_saves_after_another_has_left(slurm, folder, other):
     line = f"exec paropt run -- python saver.py {LONGER_THAN_KILL_WAIT} '{other}'"
     job = stopped(slurm, folder, "-N2", line, files=("state-started-0", "state-started-1"))
     assert (folder / "state").read_text() == SAVED
     assert "no progress" not in job.log()
+
+
+def test_a_rank_that_stops_unasked_lets_the_others_save(slurm, folder):
+    (folder / "saver.py").write_text(SAVER)
+    line = f"exec paropt run -- python saver.py {LONGER_THAN_KILL_WAIT} 'sys.exit(75)'"
+    job = Job.of(slurm, folder, "-N2", "((SLURM_RESTART_COUNT)) && exit", line)
+    assert job.end() == ("COMPLETED", 1), job.log()
+    assert (folder / "state").read_text() == SAVED
 
 
 def test_a_rank_that_waits_for_one_that_has_left_is_ended(slurm, folder):
@@ -114,17 +121,18 @@ def test_a_cancelled_job_leaves_no_process(slurm, folder):
         "--ntasks-per-node=2 --gpus=4",
         "--ntasks-per-node=2 --gpus-per-task=1 --mem-per-gpu=100",
         "--gpus=4 --ntasks-per-gpu=1",
-        "--ntasks-per-node=1 --gres=gpu:2 --cpus-per-gpu=2 --no-kill",
+        "--ntasks-per-node=2 --gres=gpu:2 --cpus-per-gpu=2 --no-kill",
     ],
 )
 def test_a_stop_is_noticed_however_the_job_asks_for_gpus(slurm, folder, options):
-    program = "sh -c 'trap \"exit 0\" TERM; touch started; sleep 100 & wait'"
+    program = "sh -c 'trap \"exit 0\" TERM; touch rank-$SLURM_PROCID; sleep 100 & wait'"
     job = Job.of(slurm, folder, f"-N2 {options}", f"exec paropt run --max-restarts=0 -- {program}")
-    job.has_started()
+    _until(lambda: len([*folder.glob("rank-*")]) == 4, "all ranks", 60, job.log)
     slurm.run("scancel", "--signal=TERM", job.number)
     assert job.end() == ("FAILED", 0), job.log()
-    assert "status 0 after a signal" in job.log()
-    assert "stand by" not in job.log()
+    assert "status 0 after a signal" in job.log(), job.log()
+    assert "paropt-witness has not started" not in job.log()
+    assert "not all nodes stand by" not in job.log()
 
 
 def test_a_requeue_that_ends_its_own_client_is_no_refusal(slurm, folder):

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Self
 
 from paropt_hpc.cluster.supervisor import _task
+from paropt_hpc.errors import StoppedError
 
 _log = logging.getLogger(__name__)
 
@@ -37,7 +38,7 @@ class Records:
     """
 
     def __init__(self, notes: Path, owner: str) -> None:
-        self._left, self._asked = math.inf, time.monotonic()
+        self._due = time.monotonic() + _POLL
         prefix = f"{notes.stem}-{owner}-"
         try:
             for old in notes.parent.glob(f"{glob.escape(notes.stem)}-*"):
@@ -75,13 +76,17 @@ class Records:
         """Return whether a rank has caught a signal."""
         return self._read(_task.CAUGHT) is not None
 
-    def seconds_since_left(self) -> float:
-        """Return how long ago the first rank has stopped; negative if none has."""
-        now = time.monotonic()
-        if self._left > now and now - self._asked >= _POLL:
-            self._asked = now
-            self._left = math.inf if self._read(_task.LEFT) is None else now
-        return now - self._left
+    def is_unasked(self) -> bool:
+        """Return whether a rank has stopped with status 75 without a signal."""
+        return self._read(_task.OWN) == StoppedError.status
+
+    def has_just_left(self) -> bool:
+        """Return True once, when the first rank has stopped; it may be asked often."""
+        if time.monotonic() < self._due:
+            return False
+        has_left = self._read(_task.LEFT) is not None
+        self._due = math.inf if has_left else time.monotonic() + _POLL
+        return has_left
 
     def _read(self, name: str) -> int | None:
         with contextlib.suppress(OSError, ValueError):

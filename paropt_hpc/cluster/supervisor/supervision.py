@@ -187,15 +187,20 @@ class Supervision:
         records: Records,
     ) -> int:
         """Wait for a process, and return its status as a shell would."""
-        done, is_ended = Action.WAIT, False
+        done, deadline = Action.WAIT, math.inf
         while True:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 status = process.wait(0.2)
                 return status if status >= 0 else 128 - status
             if not self._plan.request.srun:
                 self._forward(witness.number, process)
-            if not is_ended and records.seconds_since_left() > self._grace:
-                is_ended = self._end_the_rest(process)
+            if records.has_just_left():
+                deadline = time.monotonic() + self._grace
+                if records.is_unasked():
+                    self._stop_the_rest()
+            if time.monotonic() > deadline:
+                deadline = math.inf
+                self._end_the_rest(process)
             pause = POLL if self._plan.stands_by or done is not Action.WAIT else _POLL_FIXED
             if self._action(hosts) is not done:
                 pause = _POLL_URGENT
@@ -209,15 +214,20 @@ class Supervision:
         """Seconds for saving; after a preemption Slurm's grace time is the job's time limit."""
         return math.inf if self._job.preempted else max(self._plan.grace, self._lead)
 
-    def _end_the_rest(self, process: subprocess.Popen[bytes]) -> bool:
-        """End ranks that may be waiting for one that has left; return whether that is done."""
+    def _stop_the_rest(self) -> None:
+        """Ask all steps to save, since a rank has stopped by itself and a requeue will end them."""
+        if self._stopping is None and math.isfinite(self._plan.grace):
+            _log.info("a rank has stopped; sending SIGTERM to the others")
+            self._controller.signal("TERM", [self._controller.job])
+
+    def _end_the_rest(self, process: subprocess.Popen[bytes]) -> None:
+        """End ranks that may be waiting for one that has left."""
         self._refresh()
         if self._job.preempted:
-            return False
+            return
         _log.warning("the program has not ended in %.0f s; see --signal-before", self._grace)
         # At SIGTERM srun kills its step, which would outlive a SIGKILL.
         process.send_signal(signal.SIGTERM if self._plan.request.srun else signal.SIGKILL)
-        return True
 
     def _await_other_steps(self, ending: Ending) -> None:
         """Let programs beside this one save as well: a requeue ends all steps of the job."""
