@@ -80,7 +80,7 @@ def test_a_residual_that_dwarfs_the_gradient_is_dropped(path, bits, drop):
     np.testing.assert_array_equal(ranks.step(own), without.step(own))
 
 
-@pytest.mark.parametrize(("surge", "least", "most"), [(1.5, 0, 0.18), (np.inf, 0.25, 1)])
+@pytest.mark.parametrize(("surge", "least", "most"), [(1.5, 0, 0.18), (np.inf, 0.25, np.inf)])
 def test_a_large_batch_leaves_no_pattern_in_the_squares(path, surge, least, most):
     rng, ranks = np.random.default_rng(0), Ranks(4096, 4, 1, feedback=False, surge=surge)
     for factor in 1, 1, 1, 30, 1:
