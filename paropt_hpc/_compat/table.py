@@ -33,6 +33,9 @@ OLD: dict[str, str | tuple[str, str]] = {
     "torch.periodic_sync.parts": "torch.periodic_sync.fragments",
     "torch.periodic_sync.rule": "torch.periodic_sync.outer_optimizer",
     "torch.periodic_sync.team": "torch.periodic_sync.replica_group",
+    # Memory
+    "metaheuristics.memory": "runs._memory",
+    "train.memory": "runs._memory",
     # Search
     "metaheuristics.evaluation": "metaheuristics.objectives.evaluation",
     "metaheuristics.compiled": "metaheuristics.objectives.compiled",

@@ -17,7 +17,6 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
-from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.build import build_objective
 from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
@@ -46,6 +45,7 @@ from paropt_hpc.metaheuristics.variable_config import (
     guess_row,
     mean_rows,
 )
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.settings import Section, load, validate
 
 __all__ = ["SearchConfig", "VariableConfig", "build_space", "load_saved", "load_search"]

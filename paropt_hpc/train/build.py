@@ -8,13 +8,13 @@ import numpy as np
 from paropt_hpc._deprecation import compat, old_arguments
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.runs.user_code import import_callable
 from paropt_hpc.train.config import Config
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.early_stopping import EarlyStopping
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 from paropt_hpc.train.frameworks import adapter, make
-from paropt_hpc.train.memory import check_memory
 from paropt_hpc.train.models import MLP, EmbeddingBag, Model, Softmax
 from paropt_hpc.train.ragged import BucketSampler
 from paropt_hpc.train.samplers import ShardedSampler

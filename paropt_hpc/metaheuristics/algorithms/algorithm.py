@@ -39,9 +39,9 @@ from paropt_hpc.metaheuristics.algorithms.plateaus import (
     is_lost,
     on_plateau,
 )
-from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.runs._memory import check_memory
 
 __all__ = ["ALGORITHMS", "Algorithm", "PopulationAlgorithm", "make", "register"]
 

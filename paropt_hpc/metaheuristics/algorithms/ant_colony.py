@@ -13,9 +13,9 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Array, Rows, numbers, register
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints, worth_migrating
-from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.objectives.evaluation import read_only
 from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.runs._memory import check_memory
 
 __all__ = ["AntColony"]
 

@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.space import Permutation, Space
+from paropt_hpc.runs._memory import check_memory
 
 __all__ = ["Tour", "read_tsplib"]
 

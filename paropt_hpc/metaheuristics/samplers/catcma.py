@@ -14,10 +14,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.memory import check_memory
 from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.runs._memory import check_memory
 
 __all__ = ["CatCMA", "comparable"]
 

@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.dataset import Dataset
 from paropt_hpc.train.data.labels import (
@@ -19,7 +20,6 @@ from paropt_hpc.train.data.labels import (
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
 from paropt_hpc.train.data.samples import Samples, check_numbers
 from paropt_hpc.train.data.scaling import UNSCALED, loses_digits, measure_precisely, measure_scale
-from paropt_hpc.train.memory import check_memory
 from paropt_hpc.train.models import Batch
 from paropt_hpc.train.ragged import Ragged, bucket_edges
 

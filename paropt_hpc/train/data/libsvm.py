@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.files import is_packed, opened, require
 from paropt_hpc.train.data.rows import SparseMatrix
-from paropt_hpc.train.memory import check_memory
 
 __all__ = [
     "counted_from",

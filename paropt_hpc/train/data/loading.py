@@ -9,6 +9,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data import libsvm
 from paropt_hpc.train.data.arrays import prepare
 from paropt_hpc.train.data.config import DataConfig
@@ -22,7 +23,6 @@ from paropt_hpc.train.data.npz import read_npz_parts
 from paropt_hpc.train.data.samples import Samples, flat
 from paropt_hpc.train.data.shared import Store, once_per_node
 from paropt_hpc.train.frameworks import adapter, make
-from paropt_hpc.train.memory import check_memory
 
 __all__ = ["load_dataset", "load_together"]
 

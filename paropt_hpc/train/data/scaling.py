@@ -7,8 +7,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.rows import Rows, SparseMatrix
-from paropt_hpc.train.memory import check_memory
 
 __all__ = [
     "UNSCALED",

@@ -88,6 +88,11 @@ def job_steps():
     return JobSteps({"SLURM_JOB_ID": "7", "SLURM_JOB_CPUS_PER_NODE": "3"})
 
 
+def test_programs_share_the_memory_of_the_job(monkeypatch):
+    monkeypatch.setattr("paropt_hpc.runs._memory._cgroup_limit", lambda: 2**30)
+    assert [Machine().capacity(Shares(gigabytes=size)) for size in (0.75, 1.5)] == [1, 0]
+
+
 @pytest.mark.parametrize("kind", [Machine, job_steps])
 def test_large_programs_get_their_turn(monkeypatch, kind):
     """They wait here, not in srun, where their time limit has begun."""

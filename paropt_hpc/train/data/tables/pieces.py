@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES, detect_format
 from paropt_hpc.train.data.tables.cells import Cells
@@ -21,7 +22,6 @@ from paropt_hpc.train.data.tables.stacked import rows_of
 from paropt_hpc.train.data.tables.table import RowError, Table
 from paropt_hpc.train.data.tables.totals import data_rows
 from paropt_hpc.train.data.tables.workbook import Workbook
-from paropt_hpc.train.memory import check_memory
 
 __all__ = ["Piece", "in_threads", "map_pieces", "open_table", "sample"]
 

@@ -9,12 +9,12 @@ from typing import Any
 import pyarrow as pa
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.runs.text_layout import MAX_TITLE, count_names, find_header, find_units
 from paropt_hpc.train.data.files import existing, require
 from paropt_hpc.train.data.labels import listed
 from paropt_hpc.train.data.tables.cells import Cells
 from paropt_hpc.train.data.tables.table import Table, name_key
-from paropt_hpc.train.memory import check_memory
 
 __all__ = ["Workbook"]
 

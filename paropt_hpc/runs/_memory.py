@@ -1,4 +1,4 @@
-"""Refuses data and models that cannot fit into memory, before they are allocated."""
+"""Refuses data, models and populations that cannot fit into memory, before they are allocated."""
 
 import math
 import os
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from paropt_hpc.errors import ConfigError
 
-__all__ = ["check_memory"]
+__all__ = ["check_memory", "memory_limit"]
 
 
 def check_memory(nbytes: float, what: str, remedy: str, ranks: int = 1) -> None:
@@ -19,14 +19,18 @@ def check_memory(nbytes: float, what: str, remedy: str, ranks: int = 1) -> None:
     ConfigError
         If that exceeds the memory of the node, of the job or container, or ``ulimit -v``.
     """
-    node = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    limit = min(min(node, _cgroup_limit()) / ranks, _address_space())
+    limit = min(memory_limit() / ranks, _address_space())
     if nbytes > limit:
         each = f" on each of {ranks} ranks" if ranks > 1 else ""
         raise ConfigError(
             f"{what} needs about {nbytes / 1e9:,.1f} GB of memory{each}, but the limit here is "
             f"{limit / 1e9:,.1f} GB; {remedy}"
         )
+
+
+def memory_limit() -> int:
+    """Return the bytes that the processes of this job or container can have on this node."""
+    return int(min(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), _cgroup_limit()))
 
 
 def _address_space() -> float:
