@@ -30,6 +30,8 @@ __all__ = ["Call", "OptimizeResult", "described", "known_outputs"]
 _log = logging.getLogger(__name__)
 _MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
 _SHAPE = Status.SHAPE.label
+_BUDGETS = ("generations", "evaluations")
+_UNCONVERGED = ", but the values have not converged; raise maxiter or evaluations, or tol"
 _MESSAGES = {
     "generations": "maxiter generations have run",
     "callback": "callback function requested stop early",
@@ -57,7 +59,8 @@ class OptimizeResult(dict[str, Any]):
         Calls of the function on all ranks together, and generations.
     success : bool
         False if no point is feasible, all have the same value, or `callback` has ended the search.
-        A search without any value raises.
+        With `tol`, `atol` or `maxiter` also if the budget has ended before convergence. A search
+        without any value raises.
     message, method : str
         Why the search has ended, and its algorithm.
     failures : dict of str to int
@@ -112,9 +115,16 @@ class Call:
             _log.warning("%s", outcome.fault)
         skipped = int(self.comm.gather_scalars(function.skipped).sum())
         nfev = outcome.evaluations - outcome.reused + self._wasted - skipped
+        is_cut_short = self._is_cut_short(config, outcome)
         with self.comm.raise_on_all_ranks():
-            found = described(function, outcome) | _ending(outcome)
+            found = described(function, outcome) | _ending(outcome, is_cut_short)
         return OptimizeResult(found, nfev=nfev, method=str(config.algorithm.name))
+
+    def _is_cut_short(self, config: SearchConfig, outcome: Outcome) -> bool:
+        """Return whether the budget has come before the convergence that the call asks for."""
+        is_unconverged = self.comm.gather_scalars(int(self.watch.is_unconverged))[0]
+        has_spread = outcome.front is None and not config.algorithm.is_sampler
+        return bool(is_unconverged and has_spread and outcome.reason in _BUDGETS)
 
     @property
     def _budget(self) -> int:
@@ -215,13 +225,13 @@ def described(function: UserFunction, found: Outcome | Standing) -> OptimizeResu
     return result
 
 
-def _ending(outcome: Outcome) -> dict[str, Any]:
+def _ending(outcome: Outcome, is_cut_short: bool) -> dict[str, Any]:
     errors = outcome.errors
     return {
         "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),
         "nit": outcome.generations,
-        "success": outcome.fault is None and outcome.reason != "callback",
-        "message": outcome.fault or _MESSAGES[outcome.reason],
+        "success": outcome.fault is None and outcome.reason != "callback" and not is_cut_short,
+        "message": outcome.fault or _MESSAGES[outcome.reason] + _UNCONVERGED * is_cut_short,
         "failures": outcome.failures,
     }
 

@@ -14,6 +14,7 @@ from paropt_hpc.metaheuristics.progress import Standing
 __all__ = ["Callbacks"]
 
 _TOL = 0.01  # SciPy's default
+_COLLAPSED = 1e-8  # share of the first spread; at a minimum of 0 no relative tolerance is met
 _FLAT = 1e-3  # share of their distance to the best value by which penalties may differ
 
 
@@ -29,6 +30,9 @@ class Callbacks:
     atol: float | None
     #: whether to stop if the function returns another number of values than is assumed
     doubts_outputs: bool
+    #: whether `tol`, `atol` or `maxiter` asks for convergence, and no generation has shown it
+    is_unconverged: bool = False
+    _first_spread: float = math.inf
 
     def __post_init__(self) -> None:
         if self.callback is not None and not callable(self.callback):
@@ -46,7 +50,8 @@ class Callbacks:
     def is_active(self) -> bool:
         """Whether it needs further calls."""
         converges = self.tol is not None or self.atol is not None
-        return self.callback is not None or self.disp or converges or self.doubts_outputs
+        judges = converges or self.is_unconverged
+        return self.callback is not None or self.disp or judges or self.doubts_outputs
 
     def __call__(self, standing: Standing) -> str:
         """Return why the search should end; empty if it should go on."""
@@ -65,8 +70,15 @@ class Callbacks:
             print(f"minimize step {result.nit}: f(x)= {result.fun}")
         if self._asks_to_stop(result):
             return "callback"
-        converges = self.tol is not None or self.atol is not None
-        return "convergence" if converges and spread <= (self.atol or 0) + tol * size else ""
+        has_converged = spread <= (self.atol or 0) + tol * size
+        if self.tol is not None or self.atol is not None:
+            self.is_unconverged = not has_converged
+            return "convergence" if has_converged else ""
+        if self._first_spread == math.inf:
+            self._first_spread = spread
+        elif has_converged or spread <= _COLLAPSED * self._first_spread:
+            self.is_unconverged = False
+        return ""
 
     def _asks_to_stop(self, result: Any) -> bool:
         if self.callback is None:

@@ -12,6 +12,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics._wording import as_arguments
 from paropt_hpc.metaheuristics.bounds import space_of, warn_of_other_readings
 from paropt_hpc.metaheuristics.call import Call, OptimizeResult, described, known_outputs
 from paropt_hpc.metaheuristics.callbacks import Callbacks
@@ -92,7 +93,8 @@ def minimize(
     seed : int or numpy.random.Generator, optional
         The same seed gives the same result; None is 0.
     args : tuple
-        Further arguments of `f`. They may also stand third, as in SciPy, unless they could be `x0`.
+        Further arguments of `f`; a list or an array is unpacked too, if `f` can take that many.
+        They may also stand third, as in SciPy, unless they could be `x0`.
     options : mapping, optional
         The arguments of the method's class, such as ``{"population": 50}``.
     target : float, optional
@@ -141,7 +143,8 @@ def minimize(
         what SciPy would spend on them.
     tol, atol : float, optional
         End when the values of a generation have a standard deviation of at most
-        ``atol + tol * abs(mean)``. Default: spend the budget.
+        ``atol + tol * abs(mean)``. If the budget ends first, `success` is false. Default: spend
+        the budget; with `maxiter`, `success` then says whether SciPy's 0.01 was reached.
     disp : bool
         Print the best value of each generation.
     strategy, mutation, recombination, init : optional
@@ -155,7 +158,7 @@ def minimize(
     EvaluationError
         On every rank, if no call has returned a value.
     """
-    with world() if comm is None else nullcontext(comm) as ranks:
+    with world() if comm is None else nullcontext(comm) as ranks, as_arguments():
         with ranks.raise_on_all_ranks():
             if resume and folder is None:
                 raise ConfigError("resume needs the folder of the search")
@@ -207,6 +210,9 @@ def minimize(
             outputs = outputs or known_outputs(settings)
             describe = partial(described, function)
             watch = Callbacks(describe, callback, disp, tol, atol, doubts_outputs=outputs is None)
+            watch.is_unconverged = (tol, atol) != (None, None) or (
+                maxiter is not None and not noisy
+            )
             objects = {"strategy": strategy} if callable(strategy) else {}
             agreed = {"x0": _plain(guess), "outputs": outputs}
             if callable(strategy) and ranks.size > 1:

@@ -66,11 +66,14 @@ def _is_point(values: tuple[Any, ...], bounds: Any) -> bool:
 
 
 def further_arguments(f: Callable[..., Any], args: Any) -> tuple[Any, ...]:
-    """Return `args` as a tuple: anything else is one argument, unless `f` cannot take just one."""
+    """Return `args` unpacked as by SciPy; but as one argument if `f` cannot take them so."""
     if isinstance(args, tuple):
         return args
-    if not _takes(f, 1) and (args is None or np.iterable(args)):
-        return () if args is None else tuple(args)
+    if args is None or np.iterable(args):
+        # An iterator is not counted, since that would use it up.
+        count = 0 if args is None else len(args) if isinstance(args, Sized) else None
+        if not _takes(f, 1) or (count is not None and _takes(f, count)):
+            return () if args is None else tuple(args)
     return (args,)
 
 

@@ -286,6 +286,56 @@ def test_scipys_arguments(given, keys):
     np.testing.assert_allclose(minimize(shifted, BOX, *given, **keys).x, [0.3, 1.4], atol=1e-5)
 
 
+@pytest.mark.parametrize(
+    "args", [[np.array([1, 2.0])], np.array([[1, 2.0]]), [[1, 2]], np.array([1, 2.0]), [1, 2]]
+)
+def test_args_are_unpacked_if_the_function_can_take_them(args):
+    result = minimize(lambda x, data: (x[0] - sum(data) / len(data)) ** 2, BOX[:1], args=args)
+    assert result.x == pytest.approx([1.5])
+
+
+def test_args_fill_parameters_that_have_defaults():
+    result = minimize(lambda x, a=0, b=0: shifted(x, a, b), BOX, args=[0.3, 1.4])
+    assert result.x == pytest.approx([0.3, 1.4], abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("keys", "success"),
+    [
+        ({"maxiter": 2}, False),
+        ({"maxiter": 2, "strategy": "best1bin"}, False),
+        ({"evaluations": 40, "tol": 1e-9}, False),
+        ({"maxiter": 100}, True),
+        ({"maxiter": 100, "constraints": LinearConstraint([[1, 1]], 0, 1)}, True),
+        ({"evaluations": 40}, True),
+    ],
+)
+def test_a_budget_that_ends_before_convergence_is_no_success(keys, success):
+    result = minimize(bowl, BOX, **keys)
+    assert (result.success, "not converged" in result.message) == (success, not success)
+
+
+@pytest.mark.parametrize(
+    ("keys", "ending"),
+    [
+        ({"method": "least-squares"}, "let f return the sum of squares"),
+        ({"method": "random", "maxiter": 3}, "remove maxiter"),
+        ({}, "name another folder, or resume it with resume=True"),
+        ({"resume": True, "maximize": True}, "restore it, or name another folder"),
+    ],
+)
+def test_errors_advise_only_arguments(keys, ending, tmp_path):
+    minimize(bowl, BOX, evaluations=20, folder=tmp_path)
+    with pytest.raises(ConfigError, match=f"{ending}$"):
+        minimize(bowl, BOX, folder=tmp_path, **keys)
+
+
+def test_a_population_must_fit_into_the_memory_of_the_job(monkeypatch):
+    monkeypatch.setattr("paropt_hpc.runs._memory._cgroup_limit", lambda: 10**6)
+    with pytest.raises(ConfigError, match=r"options\['population'\] = 100000 .* GB of memory"):
+        minimize(bowl, BOX, method="de", options={"population": 100_000})
+
+
 def test_a_third_argument_that_can_be_a_guess_is_one():
     def f(x, a=0.3, b=1.4):
         return shifted(x, a, b)
