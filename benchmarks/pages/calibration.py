@@ -1,6 +1,7 @@
 """The figures of docs/calibration.md."""
 
 import itertools
+from statistics import median
 
 from harness.layout import span, table, wrapped
 from harness.results import read
@@ -32,4 +33,24 @@ def texts() -> dict[str, str]:
             f"(`bench_calibration.py`, ranges over {seeds} {'seed' if seeds == 1 else 'seeds'})."
         ),
         "calibration table": table(heads, rows),
+        "nist table": _nist(),
     }
+
+
+def _nist() -> str:
+    result, rows = read("nist"), []
+    for printed in dict.fromkeys(run["printed"] for run in result["rows"]):
+        for side, name in (("paropt", "this package"), ("scipy", f"SciPy {result['scipy']}")):
+            fits = [run[side] for run in result["rows"] if run["printed"] == printed]
+            rows.append([
+                printed, name, len(fits),
+                sum(fit["digits"] >= 4 for fit in fits),
+                sum(fit["distance"] <= 1 for fit in fits),
+                sum(fit["error_digits"] >= 2 for fit in fits),
+                sum(fit["success"] and fit["distance"] > 1 for fit in fits),
+                sum(not fit["success"] and fit["distance"] <= 1 for fit in fits),
+                f"{median(fit['evaluations'] for fit in fits):g}",
+            ])  # fmt: skip
+    heads = ["printed digits", "solver", "fits", "values to 4 digits", "right"]
+    heads += ["errors to 2 digits", "wrong, with success", "right, without success"]
+    return table([*heads, "median evaluations"], rows)

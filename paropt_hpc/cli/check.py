@@ -120,6 +120,8 @@ def _show_pairs(measurements: Measurements, comparison: Comparison) -> None:
             rows[_MAX_LINES:-_MAX_LINES] = [[f"{count - 2 * _MAX_LINES:,} more"]]
         sigma = "assumed uncertainty" if measured.uncertainty is None else "uncertainty"
         console.table(["at", "measured", "simulated", "difference", sigma], rows)
+    for text in measurements.warnings:
+        console.warning(text)
 
 
 def _train(config: SearchConfig, comm: Communicator) -> None:

@@ -32,7 +32,8 @@ def show_results(summary: Mapping[str, Any], config: SearchConfig, folder: Path)
     if "fit" in summary:
         _show_fit(summary, columns)
     shares = {}
-    if has_result(summary) and not summary.get("success", True):
+    is_told = summary.get("fault") in summary.get("fit", {}).get("warnings", ())
+    if has_result(summary) and not summary.get("success", True) and not is_told:
         remedy = "paropt optimize --check shows what the objective gets and returns"
         console.warning(f"{summary['fault']}; {remedy}")
     elif (listed or plotted) and "fit" not in summary and columns.space.dimension <= _MAX_RANKED:

@@ -38,6 +38,7 @@ from paropt_hpc.metaheuristics.space import (
     Rows,
     Space,
 )
+from paropt_hpc.metaheuristics.table import has_values
 from paropt_hpc.metaheuristics.variable_config import (
     MAX_VARIABLES,
     VariableConfig,
@@ -214,7 +215,10 @@ class SearchConfig(Section):
         about = self.objective
         shared = about.model_dump(include=_SELECTORS, exclude_none=True)
         tables = {name: one.model_copy(update=shared) for name, one in self.measured.items()}
-        return Measurements(tables, about.output, about.comma) if tables else None
+        if not tables:
+            return None
+        is_paired = self.run.resume and self.folder is not None and has_values(self.folder)
+        return Measurements(tables, about.output, about.comma, is_paired=is_paired)
 
     def digests(self) -> dict[str, str]:
         """Return checksums of the files that a resumed search must not change."""

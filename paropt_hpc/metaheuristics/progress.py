@@ -97,6 +97,7 @@ class Outcome:
     #: failed evaluations by cause
     failures: dict[str, int]
     #: "evaluations", "generations", "target", "seconds", "convergence", "exhausted", or a `Watch`'s
+    #: reason; of a fit also "failures" and "no progress"
     reason: str
     seconds: float
     history: list[Moment]
@@ -142,7 +143,7 @@ class Outcome:
             )
         if self.constant:
             return "all evaluations have the same value, so no point is better than another"
-        return None
+        return None if self.fit is None else self.fit.get("fault")
 
 
 def _is_feasible(found: Outcome | Standing) -> bool:

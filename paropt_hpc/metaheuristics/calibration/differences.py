@@ -1,7 +1,10 @@
 """Jacobians by finite differences, for programs that print few digits and iterate to a tolerance.
 
-The usual step of 1e-8 would see only their rounding. Steps start at a thousandth of each variable,
-and grow where the output does not follow them smoothly.
+The usual step of 1e-8 would see only their rounding. A step is best where the errors by noise and
+by curvature are equal, at about the square root of the relative noise. The printed digits give a
+lower limit of that noise, and two evaluations check it: J. J. Moré and S. M. Wild, "Estimating
+derivatives of noisy simulations", ACM Trans. Math. Softw. 38, 2012. Steps also grow where the
+output does not follow them smoothly.
 """
 
 from contextlib import suppress
@@ -13,13 +16,21 @@ from numpy.typing import NDArray
 from paropt_hpc.metaheuristics.calibration.residuals import Residuals, Spent
 from paropt_hpc.metaheuristics.space import Rows, Space
 
-__all__ = ["Differences", "Jacobian", "is_logarithmic", "real_columns"]
+__all__ = ["ROUGH", "Differences", "Jacobian", "is_logarithmic", "real_columns"]
 
 Mask = NDArray[np.bool_]
-_STEP = 1e-3  # of the size of a variable
+_STEP = 1e-3  # of the size of a variable, while the noise is unknown
+_LONG = 4e-3  # of its size, from which on a step goes to both sides
+_LONGEST = 0.03  # of its size, whatever the noise
+_PROBE = 3e-7  # of its size: too short for curvature, but a float32 follows it
+_UNEVEN = 2.618  # ratio of two steps, whose rounding errors must not cancel
 _MAX_STEP = 0.1  # of its range
 _ZERO = 1e-12  # share of its range below which a value tells no size
+ROUGH = 0.3  # doubt of a derivative that is worth a warning
 _SMOOTH = 0.05  # share by which the slopes on both sides of a point may differ
+_DOUBT = 12**0.5  # of a central difference, in units of its error by noise
+_JUMP = 30  # ratio of the slopes on both sides that no curvature explains
+_EXACT = 1e-8  # share of a slope that differences of doubles cannot resolve
 _ONE_SIDED = 0.005  # the doubt that is assumed without a second slope
 
 
@@ -30,6 +41,27 @@ class Jacobian(NamedTuple):
     matrix: Rows
     #: shape (k,): the share by which two estimates of each column differ
     doubt: Rows
+    #: the length of the error of the residuals themselves
+    noise: float = 0.0
+    #: whether a column is unknown, since the program has failed on both sides
+    has_gaps: bool = False
+
+    @property
+    def is_singular(self) -> bool:
+        """Whether the doubts hide a direction, although its variables have an effect."""
+        return len(self.resolved()[1]) < min(self.matrix.any(axis=0).sum(), len(self.matrix))
+
+    def resolved(self) -> tuple[Rows, Rows, Rows, Rows]:
+        """Return the SVD of the columns at length 1, and their lengths.
+
+        It lacks the directions whose effect is within the doubts.
+        """
+        lengths = _lengths(self.matrix)
+        lengths[lengths == 0] = 1
+        u, singular, vt = np.linalg.svd(self.matrix / lengths, full_matrices=False)
+        noise = np.linalg.norm(vt * np.minimum(self.doubt, 0.1), axis=1) * 2 / _DOUBT
+        seen = singular > np.maximum(noise, _EXACT)
+        return u[:, seen], singular[seen], vt[seen], lengths
 
 
 def real_columns(space: Space) -> NDArray[np.intp]:
@@ -41,6 +73,10 @@ def is_logarithmic(space: Space) -> Mask:
     """Return for each column whether it holds a logarithm."""
     variables = space.variables.values()
     return np.array([getattr(one, "log", False) for one in variables for _ in range(one.size or 1)])
+
+
+def _lengths(matrix: Rows) -> Rows:
+    return np.linalg.norm(matrix, axis=0)
 
 
 class Differences:
@@ -58,60 +94,140 @@ class Differences:
         # Variables nearer to 0 take the steps of this size.
         self._usual = np.where((self._low < 0) & (self._high > 0), 1e-2, 1e-4) * self._range
         self._floor = self._usual
+        self._shares = np.full(len(self.columns), _STEP)  # of the sizes, as the noise suggests
+        self._excess: float | None = None  # of the measured noise over that of the printed digits
+        self._shortest = 0.0  # share of the sizes
+        self._is_careful = False  # whether all steps go to both sides
+        self._rounding = np.array(np.nan)  # of each residual, near the latest point
+        self._is_answered = np.zeros(len(self.columns), bool)  # by a probe near that point
 
     def begin(self, row: Rows) -> None:
         """Take the size of each variable from a start, since its bounds may be far too wide."""
         size = np.abs(row[self.columns])
         small = ~self._log & (size > _ZERO * self._range) & (size < self._usual)
         self._floor = np.where(small, size, self._usual)
+        self._shares = np.maximum(self._shares, _STEP)
+        self._shortest, self._is_careful = 0.0, False
+
+    def take_care(self, *, has_stalled: bool) -> bool:
+        """Take longer steps to both sides until the next start; return whether that is new.
+
+        After a stall the noise is in doubt: the error of a solver may jump, and be smooth between.
+        """
+        is_new = not self._is_careful or (has_stalled and not self._shortest)
+        self._is_careful, self._shortest = True, max(self._shortest, _STEP * has_stalled)
+        self._shares = np.maximum(self._shares, self._shortest)
+        return is_new
 
     def steps(self, row: Rows) -> Rows:
         """Return the step of each real column at a point."""
-        size = self._sizes(row)
+        size = self.sizes(row)
         # A long step that a plateau far away has needed would jump over the minimum.
-        return np.maximum(_STEP * size, self._least * (10 * size > self._learned_at))
+        return np.maximum(self._shares * size, self._least * (10 * size > self._learned_at))
 
-    def _sizes(self, row: Rows) -> Rows:
+    def nearby(self, row: Rows) -> Rows:
+        """Return the distances within which the steps may no longer see the way downhill."""
+        return np.maximum(self.steps(row), _STEP * self.sizes(row))
+
+    def sizes(self, row: Rows) -> Rows:
+        """Return the size of each real column at a point."""
         size = np.where(self._log, 1.0, np.maximum(np.abs(row[self.columns]), self._floor))
         return np.minimum(size, self._range)
 
     def _learn(self, row: Rows, steps: Rows, chosen: Mask) -> None:
         self._least = np.where(chosen, steps, self._least)
-        self._learned_at = np.where(chosen, self._sizes(row), self._learned_at)
+        self._learned_at = np.where(chosen, self.sizes(row), self._learned_at)
 
     def forward(self, row: Rows, r: Rows) -> Jacobian:
-        """Return the Jacobian at a point with the residuals `r`, by one evaluation a column."""
+        """Return the Jacobian at a point with the residuals `r`.
+
+        It takes one evaluation a column, or two if the noise needs long steps.
+        """
         steps, everything = self.steps(row), np.ones(len(self.columns), bool)
+        self._rounding, self._is_answered = self._residuals.rounding(row), ~everything
         matrix = self._either_side(row, r, steps, everything)
         grown = ~everything
         while (flat := ~matrix.any(axis=0) & ~self._idle & self._may_grow(steps)).any():
-            steps, grown = np.where(flat, self._times(steps, 30), steps), grown | flat
+            longer = np.maximum(self._times(steps, 30), self.nearby(row))
+            steps, grown = np.where(flat, longer, steps), grown | flat
             matrix[:, flat] = self._either_side(row, r, steps, flat)
         self._idle |= ~matrix.any(axis=0)
         self._learn(row, steps, grown & ~self._idle)
-        return Jacobian(matrix, np.full(len(steps), _ONE_SIDED))
+        self._follow_noise(row, r, matrix)
+        if (long := ((self._shares > _LONG) | self._is_careful) & matrix.any(axis=0)).any():
+            with suppress(Spent):  # on one side alone, the curvature would mislead
+                matrix[:, long], _ = self._both_sides(row, r, self.steps(row), long)
+        return self._jacobian(matrix, np.full(len(steps), _ONE_SIDED))
 
     def central(self, row: Rows, r: Rows) -> tuple[Jacobian, bool]:
         """Return a Jacobian of second order, and whether it has needed other steps."""
-        first = self.steps(row)
-        steps = first.copy()
-        matrix, doubt = self._both_sides(row, r, steps, np.ones(len(steps), bool))
+        first, everything = self.steps(row), np.ones(len(self.columns), bool)
+        self._rounding, self._is_answered = self._residuals.rounding(row), ~everything
+        steps, base = first.copy(), self.nearby(row)
+        matrix, doubt = self._both_sides(row, r, steps, everything)
         with suppress(Spent):
-            for factor in (10, 100, 0.1):
-                rough = (doubt > _SMOOTH) & (
-                    self._may_grow(steps) if factor > 1 else doubt < np.inf
-                )
-                tried = self._times(first, factor)
+            for factor in (1, 10, 100, 0.1):
+                tried = self._times(base, factor) if factor != 1 else base
+                rough = (doubt > _SMOOTH) & (tried != steps)
+                rough &= self._may_grow(steps) if factor >= 1 else doubt < np.inf
                 slopes, doubts = self._both_sides(row, r, tried, rough)
                 better = doubts < doubt[rough] / 2
                 at = np.flatnonzero(rough)[better]
                 matrix[:, at], doubt[at], steps[at] = slopes[:, better], doubts[better], tried[at]
-        size, lengthened = np.abs(row[self.columns]), first > _STEP * self._sizes(row)
+        size, lengthened = np.abs(row[self.columns]), first > self._shares * self.sizes(row)
         changed = (steps > first) | ((steps < first) & lengthened)
         self._learn(row, steps, changed)
         smaller = (steps < first) & ~changed & ~self._log & (size < self._floor)
         self._floor = np.where(smaller, np.maximum(size, _STEP * self._floor), self._floor)
-        return Jacobian(matrix, np.where(doubt < np.inf, doubt, 0)), bool((changed | smaller).any())
+        jacobian = self._jacobian(matrix, np.where(doubt < np.inf, doubt, 0))
+        return jacobian, bool((changed | smaller).any())
+
+    def checked(self, row: Rows, r: Rows, jacobian: Jacobian) -> Jacobian:
+        """Return a central Jacobian with the doubts that a second one leaves; raises `Spent`.
+
+        The slopes on both sides differ by the curvature too, which does no harm to their mean.
+        """
+        steps = self.steps(row)
+        steps *= np.where(self._may_grow(_UNEVEN * steps), _UNEVEN, 1 / (_UNEVEN - 1))
+        other, _ = self._both_sides(row, r, steps, np.ones(len(steps), bool))
+        with np.errstate(divide="ignore", invalid="ignore"):
+            doubt = _lengths(other - jacobian.matrix) / _lengths(jacobian.matrix)
+        return jacobian._replace(doubt=np.fmin(jacobian.doubt, _DOUBT * doubt))
+
+    def _jacobian(self, matrix: Rows, doubt: Rows) -> Jacobian:
+        noise = (self._excess or 1.0) * self._printed_noise(matrix)
+        return Jacobian(matrix, doubt, noise, not self._is_answered.all())
+
+    def _printed_noise(self, matrix: Rows) -> float:
+        """Return the error by printed digits; a constant such as 100 only seems to have few."""
+        return float(np.linalg.norm(np.nan_to_num(self._rounding[matrix.any(axis=1)])))
+
+    def _follow_noise(self, row: Rows, r: Rows, matrix: Rows) -> None:
+        """Choose the next steps, for variables whose slope changes over about their size."""
+        effects, printed = _lengths(matrix) * self.sizes(row), self._printed_noise(matrix)
+        if not printed:
+            return
+        with np.errstate(divide="ignore"):
+            shares = np.where(effects > 0, 2 * np.sqrt(printed / effects), _STEP)
+        if self._excess is None and shares.min() < _STEP / 3:
+            measured = self._measured_noise(row, r, matrix)
+            self._excess = None if np.isnan(measured) else max(1.0, measured / printed)
+        shortest = _STEP if self._excess is None else self._shortest
+        shares *= np.sqrt(self._excess or 1.0)
+        # On both sides the curvature cancels, and the best step is the cube root of the noise.
+        shares = np.clip(shares ** (2 / 3 if self._is_careful else 1), shortest, _LONGEST)
+        # A step that stays the same lets the central Jacobian reuse the points of this one.
+        self._shares = np.where(np.abs(np.log10(shares / self._shares)) > 0.3, shares, self._shares)
+
+    def _measured_noise(self, row: Rows, r: Rows, matrix: Rows) -> float:
+        """Return how far three close points are from a line; NaN if the program fails there."""
+        shifts = self._inwards(row, _UNEVEN * _PROBE * self.sizes(row))
+        rows = np.tile(row, (2, 1))
+        rows[:, self.columns] += [shifts / _UNEVEN, shifts]
+        near, far = self._residuals(rows) - r
+        if not far.any():  # the program has fewer digits than it prints
+            return float(np.linalg.norm(matrix * shifts))
+        return float(np.linalg.norm(far - _UNEVEN * near) / np.hypot(_UNEVEN, _UNEVEN - 1))
 
     def _may_grow(self, steps: Rows) -> Mask:
         return steps < _MAX_STEP * self._range
@@ -139,9 +255,11 @@ class Differences:
         (one, other), (a, b) = np.split(slopes, 2, axis=1), np.split(shifts, 2)
         with np.errstate(divide="ignore", invalid="ignore"):
             matrix = (b * one - a * other) / (b - a)
-            doubt = np.linalg.norm(one - other, axis=0) / np.linalg.norm(matrix, axis=0)
-        single = ~np.isfinite(matrix).all(axis=0)
-        matrix[:, single] = np.nan_to_num(np.where(np.isnan(one), other, one))[:, single]
+            doubt = _lengths(one - other) / _lengths(matrix)
+        # Beyond a jump, as where a solver diverges, the output is as useless as a failure.
+        gentle, steep = np.sort([_lengths(one), _lengths(other)], axis=0)
+        single = ~np.isfinite(matrix).all(axis=0) | ((gentle > 0) & (steep > _JUMP * gentle))
+        matrix[:, single] = np.nan_to_num(np.where(_lengths(one) == gentle, one, other))[:, single]
         doubt[single] = _ONE_SIDED
         return matrix, np.where(matrix.any(axis=0), doubt, np.inf)
 
@@ -155,4 +273,7 @@ class Differences:
         rows = self._space.clip(rows)
         shifts = (self._space.snapped(rows) - self._space.snapped(row))[places]
         changes = (self._residuals(rows) - r).T
+        self._is_answered[at[~np.isnan(changes[0])]] = True
+        # A round start has round results, so the longest numbers nearby tell the format.
+        self._rounding = np.fmin.reduce([self._rounding, *map(self._residuals.rounding, rows)])
         return changes / np.where(shifts == 0, np.inf, shifts), shifts

@@ -14,6 +14,7 @@ import numpy as np
 
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.calibration._descent import Minimum
 from paropt_hpc.metaheuristics.calibration.residuals import Spent
 from paropt_hpc.metaheuristics.calibration.simulations import Simulation, Simulations
 from paropt_hpc.metaheuristics.objectives.evaluation import Results, Tally
@@ -51,6 +52,8 @@ class History:
     records : list of Record
         Of all simulations, also those before a resume.
     best : Simulation or None
+    inherited : Minimum or None
+        The best point that release 0.4 has saved, whose steps cannot be retraced.
     observer : callable, optional
         Called after each new record.
     """
@@ -80,6 +83,7 @@ class History:
         self.records: list[Record] = []
         self.best: Simulation | None = None
         self.misfit = math.inf
+        self.inherited: Minimum | None = None
         if table is not None:
             self._load(table)
 
@@ -102,6 +106,12 @@ class History:
     def is_exhausted(self) -> bool:
         """Whether there seem to be no further points, as with placeholders of few digits."""
         return len(self._visited) >= self.space.count or self._repeats > 1000
+
+    def rounding(self, row: Rows) -> Rows:
+        """Return the RMS error that printing adds to each residual of an evaluated row, or NaN."""
+        counts = [len(one.measured.y) for one in self._measurements.quantities]
+        known = self._known[point_keys(self.space, row[None])[0]]
+        return np.repeat(known.rounding or [math.nan] * len(counts), counts)
 
     def __call__(self, rows: Rows) -> Rows:
         """Return the residuals of rows; raises `Spent`, or EvaluationError after many failures."""
@@ -140,11 +150,14 @@ class History:
             self.observer()
 
     def _add(self, simulation: Simulation) -> Record:
-        number, row, values, status, cause, seconds = simulation
+        number, row, values, status, cause, seconds, *_ = simulation
         misfit = [self._measurements.misfit(np.array(values))] if values else []
-        self._known[point_keys(self.space, np.array([row]))[0]] = simulation
+        self._known[point_keys(self.space, np.array([row]))[0]] = simulation._replace(bias=())
         if misfit and misfit[0] < self.misfit:
             self.best, self.misfit = simulation, misfit[0]
+            if not simulation.rounding:
+                residuals = self._measurements.residuals(np.array(values))
+                self.inherited = Minimum(np.array(row), residuals)
         self.records.append(
             Record(number, np.array(row), misfit, status, cause, seconds, stage=STAGE)
         )

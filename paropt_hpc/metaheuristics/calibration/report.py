@@ -6,8 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.metaheuristics.calibration.differences import is_logarithmic, real_columns
-from paropt_hpc.metaheuristics.calibration.least_squares import Minimum
+from paropt_hpc.metaheuristics.calibration._descent import Minimum
+from paropt_hpc.metaheuristics.calibration.differences import ROUGH, is_logarithmic, real_columns
+from paropt_hpc.metaheuristics.calibration.simulations import Simulation
 from paropt_hpc.metaheuristics.calibration.standard_errors import Errors, standard_errors
 from paropt_hpc.metaheuristics.objectives.measurements import Measurements, Quantity
 from paropt_hpc.metaheuristics.record import Columns
@@ -17,7 +18,7 @@ from paropt_hpc.metaheuristics.spreadsheet import Dialect, as_text
 __all__ = ["chance_limit", "fit_report", "residuals_text"]
 
 _NEAR = 1e-6  # share of the range within which a parameter is at its bound
-_ROUGH = 0.3  # doubt of a derivative
+_NOTABLE = 0.5  # share of the scatter, or of a standard error
 
 
 def chance_limit(count: int) -> float:
@@ -30,29 +31,38 @@ def chance_limit(count: int) -> float:
 
 
 def fit_report(
-    measurements: Measurements, simulated: Rows, columns: Columns, minimum: Minimum | None
+    measurements: Measurements,
+    best: Simulation,
+    columns: Columns,
+    minimum: Minimum | None,
+    fault: str | None,
 ) -> dict[str, Any]:
-    """Return the entry ``fit`` of the summary; without a `minimum` it has no standard errors."""
+    """Return the entry ``fit`` of the summary; without a `minimum` it has no standard errors.
+
+    `fault` says why the fit is no result, if it is none.
+    """
+    simulated, bias = np.array(best.values), np.array(best.bias or [0.0] * len(best.values))
     quantities = {
         one.measured.name: _of_quantity(one, simulated) for one in measurements.quantities
     }
-    warnings = [*_misses(measurements, simulated)]
+    warnings = [*measurements.warnings, *_misses(measurements, simulated)]
     report: dict[str, Any] = {"standard_errors": {}, "correlations": [], "warnings": warnings}
-    if minimum is not None and len(real := real_columns(columns.space)):
-        if not minimum.converged:
-            warnings.append("least squares has not converged; raise the budget, and resume")
-        if minimum.jacobian is not None:
-            names = [columns.names[column] for column in real]
-            errors, units = _errors(measurements, columns, minimum)
-            report["standard_errors"] = dict(
-                zip(names, (errors.errors * units).tolist(), strict=True)
-            )
-            report["correlations"] = errors.correlations.tolist()
-            warnings += [
-                *_undetermined(names, errors),
-                *_unreliable(names, errors, columns, minimum),
-            ]
-    return report | {"quantities": quantities}
+    errors = None
+    if minimum is not None and minimum.jacobian is not None:
+        errors, units = _errors(measurements, columns, minimum)
+    coarse = [*_coarse_curves(measurements, simulated, bias, errors)]
+    warnings += coarse
+    if minimum is not None and errors is not None:
+        names = [columns.names[column] for column in real_columns(columns.space)]
+        shifts = errors.sensitivities @ (bias / measurements.uncertainties) * bool(coarse)
+        widened = np.hypot(errors.errors, shifts) * units
+        report["standard_errors"] = dict(zip(names, widened.tolist(), strict=True))
+        report["correlations"] = errors.correlations.tolist()
+        if minimum.converged:  # elsewhere the Jacobian tells nothing of the data
+            warnings += _undetermined(names, errors)
+            warnings += _unreliable(names, errors, columns, minimum)
+    warnings += [fault] if fault else []
+    return report | {"fault": fault, "quantities": quantities}
 
 
 def _of_quantity(quantity: Quantity, simulated: Rows) -> dict[str, Any]:
@@ -97,6 +107,25 @@ def _misses(measurements: Measurements, simulated: Rows) -> Iterator[str]:
             yield f"the fit explains little of {measured.name}; check model, units and bounds"
 
 
+def _coarse_curves(
+    measurements: Measurements, simulated: Rows, bias: Rows, errors: Errors | None
+) -> Iterator[str]:
+    """Warn where the interpolation causes much of the scatter, or moves a parameter."""
+    residuals, added = measurements.residuals(simulated), bias / measurements.uncertainties
+    for measured, _, _, part in measurements.quantities:
+        scatter = 1.0 if measured.uncertainty is not None else np.square(residuals[part]).mean()
+        matters = np.square(added[part]).mean() > _NOTABLE**2 * scatter
+        if errors is not None:
+            shifts = errors.sensitivities[:, part] @ added[part]
+            matters |= (np.abs(shifts) > _NOTABLE * errors.errors).any()
+        if matters:
+            yield (
+                f"the output has too few rows for {measured.name}: interpolating between them errs "
+                f"by up to {np.abs(bias[part]).max():.2g}, which distorts the fit; print more "
+                "rows, or print at the measured abscissae"
+            )
+
+
 def _undetermined(names: list[str], errors: Errors) -> Iterator[str]:
     for group in errors.groups:
         *others, last = (names[i] for i in group)
@@ -127,7 +156,7 @@ def _unreliable(
             yield f"the data do not determine {names[i]}: its standard error spans its whole range"
         elif min(value - low, high - value) <= np.fmin(_NEAR * (high - low), 3 * errors.errors[i]):
             yield f"{names[i]} is at its bound, where its standard error does not hold; widen it"
-        elif minimum.jacobian.doubt[i] > _ROUGH:
+        elif minimum.jacobian.doubt[i] > ROUGH:
             yield (
                 f"the output does not follow {names[i]} smoothly, so the fit may be rough; print "
                 "more digits, or set objective.noisy if the program is random"

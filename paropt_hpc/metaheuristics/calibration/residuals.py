@@ -26,6 +26,10 @@ class Residuals(Protocol):
         """Whether a misfit was good enough."""
         ...
 
+    def rounding(self, row: Rows) -> Rows:
+        """Return the RMS error that printing adds to each residual of an evaluated row, or NaN."""
+        ...
+
     def __call__(self, rows: Rows) -> Rows:
         """Return the residuals of rows, shape (m, n); NaN for a failure. Raises `Spent`."""
         ...

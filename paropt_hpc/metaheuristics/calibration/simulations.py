@@ -1,6 +1,7 @@
 """Runs the simulations that rank 0 asks for on all ranks, rank 0 included."""
 
 import json
+import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
@@ -10,6 +11,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.runs import StopRequest
@@ -29,6 +31,10 @@ class Simulation(NamedTuple):
     status: int
     cause: str
     seconds: float
+    #: of each quantity: the RMS error that printing adds to its residuals; release 0.4 saved none
+    rounding: Sequence[float] = ()
+    #: what the interpolation has added to each value; empty if nothing
+    bias: Sequence[float] = ()
 
 
 class Simulations:
@@ -38,7 +44,8 @@ class Simulations:
     ----------
     comm : Communicator
     objective : Scalar
-        Returns the simulated values.
+        Returns the simulated values, then their resolutions, and then their biases.
+    measurements : Measurements
     request : StopRequest
 
     Attributes
@@ -47,9 +54,15 @@ class Simulations:
         That any rank has received; 0 for none.
     """
 
-    def __init__(self, comm: Communicator, objective: Scalar, request: StopRequest) -> None:
+    def __init__(
+        self,
+        comm: Communicator,
+        objective: Scalar,
+        measurements: Measurements,
+        request: StopRequest,
+    ) -> None:
         self._comm, self._objective, self._request = comm, objective, request
-        self._patience = Patience(comm)
+        self._measurements, self._patience = measurements, Patience(comm)
         self.signal = 0
 
     def led_by(self, lead: Callable[[], _T]) -> _T | None:
@@ -99,12 +112,22 @@ class Simulations:
             if not (one.status and self.signal):
                 keep(one)
 
+    def _with_values(self, simulation: Simulation, outputs: Rows) -> Simulation:
+        values, resolution, bias = outputs.reshape(3, -1)
+        errors = resolution / self._measurements.uncertainties
+        parts = [errors[one.part] for one in self._measurements.quantities]
+        return simulation._replace(
+            values=values.tolist(),
+            rounding=[math.hypot(*part) / math.sqrt(12 * len(part)) for part in parts],
+            bias=[float(f"{one:.3g}") for one in bias] if bias.any() else [],
+        )
+
     def _here(self, tasks: list[Any], keep: Callable[[Simulation], None]) -> None:
         def observe(i: int, values: Rows, status: int, cause: str, seconds: float) -> bool:
             if not (status and self._request.number):  # the signal may have ended the program too
-                found = [] if status else np.atleast_1d(values).tolist()
                 number, row = tasks[i]
-                keep(Simulation(number, row, found, int(status), cause, seconds))
+                simulation = Simulation(number, row, [], int(status), cause, seconds)
+                keep(simulation if status else self._with_values(simulation, values))
             return not self._request.number
 
         if tasks and not self._request.number:

@@ -10,15 +10,16 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import install_hint
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.calibration.differences import Differences
+from paropt_hpc.metaheuristics.calibration._confirmations import Confirmations
+from paropt_hpc.metaheuristics.calibration._descent import Minimum
+from paropt_hpc.metaheuristics.calibration._ending import Ending, ending_of
+from paropt_hpc.metaheuristics.calibration.differences import Differences, real_columns
 from paropt_hpc.metaheuristics.calibration.history import History
-from paropt_hpc.metaheuristics.calibration.least_squares import Minimum, refine, refine_many
-from paropt_hpc.metaheuristics.calibration.report import chance_limit, fit_report
+from paropt_hpc.metaheuristics.calibration.least_squares import refine, refine_many
+from paropt_hpc.metaheuristics.calibration.report import fit_report
 from paropt_hpc.metaheuristics.calibration.residuals import Spent
 from paropt_hpc.metaheuristics.calibration.simulations import Simulations
 from paropt_hpc.metaheuristics.config import SearchConfig
@@ -54,8 +55,8 @@ class Calibration:
         assert program.measurements is not None
         self._measurements: Measurements = program.measurements
         self._simulate = Scalar(
-            program.simulate,
-            outputs=len(self._measurements.values),
+            lambda row: program._simulate(row).ravel(),
+            outputs=3 * len(self._measurements.values),
             retries=self.objective.retries,
             threads=self.objective.threads,
         )
@@ -64,7 +65,7 @@ class Calibration:
     def run(self, before: Outcome) -> tuple[Outcome, int]:
         """Return the new outcome, and how many of its evaluations a resumed run had; collective."""
         with StopRequest("the running evaluations") as request:
-            simulations = Simulations(self.comm, self._simulate, request)
+            simulations = Simulations(self.comm, self._simulate, self._measurements, request)
             records, news = simulations.led_by(lambda: self._lead(simulations, before)) or ([], {})
         records = broadcast_records(self.comm, records)
         news = json.loads(self.comm.gather_texts(json.dumps(news))[0])
@@ -106,12 +107,12 @@ class Calibration:
         )  # fmt: skip
         history.observer = lambda: self._tell(history, before)
         resumed = len(history.records)
-        minimum, reason = self._minimum(history, before)
+        stage = self._alone if self.config.algorithm.is_least_squares else self._refined
+        minimum, ending = stage(history, before)
+        reason, fault = Ending("target") if history.has_reached_target else ending
         fit = None
         if history.best is not None:
-            if minimum is not None and history.misfit < 0.5 * minimum.misfit - 1e-6:
-                minimum = Minimum(minimum.row, minimum.residuals)  # its errors are of another point
-            fit = fit_report(self._measurements, np.array(history.best.values), columns, minimum)
+            fit = fit_report(self._measurements, history.best, columns, minimum, fault)
             wanted = self.config.algorithm.refine and not self.config.objective.noisy
             if wanted and not self.config.refines:
                 fit["warnings"].append(f"least squares needs SciPy: {install_hint('scipy')}")
@@ -128,36 +129,40 @@ class Calibration:
             evaluations = self.config.default_evaluations
         return Budget(evaluations, target=given.target, seconds=seconds)
 
-    def _minimum(self, history: History, before: Outcome) -> tuple[Minimum | None, str]:
-        """Return what least squares has found, and why the search has ended."""
-        if self.config.algorithm.is_least_squares:
-            minimum, confirmed = self._from_many_starts(history, before)
-            reason = "convergence" if confirmed else "evaluations"
-            if not confirmed and (history.is_late or history.is_exhausted):
-                reason = "seconds" if history.is_late else "exhausted"
-        else:
-            minimum, reason = None, before.reason
-            if before.best_x is not None and self.config.refines:
-                minimum = refine(history, before.best_x, Differences(history))
-            elif before.best_x is not None:
-                with contextlib.suppress(Spent):
-                    history(before.best_x[None])  # for the residuals
-        return minimum, "target" if history.has_reached_target else reason
+    def _alone(self, history: History, before: Outcome) -> tuple[Minimum | None, Ending]:
+        """Return what least squares finds as the whole search, and how it ends."""
+        minimum, confirmed = self._from_many_starts(history, before)
+        minimum, limit = _unless_beaten(minimum, history), _limit(history)
+        if history.is_exhausted and not confirmed and not history.is_late:
+            return minimum, Ending("exhausted")  # there are no other points to compare with
+        remedy = f"raise budget.{limit}" + ", and resume" * (self.table is not None)
+        return minimum, ending_of(minimum, confirmed, limit, remedy)
+
+    def _refined(self, history: History, before: Outcome) -> tuple[Minimum | None, Ending]:
+        """Return what least squares makes of the best point of a search, and how both end."""
+        start, inherited = before.best_x, history.inherited
+        if start is not None and not self.config.refines:
+            with contextlib.suppress(Spent):
+                history(start[None])  # for the residuals
+        if start is None or not self.config.refines:
+            return None, Ending(before.reason)
+        if inherited is not None and inherited.misfit <= before.best_f:
+            start = inherited.row
+        minimum = _unless_beaten(refine(history, start, Differences(history)), history)
+        if (minimum is not None and minimum.converged) or not len(real_columns(history.space)):
+            return minimum, Ending(before.reason)
+        # A larger budget would go to the other algorithm.
+        remedy = "start algorithm.name = 'least-squares' with this point as algorithm.start"
+        return minimum, ending_of(minimum, False, _limit(history), remedy)
 
     def _from_many_starts(self, history: History, before: Outcome) -> tuple[Minimum | None, bool]:
         space = history.space
         starts = [row for row in (self.problem.guess, before.best_x) if row is not None]
+        starts[:0] = [] if history.inherited is None else [history.inherited.row]
         sequence = map(Halton(space, seed=self.config.run.seed).suggest, itertools.count())
         points = itertools.chain([(space.lower + space.upper) / 2], sequence)
-        good = poor = 0.0
-        for measured, _, _, part in self._measurements.quantities:
-            count, weights = len(measured.y), self._measurements.uncertainties[part] ** -2
-            # The assumed uncertainty of 1 % may be far too large.
-            good += 0.1 * count if measured.uncertainty is None else chance_limit(count)
-            is_curve = measured.x is not None and count > 1
-            level = np.average(measured.y, weights=weights) if is_curve else 0.0
-            poor += 0.1 * float(weights @ np.square(measured.y - level))
-        return refine_many(history, starts, points, good=good, poor=poor)
+        rule = Confirmations(self._measurements)
+        return refine_many(history, starts, points, needed=rule.needed, poor=rule.poor)
 
     def _tell(self, history: History, before: Outcome) -> None:
         if self.observer is not None:
@@ -165,3 +170,14 @@ class Calibration:
             best = min(before.best_f, history.misfit)
             seconds = before.seconds + time.perf_counter() - self._started
             self.observer(Moment(0, count, best, math.nan, math.nan), seconds)
+
+
+def _unless_beaten(minimum: Minimum | None, history: History) -> Minimum | None:
+    """Return a minimum; without its errors and its convergence if the best point is another."""
+    if minimum is not None and history.misfit < 0.5 * minimum.misfit - minimum.noise - 1e-6:
+        return Minimum(minimum.row, minimum.residuals)
+    return minimum
+
+
+def _limit(history: History) -> str:
+    return "seconds" if history.is_late else "evaluations"

@@ -18,7 +18,6 @@ from paropt_hpc.metaheuristics.space import Rows
 __all__ = ["Errors", "standard_errors"]
 
 Mask = NDArray[np.bool_]
-_SINGULAR = 2e-4  # singular value of columns of length 1 that finite differences cannot tell from 0
 _SHARE = 0.03  # of a parameter in a direction without effect, from which on it belongs to it
 _CORRELATED = 0.99
 
@@ -32,6 +31,8 @@ class Errors(NamedTuple):
     correlations: Rows
     #: groups of parameters that compensate for each other; a single one has no effect at all
     groups: list[list[int]]
+    #: shape (k, n): how each parameter follows each measured value, in units of its uncertainty
+    sensitivities: Rows
 
 
 def standard_errors(
@@ -49,18 +50,13 @@ def standard_errors(
         Errors above these make a parameter useless.
     """
     n, k = jacobian.matrix.shape
-    lengths = np.linalg.norm(jacobian.matrix, axis=0)
-    lengths[lengths == 0] = 1
-    padded = np.vstack([jacobian.matrix / lengths, np.zeros((max(0, k - n), k))])
-    u, singular, vt = np.linalg.svd(padded, full_matrices=False)
-    noise = np.linalg.norm(vt * np.minimum(jacobian.doubt, 0.1), axis=1) / 3
-    seen = singular > np.maximum(_SINGULAR, noise)
-    u, blind = u[:n, seen], vt[~seen].T @ vt[~seen]
+    u, singular, vt, lengths = jacobian.resolved()
+    blind = np.eye(k) - vt.T @ vt
     variances = np.ones(n)
     for group in unknown:
         freedom = group.sum() - np.square(u[group]).sum()
         variances[group] = np.square(residuals[group]).sum() / freedom if freedom > 0.1 else np.nan
-    inverse = (vt[seen].T / singular[seen]) @ u.T / lengths[:, None]
+    inverse = (vt.T / singular) @ u.T / lengths[:, None]
     covariance = (inverse * np.nan_to_num(variances)) @ inverse.T
     errors = np.sqrt(np.diag(covariance))
     # Values that are matched exactly matter only to the parameters that follow from them.
@@ -73,7 +69,7 @@ def standard_errors(
     loose = errors > sizes
     linked = (np.abs(blind) > _SHARE**2) & np.outer(np.isinf(errors), np.isinf(errors))
     linked |= (np.abs(correlations) > _CORRELATED) & np.outer(loose, loose) & ~np.eye(k, dtype=bool)
-    return Errors(errors, correlations, _groups(linked))
+    return Errors(errors, correlations, _groups(linked), inverse)
 
 
 def _groups(linked: Mask) -> list[list[int]]:

@@ -7,11 +7,13 @@ from typing import BinaryIO, NamedTuple
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives._accuracy import interpolation_error, last_digit
 from paropt_hpc.metaheuristics.objectives.json_result import json_value
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards, lines_forwards
 from paropt_hpc.metaheuristics.objectives.measured import Measured
 from paropt_hpc.metaheuristics.objectives.measured_config import MeasuredConfig
 from paropt_hpc.metaheuristics.objectives.output_tables import (
+    Column,
     Point,
     find_columns,
     number_in_row,
@@ -30,6 +32,10 @@ class Simulated(NamedTuple):
     values: Rows
     #: where they stand, for people
     origin: str
+    #: shape (n,): what the last printed digit of each value is worth
+    resolution: Rows
+    #: shape (n,): an estimate of what the interpolation has added to each value
+    bias: Rows
 
 
 class Counterpart:
@@ -67,10 +73,11 @@ class Counterpart:
 
     def read(self, file: BinaryIO, source: str) -> Simulated:
         """Return the values in an output, which messages call `source`; raises RuntimeError."""
+        self._check_rivals(file, source)
         if self._reader is not None:
             return self._selected(self._reader, file, source)
         try:
-            points, origin = self._points(file, source)
+            points, origin = self._points(file, source, self._x)
         except RuntimeError:
             if self._x is None and self._about.output_y is None and self._about.below is None:
                 with suppress(RuntimeError):  # the values may follow their name in one line
@@ -79,24 +86,46 @@ class Counterpart:
                     return self._selected(reader, file, source)
             raise
         origin = f"{origin} in {source}"
-        values = self._in_order(points, origin) if self._x is None else self._at(points, origin)
-        return Simulated(values * self._about.scale, origin)
+        if self._x is None:
+            return self._scaled(self._in_order(points, origin), origin)
+        return self._at(points, origin)
+
+    def _check_rivals(self, file: BinaryIO, source: str) -> None:
+        """Raise if the output has another column that could be the measured abscissae."""
+        for rival in self._measured.rivals:
+            try:
+                self._points(file, source, rival)
+            except RuntimeError:
+                continue
+            raise RuntimeError(
+                f"the abscissae in {self._measured.origin} could be {self._measured.columns[0]!r} "
+                f"or {rival!r}, which {source} has too; set {self._key}.x"
+            )
+
+    def _scaled(
+        self, values: Rows, origin: str, printed: Rows | None = None, bias: Rows | None = None
+    ) -> Simulated:
+        """Return values in the measured unit; they may be interpolated between `printed` ones."""
+        resolution = last_digit(values if printed is None else printed, values)
+        scale, bias = self._about.scale, np.zeros(len(values)) if bias is None else bias
+        return Simulated(values * scale, origin, resolution * abs(scale), bias * scale)
 
     def _selected(self, reader: ResultReader, file: BinaryIO, source: str) -> Simulated:
         reading = reader.read(file, source)
         if not all(map(math.isfinite, reading.values)):
             raise RuntimeError(f"read {reading}")
-        return Simulated(np.array(reading.values) * self._about.scale, reading.origin)
+        return self._scaled(np.array(reading.values), reading.origin)
 
-    def _points(self, file: BinaryIO, source: str) -> tuple[list[Point], str]:
-        x, y, below = self._x, self._y, self._about.below
+    def _points(self, file: BinaryIO, source: str, x: Column | None) -> tuple[list[Point], str]:
+        y, below = self._y, self._about.below
         names = repr(y) if x is None else f"{y!r} against {x!r}"
         if self._about.json_key is not None:
             return _json_points(file, str(x), str(y), source), f"the list {names}"
         found = find_columns(lines_forwards(file), x, y, below=below, comma=self._comma)
         if found is not None:
             header = found.header and f" below {' '.join(excerpt(found.header).split())!r}"
-            return found.points, f"column {names}{header or _below(below)}"
+            which = f", the last of {found.tables} such tables," * (found.tables > 1 and not below)
+            return found.points, f"column {names}{header or _below(below)}{which}"
         if isinstance(x, str) and (points := self._labelled_points(file, x, source)):
             kind = "label" if isinstance(y, str) else "column"
             return points, f"{kind} {y!r}{_below(below)} against the label {x!r}"
@@ -144,7 +173,7 @@ class Counterpart:
             )
         return _finite(points, origin)
 
-    def _at(self, points: list[Point], origin: str) -> Rows:
+    def _at(self, points: list[Point], origin: str) -> Simulated:
         """Interpolate linearly at the measured abscissae."""
         wanted = self._measured.x
         assert wanted is not None
@@ -153,7 +182,8 @@ class Counterpart:
             raise RuntimeError(f"{origin} has an abscissa that is no number; see objective.comma")
         slack = 1e-5 * np.minimum(np.abs(wanted), np.ptp(wanted)) + 1e-14 * np.ptp(wanted)
         if x.shape == wanted.shape and (np.abs(x - wanted) <= slack).all():
-            return _finite(points, origin)  # also a loop, which has two values at an abscissa
+            # Also a loop, which has two values at an abscissa.
+            return self._scaled(_finite(points, origin), origin)
         sign = -1.0 if x[-1] < x[0] else 1.0
         if (sign * np.diff(x) < 0).any():
             turn = x[np.argmax(sign * np.diff(x) < 0)]
@@ -167,7 +197,9 @@ class Counterpart:
         at = np.clip(at, x[0], x[-1])
         sides = np.searchsorted(x, at, "right") - 1, np.searchsorted(x, at, "left")
         used = np.unique(sides)
-        return np.interp(at, x[used], _finite([points[i] for i in last[used]], origin))
+        printed = _finite([points[i] for i in last[used]], origin)
+        bias = interpolation_error(x, np.array([points[i].y for i in last]), at)
+        return self._scaled(np.interp(at, x[used], printed), origin, printed, bias)
 
 
 def _check_range(x: Rows, wanted: Rows, sign: float, origin: str) -> None:

@@ -1,5 +1,6 @@
 """Measured quantities: their values, abscissae and uncertainties, from the settings or a table."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +34,10 @@ class Measured(NamedTuple):
     columns: tuple[Column | None, Column]
     #: of each row of a table that has names in place of abscissae
     labels: list[str] | None = None
+    #: other columns that could be the abscissae; the output must have none of them
+    rivals: tuple[str, ...] = ()
+    #: the columns that have entries, but no part in this quantity
+    unused: tuple[Column, ...] = ()
 
     def assumed_uncertainty(self) -> Rows:
         """Return 1 % of the spread of a curve, or of each value; 0 where there is none.
@@ -44,9 +49,22 @@ class Measured(NamedTuple):
         return _DEFAULT_SHARE * np.where(self.y != 0, np.abs(self.y), np.abs(self.y).max())
 
 
-def read_measured(name: str, about: MeasuredConfig) -> Measured:
-    """Return a quantity; raises ConfigError, or DataError with file and line."""
-    measured = _from_settings(name, about) if about.file is None else _from_file(name, about)
+def read_measured(
+    name: str,
+    about: MeasuredConfig,
+    neighbours: Mapping[str, MeasuredConfig] | None = None,
+    *,
+    is_paired: bool = False,
+) -> Measured:
+    """Return a quantity; raises ConfigError, or DataError with file and line.
+
+    Its `neighbours` are in the same file. If it `is_paired`, a resumed search has values for it,
+    and goes on with the first of several columns that could be the abscissae.
+    """
+    if about.file is None:
+        measured = _from_settings(name, about)
+    else:
+        measured = _from_file(name, about, neighbours or {}, is_paired)
     given, count = about.uncertainty, len(measured.y)
     if about.share is not None:
         measured = measured._replace(uncertainty=about.share * np.abs(measured.y))
@@ -83,16 +101,26 @@ def _numbers(name: str, key: str, given: object, count: int | None) -> Rows:
     return numbers
 
 
-def _from_file(name: str, about: MeasuredConfig) -> Measured:
-    path = Path(str(about.file)).expanduser()
-    column = (
-        about.uncertainty if isinstance(about.uncertainty, str) and about.share is None else None
-    )
+def _from_file(
+    name: str, about: MeasuredConfig, neighbours: Mapping[str, MeasuredConfig], is_paired: bool
+) -> Measured:
+    path, column = Path(str(about.file)).expanduser(), _uncertainty_column(about)
     wanted = [one for one in (about.x, about.y or name, column) if isinstance(one, str)]
     sheet = _Sheet(read_table(path, wanted), path, name)
     error = None if column is None else sheet.place("uncertainty", column)
-    x, y = sheet.places(about, error)
+    candidates, y = sheet.places(about, error)
     rows = sheet.rows_with(y)
+    if len(candidates) > 1:
+        candidates = [i for i in candidates if _can_be_abscissae(rows, i)] or candidates
+    x = candidates[0] if candidates else None
+    taken = [one.y or key for key, one in neighbours.items()]
+    taken += filter(None, map(_uncertainty_column, neighbours.values()))
+    rivals = [i for i in candidates[1:] if not is_paired and i not in map(sheet.find, taken)]
+    # Only the output can tell them apart, and only by their names.
+    if x is not None and rivals and (about.output_x is not None or sheet.is_unnamed(x)):
+        either = " or ".join(repr(sheet.column(i, None)) for i in (x, *rivals))
+        raise DataError(f"the abscissae in {path} could be {either[:300]}; set measured.{name}.x")
+    filled = [i for i in range(len(sheet.table.names)) if any(_cell(row, i) for row in rows)]
     labels = None
     if x is not None and all(_cell(row, x)[:1].isalpha() for row in rows):
         labels = [_cell(row, x) for row in rows]
@@ -105,7 +133,23 @@ def _from_file(name: str, about: MeasuredConfig) -> Measured:
         str(path) + f" (rows without a value: {left_out:,})" * (left_out > 0),
         (None if x is None else sheet.column(x, about.x), sheet.column(y, about.y)),
         labels,
+        tuple(sheet.table.names[i] for i in rivals if not sheet.is_unnamed(i)),
+        tuple(sheet.column(i, None) for i in filled if i not in (x, y, error)),
     )
+
+
+def _uncertainty_column(about: MeasuredConfig) -> str | None:
+    return about.uncertainty if isinstance(about.uncertainty, str) and about.share is None else None
+
+
+def _can_be_abscissae(rows: list[TextRow], place: int) -> bool:
+    """Return whether a column has numbers, or a name in each row; remarks have neither."""
+    cells = [_cell(row, place) for row in rows]
+    return any(map(_is_numeric, cells)) or all(cell[:1].isalpha() for cell in cells)
+
+
+def _is_numeric(cell: str) -> bool:
+    return cell.lstrip("+-.<>")[:1].isdigit()
 
 
 class _Sheet(NamedTuple):
@@ -130,24 +174,28 @@ class _Sheet(NamedTuple):
             )
         return place
 
-    def places(self, about: MeasuredConfig, error: int | None) -> tuple[int | None, int]:
-        """Return the columns of abscissae and values."""
+    def places(self, about: MeasuredConfig, error: int | None) -> tuple[list[int], int]:
+        """Return the columns that could hold the abscissae, and that of the values."""
         x = None if about.x is None else self.place("x", about.x)
         free = [i for i in range(len(self.table.names)) if i not in (x, error)]
         if free[:1] == [0] and self.is_unnamed(0) and len(free) > 1 + (x is None):
             free = free if self.is_unnamed(1) else free[1:]  # the row numbers of pandas and R
+        like_x, like_y = (
+            self.find(one) if isinstance(one, str) else None
+            for one in (about.output_x, about.output_y)
+        )
         if about.y is None and self.find(self.name) is None and 0 < len(free) <= 1 + (x is None):
-            y = free[-1]
+            y = free[0] if like_x == free[-1] or like_y == free[0] else free[-1]
         else:
             y = self.place("y", about.y or self.name)
         if y in (x, error):
             raise ConfigError(
                 f"measured.{self.name} uses {self.table.names[y]!r} twice; set x and y"
             )
+        if x is not None or about.selectors:
+            return [] if x is None else [x], y
         others = [i for i in free if i != y]
-        if isinstance(about.output_x, str) and (same := self.find(about.output_x)) in others:
-            others = [same]
-        return (others[0] if x is None and others and not about.selectors else x), y
+        return [i for i in others if i == like_x] or others, y
 
     def column(self, place: int, given: Column | None) -> Column:
         """Return how to ask the output for the same column."""
@@ -162,9 +210,7 @@ class _Sheet(NamedTuple):
         """Return the rows that have a value in a column; not gaps, remarks or a repeated header."""
         names, rows = self.table.names, []
         for row in self.table.rows:
-            if row.cells == names or not any(
-                cell.lstrip("+-.<>")[:1].isdigit() for cell in row.cells
-            ):
+            if row.cells == names or not any(map(_is_numeric, row.cells)):
                 continue
             if any(row.cells[len(names) :]):
                 raise self.fault(row, f"it has {len(row.cells)} cells, the header {len(names)}")
@@ -175,16 +221,26 @@ class _Sheet(NamedTuple):
         return rows
 
     def numbers(self, rows: list[TextRow], place: int) -> Rows:
-        numbers = np.empty(len(rows))
+        numbers, faults, name = np.empty(len(rows)), [], self.table.names[place]
         for i, row in enumerate(rows):
             try:
                 numbers[i] = parse_number(_cell(row, place), self.table.decimal)
             except ValueError as error:
-                raise self.fault(row, f"{self.table.names[place]} {error}") from None
+                faults.append((row, f"{name} {error}"))
+        if len(faults) > max(1, len(rows) / 2):
+            remedy = (
+                "most lines are like this, so write plain numbers, also for dates and times, or "
+                f"name another column in measured.{self.name}"
+            )
+            raise self.fault(*faults[0], remedy)
+        if faults:
+            raise self.fault(*faults[0])
         return numbers
 
-    def fault(self, row: TextRow, text: str) -> DataError:
-        return DataError(f"{self.path}, line {row.line}: {text}; correct or remove this line")
+    def fault(
+        self, row: TextRow, text: str, remedy: str = "correct or remove this line"
+    ) -> DataError:
+        return DataError(f"{self.path}, line {row.line}: {text}; {remedy}")
 
 
 def _cell(row: TextRow, place: int) -> str:

@@ -1,7 +1,7 @@
 """All measured quantities of a calibration, and the misfit of a simulation."""
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -42,10 +42,14 @@ class Measurements:
         The file of the quantities that name none; default: standard output.
     comma : {"decimal", "thousands", "separator"}, optional
         In the output.
+    is_paired : bool
+        Whether a resumed search has values already, so that its columns are not in doubt.
 
     Attributes
     ----------
     quantities : list of Quantity
+    warnings : list of str
+        Of columns that no quantity uses.
     values, uncertainties : ndarray, shape (n,)
         Where no uncertainty is given, it is `Measured.assumed_uncertainty`.
 
@@ -59,11 +63,18 @@ class Measurements:
         tables: Mapping[str, MeasuredConfig],
         output: str | None = None,
         comma: Comma | None = None,
+        *,
+        is_paired: bool = False,
     ) -> None:
         self.quantities: list[Quantity] = []
         first = 0
+        files = {
+            name: one.file and Path(one.file).expanduser().resolve() for name, one in tables.items()
+        }
         for name, about in tables.items():
-            measured, file = read_measured(name, about), about.output or output
+            beside = {key: one for key, one in tables.items() if files[key] == files[name]}
+            measured = read_measured(name, about, beside, is_paired=is_paired)
+            file = about.output or output
             if file is not None and not is_inside(normal(file)):
                 raise ConfigError(
                     f"measured.{name}.output must be in the folder of the evaluation, got {file!r}"
@@ -73,6 +84,7 @@ class Measurements:
             self.quantities.append(
                 Quantity(measured, Counterpart(measured, about, comma), path, part)
             )
+        self.warnings = [*_unused_columns(self.quantities, files)]
         self.values = np.concatenate([one.measured.y for one in self.quantities])
         self.uncertainties = np.concatenate([self._uncertainty(one) for one in self.quantities])
 
@@ -110,3 +122,15 @@ class Measurements:
             digest = hashlib.sha256(text.encode()).hexdigest()[:12]
             digests[f"measured.{measured.name} (the checksum of its numbers)"] = digest
         return digests
+
+
+def _unused_columns(quantities: list[Quantity], files: Mapping[str, object]) -> Iterator[str]:
+    """Warn of each table with columns that no quantity uses: they may tell experiments apart."""
+    for file in dict.fromkeys(files.values()):
+        first, *others = (one.measured for one in quantities if files[one.measured.name] == file)
+        if unused := [key for key in first.unused if all(key in one.unused for one in others)]:
+            yield (
+                f"the fit ignores the column{'s' * (len(unused) > 1)} "
+                f"{', '.join(map(repr, unused))[:300]} of {first.origin}; give each experiment its "
+                "own table, name a column of errors as uncertainty, or remove what does not matter"
+            )

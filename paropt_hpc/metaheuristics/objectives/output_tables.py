@@ -42,6 +42,8 @@ class Found(NamedTuple):
     #: empty if there is none
     header: str
     last: str
+    #: how many tables have these columns
+    tables: int = 1
 
 
 class _Layout(NamedTuple):
@@ -49,6 +51,8 @@ class _Layout(NamedTuple):
     width: int
     #: of abscissa and value, from 0
     places: tuple[int, int]
+    #: pairs of columns with the same name, one of which is read
+    copies: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass
@@ -70,10 +74,20 @@ class _Table:
             if self._others and self.points and not _goes_on(self.points, point):
                 self.layouts = []
                 return False
+            self._check_copies(line, layout)
             self.layouts, self.last, self._others = [layout], line, 0
             self.points.append(point)
             return True
         return False
+
+    def _check_copies(self, line: str, layout: _Layout) -> None:
+        cells = _row_cells(line, layout.separator, self.comma) if layout.copies else []
+        for one, other in layout.copies:
+            if cells[one : one + 1] != cells[other : other + 1]:
+                raise RuntimeError(
+                    f"the columns {one + 1} and {other + 1} below {self.header[:200]!r} have one "
+                    "name, but differ; give output_x and output_y as numbers"
+                )
 
     def interrupt(self, line: str, *, ends: bool) -> None:
         """Note a line that is no row; the header of another table ends this one."""
@@ -126,7 +140,7 @@ def find_columns(
     whole = _joined([table for table in tables if table.points])
     if whole and below is None and not tables[-1].points and tables[-1].header == whole[-1].header:
         return None  # a later run has not come to its first row
-    return whole[-1 if below is None else 0] if whole else None
+    return whole[-1 if below is None else 0]._replace(tables=len(whole)) if whole else None
 
 
 def _joined(tables: list[_Table]) -> list[Found]:
@@ -185,7 +199,11 @@ def _of_header(line: str, x: Column | None, y: Column, comma: Comma | None) -> I
         if first is None or second is None or (x is not None and first == second):
             continue
         if max(first, second) < len(cells):
-            yield _Layout(separator, len(cells), (first, second))
+            named = [place for place, one in ((first, x), (second, y)) if isinstance(one, str)]
+            copies = [
+                (i, j) for i in named for j in range(i + 1, len(cells)) if cells[j] == cells[i]
+            ]
+            yield _Layout(separator, len(cells), (first, second), tuple(copies))
 
 
 def _of_row(line: str, x: Column | None, y: Column, comma: Comma | None) -> _Layout | None:

@@ -233,9 +233,13 @@ class Program:
 
     def simulate(self, row: NDArray[np.float64]) -> NDArray[np.float64]:
         """Run the program for a row, and return the counterparts of all measured values."""
+        return self._simulate(row)[0]
+
+    def _simulate(self, row: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the counterparts, their resolution and their bias, shape (3, n)."""
         comparison, _ = self._evaluate(row)
         assert isinstance(comparison, Comparison)
-        return np.concatenate([one.values for one in comparison.simulated])
+        return np.hstack([(one.values, one.resolution, one.bias) for one in comparison.simulated])
 
     def _evaluate(self, row: NDArray[np.float64]) -> tuple[Reading | Comparison, str]:
         """Return the result, and where the folder of a failure is kept."""

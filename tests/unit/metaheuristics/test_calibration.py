@@ -172,6 +172,90 @@ def test_a_small_budget_is_kept(budget):
     summary = fit(budget={"evaluations": budget})
     assert 0 < summary["evaluations"] <= budget
     assert "has not converged" in summary["fit"]["warnings"][-1]
+    assert (summary["reason"], summary["success"]) == ("evaluations", False)
+    assert summary["fault"].endswith("raise budget.evaluations, and resume")
+
+
+def test_a_refinement_that_is_cut_short_advises_no_larger_budget():
+    summary = fit(algorithm={"name": "random"}, budget={"evaluations": 12})
+    assert not summary["success"]
+    assert summary["fault"].endswith("with this point as algorithm.start")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("formula", "last", "reason", "words"),
+    [
+        (DECAY, "k > 0.6 ? 1 : 5", "failures", "the program fails"),
+        (DECAY, "a * k > 1.5 ? 1 : 5", "failures", "the program fails"),
+        (f"(k > 0.6 ? 1e6 : 1) * {DECAY}", "5", "no progress", "a jump in the output"),
+    ],
+)
+def test_a_fit_that_ends_on_a_slope_has_not_converged(formula, last, reason, words):
+    summary = fit(formula, last=last, algorithm={"start": {"a": 2.0, "k": 0.3}})
+    assert (summary["reason"], summary["success"]) == (reason, False)
+    assert summary["fit"]["warnings"] == [summary["fault"]]
+    assert words in summary["fault"]
+
+
+@pytest.mark.slow
+def test_failures_beyond_the_minimum_do_no_harm():
+    summary = fit(last="k > 0.73 ? 1 : 5")
+    assert [*summary["best"].values()] == pytest.approx(curve_fit(decay, TIMES, MEASURED)[0], 1e-4)
+    assert (summary["success"], summary["fit"]["warnings"]) == (True, [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rate", "is_coarse"), [(2.0, True), (0.1, False)])
+def test_the_error_of_the_interpolation_is_told(rate, is_coarse):
+    at = TIMES - 0.125
+    y = decay(at, 3, rate) + 0.005 * NOISE
+    own = {"file": None, "value": y.tolist(), "at": at.tolist(), "output_x": "t"}
+    summary = fit(measured={"y": own})
+    assert ["too few rows" in text for text in summary["fit"]["warnings"]] == [True] * is_coarse
+    assert abs(summary["best"]["a"] - 3) < 3 * summary["fit"]["standard_errors"]["a"]
+
+
+@pytest.mark.slow
+def test_correlated_parameters_get_their_errors():
+    years, ends = 2000 + 4 * TIMES, {"a": 2e5, "k": 200.0, "c": 0.1}
+    y = 370 + 8 * TIMES + 0.3 * TIMES**2 + 0.3 * NOISE
+    space = {name: {"low": -end, "high": end} for name, end in ends.items()}
+    summary = fit("a + k * (2000 + 4 * t) + c * (2000 + 4 * t)^2", space, y, digits=".15g")
+    values, covariance = np.polyfit(years, y, 2, cov=True)
+    assert [*summary["best"].values()] == pytest.approx(values[::-1], rel=1e-4)
+    errors = np.sqrt(np.diag(covariance))[::-1]
+    assert [*summary["fit"]["standard_errors"].values()] == pytest.approx(errors, rel=0.01)
+    assert not summary["fit"]["warnings"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("formula", "digits", "share"),
+    [
+        (DECAY, ".17g", 1e-3),
+        (DECAY, ".3g", 0.5),
+        (f"{DECAY} * (1 + 1e-4 * sin(1e9 * (a + k) * (t + 1)))", ".17g", 0.2),
+    ],
+)
+def test_a_fit_is_as_exact_as_the_program(formula, digits, share):
+    summary = fit(formula, digits=digits)
+    values, covariance = curve_fit(decay, TIMES, MEASURED, [3, 1], xtol=1e-14, ftol=1e-14)
+    assert (np.abs([*summary["best"].values()] - values) < share * np.diag(covariance) ** 0.5).all()
+    assert (summary["success"], summary["fit"]["warnings"]) == (True, [])
+
+
+@pytest.mark.slow
+def test_a_fit_without_saved_digits_goes_on_from_its_best_point():
+    first, path = fit(budget={"evaluations": 14}), Path("run/simulated.jsonl")
+    saved = [json.loads(line) for line in path.read_text().split("\n")[1:]]
+    old = [{key: one[key] for key in one.keys() - {"rounding", "bias"}} for one in saved]
+    path.write_text("".join("\n" + json.dumps(one) for one in old))
+    before, resumed = rows(), fit(run={"resume": True})
+    assert rows()[: len(before)] == before
+    assert float(rows()[len(before)]["k"]) == pytest.approx(first["best"]["k"], rel=0.1)
+    assert [*resumed["best"].values()] == pytest.approx(curve_fit(decay, TIMES, MEASURED)[0], 1e-4)
+    assert resumed["success"]
 
 
 def test_a_stopped_fit_is_resumed_without_repeats():

@@ -242,6 +242,67 @@ def test_row_numbers_are_no_abscissae(text, keys, tmp_path):
     assert (quantity.measured.y.tolist(), simulated.values.tolist()) == ([2, 4], [3, 5])
 
 
+@pytest.mark.parametrize(
+    ("text", "keys", "message"),
+    [
+        ("No,time,T\n1,2,3\n", {"output_x": "t"}, "could be 'No' or 'time'; set measured.T.x"),
+        ("1 2 3\n2 3 4\n", {"y": 3}, "could be 1 or 2"),
+        ("p,t,T\n1,2,3\n", {}, "could be 'p' or 't', which out has too"),
+        ("t,T\n2024-01-01,3\n2024-01-02,4\n", {}, "most lines are like this"),
+    ],
+)
+def test_abscissae_are_not_guessed(text, keys, message):
+    Path("lab.csv").write_text(text)
+    with pytest.raises((DataError, RuntimeError), match=message):
+        read("t p T\n0 0 0\n3 1 30\n", file="lab.csv", **keys)
+
+
+@pytest.mark.parametrize(
+    ("text", "keys"),
+    [
+        ("t,T,sigma\n0.5,1,1\n2,1,1\n", {}),
+        ("note,time,T\nok,0.5,1\n,2,1\n", {"output_x": "t"}),
+        ("temperature,t\n1,0.5\n1,2\n", {"output_x": "t", "output_y": "T"}),
+    ],
+)
+def test_abscissae_that_follow_from_names(text, keys):
+    Path("lab.csv").write_text(text)
+    assert read("t T\n0 0\n3 30\n", file="lab.csv", **keys) == [5, 20]
+
+
+def test_columns_that_no_quantity_uses_are_named():
+    Path("lab.csv").write_text("time,u,v,run,empty\n1,2,3,1,\n2,3,4,2,\n")
+    about = MeasuredConfig(file="lab.csv", x="time")
+    (warning,) = Measurements({"u": about, "v": about}).warnings
+    assert warning.startswith("the fit ignores the column 'run' of lab.csv")
+    Path("lab.csv").write_text("time,u,v\n1,2,3\n2,3,4\n")
+    about = MeasuredConfig(file="lab.csv", output_x="t")
+    both = Measurements({"u": about, "v": about})
+    assert ([one.measured.x.tolist() for one in both.quantities], both.warnings) == (
+        [[1, 2]] * 2,
+        [],
+    )
+
+
+def test_a_resumed_search_keeps_its_abscissae():
+    Path("lab.csv").write_text("time,T,sigma\n5,2,3\n")
+    resumed = Measurements({"T": MeasuredConfig(file="lab.csv", output_x="t")}, is_paired=True)
+    assert resumed.quantities[0].measured.x.tolist() == [5]
+
+
+def test_simulated_columns_of_one_name_must_agree():
+    assert read("t p t T\n0 1 0 0\n3 1 3 30\n", **CURVE) == [5, 20]
+    with pytest.raises(RuntimeError, match="columns 2 and 4 below 't T t T' have one name"):
+        read("t T t T\n0 0 0 0\n3 30 3 60\n", **CURVE)
+
+
+def test_digits_and_the_error_of_the_interpolation():
+    output = b"t T\n0 0.000\n1 1.001\n2 4.004\n3 9.009\n"
+    found = quantity(scale=10, **CURVE).counterpart.read(io.BytesIO(output), "out")
+    assert found.resolution == pytest.approx([0.01, 0.01])
+    assert found.values - found.bias == pytest.approx(10.01 * np.square(CURVE["at"]))
+
+
 def test_several_values_may_follow_their_name():
     (quantity,) = Measurements({"modes": MeasuredConfig(value=[1, 2, 3])}).quantities
     found = quantity.counterpart.read(io.BytesIO(b"modes = 4 5 6\ntime 7\n"), "output")
