@@ -110,19 +110,20 @@ def _from_file(
     error = None if column is None else sheet.place("uncertainty", column)
     candidates, y = sheet.places(about, error)
     rows = sheet.rows_with(y)
-    if len(candidates) > 1:
-        candidates = [i for i in candidates if _can_be_abscissae(rows, i)] or candidates
+    numeric = [i for i in candidates if any(_is_numeric(_cell(row, i)) for row in rows)]
+    if numeric and (about.output_x is not None or not _has_names(rows, candidates[0])):
+        candidates = numeric  # the others hold remarks
     x = candidates[0] if candidates else None
     taken = [one.y or key for key, one in neighbours.items()]
     taken += filter(None, map(_uncertainty_column, neighbours.values()))
-    rivals = [i for i in candidates[1:] if not is_paired and i not in map(sheet.find, taken)]
+    rivals = [] if is_paired else [i for i in numeric if i not in (x, *map(sheet.find, taken))]
     # Only the output can tell them apart, and only by their names.
     if x is not None and rivals and (about.output_x is not None or sheet.is_unnamed(x)):
         either = " or ".join(repr(sheet.column(i, None)) for i in (x, *rivals))
         raise DataError(f"the abscissae in {path} could be {either[:300]}; set measured.{name}.x")
     filled = [i for i in range(len(sheet.table.names)) if any(_cell(row, i) for row in rows)]
     labels = None
-    if x is not None and all(_cell(row, x)[:1].isalpha() for row in rows):
+    if x is not None and _has_names(rows, x):
         labels = [_cell(row, x) for row in rows]
     left_out = len(sheet.table.rows) - len(rows)
     return Measured(
@@ -142,10 +143,8 @@ def _uncertainty_column(about: MeasuredConfig) -> str | None:
     return about.uncertainty if isinstance(about.uncertainty, str) and about.share is None else None
 
 
-def _can_be_abscissae(rows: list[TextRow], place: int) -> bool:
-    """Return whether a column has numbers, or a name in each row; remarks have neither."""
-    cells = [_cell(row, place) for row in rows]
-    return any(map(_is_numeric, cells)) or all(cell[:1].isalpha() for cell in cells)
+def _has_names(rows: list[TextRow], place: int) -> bool:
+    return all(_cell(row, place)[:1].isalpha() for row in rows)
 
 
 def _is_numeric(cell: str) -> bool:

@@ -262,6 +262,8 @@ def test_abscissae_are_not_guessed(text, keys, message):
     [
         ("t,T,sigma\n0.5,1,1\n2,1,1\n", {}),
         ("note,time,T\nok,0.5,1\n,2,1\n", {"output_x": "t"}),
+        ("time,T,note\n0.5,1,ok\n2,1,warm\n", {"output_x": "t"}),
+        ("note,time,T\nok,0.5,1\nwarm,2,1\n", {"output_x": "t"}),
         ("temperature,t\n1,0.5\n1,2\n", {"output_x": "t", "output_y": "T"}),
     ],
 )
