@@ -59,7 +59,10 @@ def cost_table(timed: list[Result]) -> str:
     work = f"{fused:.2f} s, as long as copying the gradient {fused / copy:.1f} times"
     rows = [
         (f"work of a step, {cost['millions']} million parameters, two ranks of one thread", work),
-        ("the same in plain PyTorch, as on a GPU", f"{plain / fused:.0f} times as long"),
+        (
+            "the same in plain PyTorch, which a GPU falls back to",
+            f"{plain / fused:.0f} times as long",
+        ),
         ("extra bytes of memory for each parameter", f"{cost['extra_bytes']:.1f}"),
     ]
     counted = [run for run in timed if "hosts" in run]
@@ -76,6 +79,28 @@ def cost_table(timed: list[Result]) -> str:
     return table(("", "measured"), rows)
 
 
+def overlap_table(runs: list[Result]) -> str:
+    """Return how much longer a step is than one without any exchange; medians over the turns."""
+
+    def longer(run: Result, way: str) -> str:
+        pairs = zip(run["step_s"][way], run["step_s"]["alone"], strict=True)
+        return f"{100 * median(own / alone - 1 for own, alone in pairs):.0f} %"
+
+    rows = [
+        (
+            f"{run['parameters'] / 1e6:.1f} million",
+            "`PAROPT_LINK`" if run["emulated"] else "TCP",
+            *(f"{1e3 * one:,.0f}" for one in (median(run["step_s"]["alone"]), run["backward_s"])),
+            f"{1e3 * run['link_s']:.0f}",
+            f"**{longer(run, 'compress_gradients')}**",
+            "" if run["emulated"] else longer(run, "floor"),
+        )
+        for run in runs
+    ]
+    heads = "parameters", "link", "ms alone", "of these backward", "ms on the link"
+    return table((*heads, "longer at 4 bits", "longer with bare TCP"), rows)
+
+
 def texts() -> dict[str, str]:
     """Return the tables, and the machine that timed them."""
     runs, timed = read("few_bits_steps")["runs"], read("few_bits")["runs"]
@@ -88,5 +113,6 @@ def texts() -> dict[str, str]:
         "few_bits steps": steps_table(runs),
         "few_bits machine": wrapped(machine),
         "few_bits auto": auto_table(timed),
+        "few_bits overlap": overlap_table(read("overlap")["runs"]),
         "few_bits cost": cost_table(timed),
     }

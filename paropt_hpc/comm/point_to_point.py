@@ -80,8 +80,11 @@ class Message:
         fault: str,
         expected: int | None = None,
     ) -> None:
+        from mpi4py import MPI
+
         self._transport = transport
         self._request = request
+        self._status = MPI.Status()  # made once, since a message may be tested thousands of times
         self.fault = fault
         self._expected = expected
         self._ended = False
@@ -117,12 +120,11 @@ class Message:
         transport.traffic.record(operation, 0, 0, seconds, seconds, calls=0, begun=began)
 
     def _ask(self) -> bool:
-        from mpi4py import MPI
-
-        status = MPI.Status()
-        if not self._request.Test(status):
+        if not self._request.Test(status := self._status):
             return False
         if self._expected is not None:
+            from mpi4py import MPI
+
             self.source, received = status.Get_source(), status.Get_elements(MPI.BYTE)
             if received != self._expected:
                 raise RuntimeError(
