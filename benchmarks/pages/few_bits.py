@@ -93,12 +93,12 @@ def overlap_table(runs: list[Result]) -> str:
             *(f"{1e3 * one:,.0f}" for one in (median(run["step_s"]["alone"]), run["backward_s"])),
             f"{1e3 * run['link_s']:.0f}",
             f"**{longer(run, 'compress_gradients')}**",
-            "" if run["emulated"] else longer(run, "floor"),
+            longer(run, "floor"),
         )
         for run in runs
     ]
     heads = "parameters", "link", "ms alone", "of these backward", "ms on the link"
-    return table((*heads, "longer at 4 bits", "longer with bare TCP"), rows)
+    return table((*heads, "longer at 4 bits", "longer with a bare socket"), rows)
 
 
 def texts() -> dict[str, str]:

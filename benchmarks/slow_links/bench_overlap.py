@@ -5,7 +5,7 @@
 Two test hosts at 100 Mbit/s train a GPT at 4 bits. In turns with it, each trains the same model on
 the same windows without any exchange, and without DDP. The floor is that training while as many
 bytes cross a bare TCP socket in the background: the hosts' cores also carry and shape the packets.
-The link of PAROPT_LINK has no packets, so a second run on it shows our own cost alone.
+A second run takes the link of PAROPT_LINK, which has no packets; its socket is local.
 """
 
 import itertools

@@ -176,7 +176,7 @@ def _quantize(
         large = grid * grid * 64 > energy
         codes = np.copysign(np.where(large, LARGE_CODE, 1).astype(np.float32), blocks)
     else:
-        exact = blocks * (np.float32(reach(bits)) / peak)
+        exact: Any = blocks * (np.float32(reach(bits)) / peak)
         codes = np.rint(_lifted(exact) if residual is None else exact) + np.float32(0)  # no -0
     # This scale makes the error orthogonal to the block, so that nothing of it arrives late.
     scales = _narrow(np.where(usable, energy / (grid * codes).sum(2, keepdims=True) / to_grid, 0))
