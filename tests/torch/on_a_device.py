@@ -35,6 +35,7 @@ def train(device, bits, tensors, steps=4):
             is_last=lambda: True,
             parameters=lambda: list(params),
             buffer=lambda buffer=buffer: buffer,
+            gradients=lambda buffer=buffer: buffer.chunk(tensors),
         )
         counts.clear()
         reducer.reduce(bucket).wait()

@@ -66,7 +66,7 @@ def chosen_interface() -> str:
 def candidates() -> list[str]:
     """Return the addresses at which other hosts may reach this one, the likeliest first.
 
-    That of the host name, which is gloo's default, leads. Then come those that NCCL is told to use,
+    That of the host name, which is gloo's default, leads. Then come those that are named for NCCL,
     the one that leads to ``MASTER_ADDR``, and all others.
     """
     own = interfaces()

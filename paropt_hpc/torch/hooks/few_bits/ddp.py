@@ -10,8 +10,8 @@ import threading
 import time
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -21,10 +21,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import WHOLE
-from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.hooks.few_bits.advice import Advisor
+from paropt_hpc.torch.hooks.few_bits.buckets import Contents, Places, Run
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane, streams_of
 from paropt_hpc.torch.hooks.few_bits.migration import unpadded_parts
 from paropt_hpc.torch.hooks.few_bits.parts import MAX_ENTRIES, Part, cut, tapered
@@ -81,63 +81,6 @@ def _plan_parts(ddp: DistributedDataParallel, dense: list[Tensor]) -> list[Part]
     return cut(groups, largest)
 
 
-class _Run(NamedTuple):
-    """Consecutive entries in one of DDP's buckets."""
-
-    bucket: int
-    start: int
-    stop: int
-
-
-class _Contents(NamedTuple):
-    """What one of DDP's buckets holds."""
-
-    key: list[int]  # differs if DDP has rebuilt the bucket
-    names: list[str]
-    pieces: Mapping[int, int]  # how many it has of each part, by the part's index
-
-
-class _Places:
-    """Where the pieces of the parts lie in DDP's buckets; worked out again only if those change."""
-
-    def __init__(self, names: dict[Tensor, str], parts: list[Part]) -> None:
-        self._names, self._parts = names, parts
-        self._parts_of: dict[str, list[int]] = defaultdict(list)
-        for index, part in enumerate(parts):
-            for piece in part.pieces:
-                self._parts_of[piece.parameter].append(index)
-        self._contents: dict[int, _Contents] = {}
-        self._runs: dict[int, list[_Run]] = {}
-        self.parameters: dict[str, _Run] = {}
-
-    def contents(self, bucket: GradBucket) -> _Contents:
-        """Return what a bucket holds, and note where."""
-        params, index = bucket.parameters(), bucket.index()
-        key, known = list(map(id, params)), self._contents.get(index)
-        if known is None or known.key != key:
-            names, at = [self._names[one] for one in params], 0
-            for name, one in zip(names, params, strict=True):
-                self.parameters[name] = _Run(index, at, at := at + one.numel())
-            pieces = Counter(part for name in names for part in self._parts_of.get(name, ()))
-            known = self._contents[index] = _Contents(key, names, dict(sorted(pieces.items())))
-            self._runs.clear()
-        return known
-
-    def runs(self, index: int) -> list[_Run]:
-        """Return the pieces of a part; neighbours that need no padding between them as one."""
-        if index not in self._runs:
-            runs = self._runs[index] = []
-            for name, start, stop in self._parts[index].pieces:
-                bucket, offset, _ = self.parameters[name]
-                run, last = _Run(bucket, offset + start, offset + stop), runs[-1] if runs else None
-                follows = last and (last.bucket, last.stop) == (bucket, run.start)
-                if last and follows and (last.stop - last.start) % ROW == 0:
-                    runs[-1] = last._replace(stop=run.stop)
-                else:
-                    runs.append(run)
-        return self._runs[index]
-
-
 class _Bucket:
     """The future of a bucket, which waits for some parts."""
 
@@ -178,7 +121,7 @@ class Reducer:
     ) -> None:
         self._check = check  # before each step
         self._counters, self._averager = state, state._averager
-        self._places = _Places(names, self._averager.parts)
+        self._places = Places(names, self._averager.parts)
         self._lock = threading.Lock()  # for what the lanes count
         self._unfinished, self._waiting_since = 0, 0.0
         self._forget_step()
@@ -231,7 +174,7 @@ class Reducer:
 
         return work.get_future().then(outcome)
 
-    def _compressed(self, given: GradBucket, contents: _Contents) -> Future[Tensor]:
+    def _compressed(self, given: GradBucket, contents: Contents) -> Future[Tensor]:
         """Prepare the jobs of the parts that this bucket completes."""
         averager, buffer = self._averager, given.buffer()
         bucket = _Bucket(buffer, len(contents.pieces))
@@ -250,7 +193,7 @@ class Reducer:
                 self._ready.append((*averager.job(part, gradients), self._waiting.pop(index)))
         return bucket.future()
 
-    def _entries(self, run: _Run) -> Tensor:
+    def _entries(self, run: Run) -> Tensor:
         return self._buffers[run.bucket][run.start : run.stop]
 
     def _start_jobs(self) -> None:
