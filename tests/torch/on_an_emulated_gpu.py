@@ -173,7 +173,8 @@ def faults():
 def built(path):
     """Where `_cuda` is built, NVRTC is not needed."""
     os.environ["EMULATED_UNIFIED_MEMORY"], emulated_gpu.CUDA = "1", 1
-    module = importlib.util.module_from_spec(importlib.util.spec_from_file_location("_cuda", path))
+    spec = importlib.util.spec_from_file_location("_cuda", path)
+    spec.loader.exec_module(module := importlib.util.module_from_spec(spec))
     gpu.cuda_module = lambda: module
     results("built with the package")
 
