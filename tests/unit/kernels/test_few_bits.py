@@ -91,13 +91,15 @@ def test_a_large_batch_leaves_no_pattern_in_the_squares(path, surge, least, most
 
 @pytest.mark.parametrize(("bits", "small"), [(4, 1e-2), (4, 1e-3), (8, 1e-4)])
 @pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
-def test_without_feedback_tiny_entries_arrive_in_the_mean(bits, small, dtype):
+@pytest.mark.parametrize(("owner", "most"), [(False, 1.1), (True, 2)])
+def test_without_feedback_tiny_entries_arrive_in_the_mean(bits, small, dtype, owner, most):
+    """An owner rounds a lone code of one sender to the nearest again, which may double it."""
     rng, ranks, total = np.random.default_rng(0), Ranks(8192, bits, 3, feedback=False), 0
     for _ in range(100):
         own = rng.standard_normal((3, 8192))
-        own[:, ::2] = small
-        total += ranks.step(list(own.astype(dtype)))[::2].astype(float).mean()
-    assert total / 100 == pytest.approx(small, rel=0.1)
+        own[:, ::2] = small * (1 + 0.3 * own[:, ::2])
+        total += ranks.step(list(own.astype(dtype)), owner)[::2].astype(float).mean()
+    assert 0.9 < total / 100 / small < most
 
 
 @pytest.mark.parametrize("bits", [3, 4, 8])

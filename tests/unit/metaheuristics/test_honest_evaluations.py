@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import read_evaluations
 from paropt_hpc.metaheuristics.config import SearchConfig
@@ -170,6 +171,7 @@ OWN = {
     ["mpiexec", pytest.param("mpiexec.openmpi", marks=[pytest.mark.slow, pytest.mark.full])],
 )
 def test_only_what_a_launcher_has_set_is_removed(launcher):
+    launcher = mpiexec()[0] if launcher == "mpiexec" else launcher  # it need not be on PATH
     if shutil.which(launcher) is None:
         pytest.skip(f"needs {launcher}")
     before = without_launcher(dict(os.environ)) | OWN
