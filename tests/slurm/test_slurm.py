@@ -365,7 +365,9 @@ def test_more_threads_than_real_cores_are_refused(slurm, folder):
     cores = len(os.sched_getaffinity(0))
     if cores >= 4:
         pytest.skip("two ranks of two threads each have a core for every thread here")
-    number = submit(slurm, folder, SHORT, "--ntasks-per-node=2", "--cpus-per-task=2", "--time=10m")
+    options = "--ntasks-per-node=2", "--cpus-per-task=2", "--time=10m"
+    unset = "--setup=unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS"  # the job would keep make's
+    number = submit(slurm, folder, SHORT, *options, unset)
     assert slurm.wait(number, "COMPLETED", "FAILED")["JobState"] == "FAILED"
     assert f"2 ranks on {socket.gethostname()} start 4 threads on {cores} cores" in log_of(folder)
 
