@@ -80,7 +80,7 @@ def clone(tmp_path):
     if CXX is None:
         pytest.skip("no C++ compiler")
     folder = tmp_path / "clone"
-    for source in (ROOT / "csrc").rglob("*.c*"):
+    for source in (ROOT / "csrc").rglob("*.*"):
         empty = folder / source.relative_to(ROOT)
         empty.parent.mkdir(parents=True, exist_ok=True)
         empty.touch()
