@@ -45,6 +45,7 @@ SOURCES = {
         "bindings/population.cpp",
         "bindings/block_sync.cpp",
         "bindings/few_bits.cpp",
+        "bindings/scaling.cpp",
         "base/*.cpp",
         "kernels/*.cpp",
         "search/*.cpp",

@@ -6,6 +6,9 @@
 #include <cstdint>
 #include <optional>
 #include <type_traits>
+#include <vector>
+
+#include "base/common.hpp"
 
 // The n entries of an array, which must be writable unless T is const; null for None.
 template <class T>
@@ -19,4 +22,11 @@ T* entries(std::optional<pybind11::array> array, std::size_t n) {
   }
   if constexpr (std::is_const_v<T>) return static_cast<T*>(array->data());
   return static_cast<T*>(array->mutable_data());
+}
+
+// Call f with a number of the type of the gradient.
+template <class F>
+void with_type(const std::vector<pybind11::array>& gradient, F f) {
+  if (gradient.empty() || gradient[0].itemsize() == sizeof(float)) return f(float{});
+  gradient[0].dtype().char_() == 'e' ? f(paropt::Float16{}) : f(paropt::BFloat16{});
 }

@@ -44,13 +44,6 @@ std::vector<few_bits::Piece<T>> pieces_of(const Arrays& arrays, std::size_t rows
   return pieces;
 }
 
-// Call f with a number of the type of the gradient.
-template <class F>
-void with_type(const Arrays& gradient, F f) {
-  if (gradient.empty() || gradient[0].itemsize() == sizeof(float)) return f(float{});
-  gradient[0].dtype().char_() == 'e' ? f(paropt::Float16{}) : f(paropt::BFloat16{});
-}
-
 void encode(const Arrays& gradient, Residual residual, py::array square, int bits, py::array out) {
   const std::size_t rows = rows_of(square);
   auto* errors = state_of<std::uint16_t>(residual, rows);

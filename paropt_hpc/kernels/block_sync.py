@@ -160,6 +160,14 @@ def apply(arrays: Arrays, messages: Sequence[_Bytes], code: Code, rates: Rates) 
     _kernels().block_apply(*arrays, list(messages), code, rates)
 
 
+def add(dense: NDArray[np.float32], messages: Sequence[_Bytes], code: Code) -> None:
+    """Add the sum of the messages to a vector; raise MessageError as `apply` does."""
+    check_array("dense", dense, _FLOAT32, writable=True)
+    _check_messages(messages, code, dense.size)
+    if len(messages):
+        _kernels().block_add(dense, list(messages), code)
+
+
 def reselect(
     residual: NDArray[np.float32],
     messages: Sequence[_Bytes],
@@ -170,9 +178,8 @@ def reselect(
 ) -> bool:
     """Add messages to the residual, and move its largest entries to `out`, as `select` does."""
     check_array("residual", residual, _FLOAT32, writable=True)
-    _check_messages(messages, code, residual.size)
     _check_out(out, out_code, residual.size)
-    _kernels().block_add(residual, list(messages), code)
+    add(residual, messages, code)
     return bool(_kernels().block_select(None, None, None, residual, 0, out_code, seed % 2**64, out))
 
 
