@@ -4,8 +4,8 @@
     PAROPT_LINK=1Gbit,1ms mpiexec -n 2 python examples/finetune.py TEXTFILE [--lora]
 
 PAROPT_LINK emulates such a network on one machine. Gradients travel in a few bits; for a link that
-is too slow even for that, pass --periodic-sync. If the run is killed, the same command resumes it,
-on any number of ranks.
+is too slow for 4, pass --bits 0.5 or --periodic-sync. If the run is killed, the same command
+resumes it, on any number of ranks.
 """
 
 import argparse
@@ -86,7 +86,7 @@ class Compressed:
         self, model: Any, optimizer: Any, task: "Task", options: argparse.Namespace
     ) -> None:
         self.model = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        self.link = compress_gradients(self.model, options.bits)
+        self.link = compress_gradients(self.model, options.bits, start_steps=options.start_steps)
         saved = {"model": Trained(model), "optimizer": optimizer, "compression": self.link}
         checkpointer = Checkpointer(options.out / "ddp-checkpoint", task=task, **saved)
         self.load, self.save = checkpointer.load, checkpointer.save
@@ -232,8 +232,11 @@ def arguments() -> argparse.Namespace:
         "--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="name or folder"
     )
     parser.add_argument("--lora", action="store_true", help="train adapters, not the whole model")
-    bits = {"type": lambda text: int(text) if text.isdecimal() else text, "default": "auto"}
-    parser.add_argument("--bits", choices=["auto", 2, 3, 4, 8, 32], **bits)
+    bits = {str(one): one for one in ("auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32)}
+    parser.add_argument(
+        "--bits", choices=bits.values(), type=lambda text: bits.get(text, text), default="auto"
+    )
+    parser.add_argument("--start-steps", type=int, default=50, help="in more bits, if below 2")
     parser.add_argument("--periodic-sync", action="store_true", help="for the slowest links")
     parser.add_argument("--dtype", default="auto", choices=["auto", "float32", "bfloat16"])
     parser.add_argument("--lr", type=float, help="default: 0.0003, with --lora 0.002")

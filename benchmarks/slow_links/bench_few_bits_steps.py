@@ -10,11 +10,13 @@ once; the next call skips it.
 """
 
 import itertools
+import json
 import math
 import multiprocessing
 import platform
 import sys
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
@@ -30,6 +32,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paropt_hpc.exchange.few_bits import RATE, SURGE, WITH_FEEDBACK
+from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k.mean import TopKMean
+from paropt_hpc.exchange.top_k.passes import TopKPasses
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.torch.hooks.few_bits.rule import WHITENED
 from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
@@ -68,6 +73,15 @@ class Pretrained(nn.Module):
         return self.model(x, use_cache=False).logits
 
 
+class CutVocabulary(Pretrained):
+    """The pretrained model with only those tokens that the text has, which halves its work."""
+
+    def __init__(self, symbols: int) -> None:
+        super().__init__(symbols)
+        kept = self.model.get_input_embeddings().weight.detach()[torch.cat(tokens()[1:]).unique()]
+        self.model.resize_token_embeddings(symbols).weight.detach().copy_(kept)
+
+
 def characters() -> Text:
     """Return Python code by characters."""
     return Text.read(None)
@@ -82,6 +96,13 @@ def tokens() -> Text:
     kept = len(numbers) * 95 // 100
     held_out = numbers[kept:][: 16 * 8 * LENGTH].view(16, -1)[:, :LENGTH].flatten()
     return Text(len(encode), numbers[:kept], held_out, torch.cat([held_out, held_out[:1]]))
+
+
+def used_tokens() -> Text:
+    """Return the same text, with only its own tokens numbered."""
+    texts = tokens()[1:]
+    used = torch.cat(texts).unique()
+    return Text(len(used), *(torch.searchsorted(used, one) for one in texts))
 
 
 def sgd(model: nn.Module, lr: float) -> list[Optimizer]:
@@ -109,6 +130,11 @@ def small_gpt(symbols: int) -> nn.Module:
     return GPT(symbols, width=96, blocks=2)
 
 
+def wide_gpt(symbols: int) -> nn.Module:
+    """Return a GPT of 0.9 million parameters."""
+    return GPT(symbols, width=192, blocks=2)
+
+
 def linear(step: int, steps: int) -> float:
     """Return the factor of the learning rate of examples/finetune.py."""
     return min((step + 1) / 10, 1 - step / steps)
@@ -120,6 +146,10 @@ TASKS = {
     "gpt-muon": Task(small_gpt, muon_and_adamw, 1.2e-2, 800, 8, (4, 16)),
     "cnn-sgd": Task(Convolutions, sgd, 0.1, 800, 8, (4,)),
     "distilgpt2": Task(Pretrained, clipped_adamw, 1e-4, 60, 2, (2,), 1, tokens, linear),
+    "wide-gpt": Task(wide_gpt, clipped_adamw, 3e-3, 800, 8, (4, 16)),
+    "distilgpt2-long": Task(
+        CutVocabulary, clipped_adamw, 1e-4, 400, 2, (4,), 1, used_tokens, linear
+    ),
 }
 
 
@@ -157,6 +187,53 @@ class Ranks:
             one.view(-1).numpy()[:] = self.vector[start : start + one.numel()]
 
 
+class Thread:
+    """One of several threads that swap messages, as ranks do."""
+
+    def __init__(self, rank: int, board: list[Sequence[np.ndarray]], barrier: threading.Barrier):
+        self.rank, self.size, self._board, self._barrier = rank, len(board), board, barrier
+
+    def swap(self, outgoing: Sequence[np.ndarray], incoming: Sequence[np.ndarray]) -> None:
+        """Send a message to each thread, and fill one from each."""
+        self._board[self.rank] = outgoing
+        self._barrier.wait()
+        for sent, arriving in zip(self._board, incoming, strict=True):
+            arriving[:] = sent[self.rank]
+        self._barrier.wait()
+
+
+class TopKRanks:
+    """The states of all ranks below 2 bits; what is equal on all, only the first computes."""
+
+    def __init__(self, params: list[Tensor], ranks: int, bits: float) -> None:
+        starts = list(itertools.accumulate((one.numel() for one in params), initial=0))
+        regions = [
+            plan.Region(at, tuple(one.shape), 0, one.numel())
+            for at, one in zip(starts, params, strict=False)
+        ]
+        layout, passes = plan.layout_of(regions, bits), TopKPasses()
+        self.code, self.steps = plan.code_for([layout], bits * starts[-1] / 8), 0
+        board, barrier = [[]] * ranks, threading.Barrier(ranks, timeout=600)
+        self.means = [TopKMean(Thread(one, board, barrier), passes, layout) for one in range(ranks)]
+        self.threads = ThreadPoolExecutor(ranks)
+
+    def encode(self, rank: int, gradients: list[Tensor]) -> None:
+        """Add the gradient of a rank to its residual."""
+        self.means[rank].add([one.flatten().numpy() for one in gradients])
+
+    def decode(self, gradients: list[Tensor]) -> None:
+        """Overwrite the gradients with the mean."""
+        self.steps += 1
+        code = plan.START if self.steps <= plan.START_STEPS else self.code
+        (messages, _), *_ = self.threads.map(lambda one: one.exchange(code), self.means)
+        first, *others = self.means
+        first.write(messages, [one.view(-1).numpy() for one in gradients], self.steps)
+        learnt = first.shared()
+        for other in others:
+            for name, array in other.shared().items():
+                array[:] = learnt[name]
+
+
 def losses_of_ranks(model: nn.Module, text: Tensor, starts: Tensor, ranks: int) -> Iterator[Tensor]:
     """Yield the loss of each rank. More ranks than windows divide the positions of a window."""
     groups = min(ranks, len(starts))
@@ -168,7 +245,7 @@ def losses_of_ranks(model: nn.Module, text: Tensor, starts: Tensor, ranks: int) 
         yield from losses.view(ranks // groups, -1).mean(1)
 
 
-def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
+def train(task: str, steps: int, seed: int, ranks: int, bits: float) -> Result:
     """Return the final loss on held-out text; one rank stands for DDP."""
     torch.set_num_threads(1)
     torch.manual_seed(seed)
@@ -180,7 +257,7 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
         torch.optim.lr_scheduler.LambdaLR(one, lambda at: kind.factor(at, steps))
         for one in optimizers
     ]
-    states = Ranks(params, ranks, bits) if ranks > 1 else None
+    states = (TopKRanks if bits < 2 else Ranks)(params, ranks, bits) if ranks > 1 else None
     muons = [one for one in optimizers if isinstance(one, Muon) and states and bits in WHITENED]
     matrices = [param for one in muons for param in one.param_groups[0]["params"]]
     whiteners = {param: Whitener(param.shape, param.device) for param in matrices}
@@ -207,7 +284,7 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: int) -> Result:
     return {"loss": float(total) / len(starts), "python": platform.python_version()}  # of the text
 
 
-def cases(name: str, bits: int, seeds: int | None) -> list[Result]:
+def cases(name: str, bits: float, seeds: int | None) -> list[Result]:
     """Return the runs of a task."""
     task = TASKS[name]
     ways = [(steps, 1, 32) for steps in (math.ceil(one * task.steps) for one in (1, *task.shorter))]
@@ -222,7 +299,8 @@ def main() -> None:
     """Train what is not stored yet."""
     parser = runs_parser(__doc__)
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--bits", nargs="+", type=int, choices=few_bits.BITS, default=[4, 2])
+    bits = {"type": json.loads, "choices": few_bits.BITS + plan.BITS, "default": [4, 2, 1]}
+    parser.add_argument("--bits", nargs="+", **bits)
     parser.add_argument("--seeds", type=int, help="default: 3, and 1 for the pretrained model")
     parser.add_argument("--most-ranks", type=int, default=16, help="leave out runs with more")
     parser.add_argument("--forget", action="store_true", help="replace their runs, but not DDP's")

@@ -96,7 +96,9 @@ def _check_given(
 def _show(advice: advisor.Advice, ranks: int) -> None:
     for answer in advice.answers:
         console.line(f"- {answer}")
-    console.line(f"- time of one batch on {ranks} ranks, and memory of each rank:")
+    console.line(
+        f"- time of a batch on {ranks} ranks, the same with extra steps, and a rank's memory:"
+    )
     _show_ways("way", advice.ways)
     console.line("- the same for the layouts of a PyTorch model, from formulas alone:")
     _show_ways("layout", advice.layouts)
@@ -111,11 +113,12 @@ def _show_ways(kind: str, ways: list[advisor.Way]) -> None:
         [
             way.name,
             advisor.written_time(way.seconds),
+            advisor.written_time(way.to_loss) if way.converges else "unknown",
             f"{way.communication:.0%}",
             advisor.written_size(way.memory),
         ]
         for way in ways
     ]
-    console.table([kind, "time", "communication", "memory"], rows)
+    console.table([kind, "time", "to a loss", "communication", "memory"], rows)
     for way in ways:
         console.line(f"  {way.name}: {way.remark}")

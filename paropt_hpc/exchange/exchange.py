@@ -1,7 +1,7 @@
 """The interface of all exchanges, which average the gradients of all ranks."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, ClassVar
 
@@ -47,11 +47,14 @@ class Exchange(ABC):
         After `start`: share of the entries that a rank sends per step; 1 if not known in advance.
     span : Span
         Times work other than communication.
+    shapes : sequence of tuple
+        Of the consecutive parameters in a gradient, if they are known; set them before `start`.
     """
 
     may_overflow = False
     sent_whole = ""
     density = 1.0
+    shapes: Sequence[tuple[int, ...]] = ()
 
     def __init__(self, comm: Communicator) -> None:
         self.comm = comm

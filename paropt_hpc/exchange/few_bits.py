@@ -6,15 +6,18 @@ all to the other, for the same bytes.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import numpy as np
+from pydantic import Field
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.owners import Combined, Peers, cut, ranges_of, reduce_at_owners
+from paropt_hpc.exchange.top_k.exchange import DirectionsAndTopK
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, all_finite
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
@@ -191,10 +194,12 @@ class FewBits(Exchange):
 
 
 class FewBitsConfig(ExchangeConfig):
-    """All entries of a gradient are sent in a few bits; at 4 it converges like a dense run."""
+    """A gradient is sent in a few bits for each entry; at 4 it converges like a dense run."""
 
     name: Literal["few-bits"] = "few-bits"
-    bits: Literal[2, 3, 4, 8] = 4  # for each entry, plus an eighth for scales (a quarter at 2)
+    # for each entry, plus an eighth for scales (a quarter at 2); below 2 all told, by Top-k
+    bits: Literal[0.25, 0.5, 1, 2, 3, 4, 8] = 4  # type: ignore[valid-type]
+    start_steps: Annotated[int, Field(ge=0)] = START_STEPS  # below 2 bits, the first that send more
 
     def check(self, compress: CompressConfig) -> None:
         """Raise ValueError if a compressor is set too."""
@@ -204,6 +209,8 @@ class FewBitsConfig(ExchangeConfig):
                 f"{compress.method!r}; leave one of them out"
             )
 
-    def build(self, comm: Communicator, compressor: Compressor | None) -> FewBits:
+    def build(self, comm: Communicator, compressor: Compressor | None) -> Exchange:
         """Return the exchange."""
+        if self.bits < 2:
+            return DirectionsAndTopK(comm, self.bits, self.start_steps)
         return FewBits(comm, self.bits)

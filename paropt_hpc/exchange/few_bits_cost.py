@@ -11,18 +11,19 @@ __all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 
-STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.06, 2: 1.1}
+STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.06, 2: 1.1, 1: 1.1, 0.5: 1.15, 0.25: 1.4}
 """Steps to a loss, over those of whole gradients: with AdamW and SGD in the benchmarks. At 2 bits
 it is the worst of them, since the cost then depends much on the model; 3 bits lie between."""
 
-MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25}
+MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25, 1: 1.4, 0.5: 1.8, 0.25: 2.5}
 """The same for a model whose matrices Muon trains."""
 
-EXACTING_STEPS = {WHOLE: 1.0, 8: 1.01}
+EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
 """The same for an optimizer that fewer bits mislead: L-BFGS, or Muon without whitening."""
 
 _MAX_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
+_TOP_K_WORK = 3.0  # over that of 4 bits, on a CPU
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
 
 
@@ -31,7 +32,7 @@ class Costs(NamedTuple):
 
     compute: float  # without any exchange
     window: float  # the part of it in which gradients can travel
-    passes: float  # encoding and decoding, in any number of bits
+    passes: float  # encoding and decoding, from 2 bits on
     entries: float  # that this rank exchanges with other nodes
     itemsize: float
     nodes: int
@@ -39,47 +40,58 @@ class Costs(NamedTuple):
     latency: float
     parts: int = 1  # that travel one after the other
     whole_overlaps: bool = False  # whether whole gradients use the window too
-    steps: Mapping[int, float] = STEPS
+    steps: Mapping[float, float] = STEPS
+    top_k_passes: float | None = None  # in place of `passes` below 2 bits; None: as on a CPU
 
     def nbytes(self, bits: float) -> float:
         """Return the bytes that a rank sends in a step."""
-        each = self.itemsize if bits == WHOLE else nbytes(ROW, int(bits)) / ROW
+        if bits == WHOLE:
+            each = self.itemsize
+        else:
+            each = bits / 8 if bits < 2 else nbytes(ROW, int(bits)) / ROW
         return 2 * (self.nodes - 1) / self.nodes * self.entries * each
 
-    def waiting(self, bits: int) -> float:
+    def waiting(self, bits: float) -> float:
         """Predict the seconds for which a rank waits for the link in a step."""
         transfer = self.nbytes(bits) / self.bandwidth
         latency = self.latency * (1 if self.nodes == 2 and bits != WHOLE else 2)
         window = self.window if bits != WHOLE or self.whole_overlaps else 0.0
         return latency + max(transfer - window, transfer / self.parts)
 
-    def step(self, bits: int) -> float:
-        """Predict the seconds of a step."""
-        return self.compute + self.waiting(bits) + (0.0 if bits == WHOLE else self.passes)
+    def work(self, bits: float) -> float:
+        """Predict the seconds of encoding and decoding in a step."""
+        if bits < 2:
+            return _TOP_K_WORK * self.passes if self.top_k_passes is None else self.top_k_passes
+        return 0.0 if bits == WHOLE else self.passes
 
-    def to_loss(self, bits: int) -> float:
+    def step(self, bits: float) -> float:
+        """Predict the seconds of a step."""
+        return self.compute + self.waiting(bits) + self.work(bits)
+
+    def to_loss(self, bits: float) -> float:
         """Predict the seconds for the progress of one step with whole gradients."""
         return self.step(bits) * self.steps[bits]
 
-    def gain(self, bits: int, over: int) -> float:
+    def gain(self, bits: float, over: float) -> float:
         """Predict how many times as fast these bits reach a loss as others do."""
         return self.to_loss(over) / self.to_loss(bits)
 
-    def harmless(self) -> list[int]:
+    def harmless(self) -> list[float]:
         """Return the bits that learn like whole gradients; 2 bits have no code for zero."""
         return [bits for bits, steps in self.steps.items() if steps <= _MAX_STEPS and bits > 2]
 
-    def best(self, among: Iterable[int] | None = None) -> int:
+    def best(self, among: Iterable[float] | None = None) -> float:
         """Return the bits that reach a loss soonest; the most of equally good ones."""
         return min(self.steps if among is None else among, key=self.to_loss)
 
     def accumulation(self) -> tuple[int, float] | None:
-        """Return the batches in a step at which 2 bits hardly wait, and the seconds of a batch.
+        """Return the batches in a step at which the best bits hardly wait, and a batch's seconds.
 
         None if they hardly wait as it is.
         """
-        batches = math.ceil(self.waiting(2) / (_LITTLE * self.compute))
-        extra = self.step(2) - self.compute
+        bits = self.best()
+        batches = math.ceil(self.waiting(bits) / (_LITTLE * self.compute))
+        extra = self.step(bits) - self.compute
         return (batches, self.compute + extra / batches) if batches > 1 else None
 
     def periodic_sync(self) -> tuple[float, float]:

@@ -12,12 +12,15 @@ accumulate N        ``t0 + t1 B / P + allreduce / N``: one exchange for N batche
 Top-k               as measured on the started ranks; with ``--network``: select, decode,
                     ``2 ceil(log2 P) a + (P - 1) m / b`` for messages of m bytes, and their lengths
                     before them
-few bits            ``exchange.few_bits_cost``'s model without overlap, at 4 or 8 bits
+few bits            ``exchange.few_bits_cost``'s model without overlap: the better of 4 and 8 bits,
+                    and the best of fewer, with the start of those below 2
 gossip              ``2 a + 2 n / b`` on a ring, half of it with one peer
 parameter server    the server's link, in each direction: ``(P - 1) (a + n / b)`` for P - 1
                     gradients, but no less than a worker's computing and ``2 (a + n / b)``: it
                     sends a gradient, then waits for parameters
 ==================  ==========================================================================
+
+The advice goes by the time to a loss: that of a batch, times the steps that our benchmarks need.
 
 A PyTorch script can also distribute the model itself over the ranks. With n bytes of parameters in
 L layers of equal size, each of which passes on x bytes of activations per sample:
@@ -42,6 +45,7 @@ from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 
 __all__ = [
     "Advice",
@@ -58,6 +62,9 @@ __all__ = [
 HIGH = 0.30  # share of communication above which it is worth changing something
 WORTH_TUNING = 1.1
 DENSITY = 0.01
+_TOP_K = f"Top-k {DENSITY:.0%}"
+_NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
+_STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
 ACCUMULATE = 4
 PERIOD = 8  # steps of local SGD between two averages
 _LOSS = 16  # bytes of loss and stop flag, which a rank sends to the others in every step
@@ -80,6 +87,7 @@ class Workload:
     select_seconds: float  # Top-k of one gradient, with encoding
     layers: int = 1
     few_bits_seconds: float | None = None  # encoding and decoding; None: about two selections
+    updates: int | None = None  # of the whole run; None: so many that a start does not count
 
     @property
     def gradient_bytes(self) -> int:
@@ -152,9 +160,19 @@ class Way(NamedTuple):
     settings: str  # what to write into the configuration
     remark: str
 
+    @property
+    def steps(self) -> float:
+        """The steps to a loss over those of the dense run; 1 also where that is not known."""
+        return _STEPS.get(self.name, 1.0)
+
+    @property
+    def to_loss(self) -> float:
+        """The seconds for the progress of one dense step."""
+        return self.seconds * self.steps
+
 
 class Advice(NamedTuple):
-    """The answers, the recommended way, and all ways by predicted time; the same for layouts."""
+    """The answers, the recommended way, and all ways by time to a loss; the same for layouts."""
 
     answers: list[str]
     chosen: Way
@@ -178,29 +196,22 @@ def advise(work: Workload, machine: Machine) -> Advice:
         share = f"communication is {dense.communication:.0%} of a step"
         why = f"{share}: there is nothing to gain"
     else:
-        why = f"{dense.seconds / chosen.seconds:.1f} times as fast as the dense all-reduce"
-    by_time = [sorted(each, key=lambda way: way.seconds) for each in (found, laid_out)]
+        why = (
+            f"{dense.seconds / chosen.to_loss:.1f} times as fast as the dense all-reduce to a loss"
+        )
+        why += f", in about {chosen.steps - 1:.0%} more steps" if chosen.steps > 1 else ""
+    by_time = [sorted(each, key=lambda way: way.to_loss) for each in (found, laid_out)]
     return Advice(answers, chosen, why, by_time[0], layout, by_time[1])
 
 
 def _best(found: list[Way], machine: Machine) -> Way:
-    """Return the dense way, else that of few bits, unless they do not fit or communicate too long.
-
-    These two keep the steps of one process, so they come before faster ways that may need more.
-    """
+    """Return the dense way if it fits and hardly waits, else the one that reaches a loss first."""
     fitting = [way for way in found if way.memory <= machine.memory]
     if not fitting:
         return min(found, key=lambda way: way.memory)
     if fitting[0] is found[0] and found[0].communication <= HIGH:
         return found[0]
-    for way in fitting:
-        if "few-bits" in way.settings and way.seconds * (1 - HIGH) <= _computing(found[0]):
-            return way
-    return min((way for way in fitting if way.converges), key=lambda way: way.seconds)
-
-
-def _computing(way: Way) -> float:
-    return way.seconds * (1 - way.communication)
+    return min((way for way in fitting if way.converges), key=lambda way: way.to_loss)
 
 
 def ways(work: Workload, machine: Machine) -> list[Way]:
@@ -212,7 +223,7 @@ def ways(work: Workload, machine: Machine) -> list[Way]:
     whole = why_whole(work.parameters, machine.ranks)
     return [
         *_dense(work, machine, plain),
-        *([] if whole else [_few_bits(work, machine, plain), _sparse(work, machine, plain)]),
+        *([] if whole else [*_few_bits(work, machine, plain), _sparse(work, machine, plain)]),
         *_drifting(work, machine, plain),
         _server(work, machine, plain.memory),
     ]
@@ -299,19 +310,26 @@ def _dense(work: Workload, machine: Machine, plain: _Plain) -> list[Way]:
     ]
 
 
-def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Way:
-    """Predict gradients in 4 or 8 bits, which need about the steps of the dense run."""
+def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
+    """Predict the best bits that need about the steps of the dense run, and the best of fewer."""
     latency = machine.message(0)
     passes = 2 * work.select_seconds if work.few_bits_seconds is None else work.few_bits_seconds
     link = machine.ranks, 1e6 / (machine.message(1e6) - latency), latency
     costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, *link)
-    bits = min((8, 4), key=costs.to_loss)
-    return _Plain(plain.seconds + passes, plain.losses, work.memory(machine.ranks, extra=1)).way(
-        f"{bits} bits",
-        costs.waiting(bits),
-        f'exchange.name = "few-bits"\nexchange.bits = {bits}',
-        f"about {STEPS[bits] - 1:.0%} more steps; in PyTorch: compress_gradients",
-    )
+    starting = min(1.0, START_STEPS / work.updates) if work.updates else 0.0
+
+    def way(bits: float) -> Way:
+        waiting, remark = costs.waiting(bits), f"about {STEPS[bits] - 1:.0%} more steps"
+        if bits < 2:
+            waiting += starting * (costs.waiting(2) - waiting / 2)  # its directions travel as well
+            remark += f", by Top-k after a start of {START_STEPS} steps"
+        busy = plain.seconds + costs.work(bits), plain.losses, work.memory(machine.ranks, extra=1)
+        settings = f'exchange.name = "few-bits"\nexchange.bits = {bits}'
+        remark += "; in PyTorch: compress_gradients"
+        return _Plain(*busy).way(_NAMES[bits], waiting, settings, remark)
+
+    for among in (8, 4), (2, 1, 0.5, 0.25):
+        yield min(map(way, among), key=lambda one: one.to_loss)
 
 
 def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:
@@ -325,10 +343,10 @@ def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:
         talk = max(0.0, machine.sparse_seconds - work.select_seconds)
     busy = _Plain(plain.seconds + work.select_seconds, plain.losses, work.memory(p, extra=1))
     return busy.way(
-        f"Top-k {DENSITY:.0%}",
+        _TOP_K,
         talk,
         f'compress.method = "topk"\ncompress.density = {DENSITY}',
-        "with error feedback; needs warm-up epochs at small densities",
+        f"every entry may arrive late: up to {_STEPS[_TOP_K]} times the steps, as with Adam",
     )
 
 

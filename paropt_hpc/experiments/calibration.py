@@ -57,6 +57,9 @@ def measure_workload(config: Config) -> Workload:
         select_seconds=_select_seconds(gradient),
         layers=max(1, len(trainer.model.layers) // 2),  # a matrix and a bias in each
         few_bits_seconds=_few_bits_seconds(gradient),
+        updates=trainer.config.train.epochs
+        * trainer.sampler.steps_per_epoch
+        // config.train.accumulate,
     )
 
 

@@ -36,6 +36,11 @@ def version(tensor: Tensor) -> int:
     return tensor._version
 
 
+def assert_later(condition: Tensor, text: str) -> None:
+    """Fail with a text unless a condition holds; a GPU stops later, and the host does not wait."""
+    torch._assert_async(condition, text)
+
+
 def base_of(view: Tensor) -> Tensor | None:
     """Return the tensor whose memory a view shares; None if that is not known."""
     return view._base

@@ -303,7 +303,7 @@ class AllReduceConfig(StrategyConfig):
         return AllReduce(
             parts.comm,
             train.build(-(-parts.steps_per_epoch // train.accumulate), parts.layers),
-            parts.exchange.build(parts.comm, parts.compressor(momentum)),
+            parts.built_exchange(parts.compressor(momentum)),
             accumulate=train.accumulate,
             clip_norm=train.clip_norm,
             weight_decay=weight_decay,

@@ -2,8 +2,10 @@
 
 from collections.abc import Sequence
 from inspect import signature
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import compat, old_arguments
 from paropt_hpc.comm import Communicator
@@ -145,8 +147,25 @@ def _user_model(config: Config, name: str, features: int, classes: int) -> Model
 
 
 def build_strategy(
-    config: Config, comm: Communicator, layers: Sequence[slice], steps_per_epoch: int
+    config: Config,
+    comm: Communicator,
+    layers: Sequence[slice],
+    steps_per_epoch: int,
+    shapes: Sequence[tuple[int, ...]] = (),
 ) -> Strategy:
     """Return the strategy that a configuration names, with its optimizer and compressor."""
     tables = config.train, config.compress, config.exchange
-    return config.strategy.build(Parts(comm, *tables, layers, steps_per_epoch, config.run.seed))
+    parts = Parts(comm, *tables, layers, steps_per_epoch, config.run.seed, shapes)
+    return config.strategy.build(parts)
+
+
+def shapes_of(model: Model, params: NDArray[Any]) -> list[tuple[int, ...]]:
+    """Return the shapes that make up the parameters; what `named` does not show is a vector."""
+    views = [one for one in model.named(params).values() if np.may_share_memory(one, params)]
+    found = {(one.ctypes.data - params.ctypes.data) // params.itemsize: one for one in views}
+    shapes, end = [], 0
+    for start, view in sorted(found.items()):
+        if start >= end and (view.flags.c_contiguous or view.flags.f_contiguous):
+            shapes += [(start - end,), view.shape if view.flags.c_contiguous else view.shape[::-1]]
+            end = start + view.size
+    return [shape for shape in (*shapes, (params.size - end,)) if 0 not in shape]

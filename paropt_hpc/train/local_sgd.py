@@ -147,6 +147,6 @@ class LocalSGDConfig(StrategyConfig):
 
     def build(self, parts: Parts) -> LocalSGD:
         """Return the strategy."""
-        exchange = parts.exchange.build(parts.comm, parts.compressor(every=self.period))
+        exchange = parts.built_exchange(parts.compressor(every=self.period))
         own = self.model_dump(exclude={"name"})
         return LocalSGD(parts.comm, parts.optimizer(), exchange, **own)

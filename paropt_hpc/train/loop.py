@@ -37,6 +37,7 @@ from paropt_hpc.train.build import (
     build_strategy,
     check_samples,
     check_size,
+    shapes_of,
 )
 from paropt_hpc.train.config import Config, check_identity, identity, with_defaults_of_then
 from paropt_hpc.train.data import Dataset, load_dataset, load_together
@@ -194,7 +195,9 @@ class Trainer:
         self._xp = _array_module(config, comm)
         sparse = self.model.takes_sparse and self._xp is np
         self.data = data.with_sparse_batches() if sparse else data
-        self.params = self._xp.asarray(self.model.init(config.run.seed, config.model.dtype))
+        initial = self.model.init(config.run.seed, config.model.dtype)
+        self.params = self._xp.asarray(initial)
+        shapes = shapes_of(self.model, initial) if config.exchange.get("bits", 2) < 2 else []
         debug = config.debug
         if debug.slow_rank is not None and debug.slow_rank >= comm.size:
             raise ConfigError(
@@ -202,7 +205,7 @@ class Trainer:
                 f"got {debug.slow_rank}"
             )
         self.strategy = build_strategy(
-            config, comm, self.model.layers, self.sampler.steps_per_epoch
+            config, comm, self.model.layers, self.sampler.steps_per_epoch, shapes
         )
         slowness = debug.slow_factor - 1 if debug.slow_rank == comm.rank else 0.0
         self.step = TrainingStep(self.model, self.strategy, self.data.train, self.params, slowness)

@@ -13,7 +13,7 @@ from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.compress.compressor import Training
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.exchange.exchange import Span, unmeasured
+from paropt_hpc.exchange.exchange import Exchange, Span, unmeasured
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.runs.checkpoint import flatten, merge, only, unflatten
@@ -180,10 +180,17 @@ class Parts:
     layers: Sequence[slice]  # of the parameters
     steps_per_epoch: int
     seed: int
+    shapes: Sequence[tuple[int, ...]] = ()  # of all parameters, if the exchange needs them
 
     def optimizer(self, updates_per_epoch: int | None = None) -> Optimizer:
         """Return the optimizer; by default every step is an update."""
         return self.train.build(updates_per_epoch or self.steps_per_epoch, self.layers)
+
+    def built_exchange(self, compressor: Compressor | None) -> Exchange:
+        """Return the exchange, which knows the shapes of the parameters."""
+        exchange = self.exchange.build(self.comm, compressor)
+        exchange.shapes = self.shapes
+        return exchange
 
     def compressor(self, momentum: float = 0.0, every: int | None = None) -> Compressor | None:
         """Return the compressor of this rank, which applies this momentum before compression.

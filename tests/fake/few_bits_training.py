@@ -20,6 +20,26 @@ def network(dtype=torch.float32):
     return nn.Sequential(*layers, nn.Linear(WIDTH, 1)).to(dtype)
 
 
+class Various(nn.Module):
+    """Has unused, frozen, tied, sparse, 16-bit and 64-bit parameters, out of their order."""
+
+    def __init__(self, sparse=False):
+        super().__init__()
+        self.layers = network()
+        self.layers[2].weight = self.layers[4].weight
+        self.layers[0].bias.requires_grad = False
+        self.unused = nn.Linear(WIDTH, WIDTH)
+        self.half_layer = nn.Linear(WIDTH, WIDTH).bfloat16()
+        self.wide = nn.Parameter(torch.ones(1, dtype=torch.float64))
+        self.table = nn.Embedding(300, WIDTH, padding_idx=0, sparse=sparse)
+        self.convolution = nn.Conv2d(4, 4, 3, padding=1).to(memory_format=torch.channels_last)
+
+    def forward(self, x):
+        x = x.float() + self.table((x[:, 0] > 0).long()) + self.half_layer(x.bfloat16())
+        x = x + self.convolution(x.view(-1, 4, 4, 4)).reshape_as(x)
+        return self.layers(x) * self.wide.float()
+
+
 def loss(model, step):
     x = torch.randn(
         32, WIDTH, generator=torch.Generator().manual_seed(100 * step + dist.get_rank())

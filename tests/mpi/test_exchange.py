@@ -279,8 +279,28 @@ def test_few_bits_give_one_mean_and_resume_to_the_bit(comm, dtype, n):
     assert not first.finish(np.full(n, np.nan if comm.rank == 0 else 1, dtype), check=True)
 
 
-def test_a_training_in_few_bits_resumes_on_other_ranks(comm, folder):
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+def test_a_training_below_2_bits_sends_that_many_and_resumes_to_the_bit(comm, folder, dtype):
+    def run(epochs, name, bits=1):
+        values = {
+            "model": {"hidden": [256, 256], "dtype": dtype},
+            "train": {"epochs": epochs, "lr": 0.05, "schedule": "constant"},
+            "exchange": {"name": "few-bits", "bits": bits, "start_steps": 5},
+            "run": {"dir": str(folder / name), "resume": name == "resumed" and epochs == 2},
+        }
+        before = comm.traffic.bytes_sent
+        return train(Config.model_validate(values), comm), comm.traffic.bytes_sent - before
+
+    (whole, sent), (exact, sent_exactly), _ = run(2, "whole"), run(2, "exact", 8), run(1, "resumed")
+    assert whole.final_loss == pytest.approx(exact.final_loss, rel=0.2)
+    assert sent <= sent_exactly / 5
+    assert np.array_equal(run(2, "resumed")[0].params, whole.params)
+
+
+@pytest.mark.parametrize("bits", [4, 1])
+def test_a_training_in_few_bits_resumes_on_other_ranks(comm, folder, bits):
     def config(epochs, **exchange):
+        exchange |= {"bits": bits} if exchange else {}
         run = {"dir": str(folder / "run"), "resume": epochs > 3} if exchange else {}
         values = {"model": {"hidden": [80]}, "train": {"epochs": epochs, "lr": 0.1}}
         return Config.model_validate(values | {"exchange": exchange, "run": run})

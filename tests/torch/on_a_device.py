@@ -21,11 +21,11 @@ from paropt_hpc.torch.hooks.few_bits.parts import cut
 
 def train(device, bits, tensors, steps=4):
     """Return the means of some steps, and the counts of the last one."""
-    params = {torch.empty(12_000 // tensors): str(number) for number in range(tensors)}
-    state = GradientCompression(dist.group.WORLD, device, bits)
-    averager = state._averager
-    assert averager.open(Advisor(averager.ranks, lambda: list(params), ""), {})
-    averager.parts = cut([{name: len(param) for param, name in params.items()}])
+    params = {torch.empty(20, 600 // tensors): str(number) for number in range(tensors)}
+    state = GradientCompression(dist.group.WORLD, device, bits, start_steps=1)
+    averager, named = state._averager, {name: one for one, name in params.items() if bits < 2}
+    assert averager.open(Advisor(averager.ranks, lambda: list(params), ""), named)
+    averager.parts = cut([{name: param.numel() for param, name in params.items()}])
     reducer, means = ddp.Reducer(state, params), []
     for step in range(steps):
         generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
@@ -51,6 +51,11 @@ for bits in 2, 3, 4, 8:
     assert few["waits"] == many["waits"] == 0, (few, many)
     assert 0 < few["operations"] == many["operations"] < 250, (few, many)
     assert torch.equal(means, train(torch.device("cpu"), bits, 2)[0])
+(means, few), (_, many) = train(DEVICE, 1, 2), train(DEVICE, 1, 20)
+assert few["waits"] == many["waits"] == 0, (few, many)
+assert 0 < many["operations"] <= few["operations"] < 700, (few, many)
+expected = train(torch.device("cpu"), 1, 2)[0]
+assert (means[0] - expected[0]).norm() < 0.01 * expected[0].norm()
 counts.clear()
 assert torch.ones(2, device=DEVICE).sum().item() == 2
 assert counts["waits"] == 1, "the stand-in sees a wait"

@@ -75,6 +75,9 @@ def results(origin="compiled by NVRTC 13"):
         if "NVRTC" in origin:
             stream = state._averager.lanes[0]._stream
             assert (driver["stream"].value, stream.priority) == (stream.cuda_stream, -1)
+    found, expected = (gradients(in_ddp, 1, on_host=one)[0][0] for one in (False, True))
+    assert (found - expected).norm() < 0.01 * expected.norm()
+    assert streams.waits == waits
     assert driver.library.stand_in_contexts() == 0
     hsdp.MAX_ENTRIES = 5000
     make = functools.partial(sharded, dist.get_world_size())

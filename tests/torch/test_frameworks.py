@@ -45,9 +45,11 @@ def test_frameworks_exchange_or_say_why_not_and_keep_their_checkpoints(start, tm
 
 @pytest.mark.slow
 @pytest.mark.frameworks
-@pytest.mark.gate
-def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path):
+@pytest.mark.parametrize(
+    "check", [pytest.param("compress", marks=pytest.mark.gate), "compress_below_2_bits"]
+)
+def test_frameworks_send_few_bits_and_resume_to_the_bit(start, tmp_path, check):
     variables = {"PYTHONPATH": str(RANKS), "PAROPT_LINK": "10Gbit", "HF_HUB_OFFLINE": "1"}
-    script, given = (RANKS / "checks.py").read_text(), ["compress", tmp_path]
+    script, given = (RANKS / "checks.py").read_text(), [check, tmp_path]
     done = start(script, ranks=2, environment=variables, arguments=given, timeout=280)
     assert done.returncode == 0, done.stderr

@@ -7,6 +7,7 @@ from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
@@ -24,7 +25,9 @@ _REMEDIES = in_framework(
 )
 
 
-def compress_gradients(accelerator: Accelerator, bits: int | str = "auto") -> Compression:
+def compress_gradients(
+    accelerator: Accelerator, bits: float | str = "auto", *, start_steps: int = START_STEPS
+) -> Compression:
     """Send gradients between nodes in a few bits; call it before or after ``prepare``.
 
     ``save_state`` and ``load_state`` keep the state of each rank that calls them.
@@ -33,10 +36,12 @@ def compress_gradients(accelerator: Accelerator, bits: int | str = "auto") -> Co
     ----------
     accelerator : accelerate.Accelerator
         The accelerator of the training loop. It is changed in place.
-    bits : {"auto", 2, 3, 4, 8, 32}
+    bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
         Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
+    start_steps : int
+        Below 2 bits, the first exchanges that send more.
     """
-    models = Compression(accelerator, bits)
+    models = Compression(accelerator, bits, start_steps)
     compress_prepared(accelerator, models, "on CPUs pass cpu=True to Accelerator")
     accelerator.register_save_state_pre_hook(
         lambda *args: models.save(Path(args[-1], compression.FOLDER))

@@ -11,9 +11,10 @@ import torch.distributed as dist
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.runs.files import replacing
 from paropt_hpc.torch.hooks.few_bits import GradientCompression, compress_gradients
-from paropt_hpc.torch.hooks.few_bits.state import check_bits
+from paropt_hpc.torch.hooks.few_bits.state import checked_bits, checked_start
 from paropt_hpc.torch.hooks.plan import wrapper_in
 
 _log = logging.getLogger(__name__)
@@ -29,8 +30,8 @@ class Compression:
     states : list of GradientCompression
     """
 
-    def __init__(self, framework: Any, bits: int | str) -> None:
-        check_bits(bits)
+    def __init__(self, framework: Any, bits: float | str, start_steps: int = START_STEPS) -> None:
+        self._bits, self._start_steps = checked_bits(bits), checked_start(start_steps)
         if hasattr(framework, "gradient_compression") or hasattr(framework, "periodic_sync"):
             raise ConfigError(
                 "compress_gradients or use_periodic_sync was called on this object before; call "
@@ -38,14 +39,14 @@ class Compression:
             )
         framework.gradient_compression = self
         self.states: list[GradientCompression] = []
-        self._bits = bits
 
     def add(self, model: nn.Module, *, only: bool = False) -> None:
         """Compress the gradients of a model if it has a new DDP; with `only`, forget the others."""
         ddp = wrapper_in(model)
         if ddp is not None and not hasattr(ddp, "gradient_compression"):
             vars(ddp)["gradient_compression"] = True
-            self.states = [*(() if only else self.states), compress_gradients(ddp, self._bits)]
+            new = compress_gradients(ddp, self._bits, start_steps=self._start_steps)
+            self.states = [*(() if only else self.states), new]
 
     def metrics(self) -> dict[str, float]:
         """Return what this rank has sent to other nodes, and waited for them; local."""

@@ -10,6 +10,7 @@ from lightning import Callback, Fabric, LightningModule, Trainer
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.torch.integrations.compression import FOLDER, Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group
@@ -31,7 +32,9 @@ _IN_FABRIC = in_framework(
 )
 
 
-def compress_gradients(trainer: Trainer | Fabric, bits: int | str = "auto") -> Compression:
+def compress_gradients(
+    trainer: Trainer | Fabric, bits: float | str = "auto", *, start_steps: int = START_STEPS
+) -> Compression:
     """Send gradients between nodes in a few bits; call it before ``fit`` or ``setup``.
 
     The state of each rank is saved beside a checkpoint, in ``NAME.ckpt.compress-gradients``.
@@ -40,11 +43,13 @@ def compress_gradients(trainer: Trainer | Fabric, bits: int | str = "auto") -> C
     ----------
     trainer : lightning.Trainer or lightning.Fabric
         With the strategy ``"ddp"``. It is changed in place.
-    bits : {"auto", 2, 3, 4, 8, 32}
+    bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
         Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
+    start_steps : int
+        Below 2 bits, the first exchanges that send more.
     """
     _check(trainer, "compress_gradients")
-    models = Compression(trainer, bits)
+    models = Compression(trainer, bits, start_steps)
     if isinstance(trainer, Trainer):
         _compress_in_trainer(trainer, models)
     else:

@@ -5,6 +5,7 @@ from typing import Any
 
 from transformers import Trainer, TrainerCallback
 
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.accelerate import FOLDER, compress_prepared, keep_ddp_in_nodes
 from paropt_hpc.torch.integrations.compression import Compression
@@ -22,17 +23,21 @@ _REMEDIES = in_framework(
 )
 
 
-def compress_gradients(trainer: Trainer, bits: int | str = "auto") -> Compression:
+def compress_gradients(
+    trainer: Trainer, bits: float | str = "auto", *, start_steps: int = START_STEPS
+) -> Compression:
     """Send gradients between nodes in a few bits; call it before ``train``.
 
     Parameters
     ----------
     trainer : transformers.Trainer
         The trainer, also of a subclass. Its checkpoints get the state of each rank.
-    bits : {"auto", 2, 3, 4, 8, 32}
+    bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
         Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
+    start_steps : int
+        Below 2 bits, the first exchanges that send more.
     """
-    models, remedy = Compression(trainer, bits), _ON_CPUS
+    models, remedy = Compression(trainer, bits, start_steps), _ON_CPUS
     compress_prepared(trainer.accelerator, models, remedy, only=True)
 
     @around(trainer, "create_accelerator_and_postprocess")

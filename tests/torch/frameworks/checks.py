@@ -71,10 +71,14 @@ def resume(folder):
         assert log.get("scale") == scale, name
 
 
-def compress(folder):
+def compress_below_2_bits(folder):
+    compress(folder, 1)
+
+
+def compress(folder, bits=4):
     """Train with few bits, and resume in the same processes."""
     dist.init_process_group("paropt")
-    trainings.BITS, counts = 4, count_bytes()
+    trainings.BITS, counts = bits, count_bytes()
     for name in NAMES:
         counts.clear()
         Model.dropout = 0.0 if name in ("in_lightning", "in_fabric") else 0.1  # they save no RNG
@@ -83,8 +87,10 @@ def compress(folder):
         assert_equal_ranks(model)
         assert sum(counts) < (0.14 * steps + 3) * 4 * len(weights), name
         if dist.get_rank() == 0:
-            assert log["gradient_bits"] == 4, name
-            assert 0.4 * STEPS * len(weights) < log["gradient_bytes_sent"] < sum(counts), name
+            assert log["gradient_bits"] == bits, name
+            assert 0.1 * bits * STEPS * len(weights) < log["gradient_bytes_sent"] < sum(counts), (
+                name
+            )
         resumed, _ = getattr(trainings, name)(folder / "resumed" / name, folder / name)
         assert torch.equal(trained(resumed), weights), name
 
@@ -142,5 +148,5 @@ def refuse_a_checkpoint_of_one_rank(folder):
 
 
 if __name__ == "__main__":
-    {"train": train, "resume": resume, "compress": compress}[sys.argv[1]](Path(sys.argv[2]))
+    globals()[sys.argv[1]](Path(sys.argv[2]))
     dist.destroy_process_group()

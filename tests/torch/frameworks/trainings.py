@@ -29,7 +29,7 @@ QUIET = {"enable_progress_bar": False, "enable_model_summary": False}
 def use(integration, framework, **options):
     if BITS is None:
         return integration.use_periodic_sync(framework, **options)
-    return integration.compress_gradients(framework, BITS)
+    return integration.compress_gradients(framework, BITS, start_steps=2)
 
 
 def samples():

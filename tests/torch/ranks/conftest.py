@@ -1,6 +1,7 @@
 """Tests that all ranks run together: `mpiexec -n 2 python -m mpi4py -m pytest --with-mpi`."""
 
 import io
+import logging
 import tempfile
 from datetime import timedelta
 
@@ -88,3 +89,17 @@ def passes(request, monkeypatch):
     """Also take the way of a GPU, with tensors of the host."""
     if request.param == "plain":
         monkeypatch.setattr(lanes, "is_host", lambda device: False)
+
+
+@pytest.fixture
+def said(caplog):
+    """Return a function that gives the lines of rank 0 with some words, on all ranks."""
+
+    def lines(words=""):
+        found = [[line for line in caplog.messages if "compress_grad" in line and words in line]]
+        assert dist.get_rank() == 0 or not found[0]
+        dist.broadcast_object_list(found)
+        return found[0]
+
+    with caplog.at_level(logging.WARNING):
+        yield lines

@@ -13,6 +13,7 @@ import torch.distributed.checkpoint as dcp
 from few_bits_training import (
     ERROR,
     WIDTH,
+    Various,
     assert_near_the_mean,
     compressed,
     gradient,
@@ -97,26 +98,6 @@ def test_whole_gradients_are_those_of_ddp(nodes, case):
     model, state = compressed(32 if case == "asked for" else 4, make())
     torch.testing.assert_close(gradient(model, 0), gradient(DistributedDataParallel(make()), 0))
     assert state.bits == 32
-
-
-class Various(nn.Module):
-    """Has unused, frozen, tied, sparse, 16-bit and 64-bit parameters, out of their order."""
-
-    def __init__(self, sparse=False):
-        super().__init__()
-        self.layers = network()
-        self.layers[2].weight = self.layers[4].weight
-        self.layers[0].bias.requires_grad = False
-        self.unused = nn.Linear(WIDTH, WIDTH)
-        self.half_layer = nn.Linear(WIDTH, WIDTH).bfloat16()
-        self.wide = nn.Parameter(torch.ones(1, dtype=torch.float64))
-        self.table = nn.Embedding(300, WIDTH, padding_idx=0, sparse=sparse)
-        self.convolution = nn.Conv2d(4, 4, 3, padding=1).to(memory_format=torch.channels_last)
-
-    def forward(self, x):
-        x = x.float() + self.table((x[:, 0] > 0).long()) + self.half_layer(x.bfloat16())
-        x = x + self.convolution(x.view(-1, 4, 4, 4)).reshape_as(x)
-        return self.layers(x) * self.wide.float()
 
 
 @pytest.mark.parametrize(
@@ -316,7 +297,7 @@ def test_auto_chooses_by_the_link_and_says_so_once(
     assert state.bits == bits
     lines = [line for line in caplog.messages if f"pin it with bits={bits}" in line]
     assert len(lines) == (rank == 0)
-    for words in "accumulating", "PeriodicSync", "bits=2 would reach a loss 1.", "10% more steps":
+    for words in "accumulating", "PeriodicSync", "bits=0.25 would reach a loss", "after a start":
         assert all((words in line) == (bits == 4) for line in lines)
     resumed, loaded = compressed("auto")
     loaded.load_state_dict(state.state_dict())

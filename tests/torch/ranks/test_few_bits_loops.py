@@ -1,6 +1,5 @@
 """compress_gradients in loops that are not one steady training, and what it says of them."""
 
-import logging
 import pickle
 
 import pytest
@@ -21,20 +20,6 @@ from paropt_hpc.torch import MuonAdamW, compress_gradients
 from paropt_hpc.torch.hooks.few_bits import hsdp, trial
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
-
-
-@pytest.fixture
-def said(caplog):
-    """Return a function that gives the lines of rank 0 with some words, on all ranks."""
-
-    def lines(words=""):
-        found = [[line for line in caplog.messages if "compress_grad" in line and words in line]]
-        assert dist.get_rank() == 0 or not found[0]
-        dist.broadcast_object_list(found)
-        return found[0]
-
-    with caplog.at_level(logging.WARNING):
-        yield lines
 
 
 @pytest.fixture

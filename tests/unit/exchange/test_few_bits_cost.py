@@ -14,7 +14,8 @@ def costs(mbit, nodes=4):
 
 
 @pytest.mark.parametrize(
-    ("mbit", "bits"), [(400_000, WHOLE), (20_000, 8), (1500, 4), (1000, 4), (700, 3), (100, 2)]
+    ("mbit", "bits"),
+    [(400_000, WHOLE), (20_000, 8), (1500, 4), (1000, 4), (700, 3), (300, 1), (100, 0.5)],
 )
 def test_fewer_bits_only_where_they_save_more_than_they_cost(mbit, bits):
     assert costs(mbit).best() == bits
@@ -27,15 +28,20 @@ def test_only_bits_that_keep_zeros_and_cost_few_steps_are_harmless():
     assert costs(10).gain(2, over=4) == pytest.approx(4.125 / 2.25 * 1.02 / 1.1, rel=0.02)
 
 
+def test_top_k_is_not_the_best_where_its_own_work_takes_too_long():
+    assert costs(100)._replace(top_k_passes=5.0).best() == 2
+
+
 def test_bytes_are_those_of_a_ring():
     assert costs(1).nbytes(WHOLE) == 1.5 * 4e8
     assert costs(1, nodes=2).nbytes(4) == 4.125 / 8 * 1e8
+    assert costs(1, nodes=2).nbytes(0.5) == 0.5 / 8 * 1e8
 
 
-def test_other_methods_are_named_only_where_two_bits_wait():
+def test_other_methods_are_named_only_where_the_best_bits_wait():
     assert costs(1000).accumulation() is None
-    batches, seconds = costs(100).accumulation()
-    assert (batches, seconds) == (28, pytest.approx(1.1, abs=0.01))
+    batches, seconds = costs(10).accumulation()
+    assert (batches, seconds) == (32, pytest.approx(1.1, abs=0.01))
     assert costs(100).periodic_sync() == (1.0, pytest.approx(1.4))
 
 

@@ -102,16 +102,28 @@ def test_a_fast_network_needs_no_compression():
 
 def test_a_slow_network_needs_compression():
     advice = advise(WORK, machine(12.5e6))
-    assert advice.chosen.name == "Top-k 1%"
-    assert advice.ways[0].seconds <= advice.chosen.seconds
-    assert advice.chosen.converges
+    top_k = named(advice.ways, "Top-k 1%")
+    assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 0.25'
+    assert advice.chosen.seconds < advice.chosen.to_loss < top_k.to_loss
+    assert "more steps" in advice.why
+
+
+def test_the_start_of_a_short_run_counts():
+    short, endless = (advise(replace(WORK, updates=n), machine(12.5e6)).chosen for n in (200, None))
+    assert short.to_loss > 1.5 * endless.to_loss
+    assert advise(replace(WORK, updates=50), machine(12.5e6)).chosen.name == "2 bits"
+
+
+def test_the_shortest_step_is_not_advised_if_it_needs_too_many():
+    advice = advise(WORK, machine(12.5e6, sparse_seconds=0.005))
+    assert named(advice.ways, "Top-k 1%").seconds < advice.chosen.seconds
 
 
 def test_few_bits_are_advised_where_they_hardly_wait():
     work = replace(WORK, few_bits_seconds=0.004)
-    advice = advise(work, machine(5e8))
+    advice = advise(work, machine(1e9))
     assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 4'
-    transfer = 1.5 * WORK.parameters * 4.125 / 8 / 5e8
+    transfer = 1.5 * WORK.parameters * 4.125 / 8 / 1e9
     assert advice.chosen.seconds == pytest.approx(0.065 + 0.004 + transfer, rel=0.02)
 
 

@@ -2,15 +2,16 @@
 
 The way of a gradient: `ddp` or `hsdp` hands each of its `parts` to the `averager`, whose `rule`
 makes a job of it for one of the `lanes`. The lane sums the part inside the node, and averages it
-between the nodes by `paropt_hpc.exchange.few_bits`.
+between the nodes by `paropt_hpc.exchange.few_bits`, or below 2 bits by `paropt_hpc.exchange.top_k`.
 """
 
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch.hooks.few_bits import ddp, hsdp
-from paropt_hpc.torch.hooks.few_bits.state import GradientCompression, check_bits
+from paropt_hpc.torch.hooks.few_bits.state import GradientCompression, checked_bits, checked_start
 from paropt_hpc.torch.hooks.plan import wrapper_in
 
 __all__ = ["GradientCompression", "compress_gradients"]
@@ -28,7 +29,9 @@ _OTHER_WRAPPERS = {
 }
 
 
-def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCompression:
+def compress_gradients(
+    model: nn.Module, bits: float | str = "auto", *, start_steps: int = START_STEPS
+) -> GradientCompression:
     """Send gradients between nodes in a few bits; collective over the ranks of the model.
 
     All ranks get the same mean gradient in the same step, so the optimizer and the loop stay as
@@ -40,11 +43,16 @@ def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCo
     model : torch.nn.Module
         A ``DistributedDataParallel``, also inside ``torch.compile``; or a model after
         ``fully_shard`` on a mesh of two dimensions, whose replicas then exchange few bits.
-    bits : {"auto", 2, 3, 4, 8, 32}
+    bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
         Bits for each entry of a gradient. Fewer bits make a step shorter on a slow link, and may
         need more steps; 32 sends them uncompressed. ``"auto"`` sends 4 bits in the first steps
         and times the computation and the link. Of the settings that keep zeros and cost at most
         5 % more steps, it then keeps the one that it expects to reach a given loss soonest.
+        Below 2 bits, a few directions of each matrix travel at once and the rest by Top-k, some
+        steps late. The number is then the size of the whole message; FSDP2 cannot use it.
+    start_steps : int
+        Below 2 bits, the first so many exchanges send every entry, in about 2.5 bits. Without
+        them a run may need far more steps.
 
     Returns
     -------
@@ -58,14 +66,14 @@ def compress_gradients(model: nn.Module, bits: int | str = "auto") -> GradientCo
         model = DistributedDataParallel(model)
         state = compress_gradients(model)
     """
-    check_bits(bits)
+    bits, start_steps = checked_bits(bits), checked_start(start_steps)
     if not isinstance(model, nn.Module):
         raise ConfigError(
             f"expected a model, got {type(model).__name__}; for a trainer, import "
             "compress_gradients from its module in paropt_hpc.torch.integrations"
         )
     if (wrapper := wrapper_in(model)) is not None:
-        return ddp.attach(wrapper, bits)
+        return ddp.attach(wrapper, bits, start_steps)
     if sharded := hsdp.sharded_modules(model):
         return hsdp.attach(sharded, bits)
     if other := _private_ddp.other_wrapper(model):

@@ -7,6 +7,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
+from paropt_hpc.exchange.few_bits_cost import MUON_STEPS
 from paropt_hpc.torch._private import version
 from paropt_hpc.torch.hooks.few_bits import optimizers
 from paropt_hpc.torch.hooks.few_bits.ranks import Ranks
@@ -78,9 +79,16 @@ class Advisor:
             return f"{self._muon} weighs all directions alike, and its gradients are not whitened"
         return ""
 
-    def check_optimizer(self, bits: int, *, whitens: bool) -> None:
+    def check_optimizer(self, bits: float, *, whitens: bool) -> None:
         """Warn if these bits, fewer than 8, mislead an optimizer."""
-        if reason := self.exacting_optimizer(whitens=whitens):
+        if bits < 2 and self._muon and not self._lbfgs:
+            self._say_once(
+                "Muon",
+                f"{self._muon} weighs all directions alike, also those that arrive late, so with "
+                f"bits={bits} it needs about {MUON_STEPS[bits] - 1:.0%} more steps; bits=2 needs "
+                f"{MUON_STEPS[2] - 1:.0%}, and bits=4 {MUON_STEPS[4] - 1:.0%}",
+            )
+        elif reason := self.exacting_optimizer(whitens=whitens):
             self._say_once(
                 "optimizer",
                 f"{reason}, so at {bits} bits it follows the rounding error and needs far more "

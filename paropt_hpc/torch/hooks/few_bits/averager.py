@@ -1,14 +1,14 @@
 """Averages the parts of one model's gradient: all that `ddp` and `hsdp` need of the exchange."""
 
-import operator
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE
-from paropt_hpc.kernels.few_bits import nbytes
+from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.torch.hooks.few_bits import gpu, lanes, trial
 from paropt_hpc.torch.hooks.few_bits.advice import Advisor
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane
@@ -16,10 +16,11 @@ from paropt_hpc.torch.hooks.few_bits.muon_matrices import MuonMatrices
 from paropt_hpc.torch.hooks.few_bits.parts import Part
 from paropt_hpc.torch.hooks.few_bits.ranks import Ranks
 from paropt_hpc.torch.hooks.few_bits.rule import FewBitRule, Job, Rule
+from paropt_hpc.torch.hooks.few_bits.top_k import TopKRule
 
 
 class Averager:
-    """The lanes, the rule and the bits of one model.
+    """The lanes, the rules and the bits of one model.
 
     Attributes
     ----------
@@ -33,24 +34,31 @@ class Averager:
         Is called once, at the start of the next step.
     """
 
-    def __init__(self, ranks: Ranks, device: torch.device, bits: Any) -> None:
-        self.ranks, self.device = ranks, device
+    def __init__(self, ranks: Ranks, device: torch.device, bits: Any, start_steps: int) -> None:
+        self.ranks, self.device, self._start_steps = ranks, device, start_steps
         self.trial = trial.Trial(device) if bits == "auto" else None
-        self.bits: int = trial.BITS if self.trial else operator.index(bits)
+        self.bits: float = trial.BITS if self.trial else bits
         self.lanes: list[Lane] = []
         self.parts: list[Part] = []
         self.unpadded_parts: list[Part] = []
         self.resume: Callable[[], None] | None = None
         self._itemsizes: dict[str, int] = {}  # of the parts that have been sent
-        self._muon = MuonMatrices({})
-        self.rule: Rule = FewBitRule(ranks, self._muon)
+        self._make_rules({})
+
+    @property
+    def rule(self) -> Rule:
+        """The one for the current bits."""
+        return self._top_k if self.bits in plan.BITS else self._few_bits
 
     def open(self, advisor: Advisor, matrices: Mapping[str, Tensor], why_not: str = "") -> bool:
         """Make the lanes and return True, unless gradients stay uncompressed; collective.
 
-        `matrices` are the parameters that may be whitened, by name.
+        `matrices` are the parameters by name, if each rank has their whole gradients.
         """
-        ranks = self.ranks
+        ranks, self._advisor = self.ranks, advisor
+        self._make_rules(matrices)
+        if not why_not:
+            self.check(self.bits)
         if ranks.agreeing().gather_scalars(ranks.nodes.count).min() == 1:
             why_not = "all ranks are on one node (PAROPT_LINK emulates several)"
         if why_not:
@@ -63,15 +71,27 @@ class Averager:
             passes, line = gpu.passes_for(self.device, ranks.agreeing())
             ranks.say(line)
             self.lanes = [lanes.DeviceLane(ranks.group, ranks.nodes, self.device, passes)]
-        self._advisor, self._muon = advisor, MuonMatrices(dict(matrices))
-        self.rule = FewBitRule(ranks, self._muon)
         return True
 
-    def use(self, bits: int) -> None:
+    def check(self, bits: float) -> None:
+        """Raise ConfigError if this model cannot send these bits."""
+        if bits in plan.BITS and not self._top_k.shapes:
+            raise ConfigError(
+                f"the replicas of FSDP2 need at least 2 bits, got bits={bits}: Top-k needs whole "
+                "matrices, and they exchange shards; pass bits=4, or use DistributedDataParallel"
+            )
+
+    def use(self, bits: float) -> None:
         """Send these bits from the next step on, and end the trial."""
-        self.bits, self.trial = bits, None
-        if bits == WHOLE:
-            self.rule.load_state_dict({})  # frees the memory
+        self.check(bits)
+        old, self.bits, self.trial = self.rule, bits, None
+        if bits == WHOLE or self.rule is not old:
+            old.load_state_dict({})  # frees the memory
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Let the current rule continue from a state, and the other forget its own."""
+        for rule in self._few_bits, self._top_k:
+            rule.load_state_dict(state if rule is self.rule else {})
 
     def begin_step(self) -> None:
         """Prepare a backward pass, before the first of its parts; collective."""
@@ -95,13 +115,18 @@ class Averager:
         """Return what this rank sends to other nodes in a ring all-reduce of so many bytes."""
         return 2 * (self.ranks.nodes.count - 1) * size // self.ranks.nodes.size
 
+    def _make_rules(self, matrices: Mapping[str, Tensor]) -> None:
+        self._muon = MuonMatrices(dict(matrices))
+        self._few_bits = FewBitRule(self.ranks, self._muon)
+        self._top_k = TopKRule(self.ranks, matrices, self._start_steps)
+
     def _bytes_of_node(self) -> int:
         """Return about what the ranks of a node send in one backward pass."""
         count, sizes = self.ranks.nodes.count, self._itemsizes
         if self.bits == WHOLE:
             message = sum(part.entries * sizes.get(part.name, 4) for part in self.parts)
         else:
-            message = sum(nbytes(part.entries, self.bits) for part in self.parts)
+            message = self.rule.nbytes(self.parts, self.bits)
         return 2 * (count - 1) * message // count
 
     def _whitens(self) -> bool:
@@ -117,10 +142,11 @@ class Averager:
             self.use(WHOLE)
             return
         steps = EXACTING_STEPS if is_exacting else MUON_STEPS if self._muon.whiteners else STEPS
+        steps = {bits: steps[bits] for bits in steps if bits not in plan.BITS or self._top_k.shapes}
         costs = timed.costs(self.ranks.agreeing(), self.lanes[0], sent)._replace(steps=steps)
         # Other groups of the job may hold copies of a parameter, which stay equal only with equal
         # bits. They cannot be asked, so their timings must not decide.
-        among: Sequence[int] = costs.harmless() if self.ranks.are_all else [max(4, min(steps))]
+        among: Sequence[float] = costs.harmless() if self.ranks.are_all else [max(4, min(steps))]
         self.use(int(self.ranks.agreeing().gather_scalars(costs.best(among))[0]))
         knows = self._advisor.knows_optimizers
         self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))

@@ -40,6 +40,10 @@ class Places:
         self._runs: dict[int, list[Run]] = {}
         self.parameters: dict[str, Run] = {}
 
+    def of(self, parts: list[Part]) -> "Places":
+        """Return these places, or new ones if a loaded state has replaced the parts."""
+        return self if parts is self._parts else Places(self._names, parts)
+
     def contents(self, bucket: GradBucket) -> Contents:
         """Return what a bucket holds, and note where."""
         params, index = bucket.parameters(), bucket.index()

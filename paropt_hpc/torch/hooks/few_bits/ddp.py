@@ -38,20 +38,22 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 _BUCKETS, _PARTS = 32, 8
 # Each part costs calls in Python and a latency, and its ranges should not be mere scraps.
 _MIN_ENTRIES, _MIN_RANGE = 1 << 15, 1 << 12
+_MIN_MESSAGE = 8192  # bytes below 2 bits, beside which the headers of MPI and TCP are few
 _NO_SYNC = "run all but the last inside `with model.no_sync():`"
 
 
-def attach(ddp: DistributedDataParallel, bits: Any) -> GradientCompression:
+def attach(ddp: DistributedDataParallel, bits: Any, start_steps: int) -> GradientCompression:
     """Register the hook, unless DDP's own all-reduce will do; collective."""
     dense = [one for one in _private_ddp.dense_parameters(ddp) if one.dtype in DTYPES]
-    state = GradientCompression(ddp.process_group, next(ddp.parameters()).device, bits)
+    device = next(ddp.parameters()).device
+    state = GradientCompression(ddp.process_group, device, bits, start_steps=start_steps)
     averager, names = state._averager, Plan(ddp).names
     buffers = _private_ddp.broadcast_buffers(ddp)
     advisor = Advisor(averager.ranks, lambda: dense, _NO_SYNC, *buffers)
     too_small = why_whole(sum(one.numel() for one in dense), 2)
     if averager.open(advisor, {names[one]: one for one in dense}, too_small):
         averager.unpadded_parts = unpadded_parts(ddp, dense)
-        averager.parts = _plan_parts(ddp, dense)
+        averager.parts = _plan_parts(ddp, dense, averager.bits, averager.ranks.nodes.count)
         check = functools.partial(_private_ddp.check_join, weakref.proxy(ddp))
         ddp.register_comm_hook(Reducer(state, names, check), few_bits_hook)
     return state
@@ -62,11 +64,15 @@ def few_bits_hook(reducer: "Reducer", bucket: GradBucket) -> Future[Tensor]:
     return reducer.reduce(bucket)
 
 
-def _plan_parts(ddp: DistributedDataParallel, dense: list[Tensor]) -> list[Part]:
+def _plan_parts(
+    ddp: DistributedDataParallel, dense: list[Tensor], bits: float, nodes: int
+) -> list[Part]:
     """Give DDP small buckets, and return the parts that are made of them."""
     entries = sum(one.numel() for one in dense)
     itemsize = sum(one.nbytes for one in dense) / entries
     smallest = max(entries // _BUCKETS, _MIN_ENTRIES, _MIN_RANGE * ddp.process_group.size())
+    if bits < 2:
+        smallest = max(smallest, int(8 * _MIN_MESSAGE * (nodes if nodes > 2 else 1) / bits))
     largest = min(max(entries // _PARTS, 2 * smallest), MAX_ENTRIES)
     sizes = int(smallest * itemsize), int(largest * itemsize)
     plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, *sizes))
@@ -78,7 +84,7 @@ def _plan_parts(ddp: DistributedDataParallel, dense: list[Tensor]) -> list[Part]
     groups = []
     for _, alike in itertools.groupby(buckets, lambda bucket: plan.trained[bucket[0]].dtype):
         groups += tapered([{name: plan.entries([name]) for name in one} for one in alike], largest)
-    return cut(groups, largest)
+    return cut(groups, MAX_ENTRIES if bits < 2 else largest)  # a cut matrix needs more directions
 
 
 class _Bucket:
@@ -137,6 +143,7 @@ class Reducer:
             self._forget_step()
             self._check()
             averager.begin_step()
+            self._places = self._places.of(averager.parts)
         if bucket.is_last():
             self._begin(time.perf_counter())
             for lane in averager.lanes:

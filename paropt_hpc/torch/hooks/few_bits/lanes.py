@@ -18,16 +18,21 @@ from torch import Tensor
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits import FewBitMean, Passes
 from paropt_hpc.exchange.owners import Peers, ranges_of
+from paropt_hpc.exchange.top_k.passes import TopKPasses
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting
 from paropt_hpc.torch.arrays import as_array, as_bytes
 from paropt_hpc.torch.hooks.few_bits.passes import TorchPasses, spread
+from paropt_hpc.torch.hooks.few_bits.top_k_passes import TorchTopKPasses
 from paropt_hpc.torch.link import shared
 
 _HOST_LANES = 2  # one part is encoded while another travels, and their latencies overlap
 _POLL_SECONDS = 0.001
 _ZEROS, _DISCARDED = 0, 1  # the rows of a padding: one is only read, the other only written
+
+Mean = Callable[[list[Any]], int]
+"""Replaces a vector, given in pieces, by the mean of the peers; returns the bytes sent."""
 
 
 class Nodes:
@@ -52,8 +57,13 @@ class Nodes:
         """Return the ranks that have the label of this one."""
         return [rank for rank, label in enumerate(labels) if label == labels[self.rank]]
 
-    def shares_of(self, n: int) -> list[slice]:
-        """Return, for each rank of this node, the range of n entries that it sends to others."""
+    def shares_of(self, n: int, sender: int | None = None) -> list[slice]:
+        """Return, for each rank of this node, the range of n entries that it sends to others.
+
+        A `sender` has all of them.
+        """
+        if sender is not None:
+            return [slice(0, n * (rank == sender)) for rank in range(self.local_size)]
         return ranges_of(n, self.shares, ROW) + [slice(0, 0)] * (self.local_size - self.shares)
 
     def share_of(self, n: int) -> slice:
@@ -66,6 +76,7 @@ class Lane(ABC):
 
     peers: Peers
     passes: Passes
+    top_k: TopKPasses
 
     def __init__(self, nodes: Nodes) -> None:
         self.nodes = nodes
@@ -77,17 +88,20 @@ class Lane(ABC):
         length = own.stop - own.start
         return FewBitMean(self.peers, self.passes, length, turn) if length else None
 
-    def average(self, mean: FewBitMean | None, pieces: list[Tensor], bits: int) -> int:
-        """Average a part in place, inside a job; return the bytes sent to other nodes."""
+    def average(self, mean: Mean | None, pieces: list[Tensor], sender: int | None = None) -> int:
+        """Average a part in place, inside a job; return the bytes sent to other nodes.
+
+        `mean` gets this rank's share, if it has one; see `Nodes.shares_of`.
+        """
         vector = pieces[0] if len(pieces) == 1 else torch.cat(self._padded(pieces, _ZEROS))
-        sent = self._average_vector(mean, vector, bits)
+        sent = self._average_vector(mean, vector, sender)
         if len(pieces) > 1:
             spread(vector, self._padded(pieces, _DISCARDED))
         return sent
 
-    def _average_vector(self, mean: FewBitMean | None, vector: Tensor, bits: int) -> int:
+    def _average_vector(self, mean: Mean | None, vector: Tensor, sender: int | None) -> int:
         nodes = self.nodes
-        shares = [vector[one] for one in nodes.shares_of(len(vector))]
+        shares = [vector[one] for one in nodes.shares_of(len(vector), sender)]
         own, weight = shares[nodes.local_rank], nodes.count / nodes.size
         # With this weight the mean of the nodes' sums is that of the ranks. It is cheaper on the
         # share, but a sum of float16 numbers could overflow.
@@ -97,7 +111,7 @@ class Lane(ABC):
             self._sum_in_node(vector)
         if weight != 1:
             own.mul_(weight)
-        sent = 0 if mean is None else mean.average([self.view(own)], bits)
+        sent = 0 if mean is None else mean([self.view(own)])
         if nodes.local_size > 1:
             self._gather_in_node(shares)
         return sent
@@ -144,15 +158,15 @@ class HostLane(Lane):
         peers = shared.split(everybody, nodes.local_ranks, nodes.leaders, purpose)
         self._node.timeout = peers.timeout = everybody.timeout
         self.peers = self._link = shared.link(peers, "compress_gradients", _POLL_SECONDS)
-        self.passes = Passes()
+        self.passes, self.top_k = Passes(), TopKPasses()
 
-    def average(self, mean: FewBitMean | None, pieces: list[Tensor], bits: int) -> int:
+    def average(self, mean: Mean | None, pieces: list[Tensor], sender: int | None = None) -> int:
         """Average a part in place; if each rank is a node, without joining its pieces."""
         if mean is None or self.nodes.count < self.nodes.size:
-            return super().average(mean, pieces, bits)
+            return super().average(mean, pieces, sender)
         arrays = [as_array(one) for one in self._padded(pieces, _DISCARDED)]
         as_array(self._paddings[pieces[0].dtype])[_DISCARDED] = 0  # here it is read too
-        return mean.average(arrays, bits)
+        return mean(arrays)
 
     def view(self, tensor: Tensor) -> Any:
         """Return a tensor as an array."""
@@ -217,7 +231,7 @@ class DeviceLane(Lane):
         if nodes.count < nodes.size:
             self._node = connected(_subgroup(group, nodes.leaders), device)
         self.peers = connected(_subgroup(group, nodes.local_ranks), device)
-        self.passes, self._device = passes, device
+        self.passes, self.top_k, self._device = passes, TorchTopKPasses(device, passes), device
         self._streams = streams_of(device)
         # With a high priority its short kernels need not wait for those of the backward pass.
         self._stream = self._streams and self._streams.Stream(device, priority=-1)

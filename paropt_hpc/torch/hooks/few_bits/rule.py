@@ -1,5 +1,6 @@
 """A rule turns the gradients of all nodes into their mean, and keeps the state that this needs."""
 
+import functools
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
@@ -8,6 +9,7 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.exchange.few_bits import VECTORS, FewBitMean
+from paropt_hpc.kernels.few_bits import nbytes
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane
 from paropt_hpc.torch.hooks.few_bits.muon_matrices import MuonMatrices
 from paropt_hpc.torch.hooks.few_bits.parts import Part
@@ -23,14 +25,17 @@ Job = Callable[[], int]
 class Rule(Protocol):
     """All that the averager asks of a method of compression."""
 
-    def begin_step(self, parts: Sequence[Part], bits: int) -> None:
+    def begin_step(self, parts: Sequence[Part], bits: float) -> None:
         """Prepare a backward pass with these parts; collective."""
 
-    def whiteners(self, bits: int) -> Mapping[str, Whitener]:
+    def whiteners(self, bits: float) -> Mapping[str, Whitener]:
         """Return, by parameter, what a gradient passes through before and after its exchange."""
 
-    def job(self, part: Part, lane: Lane, gradients: list[Tensor], bits: int) -> Job:
+    def job(self, part: Part, lane: Lane, gradients: list[Tensor], bits: float) -> Job:
         """Return the job for one part, whose pieces have these gradients."""
+
+    def nbytes(self, parts: Sequence[Part], bits: float) -> int:
+        """Return the size of the messages of the step that has begun."""
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, on the host."""
@@ -47,25 +52,30 @@ class FewBitRule:
         self._means: dict[str, FewBitMean | None] = {}  # None if this rank has no share of a part
         self._saved: dict[str, Any] = {}  # loaded parts that have not been sent since
 
-    def begin_step(self, parts: Sequence[Part], bits: int) -> None:
+    def begin_step(self, parts: Sequence[Part], bits: float) -> None:
         """Forget the parts that are gone, and look for Muon's matrices; collective."""
         for name in self._means.keys() - {part.name for part in parts}:
             del self._means[name]
         if bits in WHITENED:
             self._muon.begin_step(self._ranks.largest)
 
-    def whiteners(self, bits: int) -> Mapping[str, Whitener]:
+    def whiteners(self, bits: float) -> Mapping[str, Whitener]:
         """Return those of Muon's matrices."""
         return self._muon.whiteners if bits in WHITENED else {}
 
-    def job(self, part: Part, lane: Lane, gradients: list[Tensor], bits: int) -> Job:
+    def job(self, part: Part, lane: Lane, gradients: list[Tensor], bits: float) -> Job:
         """Return the job for one part; its state is allocated at the first call."""
         if part.name not in self._means:
             mean = self._means[part.name] = lane.mean_for(part.entries, turn=part.number)
             if mean is not None and (saved := self._saved.pop(part.name, None)):
-                _restore(mean, saved, bits)
+                _restore(mean, saved, int(bits))
         mean = self._means[part.name]
-        return lambda: lane.average(mean, gradients, bits)
+        average = None if mean is None else functools.partial(mean.average, bits=int(bits))
+        return lambda: lane.average(average, gradients)
+
+    def nbytes(self, parts: Sequence[Part], bits: float) -> int:
+        """Return the size of the messages of a step."""
+        return sum(nbytes(part.entries, int(bits)) for part in parts)
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, on the host."""

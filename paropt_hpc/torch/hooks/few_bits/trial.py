@@ -1,6 +1,7 @@
 """``bits="auto"``: time a few steps and the link once, agree on the bits, and say why."""
 
 import contextlib
+import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
@@ -11,9 +12,12 @@ import torch
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits_cost import WHOLE, Costs
+from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
 from paropt_hpc.torch.hooks.few_bits import lanes
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane
+from paropt_hpc.torch.hooks.few_bits.whitening import in_float32
 
 BITS = 4  # during the trial
 _UNTIMED, _TIMED = 2, 5  # steps; DDP builds its buckets in the first two
@@ -83,8 +87,9 @@ class Trial:
         latency, bandwidth = time_link(comm, lane, self._device)
         passes = count * time_passes(lane, int(share / count), self._device)
         itemsize = sum(n * size for n, size in parts) / max(1, entries)
-        own = *self._seconds(), passes, share, itemsize
-        compute, window, passes, share, itemsize = comm.gather_vectors(own).max(0).tolist()
+        top_k = count / lane.nodes.shares * time_top_k(lane, entries // count, self._device)
+        own = *self._seconds(), passes, share, itemsize, top_k
+        compute, window, passes, share, itemsize, top_k = comm.gather_vectors(own).max(0).tolist()
         return Costs(
             compute,
             window,
@@ -96,6 +101,7 @@ class Trial:
             latency=latency,
             parts=count,
             whole_overlaps=not lanes.is_host(self._device),
+            top_k_passes=top_k,
         )
 
     def _seconds(self) -> tuple[float, float]:
@@ -149,7 +155,31 @@ def time_passes(lane: Lane, entries: int, device: torch.device) -> float:
     return min(times) * max(1, entries / n)
 
 
-def explanation(costs: Costs, bits: int, *, knows_optimizers: bool = True) -> str:
+class _Mirror:
+    """A peer that returns each message."""
+
+    rank, size = 0, 2
+
+    def swap(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
+        incoming[1][:] = outgoing[1]
+
+
+def time_top_k(lane: Lane, entries: int, device: torch.device) -> float:
+    """Return the seconds of the work on a part of so many entries below 2 bits; local."""
+    side, generator = math.isqrt(min(entries, _PASS_ENTRIES)), torch.Generator().manual_seed(0)
+    layout, clock = plan.layout_of([plan.Region(0, (side, side), 0, side**2)], 1), Clock(device)
+    mean, code = TopKMean(_Mirror(), lane.top_k, layout), plan.code_for([layout], side**2 / 8)
+    values = torch.randn(side**2, generator=generator, dtype=torch.float32, device="cpu").to(device)
+    times = []
+    for step in range(1, 5):
+        began = clock.mark()
+        with in_float32(values):
+            mean.average([lane.view(values)], code, step)
+        times.append(clock.between(began, clock.mark()))
+    return sum(times[2:]) / 2 * entries / side**2  # every second step has more work
+
+
+def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> str:
     """Return one line with the measurements, the choice, and how to pin it."""
     choice = "whole gradients" if bits == WHOLE else f"{bits} bits"
     text = (
@@ -166,20 +196,22 @@ def explanation(costs: Costs, bits: int, *, knows_optimizers: bool = True) -> st
     if (sooner := costs.best()) != bits and (gain := costs.gain(sooner, over=bits)) >= _MIN_GAIN:
         text += f"; bits={sooner} would reach a loss {gain:.2f} times as fast"
         text += f", for {price(sooner, costs.steps)}" if sooner < bits else ""
+        text += f", after a start of {plan.START_STEPS} steps in more bits" if sooner < 2 else ""
     if accumulation := costs.accumulation():
         seconds, steps = costs.periodic_sync()
         text += (
-            f"; even 2 bits wait {_ms(costs.waiting(2))} a step: accumulating {accumulation[0]} "
-            f"batches would take {_ms(accumulation[1])} a batch, and PeriodicSync {_ms(seconds)} a "
-            f"step for about {steps:.1f} times the steps"
+            f"; even with bits={sooner} a step waits {_ms(costs.waiting(sooner))}: accumulating "
+            f"{accumulation[0]} batches would take {_ms(accumulation[1])} a batch, and "
+            f"PeriodicSync {_ms(seconds)} a step for about {steps:.1f} times the steps"
         )
     return text
 
 
-def price(bits: int, steps: Mapping[int, float]) -> str:
+def price(bits: float, steps: Mapping[float, float]) -> str:
     """Return what these bits cost in learning."""
     zeros = " and noise in gradients that are zero, as of pruned weights" if bits == 2 else ""
-    return f"about {steps[bits] - 1:.0%} more steps{zeros}"
+    late = " and entries that arrive some steps late" if bits < 2 else ""
+    return f"about {steps[bits] - 1:.0%} more steps{zeros}{late}"
 
 
 def _ms(seconds: float) -> str:

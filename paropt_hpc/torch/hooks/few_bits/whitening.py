@@ -35,13 +35,13 @@ class Whitener:
     def whiten(self, gradient: Tensor) -> None:
         """Transform a rank's gradient, in place."""
         matrix = gradient.view(self._shape)
-        with _in_float32(matrix):
+        with in_float32(matrix):
             matrix.copy_(self._scaled(matrix.float(), 1))
 
     def restore(self, mean: Tensor) -> None:
         """Transform the mean of all ranks back, in place, and learn from it."""
         matrix = mean.view(self._shape)
-        with _in_float32(matrix):
+        with in_float32(matrix):
             matrix.copy_(restored := self._scaled(matrix.float(), -1))
             norm = torch.linalg.vector_norm(restored)
             usable = norm.isfinite() & (norm > 0)  # nothing else may change the state
@@ -59,7 +59,7 @@ class Whitener:
         return matrix.addmm_(left * by_left, left.mT @ matrix)
 
 
-def _in_float32(matrix: Tensor) -> AbstractContextManager[object]:
+def in_float32(matrix: Tensor) -> AbstractContextManager[object]:
     """Switch autocast off, under which a script may run its backward pass."""
     kind = matrix.device.type
     casts = torch.amp.is_autocast_available(kind) and torch.is_autocast_enabled(kind)

@@ -1,0 +1,116 @@
+"""Work, memory and bytes of `compress_gradients` below 2 bits, after its start.
+
+    sudo python benchmarks/slow_links/bench_below_2_bits.py --json FILE [--parts cost bytes]
+
+cost: two ranks of one thread average gradients with the shapes of GPT-2 through shared memory, in
+turns with a copy of them. bytes: what leaves a test host for a GPT of a million parameters, with
+all headers. bench_few_bits_steps.py has the steps to a loss.
+"""
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import torch
+import torch.distributed as dist
+from harness.launching import bytes_sent, launch, slowest
+from harness.results import Result, Runs, runs_parser
+from slow_links.bench_block_sync import resident
+from slow_links.bench_headline import UNLIMITED
+from slow_links.language_model import GPT, LENGTH, loss_of
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.exchange.top_k.plan import BITS
+from paropt_hpc.torch import compress_gradients
+
+BLOCK = [(768, 2304), (2304,), (768, 768), (768, 3072), (3072,), (3072, 768), *[(768,)] * 6]
+GPT2 = [(50257, 768), (1024, 768), *BLOCK * 12, (768,), (768,)]
+
+
+class Weights(nn.Module):
+    """Parameters with the shapes of GPT-2, whose gradients are noise."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.weights = nn.ParameterList(torch.ones(shape) for shape in GPT2)
+
+    def forward(self, noise: torch.Tensor) -> torch.Tensor:
+        """Return a loss whose gradient for each tensor is the start of the noise."""
+        return sum(one.flatten() @ noise[: one.numel()] for one in self.weights)
+
+
+def seconds(call: Callable[[], object]) -> float:
+    """Return the time of the slower rank."""
+    dist.barrier()
+    began = time.perf_counter()
+    call()
+    return slowest(time.perf_counter() - began)
+
+
+def cost(bits: float, repeats: int) -> Result:
+    """Return the seconds of all of the hook's work in a step, of a copy, and the extra bytes."""
+    torch.manual_seed(dist.get_rank())
+    ddp = DistributedDataParallel(Weights(), gradient_as_bucket_view=True)
+    n = sum(one.numel() for one in ddp.parameters())
+    noise = torch.randn(n + 2 * repeats)
+    for _ in range(2):
+        ddp(noise).backward()
+    before = resident("VmRSS")
+    compress_gradients(ddp, bits, start_steps=1)
+    for _ in range(3):
+        ddp(noise).backward()
+    extra, buckets = (resident("VmRSS") - before) / n, ddp.reducer._get_zeros_like_grad_buckets()
+    buffers = [one.buffer().numpy() for one in buckets]
+
+    def copy(shift: int) -> None:
+        for buffer, new in zip(buffers, noise[shift:][:n].split([*map(len, buffers)]), strict=True):
+            buffer[:] = new.numpy()
+
+    def average() -> None:
+        for future in [ddp.reducer._run_comm_hook(one) for one in buckets]:
+            future.wait()
+
+    turns = torch.tensor(
+        [[seconds(partial(copy, i)), seconds(average)] for i in range(2 * repeats)]
+    )
+    copies, steps = turns.view(-1, 2, 2).mean(1).T.tolist()  # every second step has more work
+    return {"parameters": n, "seconds": {"copy": copies, "step": steps}, "extra_bytes": extra}
+
+
+def count_bytes() -> Result:
+    """Return the most bytes that a host sends for each parameter and step, by bits."""
+    found, steps = {}, 8
+    for bits in BITS:
+        ddp, marks = DistributedDataParallel(GPT(100, width=144, blocks=4)), []
+        state = compress_gradients(ddp, bits, start_steps=1)
+        for count in 2, steps:
+            for _ in range(count):
+                loss_of(ddp, torch.randint(100, (2, 1, LENGTH))).backward()
+            dist.barrier()
+            marks.append((bytes_sent(), state.bytes_sent))
+        n = sum(one.numel() for one in ddp.parameters())
+        sent = (slowest((b - a) / steps / n) for a, b in zip(*marks, strict=True))
+        found[bits] = dict(zip(("frames", "payload"), sent, strict=True))
+    return {"parameters": n, "bytes": found}
+
+
+def main() -> None:
+    """Measure what is not stored yet."""
+    parser = runs_parser(__doc__)
+    parser.add_argument("--parts", nargs="+", choices=["cost", "bytes"], default=["cost", "bytes"])
+    options = parser.parse_args()
+    runs = Runs(options.json, again=options.again)
+    for bits in BITS if "cost" in options.parts else ():
+        measure = partial(launch, cost, 2, UNLIMITED, emulated=True, bits=bits, repeats=5)
+        runs.get({"bits": bits}, 2, measure)
+    for hosts in (2, 4, 8, 16) if "bytes" in options.parts else ():
+        runs.get({"hosts": hosts}, hosts, partial(launch, count_bytes, hosts, (1e10, 0)))
+
+
+if __name__ == "__main__":
+    main()

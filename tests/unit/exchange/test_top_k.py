@@ -1,0 +1,198 @@
+"""Gradients below 2 bits, with threads for ranks: the plan, the rule, and its messages."""
+
+import contextlib
+import math
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from itertools import accumulate
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from paropt_hpc.errors import CollectiveMismatch, MessageError
+from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k.matrices import IDLE_STEPS
+from paropt_hpc.exchange.top_k.mean import TopKMean
+from paropt_hpc.exchange.top_k.passes import TopKPasses
+
+SHAPE = 96, 160
+
+
+def layout_of(shapes, bits):
+    sizes = list(map(math.prod, shapes))
+    places = zip(accumulate(sizes, initial=0), shapes, sizes, strict=False)
+    return plan.layout_of([plan.Region(at, shape, 0, n) for at, shape, n in places], bits)
+
+
+class Peer:
+    def __init__(self, rank, board, barrier):
+        self.rank, self.size, self.board, self.barrier = rank, len(board), board, barrier
+
+    def swap(self, outgoing, incoming):
+        self.board[self.rank] = outgoing
+        self.barrier.wait()
+        for sent, arriving in zip(self.board, incoming, strict=True):
+            arriving[:] = sent[self.rank]
+        self.barrier.wait()
+
+
+class Ranks:
+    def __init__(self, size, shapes=(SHAPE,), bits=1, start=10):
+        layout, self.n = layout_of(shapes, bits), sum(map(math.prod, shapes))
+        self.code, self.start, self.steps = plan.code_for([layout], bits * self.n / 8), start, 0
+        shared = [None] * size, threading.Barrier(size, timeout=20)
+        self.means = [TopKMean(Peer(rank, *shared), TopKPasses(), layout) for rank in range(size)]
+
+    def step(self, gradients):
+        self.steps += 1
+        code = plan.START if self.steps <= self.start else self.code
+        found = np.array(gradients, np.float32).reshape(len(self.means), -1)
+        with ThreadPoolExecutor(len(found)) as threads:
+            self.sent = list(
+                threads.map(lambda one, x: one.average([x], code, self.steps), self.means, found)
+            )
+        assert len({one.tobytes() for one in found}) == 1
+        return found[0].reshape(np.shape(gradients)[1:])
+
+
+def relative(found, expected):
+    return np.linalg.norm(found - expected) / np.linalg.norm(expected)
+
+
+@pytest.mark.parametrize(
+    ("shape", "expected"),
+    [
+        ((768, 3072), (768, 3072)),
+        ((8, 256, 512), (256, 512)),  # experts
+        ((128, 64, 3, 3), (128, 576)),
+        ((128, 3, 3, 64), (384, 192)),  # channels last
+        ((1, 197, 768), (197, 768)),
+        ((768,), (1, 768)),
+        ((), (1, 1)),
+        ((50_000,), (196, 256)),
+    ],
+)
+def test_the_matrices_of_a_parameter(shape, expected):
+    assert plan.matrix_shape(shape) == expected
+
+
+@given(st.lists(st.sampled_from([0, 1, 3, 30, 70, 20_000]), max_size=3), st.data())
+def test_each_entry_of_any_region_travels_once(shape, data):
+    n = math.prod(shape)
+    start = data.draw(st.integers(0, n))
+    stop = data.draw(st.integers(start, min(n, start + 100_000)))
+    layout = plan.layout_of([plan.Region(7, tuple(shape), start, stop)], 1)
+    counts = np.zeros(7 + stop - start + 1, int)
+    for one in layout.small:
+        counts[one] += 1
+    for stack in layout.stacks:
+        for at in stack.starts:
+            assert (at - 7 + start) % stack.columns == 0
+            counts[at : at + stack.rows * stack.columns] += 1
+    assert counts.tolist() == [0] * 7 + [1] * (stop - start) + [0]
+
+
+@pytest.mark.parametrize("bits", plan.BITS)
+@pytest.mark.parametrize("size", [2, 3, 16])
+def test_the_bits_are_those_of_the_whole_message(bits, size):
+    ranks = Ranks(size, [(256, 256), (256,), (4, 64, 128), (96, 32, 3, 3), (20_224,)], bits, 0)
+    ranks.step(np.random.default_rng(0).standard_normal((size, ranks.n)))
+    allowed = 2 * (size - 1) / size * bits * ranks.n / 8
+    assert 0.97 * allowed < np.mean(ranks.sent) <= allowed
+
+
+@pytest.mark.parametrize("size", [2, 3, 5])
+@pytest.mark.parametrize("shape", [SHAPE, (8, 600), (600, 8), (2, 64, 64), (17_000,)])
+def test_nothing_is_lost(size, shape):
+    rng, ranks, behind, total = np.random.default_rng(0), Ranks(size, [shape]), 0, 0
+    steady = rng.standard_normal(shape)
+    for _ in range(150):
+        gradients = steady + rng.standard_normal((size, *shape))
+        behind, total = behind + gradients.mean(0) - ranks.step(gradients), total + steady
+    assert np.linalg.norm(behind) < 0.15 * np.linalg.norm(total)
+
+
+@pytest.mark.parametrize("size", [2, 4])
+@pytest.mark.parametrize("transposed", [False, True])
+def test_sharp_directions_on_either_side_arrive_at_once(size, transposed):
+    rng, (m, n) = np.random.default_rng(0), SHAPE
+    ranks = Ranks(size, [SHAPE[::-1] if transposed else SHAPE])
+    sharp = np.linalg.qr(rng.choice([-1.0, 1.0], (n, 3)))[0]
+    for _ in range(30):
+        gradients = rng.standard_normal((size, m, n))
+        gradients += 10 * rng.standard_normal((size, m, 3)) @ sharp.T
+        found = ranks.step(gradients.swapaxes(1, 2)).T if transposed else ranks.step(gradients)
+    assert relative(found @ sharp, gradients.mean(0) @ sharp) < 0.35
+    others = np.eye(n) - sharp @ sharp.T
+    assert relative(found @ others, gradients.mean(0) @ others) > 0.8, "the rest comes later"
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_rows_and_columns_move_only_while_some_rank_uses_them(size):
+    rng, ranks = np.random.default_rng(0), Ranks(size)
+    for step in range(20 + IDLE_STEPS):
+        gradients = rng.standard_normal((size, *SHAPE))
+        gradients[:, :80], gradients[:, :, 5] = 0, 0
+        gradients[1, 3, 6:] = step < 20  # one rank uses it for a while
+        gradients[0, 4, 6:] = step >= 40
+        found = ranks.step(gradients)
+        assert not found[5:80].any()
+        assert not found[:, 5].any()
+        assert step >= 20 or found[3].any()
+        assert found[4].any() == (step >= 40)
+    assert not found[3].any()
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("factor", [1e-3, 1e-12])
+def test_a_phase_with_a_far_smaller_loss_is_not_drowned(size, factor):
+    rng, ranks = np.random.default_rng(0), Ranks(size)
+    for step in range(40):
+        gradients = rng.standard_normal((size, *SHAPE)) * (factor if step >= 20 else 1)
+        ratio = np.linalg.norm(ranks.step(gradients)) / np.linalg.norm(gradients.mean(0))
+        assert 0.5 < ratio < (6 if 20 <= step < 35 else 2)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("spoilt", [np.nan, np.inf, 3e38])
+@pytest.mark.parametrize("at", [slice(0, 2), slice(-2, None)], ids=["matrix", "vector"])
+def test_an_overflow_reaches_all_and_leaves_no_trace(size, spoilt, at):
+    rng, ranks = np.random.default_rng(0), Ranks(size, [SHAPE, (9,)], start=3)
+    for step in range(8):
+        gradients = rng.standard_normal((size, ranks.n))
+        if step in (0, 5):
+            gradients[1, at] = spoilt
+        found = ranks.step(gradients)
+        assert not np.isfinite(found[at]).any() if step in (0, 5) else abs(found).max() < 20
+        assert all(np.isfinite(one).all() for mean in ranks.means for one in mean.state().values())
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_ranks_that_differ_in_one_bit_are_told(size):
+    ranks, gradients = Ranks(size), np.random.default_rng(0).standard_normal((size, *SHAPE))
+    ranks.step(gradients)
+    ranks.means[1].shared()["0 columns basis"].view(np.int32)[0, 0, 0] ^= 1
+    with pytest.raises(CollectiveMismatch, match="unequal mean gradients"):
+        ranks.step(gradients)
+
+
+@given(st.integers(0, 2**32), st.integers(0, 6), st.booleans())
+def test_any_bytes_decode_or_are_refused(seed, changes, starts):
+    rng = np.random.default_rng(seed)
+
+    class Hostile:
+        rank, size = 0, 2
+
+        def swap(self, outgoing, incoming):
+            incoming[1][:] = outgoing[1]
+            incoming[1][rng.integers(0, len(incoming[1]), changes)] = rng.integers(0, 256, changes)
+
+    layout = layout_of([(40, 110), (9,)], 1)
+    mean, code = TopKMean(Hostile(), TopKPasses(), layout), plan.code_for([layout], 900)
+    with contextlib.suppress(*((MessageError, CollectiveMismatch) if changes else ())):
+        for step in 1, 2, 3:
+            gradient = rng.standard_normal(4409, np.float32)
+            mean.average([gradient], plan.START if starts else code, step)
+    assert all(np.isfinite(one).all() for one in mean.state().values())
