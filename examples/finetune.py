@@ -236,7 +236,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--bits", choices=bits.values(), type=lambda text: bits.get(text, text), default="auto"
     )
-    parser.add_argument("--start-steps", type=int, default=50, help="in more bits, if below 2")
+    parser.add_argument("--start-steps", type=int, default=20, help="in more bits, if below 2")
     parser.add_argument("--periodic-sync", action="store_true", help="for the slowest links")
     parser.add_argument("--dtype", default="auto", choices=["auto", "float32", "bfloat16"])
     parser.add_argument("--lr", type=float, help="default: 0.0003, with --lora 0.002")

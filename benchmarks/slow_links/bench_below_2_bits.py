@@ -25,6 +25,7 @@ from slow_links.language_model import GPT, LENGTH, loss_of
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
+from paropt_hpc.exchange.top_k.mean import SEARCH_EVERY
 from paropt_hpc.exchange.top_k.plan import BITS
 from paropt_hpc.torch import compress_gradients
 
@@ -57,7 +58,7 @@ def cost(bits: float, repeats: int) -> Result:
     torch.manual_seed(dist.get_rank())
     ddp = DistributedDataParallel(Weights(), gradient_as_bucket_view=True)
     n = sum(one.numel() for one in ddp.parameters())
-    noise = torch.randn(n + 2 * repeats)
+    noise = torch.randn(n + SEARCH_EVERY * repeats)
     for _ in range(2):
         ddp(noise).backward()
     before = resident("VmRSS")
@@ -76,9 +77,9 @@ def cost(bits: float, repeats: int) -> Result:
             future.wait()
 
     turns = torch.tensor(
-        [[seconds(partial(copy, i)), seconds(average)] for i in range(2 * repeats)]
+        [[seconds(partial(copy, i)), seconds(average)] for i in range(SEARCH_EVERY * repeats)]
     )
-    copies, steps = turns.view(-1, 2, 2).mean(1).T.tolist()  # every second step has more work
+    copies, steps = turns.view(repeats, -1, 2).mean(1).T.tolist()  # one in each has more work
     return {"parameters": n, "seconds": {"copy": copies, "step": steps}, "extra_bytes": extra}
 
 
@@ -106,7 +107,7 @@ def main() -> None:
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     for bits in BITS if "cost" in options.parts else ():
-        measure = partial(launch, cost, 2, UNLIMITED, emulated=True, bits=bits, repeats=5)
+        measure = partial(launch, cost, 2, UNLIMITED, emulated=True, bits=bits, repeats=2)
         runs.get({"bits": bits}, 2, measure)
     for hosts in (2, 4, 8, 16) if "bytes" in options.parts else ():
         runs.get({"hosts": hosts}, hosts, partial(launch, count_bytes, hosts, (1e10, 0)))

@@ -9,6 +9,7 @@ steps for a loss are interpolated. Nothing is timed, so runs share the cores. Ea
 once; the next call skips it.
 """
 
+import functools
 import itertools
 import json
 import math
@@ -205,7 +206,7 @@ class Thread:
 class TopKRanks:
     """The states of all ranks below 2 bits; what is equal on all, only the first computes."""
 
-    def __init__(self, params: list[Tensor], ranks: int, bits: float) -> None:
+    def __init__(self, params: list[Tensor], ranks: int, bits: float, start: int) -> None:
         starts = list(itertools.accumulate((one.numel() for one in params), initial=0))
         regions = [
             plan.Region(at, tuple(one.shape), 0, one.numel())
@@ -215,7 +216,7 @@ class TopKRanks:
         self.code, self.steps = plan.code_for([layout], bits * starts[-1] / 8), 0
         board, barrier = [[]] * ranks, threading.Barrier(ranks, timeout=600)
         self.means = [TopKMean(Thread(one, board, barrier), passes, layout) for one in range(ranks)]
-        self.threads = ThreadPoolExecutor(ranks)
+        self.threads, self.start = ThreadPoolExecutor(ranks), start
 
     def encode(self, rank: int, gradients: list[Tensor]) -> None:
         """Add the gradient of a rank to its residual."""
@@ -224,7 +225,7 @@ class TopKRanks:
     def decode(self, gradients: list[Tensor]) -> None:
         """Overwrite the gradients with the mean."""
         self.steps += 1
-        code = plan.START if self.steps <= plan.START_STEPS else self.code
+        code = plan.START if self.steps <= self.start else self.code
         (messages, _), *_ = self.threads.map(lambda one: one.exchange(code), self.means)
         first, *others = self.means
         first.write(messages, [one.view(-1).numpy() for one in gradients], self.steps)
@@ -257,7 +258,9 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: float) -> Result:
         torch.optim.lr_scheduler.LambdaLR(one, lambda at: kind.factor(at, steps))
         for one in optimizers
     ]
-    states = (TopKRanks if bits < 2 else Ranks)(params, ranks, bits) if ranks > 1 else None
+    start = min(plan.START_STEPS, steps // 8)
+    make = functools.partial(TopKRanks, start=start) if bits < 2 else Ranks
+    states = make(params, ranks, bits) if ranks > 1 else None
     muons = [one for one in optimizers if isinstance(one, Muon) and states and bits in WHITENED]
     matrices = [param for one in muons for param in one.param_groups[0]["params"]]
     whiteners = {param: Whitener(param.shape, param.device) for param in matrices}

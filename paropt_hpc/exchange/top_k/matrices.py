@@ -63,11 +63,16 @@ class Side:
         shares = magnitudes / magnitudes.mean(1, keepdims=True)
         self.pattern += self._xp.where(usable, rate * (shares - self.pattern), 0)
 
-    def follow(self, mean: Array, usable: Array) -> None:
-        """Take a step of subspace iteration; the last axis of `mean` is this side."""
+    def follow(self, factors: Sequence[Array], usable: Array) -> None:
+        """Take a step of subspace iteration, for a product whose last axis is this side."""
         if not self.basis.shape[1]:
             return
-        xp, images = self._xp, self.basis @ _t(mean) @ mean * (self.idle < IDLE_STEPS)[:, None]
+        xp, images = self._xp, self.basis
+        for factor in reversed(factors):
+            images = images @ _t(factor)
+        for factor in factors:
+            images = images @ factor
+        images *= (self.idle < IDLE_STEPS)[:, None]
         change = images / abs(images).sum((1, 2), keepdims=True) - self.images
         self.images += xp.where(usable[:, None] & xp.isfinite(change), _DIRECTIONS_RATE * change, 0)
         basis, triangle = xp.linalg.qr(_t(self.images))
@@ -106,46 +111,52 @@ class Matrices:
         residual, coefficients = residual.reshape(self._shape), coefficients.reshape(count, -1)
         self._passes.accumulate(residual, kept, gradients, added)
         left, right = self.rows.basis, self.columns.basis
-        of_right, of_left = right @ _t(residual), left @ residual
+        of_right, of_left = _t(residual @ _t(right)), left @ residual
         of_left -= left @ _t(of_right) @ right
         new = xp.concatenate([of_right.reshape(count, -1), of_left.reshape(count, -1)], 1)
-        residual -= self.expand(new, self._passes.scratch(self.stack.entries))
+        self.expand(new, along := self._passes.scratch(self.stack.entries))
+        residual -= along.reshape(self._shape)
         coefficients *= kept[0].mean(1, keepdims=True)
         coefficients += new
 
-    def expand(self, coefficients: Array, out: Array) -> Array:
-        """Write the matrices that these coefficients stand for, and return them."""
+    def expand(self, coefficients: Array, out: Array) -> list[Array]:
+        """Write the matrices that these coefficients stand for, and return their two factors."""
         xp, (count, m, n), stack = self._xp, self._shape, self.stack
         each = coefficients.reshape(count, -1)
         of_right = each[:, : stack.right * m].reshape(count, stack.right, m)
         of_left = each[:, stack.right * m :].reshape(count, stack.left, n)
         first = xp.concatenate([of_right, self.rows.basis], 1)
         second = xp.concatenate([self.columns.basis, of_left], 1)
-        return xp.matmul(_t(first), second, out=out.reshape(self._shape))
+        xp.matmul(_t(first), second, out=out.reshape(self._shape))
+        return [_t(first), second]
 
-    def write(self, total: Array, flags: Array, ranks: int, gradients: Sequence[Array]) -> None:
-        """Overwrite the gradients with the mean; all of one that is not finite on some rank."""
+    def write(self, total: Array, flags: Array, ranks: int, gradients: Sequence[Array]) -> Array:
+        """Overwrite the gradients with the mean, and return the total as matrices.
+
+        A matrix that is not finite on some rank becomes NaN.
+        """
         count, m, _ = self._shape
         flags = flags.reshape(count, -1)
         rows = self._xp.where(flags[:, -1:] > 0, np.nan, self.rows.mask(flags[:, :m]) / ranks)
         factors = rows, self.columns.mask(flags[:, m:-1])
         self._passes.scale(total.reshape(self._shape), factors, gradients)
+        return total.reshape(self._shape)
 
-    def learn(self, total: Array, gradients: Sequence[Array], step: int, *, follows: bool) -> None:
-        """Update units and directions by the mean, unless it is zero or not finite."""
+    def learn(self, factors: Sequence[Array], gradients: Sequence[Array], step: int) -> None:
+        """Update the units by the mean, and the directions by a product that stands for it.
+
+        A mean that is zero or not finite changes nothing.
+        """
         xp, (_, m, n) = self._xp, self._shape
         sums = self._passes.magnitudes(gradients, m, n)
         level = sums[0].sum(1, keepdims=True) / (m * n)
         usable = xp.isfinite(level) & (level > 1 / _MAX_LEVEL) & (level < _MAX_LEVEL)
         bounded = level.clip(self.level / _MAX_CHANGE, self.level * _MAX_CHANGE)
         self.level = xp.where(usable, bounded, self.level)
-        mean = total.reshape(self._shape)
-        for side, magnitudes, x in zip(
-            (self.rows, self.columns), sums, (_t(mean), mean), strict=True
-        ):
+        for side, magnitudes in zip((self.rows, self.columns), sums, strict=True):
             side.measure(magnitudes, usable, max(_PATTERN_RATE, 1 / step))
-            if follows:
-                side.follow(x, usable)
+        self.rows.follow([_t(one) for one in reversed(factors)], usable)
+        self.columns.follow(factors, usable)
 
     def shared(self) -> dict[str, Array]:
         """Return the state that is equal on all ranks, without copies."""

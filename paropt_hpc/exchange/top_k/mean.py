@@ -21,7 +21,9 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.few_bits import ROW
 
-_FOLLOW_EVERY = 2  # steps after the start; the directions take longer than that to change
+# The directions learn from their own coefficients, which is cheap. The whole mean may show new ones,
+# so they learn from that during the start, and then once in so many steps.
+SEARCH_EVERY = 16
 _UNEQUAL = (
     "the ranks have computed unequal mean gradients: below 2 bits, their matrix products must "
     "round alike. Use like processors, libraries and numbers of threads (on x86, set "
@@ -90,13 +92,12 @@ class TopKMean:
         total = self._passes.scratch(len(self._rest.values))
         sums = self._cut(total, self._coefficients.sum_of(messages[1]), flags)
         stacks = list(zip(self._matrices, matrices, *sums, strict=True))
-        for one, _, entries, coefficients, _ in stacks:
-            one.expand(coefficients, entries)
+        factors = [one.expand(found, entries) for one, _, entries, found, _ in stacks]
         self._rest.add(total, messages[3])
-        follows = self._rest.code == START or step % _FOLLOW_EVERY == 0
-        for one, views, entries, _, used in stacks:
-            one.write(entries, used, ranks, views)
-            one.learn(entries, views, step, follows=follows)
+        searches = self._rest.code == START or step % SEARCH_EVERY == 0
+        for (one, views, entries, _, used), thin in zip(stacks, factors, strict=True):
+            mean = one.write(entries, used, ranks, views)
+            one.learn([mean] if searches else thin, views, step)
 
     def shared(self) -> dict[str, Array]:
         """Return the state that is equal on all ranks, without copies."""

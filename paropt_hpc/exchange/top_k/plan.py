@@ -14,13 +14,13 @@ from paropt_hpc.kernels.quantize import ValueType
 BITS = (1, 0.5, 0.25)
 """The sizes of a whole message that can be asked for, in bits for each parameter."""
 
-START_STEPS = 50
+START_STEPS = 100
 START = Code(BLOCK, ValueType.TWO_BIT)  # nothing waits while the directions change fast
 COEFFICIENT_BITS, SMALL_BITS, CHECKSUM_BITS = 4, 8, 32
 FLAG_WORD = 32
 
 _DIRECTIONS_SHARE = 0.5  # of the bits of a matrix
-_MAX_RANK = 16  # on each side; the thin products cost in proportion to it
+_MAX_DIRECTIONS = 32  # of both sides; the thin products cost in proportion to them
 _MIN_KEPT = 16  # of a block; with fewer, entries would wait for hundreds of steps
 _MIN_ENTRIES, _MIN_SIDE = 512, 4  # of a matrix; else its flags and one direction use up its bits
 _MIN_STACKED = 64  # sides from which the last two dimensions are matrices, and not a kernel
@@ -131,5 +131,6 @@ def key_of(planned: object) -> int:
 def _ranks(m: int, n: int, bits: float) -> tuple[int, int]:
     """Give both sides equal bits: the sharp one may be either, and the other gains too."""
     each = _DIRECTIONS_SHARE * bits * m * n / 2 / (COEFFICIENT_BITS + 1 / 8)
-    most = min(_MAX_RANK, min(m, n) // 4)
-    return min(round(each / n), most), min(round(each / m), most)
+    left, right = (min(round(each / length), min(m, n) // 4) for length in (n, m))
+    most = max(_MAX_DIRECTIONS // 2, _MAX_DIRECTIONS - min(left, right))
+    return min(left, most), min(right, most)
