@@ -6,7 +6,7 @@ One process computes the gradients of all ranks, and averages them by the kernel
 `compress_gradients`. DDP's gradient is that of the whole batch. Every run has a schedule of its own
 length, and all have the same rate and global batch. DDP runs at several lengths, between which its
 steps for a loss are interpolated. Nothing is timed, so runs share the cores. Each run is saved at
-once; the next call skips it.
+once; the next call skips it. The rule below 2 bits was chosen on the seeds 3 to 6.
 """
 
 import functools
@@ -287,14 +287,14 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: float) -> Result:
     return {"loss": float(total) / len(starts), "python": platform.python_version()}  # of the text
 
 
-def cases(name: str, bits: float, seeds: int | None) -> list[Result]:
+def cases(name: str, bits: float, seeds: list[int] | None) -> list[Result]:
     """Return the runs of a task."""
     task = TASKS[name]
     ways = [(steps, 1, 32) for steps in (math.ceil(one * task.steps) for one in (1, *task.shorter))]
     ways += [(task.steps, ranks, bits) for ranks in task.ranks]
     return [
         {"task": name, "steps": steps, "seed": seed, "ranks": ranks, "bits": one}
-        for (steps, ranks, one), seed in itertools.product(ways, range(seeds or task.seeds))
+        for (steps, ranks, one), seed in itertools.product(ways, seeds or range(task.seeds))
     ]
 
 
@@ -304,8 +304,8 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     bits = {"type": json.loads, "choices": few_bits.BITS + plan.BITS, "default": [4, 2, 1]}
     parser.add_argument("--bits", nargs="+", **bits)
-    parser.add_argument("--seeds", type=int, help="default: 3, and 1 for the pretrained model")
-    parser.add_argument("--most-ranks", type=int, default=16, help="leave out runs with more")
+    parser.add_argument("--seeds", nargs="+", type=int, help="default: 0 1 2; 0 if pretrained")
+    parser.add_argument("--ranks", nargs="+", type=int, default=[2, 4, 16], help="leave out others")
     parser.add_argument("--forget", action="store_true", help="replace their runs, but not DDP's")
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
@@ -324,7 +324,7 @@ def main() -> None:
 
         for bits in options.bits:
             wanted = (one for name in options.tasks for one in cases(name, bits, options.seeds))
-            list(threads.map(run, [one for one in wanted if one["ranks"] <= options.most_ranks]))
+            list(threads.map(run, [one for one in wanted if one["ranks"] in (1, *options.ranks)]))
 
 
 if __name__ == "__main__":

@@ -31,6 +31,12 @@ struct Stack {
             entries<const float>(sides.second, count * columns)};
   }
 
+  scaling::Sums sums(const Pair& sides) const {
+    const std::size_t bands = paropt::ceil_div(rows, scaling::kBand);
+    return {entries<float>(sides.first, count * rows),
+            entries<float>(sides.second, count * bands * columns)};
+  }
+
   template <class T>
   scaling::Matrices<T> matrices(const Arrays& gradients) const {
     scaling::Matrices<T> found = {{}, rows, columns};
@@ -41,12 +47,11 @@ struct Stack {
 
 void magnitudes(const Arrays& gradients, const Pair& sums) {
   const Stack stack(gradients, sums);
+  const auto to = stack.sums(sums);
   with_type(gradients, [&](auto zero) {
     const auto matrices = stack.matrices<const decltype(zero)>(gradients);
-    float* rows = entries<float>(sums.first, stack.count * stack.rows);
-    float* columns = entries<float>(sums.second, stack.count * matrices.bands() * stack.columns);
     const py::gil_scoped_release release;
-    scaling::magnitudes(matrices, rows, columns);
+    scaling::magnitudes(matrices, to);
   });
 }
 
@@ -61,14 +66,15 @@ void accumulate(py::array residual, const Pair& kept, const Arrays& gradients, c
   });
 }
 
-void scale(py::array values, const Pair& factors, const Arrays& gradients) {
+void scale(py::array values, const Pair& factors, const Arrays& gradients, const Pair& sums) {
   const Stack stack(gradients, factors);
   const float* from = entries<const float>(values, stack.size());
   const auto by = stack.factors(factors);
+  const auto to = stack.sums(sums);
   with_type(gradients, [&](auto zero) {
     const auto matrices = stack.matrices<decltype(zero)>(gradients);
     const py::gil_scoped_release release;
-    scaling::scale(from, by, matrices);
+    scaling::scale(from, by, matrices, to);
   });
 }
 

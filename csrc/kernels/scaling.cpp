@@ -33,6 +33,17 @@ struct Row {
   }
 };
 
+template <class T>
+void clear(Sums sums, const Matrices<T>& matrices) {
+  std::fill_n(sums.columns, matrices.entries.size() * matrices.bands() * matrices.columns, 0.0f);
+}
+
+template <class T>
+void measure(const Row<T>& row, Sums sums) {
+  float* const columns = sums.columns + row.band * row.n;
+  sums.rows[row.number] = PAROPT_DISPATCH(measure_row(row.entries, row.n, columns));
+}
+
 // Call `visit` for all rows; one thread has those of a band, in their order.
 template <class T, class Visit>
 void all_rows(const Matrices<T>& matrices, const Visit& visit) {
@@ -51,11 +62,9 @@ void all_rows(const Matrices<T>& matrices, const Visit& visit) {
 }  // namespace
 
 template <class T>
-void magnitudes(const Matrices<const T>& matrices, float* rows, float* columns) {
-  std::fill_n(columns, matrices.entries.size() * matrices.bands() * matrices.columns, 0.0f);
-  all_rows(matrices, [&](const Row<const T>& row) {
-    rows[row.number] = PAROPT_DISPATCH(measure_row(row.entries, row.n, columns + row.band * row.n));
-  });
+void magnitudes(const Matrices<const T>& matrices, Sums sums) {
+  clear(sums, matrices);
+  all_rows(matrices, [&](const Row<const T>& row) { measure(row, sums); });
 }
 
 template <class T>
@@ -67,16 +76,18 @@ void accumulate(float* residual, Factors kept, const Matrices<const T>& gradient
 }
 
 template <class T>
-void scale(const float* values, Factors factors, const Matrices<T>& gradients) {
+void scale(const float* values, Factors factors, const Matrices<T>& gradients, Sums sums) {
+  clear(sums, gradients);
   all_rows(gradients, [&](const Row<T>& row) {
     PAROPT_DISPATCH(scale_row(values + row.number * row.n, row.of(factors), row.entries, row.n));
+    measure(row, sums);
   });
 }
 
 #define PAROPT_SCALING(T)                                                       \
-  template void magnitudes(const Matrices<const T>&, float*, float*);           \
+  template void magnitudes(const Matrices<const T>&, Sums);                     \
   template void accumulate(float*, Factors, const Matrices<const T>&, Factors); \
-  template void scale(const float*, Factors, const Matrices<T>&);
+  template void scale(const float*, Factors, const Matrices<T>&, Sums);
 PAROPT_SCALING(float)
 PAROPT_SCALING(Float16)
 PAROPT_SCALING(BFloat16)

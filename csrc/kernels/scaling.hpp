@@ -30,16 +30,20 @@ struct Factors {
   const float *rows, *columns;
 };
 
-// Sum the magnitudes of each row, and those of each column within each band.
+// Of the magnitudes in each row, and in each column within each band.
+struct Sums {
+  float *rows, *columns;
+};
+
 template <class T>
-void magnitudes(const Matrices<const T>& matrices, float* rows, float* columns);
+void magnitudes(const Matrices<const T>& matrices, Sums sums);
 
 // residual = residual * kept + gradient * added, within the limit; NaN becomes 0.
 template <class T>
 void accumulate(float* residual, Factors kept, const Matrices<const T>& gradients, Factors added);
 
-// gradient = values * factors; float16 saturates.
+// gradient = values * factors, and then its magnitudes; float16 saturates.
 template <class T>
-void scale(const float* values, Factors factors, const Matrices<T>& gradients);
+void scale(const float* values, Factors factors, const Matrices<T>& gradients, Sums sums);
 
 }  // namespace paropt::scaling

@@ -34,10 +34,11 @@ def scaling_accumulate(
 
 
 @np.errstate(all="ignore")
-def scaling_scale(values: Array, factors: _Sides, gradients: Sequence[Array]) -> None:
-    """Write the scaled values."""
+def scaling_scale(values: Array, factors: _Sides, gradients: Sequence[Array], sums: _Sides) -> None:
+    """Write the scaled values, and sum their magnitudes."""
     for gradient, x in zip(gradients, _scaled(values, factors), strict=True):
         gradient[:] = (x.clip(-65504, 65504) if gradient.dtype == np.float16 else x).ravel()
+    scaling_magnitudes(gradients, sums)
 
 
 def _stacked(gradients: Sequence[Array], rows: int) -> Array:

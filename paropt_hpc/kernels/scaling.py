@@ -6,7 +6,8 @@ factors, an entry is multiplied by that of its row and then by that of its colum
 overlap. All functions raise ValueError for an array of the wrong length or layout.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,11 +21,7 @@ Sides = tuple[Array, Array]
 
 def magnitudes(gradients: Sequence[Array], m: int, n: int) -> Sides:
     """Return the sums of the magnitudes in each row and in each column."""
-    rows = np.empty((len(gradients), m), np.float32)
-    bands = np.empty((len(gradients), -(-m // BAND), n), np.float32)
-    _kernels().scaling_magnitudes(gradients, (rows, bands))
-    with np.errstate(over="ignore"):
-        return rows, bands.sum(1)
+    return _sums(partial(_kernels().scaling_magnitudes, gradients), len(gradients), m, n)
 
 
 def accumulate(residual: Array, kept: Sides, gradients: Sequence[Array], added: Sides) -> None:
@@ -35,9 +32,20 @@ def accumulate(residual: Array, kept: Sides, gradients: Sequence[Array], added: 
     _kernels().scaling_accumulate(residual, kept, gradients, added)
 
 
-def scale(values: Array, factors: Sides, gradients: Sequence[Array]) -> None:
-    """Overwrite the gradients with ``values * factors``; float16 saturates at 65504."""
-    _kernels().scaling_scale(values, factors, gradients)
+def scale(values: Array, factors: Sides, gradients: Sequence[Array]) -> Sides:
+    """Overwrite the gradients with ``values * factors``, and return their `magnitudes`.
+
+    float16 saturates at 65504.
+    """
+    kernel = partial(_kernels().scaling_scale, values, factors, gradients)
+    return _sums(kernel, len(gradients), factors[0].shape[1], factors[1].shape[1])
+
+
+def _sums(kernel: Callable[[Sides], None], count: int, m: int, n: int) -> Sides:
+    rows, bands = np.empty((count, m), np.float32), np.empty((count, -(-m // BAND), n), np.float32)
+    kernel((rows, bands))
+    with np.errstate(over="ignore"):
+        return rows, bands.sum(1)
 
 
 def _kernels() -> Any:

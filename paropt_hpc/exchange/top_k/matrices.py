@@ -12,11 +12,12 @@ from paropt_hpc.exchange.top_k.passes import TopKPasses
 from paropt_hpc.exchange.top_k.plan import Stack
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.scaling import Sides
 
 IDLE_STEPS = 32  # without a gradient on any rank, after which a row or a column gets none
 _PATTERN_RATE, _DIRECTIONS_RATE = 0.05, 0.2  # weights of a step in the running means
 _FLOOR = 0.1  # of a pattern, whose mean is 1
-_SUDDEN, _FADING = 4.0, 0.9  # a fall of the gradient that is a new phase; its peak fades by a step
+_SUDDEN, _NARROWING = 4.0, 0.97  # a change beyond the usual range; how that narrows in a step
 _MAX_CHANGE, _MAX_LEVEL = 2.0**20, 2.0**100  # keep the ratios of units finite
 
 
@@ -72,9 +73,10 @@ class Side:
             images = images @ _t(factor)
         for factor in factors:
             images = images @ factor
-        images *= (self.idle < IDLE_STEPS)[:, None]
+        images *= (active := (self.idle < IDLE_STEPS)[:, None])
         change = images / abs(images).sum((1, 2), keepdims=True) - self.images
-        self.images += xp.where(usable[:, None] & xp.isfinite(change), _DIRECTIONS_RATE * change, 0)
+        moved = (self.images + _DIRECTIONS_RATE * change) * active  # no slow subnormal numbers
+        self.images = xp.where(usable[:, None] & xp.isfinite(moved), moved, self.images)
         basis, triangle = xp.linalg.qr(_t(self.images))
         flipped = triangle.diagonal(0, 1, 2)[:, :, None] < 0  # a direction keeps its sign
         self.basis[:] = xp.where(flipped, -_t(basis), _t(basis))
@@ -87,8 +89,8 @@ class Matrices:
     ----------
     level : array, shape (matrices, 1)
         The mean magnitude of the last mean gradient, equal on all ranks.
-    peak : array, shape (matrices, 1)
-        The size of the largest gradient of this rank that may still be in its residual.
+    usual : array, shape (3, matrices, 1)
+        The lowest and the highest size that this rank's gradient has had lately, and its last one.
     """
 
     def __init__(self, passes: TopKPasses, stack: Stack) -> None:
@@ -96,7 +98,7 @@ class Matrices:
         self._shape = count, m, n = len(stack.starts), stack.rows, stack.columns
         self.rows = Side(passes, count, m, stack.left)
         self.columns = Side(passes, count, n, stack.right)
-        self.level, self.peak = passes.zeros((count, 1)) + 1, passes.zeros((count, 1))
+        self.level, self.usual = passes.zeros((count, 1)) + 1, passes.zeros((3, count, 1))
 
     def split(
         self, gradients: Sequence[Array], residual: Array, coefficients: Array, flags: Array
@@ -105,50 +107,44 @@ class Matrices:
         xp, (count, m, n) = self._xp, self._shape
         sums = self._passes.magnitudes(gradients, m, n)
         finite = xp.isfinite(total := sums[0].sum(1, keepdims=True))
-        flags[:] = xp.concatenate([sums[0] > 0, sums[1] > 0, ~finite], 1).reshape(-1)
+        flags[:] = xp.concatenate([sums[0] > 0, sums[1] > 0, ~finite], 1)
         kept = self.rows.rescale(self.level) * self._still_valid(total), self.columns.rescale()
         added = finite / self.rows.unit, 1 / self.columns.unit
-        residual, coefficients = residual.reshape(self._shape), coefficients.reshape(count, -1)
         self._passes.accumulate(residual, kept, gradients, added)
         left, right = self.rows.basis, self.columns.basis
-        of_right, of_left = _t(residual @ _t(right)), left @ residual
+        of_right, of_left = _t(self._passes.thin_product(residual, _t(right))), left @ residual
         of_left -= left @ _t(of_right) @ right
         new = xp.concatenate([of_right.reshape(count, -1), of_left.reshape(count, -1)], 1)
-        self.expand(new, along := self._passes.scratch(self.stack.entries))
-        residual -= along.reshape(self._shape)
+        self._passes.subtract_product(residual, *self.factors(new))
         coefficients *= kept[0].mean(1, keepdims=True)
         coefficients += new
 
-    def expand(self, coefficients: Array, out: Array) -> list[Array]:
-        """Write the matrices that these coefficients stand for, and return their two factors."""
+    def factors(self, coefficients: Array) -> list[Array]:
+        """Return two thin matrices whose product is what these coefficients stand for."""
         xp, (count, m, n), stack = self._xp, self._shape, self.stack
-        each = coefficients.reshape(count, -1)
-        of_right = each[:, : stack.right * m].reshape(count, stack.right, m)
-        of_left = each[:, stack.right * m :].reshape(count, stack.left, n)
+        of_right = coefficients[:, : stack.right * m].reshape(count, stack.right, m)
+        of_left = coefficients[:, stack.right * m :].reshape(count, stack.left, n)
         first = xp.concatenate([of_right, self.rows.basis], 1)
         second = xp.concatenate([self.columns.basis, of_left], 1)
-        xp.matmul(_t(first), second, out=out.reshape(self._shape))
         return [_t(first), second]
 
-    def write(self, total: Array, flags: Array, ranks: int, gradients: Sequence[Array]) -> Array:
-        """Overwrite the gradients with the mean, and return the total as matrices.
+    def write(self, total: Array, flags: Array, ranks: int, gradients: Sequence[Array]) -> Sides:
+        """Overwrite the gradients with the mean, and return its magnitudes.
 
         A matrix that is not finite on some rank becomes NaN.
         """
-        count, m, _ = self._shape
-        flags = flags.reshape(count, -1)
+        m = self.stack.rows
         rows = self._xp.where(flags[:, -1:] > 0, np.nan, self.rows.mask(flags[:, :m]) / ranks)
         factors = rows, self.columns.mask(flags[:, m:-1])
-        self._passes.scale(total.reshape(self._shape), factors, gradients)
-        return total.reshape(self._shape)
+        sums: Sides = self._passes.scale(total, factors, gradients)
+        return sums
 
-    def learn(self, factors: Sequence[Array], gradients: Sequence[Array], step: int) -> None:
-        """Update the units by the mean, and the directions by a product that stands for it.
+    def learn(self, sums: Sides, factors: Sequence[Array], step: int) -> None:
+        """Update the units by the mean's magnitudes, and the directions by a product like the mean.
 
         A mean that is zero or not finite changes nothing.
         """
         xp, (_, m, n) = self._xp, self._shape
-        sums = self._passes.magnitudes(gradients, m, n)
         level = sums[0].sum(1, keepdims=True) / (m * n)
         usable = xp.isfinite(level) & (level > 1 / _MAX_LEVEL) & (level < _MAX_LEVEL)
         bounded = level.clip(self.level / _MAX_CHANGE, self.level * _MAX_CHANGE)
@@ -166,16 +162,20 @@ class Matrices:
             found |= {f"{label} {name}": getattr(side, name) for name in names}
         return found
 
-    def _still_valid(self, total: Array) -> Array:
-        """Return the share of the residual to keep: it shrinks with a gradient that falls at once.
+    def _still_valid(self, size: Array) -> Array:
+        """Return the share of the residual to keep, which is all of it while sizes are usual.
 
-        Otherwise it would drown the steps after an outlier, or after a phase with a larger loss.
+        It would drown the steps after an outlier, or after a phase with a much larger loss. But
+        where sizes always vary, as with alternating tasks, each cut would lose gradient.
         """
-        xp = self._xp
-        used = xp.isfinite(total) & (total > 0)
-        share = xp.where(used, (_SUDDEN * total / self.peak).clip(None, 1), 1)
-        self.peak = xp.where(used, xp.maximum(total, _FADING * share * self.peak), self.peak)
-        return share
+        xp, (low, high, last) = self._xp, self.usual
+        used, low = xp.isfinite(size) & (size > 0), xp.where(low > 0, low, size)
+        after_fall = (_SUDDEN * size / low).clip(None, 1)
+        after_outlier = (_SUDDEN * xp.maximum(high, size) / last).clip(None, 1)
+        low = xp.minimum(low / _NARROWING, size)
+        high = xp.maximum(high * _NARROWING, last * after_outlier) * after_fall
+        self.usual = xp.where(used, xp.stack([low, high, size]), self.usual)
+        return xp.where(used, after_fall * after_outlier, 1)
 
 
 def _t(matrices: Array) -> Array:

@@ -1,6 +1,7 @@
 """Averages one vector of gradients, step after step."""
 
 import bisect
+import math
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
@@ -21,8 +22,8 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.few_bits import ROW
 
-# The directions learn from their own coefficients, which is cheap. The whole mean may show new ones,
-# so they learn from that during the start, and then once in so many steps.
+# The directions learn from their own coefficients, which is cheap. The whole mean may show new
+# ones, so they learn from that during the start, and then once in so many steps.
 SEARCH_EVERY = 16
 _UNEQUAL = (
     "the ranks have computed unequal mean gradients: below 2 bits, their matrix products must "
@@ -92,12 +93,13 @@ class TopKMean:
         total = self._passes.scratch(len(self._rest.values))
         sums = self._cut(total, self._coefficients.sum_of(messages[1]), flags)
         stacks = list(zip(self._matrices, matrices, *sums, strict=True))
-        factors = [one.expand(found, entries) for one, _, entries, found, _ in stacks]
+        factors = [one.factors(coefficients) for one, _, _, coefficients, _ in stacks]
+        for thin, (_, _, entries, _, _) in zip(factors, stacks, strict=True):
+            self._passes.xp.matmul(*thin, out=entries)
         self._rest.add(total, messages[3])
         searches = self._rest.code == START or step % SEARCH_EVERY == 0
         for (one, views, entries, _, used), thin in zip(stacks, factors, strict=True):
-            mean = one.write(entries, used, ranks, views)
-            one.learn([mean] if searches else thin, views, step)
+            one.learn(one.write(entries, used, ranks, views), [entries] if searches else thin, step)
 
     def shared(self) -> dict[str, Array]:
         """Return the state that is equal on all ranks, without copies."""
@@ -106,7 +108,7 @@ class TopKMean:
 
     def state(self) -> dict[str, Array]:
         """Return all the state, without copies."""
-        own = {f"{number} peak": one.peak for number, one in enumerate(self._matrices)}
+        own = {f"{number} usual": one.usual for number, one in enumerate(self._matrices)}
         own |= {"residual": self._rest.values, "coefficients": self._coefficients.values}
         return self.shared() | own
 
@@ -126,11 +128,15 @@ class TopKMean:
         return [[view(at, one.rows * one.columns) for at in one.starts] for one in stacks], small
 
     def _cut(self, entries: Array, coefficients: Array, flags: Array) -> Iterable[list[Array]]:
-        """Return the views of three vectors for each stack."""
+        """Return the views of three vectors for each stack, with its matrices as the first axis."""
         stacks = self._layout.stacks
-        yield cut(entries, [one.entries for one in stacks])
-        yield cut(coefficients, [one.coefficients for one in stacks])
-        yield cut(flags, [one.flags for one in stacks])
+        for vector, shapes in (
+            (entries, [(len(one.starts), one.rows, one.columns) for one in stacks]),
+            (coefficients, [(len(one.starts), one.coefficients) for one in stacks]),
+            (flags, [(len(one.starts), one.flags) for one in stacks]),
+        ):
+            views = cut(vector, list(map(math.prod, shapes)))
+            yield [view.reshape(shape) for view, shape in zip(views, shapes, strict=True)]
 
     def _write_checksum(self) -> None:
         """Set one flag for each bit that is 1, and another for each that is 0."""

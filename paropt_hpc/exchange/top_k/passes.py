@@ -10,6 +10,10 @@ from paropt_hpc.kernels import block_sync, few_bits, scaling
 from paropt_hpc.kernels.arrays import Array, Scratch
 from paropt_hpc.kernels.block_sync import Code
 
+# OpenBLAS repacks a large matrix, which takes as long as its thin product; not so a band of rows.
+_BAND, _MAX_UNPACKED = 16, 10**6  # rows, and multiplications
+_TILE = 1 << 16  # entries
+
 
 class TopKPasses:
     """One for each thread. `xp` is the module of the arrays."""
@@ -41,6 +45,22 @@ class TopKPasses:
         with np.errstate(over="ignore"):
             for piece in pieces:
                 piece[:], vector = vector[: len(piece)], vector[len(piece) :]
+
+    def thin_product(self, matrices: Array, thin: Array) -> Array:
+        """Return ``matrices @ thin``."""
+        (count, m, n), thin = matrices.shape, np.ascontiguousarray(thin)
+        if m % _BAND or _BAND * thin[0].size > _MAX_UNPACKED:
+            return matrices @ thin
+        bands = matrices.reshape(count, m // _BAND, _BAND, n)
+        return (bands @ thin[:, None]).reshape(count, m, thin.shape[2])
+
+    def subtract_product(self, matrices: Array, first: Array, second: Array) -> None:
+        """Subtract ``first @ second``, in tiles that stay in the cache."""
+        rows = max(4 * _BAND, _TILE // matrices[:, 0].size)
+        for at in range(0, matrices.shape[1], rows):
+            tile = matrices[:, at : at + rows]
+            product = self.scratch(tile.size).reshape(tile.shape)
+            tile -= np.matmul(first[:, at : at + rows], second, out=product)
 
     def select(self, values: Array, code: Code, out: Array) -> None:
         """Move the largest entries of each block into a message."""

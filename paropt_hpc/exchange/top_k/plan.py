@@ -46,19 +46,14 @@ class Stack(NamedTuple):
     right: int
 
     @property
-    def entries(self) -> int:
-        """Those of all matrices."""
-        return len(self.starts) * self.rows * self.columns
-
-    @property
     def coefficients(self) -> int:
-        """Those of all matrices along their directions."""
-        return len(self.starts) * (self.right * self.rows + self.left * self.columns)
+        """Those of one matrix along its directions."""
+        return self.right * self.rows + self.left * self.columns
 
     @property
     def flags(self) -> int:
-        """For each matrix, whether a row or a column has a gradient, and whether it is finite."""
-        return len(self.starts) * (self.rows + self.columns + 1)
+        """Of one matrix: whether each row and column has a gradient, and whether all is finite."""
+        return self.rows + self.columns + 1
 
 
 class Layout(NamedTuple):
@@ -69,12 +64,12 @@ class Layout(NamedTuple):
 
     def lengths(self) -> tuple[int, int, int, int]:
         """Return the numbers of small entries, coefficients, flags, and entries of matrices."""
-        flags = sum(one.flags for one in self.stacks) + 2 * CHECKSUM_BITS
+        flags = sum(len(one.starts) * one.flags for one in self.stacks) + 2 * CHECKSUM_BITS
         return (
             sum(few_bits.padded(one.stop - one.start) for one in self.small),
-            sum(one.coefficients for one in self.stacks),
+            sum(len(one.starts) * one.coefficients for one in self.stacks),
             flags + -flags % FLAG_WORD,
-            sum(one.entries for one in self.stacks),
+            sum(len(one.starts) * one.rows * one.columns for one in self.stacks),
         )
 
     def nbytes(self, code: Code) -> int:

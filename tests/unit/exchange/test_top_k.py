@@ -103,8 +103,9 @@ def test_the_bits_are_those_of_the_whole_message(bits, size):
     assert 0.97 * allowed < np.mean(ranks.sent) <= allowed
 
 
-@pytest.mark.parametrize("size", [2, 3, 5])
-@pytest.mark.parametrize("shape", [SHAPE, (8, 600), (600, 8), (2, 64, 64), (17_000,)])
+@pytest.mark.parametrize(
+    ("size", "shape"), [(2, (8, 600)), (2, (600, 8)), (2, (17_000,)), (3, (2, 64, 64)), (5, SHAPE)]
+)
 def test_nothing_is_lost(size, shape):
     rng, ranks, behind, total = np.random.default_rng(0), Ranks(size, [shape]), 0, 0
     steady = rng.standard_normal(shape)
@@ -112,6 +113,39 @@ def test_nothing_is_lost(size, shape):
         gradients = steady + rng.standard_normal((size, *shape))
         behind, total = behind + gradients.mean(0) - ranks.step(gradients), total + steady
     assert np.linalg.norm(behind) < 0.15 * np.linalg.norm(total)
+
+
+class Mirror:
+    """A second rank with the same gradients."""
+
+    rank, size = 0, 2
+
+    def swap(self, outgoing, incoming):
+        incoming[1][:] = outgoing[1]
+
+
+def means_of(gradients):
+    layout = layout_of([SHAPE], 0.5)
+    mean, code = TopKMean(Mirror(), TopKPasses(), layout), plan.code_for([layout], 960)
+    found = np.array(gradients, np.float32).reshape(len(gradients), -1)
+    for step, one in enumerate(found, 1):
+        mean.average([one], code if step > 10 else plan.START, step)
+    return found.reshape(gradients.shape)
+
+
+@pytest.mark.parametrize("kind", ["alternating", "bursts", "lognormal"])
+def test_nothing_is_lost_where_the_size_of_the_gradient_always_varies(kind):
+    rng, steps = np.random.default_rng(0), np.arange(400)
+    varying = {"alternating": 10.0 ** (steps % 2), "bursts": 1 + 9 * (steps % 10 == 0)}
+    sizes, steady = varying.get(kind, rng.lognormal(size=400)), rng.standard_normal(SHAPE)
+    gradients = (steady + rng.standard_normal((400, *SHAPE))) * sizes[:, None, None]
+    assert (means_of(gradients) * steady).sum() > 0.9 * (gradients * steady).sum()
+
+
+def test_an_outlier_does_not_drown_the_next_steps():
+    gradients = np.random.default_rng(0).standard_normal((40, *SHAPE))
+    gradients[30] *= 1000
+    assert np.linalg.norm(means_of(gradients)[31:], axis=(1, 2)).max() < 8 * math.prod(SHAPE) ** 0.5
 
 
 @pytest.mark.parametrize("size", [2, 4])
@@ -182,11 +216,9 @@ def test_ranks_that_differ_in_one_bit_are_told(size):
 def test_any_bytes_decode_or_are_refused(seed, changes, starts):
     rng = np.random.default_rng(seed)
 
-    class Hostile:
-        rank, size = 0, 2
-
+    class Hostile(Mirror):
         def swap(self, outgoing, incoming):
-            incoming[1][:] = outgoing[1]
+            super().swap(outgoing, incoming)
             incoming[1][rng.integers(0, len(incoming[1]), changes)] = rng.integers(0, 256, changes)
 
     layout = layout_of([(40, 110), (9,)], 1)

@@ -20,8 +20,8 @@ def outcome(shape, dtype, spoilt):
         gradients = [one.ravel().astype(dtype) for one in values]
     sums = scaling.magnitudes(gradients, m, n)
     scaling.accumulate(residual, kept, gradients, added)
-    scaling.scale(values, added, gradients)
-    return *sums, residual, np.stack(gradients).astype(np.float32)
+    after = scaling.scale(values, added, gradients)
+    return *sums, residual, *after, np.stack(gradients).astype(np.float32)
 
 
 @pytest.mark.parametrize("dtype", DTYPES)

@@ -57,11 +57,20 @@ class TorchTopKPasses(TopKPasses):
         fresh = _scaled(torch.cat(list(gradients)).view_as(residual).float(), added)
         _scaled(residual, kept).add_(fresh.nan_to_num_(0)).nan_to_num_(0).clamp_(-LIMIT, LIMIT)
 
-    def scale(self, values: Tensor, factors: Sides, gradients: Sequence[Tensor]) -> None:
-        """Overwrite the gradients with the scaled values."""
-        scaled = (values * factors[0][:, :, None]).mul_(factors[1][:, None]).view(-1)
+    def scale(self, values: Tensor, factors: Sides, gradients: Sequence[Tensor]) -> Sides:
+        """Overwrite the gradients with the scaled values, and return their magnitudes."""
+        scaled = (values * factors[0][:, :, None]).mul_(factors[1][:, None])
         saturates = gradients[0].dtype == torch.float16
-        self.spread(scaled.clamp_(-65504, 65504) if saturates else scaled, gradients)
+        self.spread((scaled.clamp_(-65504, 65504) if saturates else scaled).view(-1), gradients)
+        return scaled.abs_().sum(2), scaled.sum(1)
+
+    def thin_product(self, matrices: Tensor, thin: Tensor) -> Tensor:
+        """Return ``matrices @ thin``."""
+        return matrices @ thin
+
+    def subtract_product(self, matrices: Tensor, first: Tensor, second: Tensor) -> None:
+        """Subtract ``first @ second``."""
+        matrices.baddbmm_(first, second, alpha=-1)
 
     def select(self, values: Tensor, code: Code, out: Tensor) -> None:
         """Move the largest entries of each block into a message."""
