@@ -1,5 +1,6 @@
 """The rule as an exchange, for a flat gradient."""
 
+import logging
 import math
 from itertools import accumulate
 from typing import Any
@@ -13,6 +14,8 @@ from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.exchange.top_k.passes import TopKPasses
 from paropt_hpc.kernels.arrays import Array, all_finite, copy_to_device, to_host
+
+_log = logging.getLogger(__name__)
 
 
 class DirectionsAndTopK(Exchange):
@@ -34,7 +37,8 @@ class DirectionsAndTopK(Exchange):
         sizes = list(map(math.prod, shapes))
         places = zip(accumulate(sizes, initial=0), shapes, sizes, strict=False)
         regions = [plan.Region(at, shape, 0, size) for at, shape, size in places]
-        layout = plan.layout_of(regions, self._bits)
+        layout = self._layout = plan.layout_of(regions, self._bits)
+        self._announces = self.comm.rank == 0  # in the first step, when a state has been loaded
         self._code = plan.code_for([layout], self._bits * n / 8)
         self._key = plan.key_of((layout, self.comm.size, self._bits))
         self._mean = None if self.sent_whole else TopKMean(self.comm, TopKPasses(), layout)
@@ -47,6 +51,10 @@ class DirectionsAndTopK(Exchange):
         if self._mean is None:
             self.comm.allreduce(gradient, "mean")
         else:
+            if self._announces:
+                self._announces, ahead = False, self._start_steps - self._steps
+                sizes = [self._layout], gradient.size, self._code, ahead
+                _log.warning("exchange.bits: %s", plan.announcement(self._bits, *sizes))
             self._steps += 1
             with np.errstate(over="ignore"):
                 narrow = to_host(gradient).astype(np.float32, copy=False)

@@ -21,6 +21,7 @@ FLAG_WORD = 32
 
 _DIRECTIONS_SHARE = 0.5  # of the bits of a matrix
 _MAX_DIRECTIONS = 32  # of both sides; the thin products cost in proportion to them
+_TOLERANCE = 1.05  # a message that exceeds the bits by less is not worth a remark
 _MIN_KEPT = 16  # of a block; with fewer, entries would wait for hundreds of steps
 _MIN_ENTRIES, _MIN_SIDE = 512, 4  # of a matrix; else its flags and one direction use up its bits
 _MIN_STACKED = 64  # sides from which the last two dimensions are matrices, and not a kernel
@@ -116,6 +117,15 @@ def code_for(layouts: Sequence[Layout], nbytes: float) -> Code:
         return sum(one.nbytes(START._replace(kept=kept)) for one in layouts)
 
     return START._replace(kept=codes[max(0, bisect.bisect(codes, nbytes, key=total) - 1)])
+
+
+def announcement(bits: float, layouts: Sequence[Layout], n: int, code: Code, start: int) -> str:
+    """Say what n parameters really send, with so many steps of the start ahead."""
+    first, later = (8 * sum(one.nbytes(each) for one in layouts) / n for each in (START, code))
+    text = f"sending {later:.2f} bits for each parameter"
+    if later > _TOLERANCE * bits:
+        text += f" (more than bits={bits}, since small or narrow parameters take that much)"
+    return text + (f", after {start} steps in {first:.1f} bits" if start > 0 else "")
 
 
 def key_of(planned: object) -> int:

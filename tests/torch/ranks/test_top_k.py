@@ -216,6 +216,20 @@ def test_ranks_that_differ_are_told(passes, rank):
         gradient(model, 1)
 
 
+@pytest.mark.mpi(min_size=3)
+def test_the_node_of_a_rank_that_is_told_does_not_wait(nodes, rank):
+    nodes(lambda rank: min(rank // 2, 1))
+    model, state = compressed(1, nn.Linear(WIDTH, 256), bucket_cap_mb=10)
+    gradient(model, 0)
+    for mean in state._averager.rule._means.values():
+        mean.shared()["0 rows basis"][:] += rank
+    if rank in (0, 2):  # they send the only part
+        with pytest.raises(RuntimeError, match="unequal mean gradients"):
+            gradient(model, 1)
+    else:
+        assert gradient(model, 1).isnan().all()
+
+
 def test_muon_is_told_the_better_choice(said):
     model, _ = compressed()
     train(model, MuonAdamW(model, 0.01), range(3))

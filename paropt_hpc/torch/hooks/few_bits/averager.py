@@ -71,6 +71,8 @@ class Averager:
             passes, line = gpu.passes_for(self.device, ranks.agreeing())
             ranks.say(line)
             self.lanes = [lanes.DeviceLane(ranks.group, ranks.nodes, self.device, passes)]
+            if self.bits in plan.BITS:  # amid a backward pass its solver may find no memory
+                torch.linalg.qr(torch.eye(2, dtype=torch.float32, device=self.device))
         return True
 
     def check(self, bits: float) -> None:

@@ -6,6 +6,7 @@ gathers the shares. If nodes differ in size, the smallest sets the number of sha
 """
 
 import contextlib
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
@@ -111,10 +112,14 @@ class Lane(ABC):
             self._sum_in_node(vector)
         if weight != 1:
             own.mul_(weight)
-        sent = 0 if mean is None else mean([self.view(own)])
-        if nodes.local_size > 1:
-            self._gather_in_node(shares)
-        return sent
+        try:
+            return 0 if mean is None else mean([self.view(own)])
+        except Exception:
+            own.fill_(math.nan)  # for the node's other ranks, which must neither wait nor go on
+            raise
+        finally:
+            if nodes.local_size > 1:
+                self._gather_in_node(shares)
 
     def _padded(self, pieces: list[Tensor], row: int) -> list[Tensor]:
         """Return the pieces, and between them what fills their last rows."""

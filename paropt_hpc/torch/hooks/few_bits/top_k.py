@@ -18,8 +18,6 @@ from paropt_hpc.torch.hooks.few_bits.rule import Job
 from paropt_hpc.torch.hooks.few_bits.trial import price
 from paropt_hpc.torch.hooks.few_bits.whitening import Whitener, in_float32
 
-_TOLERANCE = 1.05  # a message that exceeds the bits by less is not worth a remark
-
 
 class TopKRule:
     """Sends the sharp directions of each matrix at once, and the rest by Top-k.
@@ -102,11 +100,12 @@ class TopKRule:
         entries = sum(piece.entries for part in parts for piece in part.pieces)
         self._layouts, self._planned = layouts, planned
         self._code = plan.code_for(list(layouts.values()), bits * entries / 8)
-        start, later = (
-            8 * sum(one.nbytes(code) for one in layouts.values()) / entries
-            for code in (plan.START, self._code)
+        sizes = list(layouts.values()), entries, self._code, self.start_steps - self._steps
+        self._ranks.say(
+            f"{plan.announcement(bits, *sizes)}, for {price(bits, STEPS)}. Pass bits=4 if the loop "
+            "discards backward passes, as a GAN's does, or masks single entries, as pruning does"
+            + ("" if self._ranks.are_all else ", or if other groups hold copies of a layer")
         )
-        self._ranks.say(self._announcement(bits, start, later))
 
     def _regions(self, part: Part) -> list[plan.Region]:
         found, at = [], 0
@@ -114,18 +113,6 @@ class TopKRule:
             found.append(plan.Region(at, self.shapes[name], start, stop))
             at += padded(stop - start)
         return found
-
-    def _announcement(self, bits: float, start: float, later: float) -> str:
-        text = f"sending {later:.2f} bits for each parameter"
-        if self._steps < self.start_steps:
-            text += f", after {self.start_steps - self._steps} steps in {start:.1f} bits"
-        if later > _TOLERANCE * bits:
-            text += f" (more than bits={bits}, since small or narrow parameters take that much)"
-        text += (
-            f", for {price(bits, STEPS)}. Pass bits=4 if the loop discards backward passes, as a "
-            "GAN's does, or masks single entries of a gradient, as pruning does"
-        )
-        return text + ("" if self._ranks.are_all else ", or if other groups hold copies of a layer")
 
 
 def checksum(state: Mapping[str, Any]) -> int:

@@ -87,7 +87,9 @@ class Trial:
         latency, bandwidth = time_link(comm, lane, self._device)
         passes = count * time_passes(lane, int(share / count), self._device)
         itemsize = sum(n * size for n, size in parts) / max(1, entries)
-        top_k = count / lane.nodes.shares * time_top_k(lane, entries // count, self._device)
+        top_k = math.inf  # a hint is not worth ending a run for, as by a lack of memory
+        with contextlib.suppress(RuntimeError):
+            top_k = count / lane.nodes.shares * time_top_k(lane, entries // count, self._device)
         own = *self._seconds(), passes, share, itemsize, top_k
         compute, window, passes, share, itemsize, top_k = comm.gather_vectors(own).max(0).tolist()
         return Costs(
@@ -200,7 +202,7 @@ def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> 
     if accumulation := costs.accumulation():
         seconds, steps = costs.periodic_sync()
         text += (
-            f"; even with bits={sooner} a step waits {_ms(costs.waiting(sooner))}: accumulating "
+            f"; with bits={sooner} a step still waits {_ms(costs.waiting(sooner))}: accumulating "
             f"{accumulation[0]} batches would take {_ms(accumulation[1])} a batch, and "
             f"PeriodicSync {_ms(seconds)} a step for about {steps:.1f} times the steps"
         )
