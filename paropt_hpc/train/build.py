@@ -17,6 +17,7 @@ from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.early_stopping import EarlyStopping
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 from paropt_hpc.train.frameworks import adapter, make
+from paropt_hpc.train.gossip import Mixing
 from paropt_hpc.train.models import MLP, EmbeddingBag, Model, Softmax
 from paropt_hpc.train.ragged import BucketSampler
 from paropt_hpc.train.samplers import ShardedSampler
@@ -156,7 +157,10 @@ def build_strategy(
     """Return the strategy that a configuration names, with its optimizer and compressor."""
     tables = config.train, config.compress, config.exchange
     parts = Parts(comm, *tables, layers, steps_per_epoch, config.run.seed, shapes)
-    return config.strategy.build(parts)
+    strategy = config.strategy.build(parts)
+    if isinstance(strategy, Mixing):
+        strategy.clip_norm = config.train.clip_norm
+    return strategy
 
 
 def shapes_of(model: Model, params: NDArray[Any]) -> list[tuple[int, ...]]:

@@ -28,7 +28,7 @@ from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.kernels.arrays import Array, namespace, norm
+from paropt_hpc.kernels.arrays import Array, clip, namespace, norm
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig
@@ -39,7 +39,15 @@ ORDERS = ("adapt-then-combine", "combine-then-adapt")
 
 
 class Mixing(Strategy):
-    """Base of gossip strategies: a topology, a step number, parameters that differ by rank."""
+    """Base of gossip strategies: a topology, a step number, parameters that differ by rank.
+
+    Attributes
+    ----------
+    clip_norm : float or None
+        Largest Euclidean norm of the gradient that this rank's optimizer gets.
+    """
+
+    clip_norm: float | None = None
 
     def __init__(
         self, comm: Communicator, optimizer: Optimizer, topology: Topology | PushTopology
@@ -62,6 +70,8 @@ class Mixing(Strategy):
         """Take the optimizer's step; a rank without samples only mixes."""
         if samples is None or samples[0] > 0:
             with self.span("update"):
+                if self.clip_norm is not None:
+                    clip(gradient, self.clip_norm)
                 self.optimizer.update(params, gradient)
 
     def _mix(self, buffer: Array) -> None:
@@ -99,7 +109,7 @@ class MixingConfig(StrategyConfig):
         "ring", "torus", "hypercube", "exponential", "one-peer-exponential", "star", "complete"
     ] = "ring"  # which ranks are neighbours
 
-    template = "gossip"
+    template, clips = "gossip", True
 
     def mixing(self, parts: Parts) -> tuple[Communicator, Optimizer, Topology]:
         """Return the arguments of `Mixing`."""

@@ -215,6 +215,7 @@ class StrategyConfig(Choice):
     balances: ClassVar[bool] = False  # a slow rank gets less work
     compresses: ClassVar[bool] = False  # uses the table ``[compress]``
     exchanges: ClassVar[bool] = False  # uses the table ``[exchange]``
+    clips: ClassVar[bool] = False  # each rank's own gradient, by ``train.clip_norm``
     template: ClassVar[str] = "train"  # of its batch script
 
     def workers(self, size: int) -> int:
@@ -227,9 +228,13 @@ class StrategyConfig(Choice):
             raise ValueError(
                 f"strategy.name = {self.name!r} does not compress; set compress.method = 'none'"
             )
+        if train.clip_norm and not self.clips:
+            raise ValueError(
+                f"train.clip_norm needs strategy.name = 'allreduce' or a kind of gossip, got "
+                f"{self.name!r}"
+            )
         given = {
             "train.accumulate": train.accumulate > 1,
-            "train.clip_norm": train.clip_norm,
             "train.skip_nonfinite": train.skip_nonfinite,
             "compress.momentum_correction": compress.get("momentum_correction"),
         }

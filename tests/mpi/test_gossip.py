@@ -8,6 +8,7 @@ from paropt_hpc.comm import Communicator, PushTopology, topology
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Config, Gossip, PushSum, train
+from paropt_hpc.train.build import build_strategy
 
 pytestmark = pytest.mark.mpi
 
@@ -297,3 +298,17 @@ def test_every_variant_learns(comm, strategy, folder):
     assert summary.test_accuracy > 0.9
     if comm.rank == 0:
         assert "consensus_distance" in (folder / "run" / "metrics.jsonl").read_text()
+
+
+@pytest.mark.parametrize("name", ["gossip", "push-sum", "async-gossip"])
+def test_each_rank_clips_its_own_gradient(comm, name):
+    settings = {"strategy": {"name": name}, "train": {"clip_norm": 0.5}}
+    strategy = build_strategy(Config.model_validate(settings), comm, [slice(0, N)], 1)
+    seen, params = [], start_of(0)
+    strategy.optimizer.update = lambda _, gradient: seen.append(gradient.copy())
+    strategy.start(params)
+    for factor in 1e-4, 1:
+        strategy.step(params, factor * start_of(comm.rank))
+    strategy.finish(params)
+    own = start_of(comm.rank)
+    assert np.allclose(seen, [1e-4 * own, 0.5 * own / np.linalg.norm(own)])

@@ -72,7 +72,7 @@ def test_written_settings_read_back_the_same(config_file, tmp_path, assignments)
         ("strategy.name=push-sum strategy.x=1", "unknown key strategy.x; known are name, topology"),
         ("train.optimizer=adam train.momentum=0", "with train.optimizer = 'adam', only with 'sgd'"),
         ("train.lr_end=0", "train.lr_end does nothing with train.schedule = 'constant'"),
-        ("strategy.name=gossip train.clip_norm=1", "train.clip_norm needs strategy.name = 'allred"),
+        ("strategy.name=localsgd train.clip_norm=1", "train.clip_norm needs strategy.name = 'all"),
         ("strategy.name=gossip compress.method=topk", "'gossip' does not compress"),
         ("strategy.name=choco", "needs a compress.method"),
         ("exchange.dtype=float16 compress.method=topk", "= 'sparse', only with 'dense'; remove"),
