@@ -102,6 +102,7 @@ def predict(config: Path, out: Path) -> None:
                     "settings": way.settings,
                     "predicted": way.seconds,
                     "exact": way.converges,
+                    "steps": way.steps,
                     "chosen": way == advice.chosen,
                 }
                 for way in advice.ways

@@ -11,11 +11,13 @@ def texts() -> dict[str, str]:
         ratios.setdefault(row["way"], []).append(row["predicted"] / row["measured"])
         if row["exact"]:
             networks.setdefault(f"{row['hosts']} hosts, {row['rate_mbit']} Mbit/s", []).append(row)
-    right = sum(min(rows, key=lambda row: row["measured"])["chosen"] for rows in networks.values())
+    best = (min(rows, key=lambda row: row["measured"] * row["steps"]) for rows in networks.values())
+    right = sum(row["chosen"] for row in best)
     text = (
         f"On {right} of {len(networks)} emulated networks ({'; '.join(networks)}) the advised "
-        f"strategy has the shortest step of those that may be advised, on {hardware(result)}. "
-        "This compares times only; [Which method?](which-method.md) has the steps."
+        "strategy has the shortest time to a loss of those that may be advised, on "
+        f"{hardware(result)}. Only the time of a step is measured here; the steps are those of "
+        "[our benchmarks](which-method.md)."
     )
     rows = [(way, span(found, ".2f")) for way, found in ratios.items()]
     return {

@@ -12,6 +12,8 @@ TASKS = {
     "gpt-muon": "GPT, Muon",
     "cnn-sgd": "CNN, SGD with momentum",
     "distilgpt2": "fine-tuning distilgpt2, AdamW",
+    "wide-gpt": "wide GPT, AdamW",
+    "distilgpt2-long": "fine-tuning distilgpt2, AdamW",
 }
 
 
@@ -110,7 +112,7 @@ def texts() -> dict[str, str]:
         f"These are the milliseconds of a step, as medians of {about['repeats']} timings in turns:"
     )
     return {
-        "few_bits steps": steps_table(runs),
+        "few_bits steps": steps_table([run for run in runs if run["bits"] >= 2]),
         "few_bits machine": wrapped(machine),
         "few_bits auto": auto_table(timed),
         "few_bits overlap": overlap_table(read("overlap")["runs"]),

@@ -44,12 +44,12 @@ def points_of(ranks: int) -> dict[str, Point]:
     n = next(run["parameters"] for run in read("headline")["runs"] if "parameters" in run)
     others, share = read("methods")["runs"], 2 * (ranks - 1) / ranks
     steps, points = others[0]["steps"], {}
-    for bits in 32, 4, 2:
+    for bits in 32, 4, 2, 1:
         whole = bits == 32  # whose result does not depend on the ranks
         case = {"ranks": 1 if whole else ranks, "bits": bits, "steps": steps}
         own = [run for run in gradients if case.items() <= run.items()]
-        name = "DDP" if whole else f"`compress_gradients`, {bits} bits"
-        sent = share * (bits if whole else 8 * few_bits.nbytes(n, bits) / n)
+        name = "DDP" if whole else f"`compress_gradients`, {bits} bit" + "s" * (bits > 1)
+        sent = share * (bits if whole or bits == 1 else 8 * few_bits.nbytes(n, bits) / n)
         points[name] = point_of(own, "0.006" if whole else "DDP's", sent, gradients)
     for method, name in NAMES.items():
         tried = [run for run in others if run["method"] == method]

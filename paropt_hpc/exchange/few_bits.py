@@ -29,6 +29,7 @@ SURGE = 1.5  # of `few_bits.decode`; the entries of a steady gradient are 0.8 si
 # Error feedback saves steps only at these bits. Without it no gradient inherits from the last one.
 WITH_FEEDBACK = (2, 3)
 VECTORS = ("residual", "square", "owned")
+_Bits = Literal[0.25, 0.5, 1, 2, 3, 4, 8]  # type: ignore[valid-type]
 
 
 class Passes:
@@ -197,9 +198,9 @@ class FewBitsConfig(ExchangeConfig):
     """A gradient is sent in a few bits for each entry; at 4 it converges like a dense run."""
 
     name: Literal["few-bits"] = "few-bits"
-    # for each entry, plus an eighth for scales (a quarter at 2); below 2 all told, by Top-k
-    bits: Literal[0.25, 0.5, 1, 2, 3, 4, 8] = 4  # type: ignore[valid-type]
-    start_steps: Annotated[int, Field(ge=0)] = START_STEPS  # below 2 bits, the first that send more
+    # for each entry, plus an eighth for scales (a quarter at 2); below 2, of the whole message
+    bits: _Bits = 4
+    start_steps: Annotated[int, Field(ge=0)] = START_STEPS  # below 2 bits, these send more
 
     def check(self, compress: CompressConfig) -> None:
         """Raise ValueError if a compressor is set too."""

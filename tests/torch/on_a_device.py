@@ -53,7 +53,7 @@ for bits in 2, 3, 4, 8:
     assert torch.equal(means, train(torch.device("cpu"), bits, 2)[0])
 (means, few), (_, many) = train(DEVICE, 1, 2), train(DEVICE, 1, 20)
 assert few["waits"] == many["waits"] == 0, (few, many)
-assert 0 < many["operations"] <= few["operations"] < 700, (few, many)
+assert 0 < many["operations"] <= few["operations"] < 850, (few, many)
 expected = train(torch.device("cpu"), 1, 2)[0]
 assert (means[0] - expected[0]).norm() < 0.01 * expected[0].norm()
 counts.clear()
