@@ -107,7 +107,7 @@ def main() -> None:
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     for bits in BITS if "cost" in options.parts else ():
-        measure = partial(launch, cost, 2, UNLIMITED, emulated=True, bits=bits, repeats=2)
+        measure = partial(launch, cost, 2, UNLIMITED, emulated=True, bits=bits, repeats=1)
         runs.get({"bits": bits}, 2, measure)
     for hosts in (2, 4, 8, 16) if "bytes" in options.parts else ():
         runs.get({"hosts": hosts}, hosts, partial(launch, count_bytes, hosts, (1e10, 0)))
