@@ -11,11 +11,11 @@ __all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 
-STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.06, 2: 1.1, 1: 1.1, 0.5: 1.15, 0.25: 1.4}
-"""Steps to a loss, over those of whole gradients: with AdamW and SGD in the benchmarks. At 2 bits
-it is the worst of them, since the cost then depends much on the model; 3 bits lie between."""
+STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.06, 2: 1.1, 1: 1.1, 0.5: 1.15, 0.25: 1.5}
+"""Steps to a loss, over those of whole gradients: with AdamW and SGD in the benchmarks. From 2 bits
+down it is the worst of them, since the cost then depends much on the model."""
 
-MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25, 1: 1.4, 0.5: 1.8, 0.25: 2.5}
+MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25, 1: 1.4}
 """The same for a model whose matrices Muon trains."""
 
 EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
@@ -23,7 +23,7 @@ EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
 
 _MAX_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
 _LITTLE = 0.1  # of a step: waiting for less is not worth a remark
-_TOP_K_WORK = 3.0  # over that of 4 bits, on a CPU
+_TOP_K_WORK = 4.0  # over that of 4 bits, on a CPU
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
 
 

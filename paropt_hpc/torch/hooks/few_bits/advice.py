@@ -84,8 +84,8 @@ class Advisor:
         if bits < 2 and self._muon and not self._lbfgs:
             self._say_once(
                 "Muon",
-                f"{self._muon} weighs all directions alike, also those that arrive late, so with "
-                f"bits={bits} it needs about {MUON_STEPS[bits] - 1:.0%} more steps; bits=2 needs "
+                f"{self._muon} weighs all directions alike, also those that arrive late, so even "
+                f"with bits=1 it needs about {MUON_STEPS[1] - 1:.0%} more steps; bits=2 needs "
                 f"{MUON_STEPS[2] - 1:.0%}, and bits=4 {MUON_STEPS[4] - 1:.0%}",
             )
         elif reason := self.exacting_optimizer(whitens=whitens):
