@@ -136,7 +136,7 @@ def verdicts(rows: list[Row]) -> list[str]:
         if one["predicted"] < two["predicted"] and one["measured"] > two["measured"] * (1 + LIMIT)
     ]
     return [
-        f"Advised: {chosen['way']}, {slower}the fastest way that converges like a serial run.",
+        f"Advised: {chosen['way']}, {slower}the fastest step of those that keep the ranks equal.",
         f"Predicted in the wrong order, by more than {LIMIT:.0%}: {', '.join(turned) or 'none'}.",
     ]
 

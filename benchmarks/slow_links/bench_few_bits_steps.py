@@ -207,13 +207,10 @@ class TopKRanks:
     """The states of all ranks below 2 bits; what is equal on all, only the first computes."""
 
     def __init__(self, params: list[Tensor], ranks: int, bits: float, start: int) -> None:
-        starts = list(itertools.accumulate((one.numel() for one in params), initial=0))
-        regions = [
-            plan.Region(at, tuple(one.shape), 0, one.numel())
-            for at, one in zip(starts, params, strict=False)
-        ]
+        regions = plan.consecutive([tuple(one.shape) for one in params])
+        n = sum(one.stop for one in regions)
         layout, passes = plan.layout_of(regions, bits), TopKPasses()
-        self.code, self.steps = plan.code_for([layout], bits * starts[-1] / 8), 0
+        self.code, self.steps = plan.code_for([layout], bits * n / 8), 0
         board, barrier = [[]] * ranks, threading.Barrier(ranks, timeout=600)
         self.means = [TopKMean(Thread(one, board, barrier), passes, layout) for one in range(ranks)]
         self.threads, self.start = ThreadPoolExecutor(ranks), start

@@ -88,6 +88,7 @@ class Workload:
     layers: int = 1
     few_bits_seconds: float | None = None  # encoding and decoding; None: about two selections
     updates: int | None = None  # of the whole run; None: so many that a start does not count
+    top_k_seconds: float | None = None  # the work below 2 bits; None: some times that of few bits
 
     @property
     def gradient_bytes(self) -> int:
@@ -316,6 +317,7 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     passes = 2 * work.select_seconds if work.few_bits_seconds is None else work.few_bits_seconds
     link = machine.ranks, 1e6 / (machine.message(1e6) - latency), latency
     costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, *link)
+    costs = costs._replace(top_k_passes=work.top_k_seconds)
     starting = min(1.0, START_STEPS / work.updates) if work.updates else 0.0
 
     def way(bits: float) -> Way:

@@ -16,9 +16,12 @@ from paropt_hpc.comm.emulated_link import parse_bandwidth
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
+from paropt_hpc.exchange.top_k.passes import TopKPasses
+from paropt_hpc.exchange.top_k.rehearsal import rehearsal
 from paropt_hpc.experiments.advisor import DENSITY, Workload
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.train import Config, Trainer
+from paropt_hpc.train.build import shapes_of
 from paropt_hpc.train.samplers import Shard
 
 __all__ = [
@@ -60,7 +63,19 @@ def measure_workload(config: Config) -> Workload:
         updates=trainer.config.train.epochs
         * trainer.sampler.steps_per_epoch
         // config.train.accumulate,
+        top_k_seconds=_top_k_seconds(shapes_of(trainer.model, trainer.params), gradient.size),
     )
+
+
+def _top_k_seconds(shapes: list[tuple[int, ...]], n: int) -> float:
+    """Time the work below 2 bits, which for a small model depends on the number of its shapes."""
+    step, times = rehearsal(TopKPasses(), shapes), []
+    for seed in range(3):
+        gradient = np.random.default_rng(seed).standard_normal(n, np.float32)
+        began = time.perf_counter()
+        step(gradient)
+        times.append(time.perf_counter() - began)
+    return min(times)
 
 
 def _alone(config: Config) -> Trainer:

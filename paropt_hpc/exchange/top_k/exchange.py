@@ -1,8 +1,6 @@
 """The rule as an exchange, for a flat gradient."""
 
 import logging
-import math
-from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -33,10 +31,7 @@ class DirectionsAndTopK(Exchange):
         """Allocate the state for gradients of `n` entries."""
         super().start(n, dtype, xp)
         self.sent_whole, self._steps = why_whole(n, self.comm.size), 0
-        shapes = self.shapes or [(n,)]
-        sizes = list(map(math.prod, shapes))
-        places = zip(accumulate(sizes, initial=0), shapes, sizes, strict=False)
-        regions = [plan.Region(at, shape, 0, size) for at, shape, size in places]
+        regions = plan.consecutive(self.shapes or [(n,)])
         layout = self._layout = plan.layout_of(regions, self._bits)
         self._announces = self.comm.rank == 0  # in the first step, when a state has been loaded
         self._code = plan.code_for([layout], self._bits * n / 8)

@@ -5,6 +5,7 @@ import math
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import accumulate
 from typing import NamedTuple
 
 from paropt_hpc.kernels import few_bits
@@ -78,6 +79,13 @@ class Layout(NamedTuple):
         small, coefficients, flags, entries = self.lengths()
         dense = few_bits.nbytes(small, SMALL_BITS) + few_bits.nbytes(coefficients, COEFFICIENT_BITS)
         return dense + flags // 8 + code.nbytes(entries)
+
+
+def consecutive(shapes: Sequence[tuple[int, ...]]) -> list[Region]:
+    """Return the regions of whole parameters that follow each other."""
+    sizes = list(map(math.prod, shapes))
+    places = zip(accumulate(sizes, initial=0), shapes, sizes, strict=False)
+    return [Region(at, shape, 0, size) for at, shape, size in places]
 
 
 def layout_of(regions: Iterable[Region], bits: float) -> Layout:

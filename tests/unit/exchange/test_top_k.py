@@ -4,7 +4,6 @@ import contextlib
 import math
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate
 
 import numpy as np
 import pytest
@@ -16,14 +15,13 @@ from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.matrices import IDLE_STEPS
 from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.exchange.top_k.passes import TopKPasses
+from paropt_hpc.exchange.top_k.rehearsal import Mirror
 
 SHAPE = 96, 160
 
 
 def layout_of(shapes, bits):
-    sizes = list(map(math.prod, shapes))
-    places = zip(accumulate(sizes, initial=0), shapes, sizes, strict=False)
-    return plan.layout_of([plan.Region(at, shape, 0, n) for at, shape, n in places], bits)
+    return plan.layout_of(plan.consecutive(shapes), bits)
 
 
 class Peer:
@@ -113,15 +111,6 @@ def test_nothing_is_lost(size, shape):
         gradients = steady + rng.standard_normal((size, *shape))
         behind, total = behind + gradients.mean(0) - ranks.step(gradients), total + steady
     assert np.linalg.norm(behind) < 0.15 * np.linalg.norm(total)
-
-
-class Mirror:
-    """A second rank with the same gradients."""
-
-    rank, size = 0, 2
-
-    def swap(self, outgoing, incoming):
-        incoming[1][:] = outgoing[1]
 
 
 def means_of(gradients):

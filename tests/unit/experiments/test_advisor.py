@@ -103,9 +103,13 @@ def test_a_fast_network_needs_no_compression():
 def test_a_slow_network_needs_compression():
     advice = advise(WORK, machine(12.5e6))
     top_k = named(advice.ways, "Top-k 1%")
-    assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 0.25'
+    assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 0.5'
     assert advice.chosen.seconds < advice.chosen.to_loss < top_k.to_loss
     assert "more steps" in advice.why
+
+
+def test_the_measured_work_below_2_bits_counts():
+    assert advise(replace(WORK, top_k_seconds=1.0), machine(12.5e6)).chosen.name == "2 bits"
 
 
 def test_the_start_of_a_short_run_counts():

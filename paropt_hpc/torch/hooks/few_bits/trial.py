@@ -13,7 +13,7 @@ import torch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits_cost import WHOLE, Costs
 from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k.mean import TopKMean
+from paropt_hpc.exchange.top_k.rehearsal import rehearsal
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
 from paropt_hpc.torch.hooks.few_bits import lanes
 from paropt_hpc.torch.hooks.few_bits.lanes import Lane
@@ -157,26 +157,16 @@ def time_passes(lane: Lane, entries: int, device: torch.device) -> float:
     return min(times) * max(1, entries / n)
 
 
-class _Mirror:
-    """A peer that returns each message."""
-
-    rank, size = 0, 2
-
-    def swap(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
-        incoming[1][:] = outgoing[1]
-
-
 def time_top_k(lane: Lane, entries: int, device: torch.device) -> float:
     """Return the seconds of the work on a part of so many entries below 2 bits; local."""
     side, generator = math.isqrt(min(entries, _PASS_ENTRIES)), torch.Generator().manual_seed(0)
-    layout, clock = plan.layout_of([plan.Region(0, (side, side), 0, side**2)], 1), Clock(device)
-    mean, code = TopKMean(_Mirror(), lane.top_k, layout), plan.code_for([layout], side**2 / 8)
+    step, clock = rehearsal(lane.top_k, [(side, side)]), Clock(device)
     values = torch.randn(side**2, generator=generator, dtype=torch.float32, device="cpu").to(device)
     times = []
-    for step in 1, 2, 3:
+    for _ in range(3):
         began = clock.mark()
         with in_float32(values):
-            mean.average([lane.view(values)], code, step)
+            step(lane.view(values))
         times.append(clock.between(began, clock.mark()))
     return min(times) * entries / side**2
 
