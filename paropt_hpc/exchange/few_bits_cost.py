@@ -15,7 +15,7 @@ STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.06, 2: 1.1, 1: 1.1, 0.5: 1.15, 0.25:
 """Steps to a loss, over those of whole gradients: with AdamW and SGD in the benchmarks. From 2 bits
 down it is the worst of them, since the cost then depends much on the model."""
 
-MUON_STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25, 1: 1.4}
+MUON_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01, 4: 1.04, 3: 1.12, 2: 1.25, 1: 1.4}
 """The same for a model whose matrices Muon trains."""
 
 EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
