@@ -68,17 +68,19 @@ def cost(bits: float, repeats: int) -> Result:
     extra, buckets = (resident("VmRSS") - before) / n, ddp.reducer._get_zeros_like_grad_buckets()
     buffers = [one.buffer().numpy() for one in buckets]
 
-    def copy(shift: int) -> None:
+    source, target = noise[:n].numpy(), torch.ones(n).numpy()
+
+    def turn(shift: int) -> list[float]:
+        """Time one large copy, which is faster than one for each bucket, and a new gradient."""
         for buffer, new in zip(buffers, noise[shift:][:n].split([*map(len, buffers)]), strict=True):
             buffer[:] = new.numpy()
+        return [seconds(partial(target.__setitem__, slice(None), source)), seconds(average)]
 
     def average() -> None:
         for future in [ddp.reducer._run_comm_hook(one) for one in buckets]:
             future.wait()
 
-    turns = torch.tensor(
-        [[seconds(partial(copy, i)), seconds(average)] for i in range(SEARCH_EVERY * repeats)]
-    )
+    turns = torch.tensor([turn(shift) for shift in range(SEARCH_EVERY * repeats)])
     copies, steps = turns.view(repeats, -1, 2).mean(1).T.tolist()  # one in each has more work
     return {"parameters": n, "seconds": {"copy": copies, "step": steps}, "extra_bytes": extra}
 

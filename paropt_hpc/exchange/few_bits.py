@@ -29,6 +29,7 @@ SURGE = 1.5  # of `few_bits.decode`; the entries of a steady gradient are 0.8 si
 # Error feedback saves steps only at these bits. Without it no gradient inherits from the last one.
 WITH_FEEDBACK = (2, 3)
 VECTORS = ("residual", "square", "owned")
+# The typing standard has no literal floats, but pydantic checks and lists them.
 _Bits = Literal[0.25, 0.5, 1, 2, 3, 4, 8]  # type: ignore[valid-type]
 
 

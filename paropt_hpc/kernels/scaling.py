@@ -3,7 +3,7 @@
 `gradients` are one or more matrices of one shape (m, n), each as a contiguous vector of float32,
 float16 or bfloat16. `Sides` has float32 arrays of the shapes (matrices, m) and (matrices, n); as
 factors, an entry is multiplied by that of its row and then by that of its column. Arrays must not
-overlap. All functions raise ValueError for an array of the wrong length or layout.
+overlap. The native kernels raise ValueError for an array of the wrong length or layout.
 """
 
 from collections.abc import Callable, Sequence

@@ -14,7 +14,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.runs.files import replacing
 from paropt_hpc.torch.hooks.few_bits import GradientCompression, compress_gradients
-from paropt_hpc.torch.hooks.few_bits.state import checked_bits, checked_start
+from paropt_hpc.torch.hooks.few_bits.state import check_bits, check_start
 from paropt_hpc.torch.hooks.plan import wrapper_in
 
 _log = logging.getLogger(__name__)
@@ -31,7 +31,7 @@ class Compression:
     """
 
     def __init__(self, framework: Any, bits: float | str, start_steps: int = START_STEPS) -> None:
-        self._bits, self._start_steps = checked_bits(bits), checked_start(start_steps)
+        self._bits, self._start_steps = check_bits(bits), check_start(start_steps)
         if hasattr(framework, "gradient_compression") or hasattr(framework, "periodic_sync"):
             raise ConfigError(
                 "compress_gradients or use_periodic_sync was called on this object before; call "

@@ -297,7 +297,8 @@ def test_auto_chooses_by_the_link_and_says_so_once(
     assert state.bits == bits
     lines = [line for line in caplog.messages if f"pin it with bits={bits}" in line]
     assert len(lines) == (rank == 0)
-    for words in "accumulating", "PeriodicSync", "bits=0.25 would reach a loss", "after a start":
+    hints = "bits=0.25 would reach a loss", "50% more steps", "after a start"
+    for words in "accumulating", "PeriodicSync", *hints:
         assert all((words in line) == (bits == 4) for line in lines)
     resumed, loaded = compressed("auto")
     loaded.load_state_dict(state.state_dict())

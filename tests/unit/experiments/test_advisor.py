@@ -105,6 +105,8 @@ def test_a_slow_network_needs_compression():
     top_k = named(advice.ways, "Top-k 1%")
     assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 0.5'
     assert advice.chosen.seconds < advice.chosen.to_loss < top_k.to_loss
+    assert advice.ways[0].to_loss <= advice.chosen.to_loss
+    assert advice.chosen.converges
     assert "more steps" in advice.why
 
 

@@ -11,7 +11,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.top_k.plan import START_STEPS
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch.hooks.few_bits import ddp, hsdp
-from paropt_hpc.torch.hooks.few_bits.state import GradientCompression, checked_bits, checked_start
+from paropt_hpc.torch.hooks.few_bits.state import GradientCompression, check_bits, check_start
 from paropt_hpc.torch.hooks.plan import wrapper_in
 
 __all__ = ["GradientCompression", "compress_gradients"]
@@ -66,7 +66,7 @@ def compress_gradients(
         model = DistributedDataParallel(model)
         state = compress_gradients(model)
     """
-    bits, start_steps = checked_bits(bits), checked_start(start_steps)
+    bits, start_steps = check_bits(bits), check_start(start_steps)
     if not isinstance(model, nn.Module):
         raise ConfigError(
             f"expected a model, got {type(model).__name__}; for a trainer, import "

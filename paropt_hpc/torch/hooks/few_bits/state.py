@@ -24,7 +24,7 @@ from paropt_hpc.torch.link import shared
 _FORMAT = Format("state of compress_gradients", 2, {1: lambda record: record | {"pieces": None}})
 
 
-def checked_bits(bits: Any) -> Any:
+def check_bits(bits: Any) -> Any:
     """Return "auto" or a built-in number; raise ConfigError unless these bits can be asked for."""
     is_number = hasattr(bits, "__index__") or (isinstance(bits, numbers.Real) and bits < 2)
     if is_number and not isinstance(bits, bool) and bits in STEPS:
@@ -37,7 +37,7 @@ def checked_bits(bits: Any) -> Any:
     return bits
 
 
-def checked_start(steps: Any) -> int:
+def check_start(steps: Any) -> int:
     """Return the steps of the start; raise ConfigError unless they are a count."""
     if not isinstance(steps, numbers.Integral) or isinstance(steps, bool) or steps < 0:
         raise ConfigError(
@@ -90,7 +90,7 @@ class GradientCompression:
 
     @bits.setter
     def bits(self, bits: float) -> None:
-        bits = checked_bits(bits)
+        bits = check_bits(bits)
         if isinstance(bits, str):
             raise ConfigError(
                 'expected a number of bits, got "auto"; pass that to compress_gradients'
@@ -150,7 +150,7 @@ class GradientCompression:
         if lacks and any_loaded:
             ranks.say("the loaded state is of other ranks, or some lack theirs; it starts afresh")
         if bits:
-            averager.use(checked_bits(bits if bits < 1 else int(bits)))
+            averager.use(check_bits(bits if bits < 1 else int(bits)))
             self._assigned = bool(assigned)
             if averager.bits < trial.BITS and not assigned:
                 ranks.say(
