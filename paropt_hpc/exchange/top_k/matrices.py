@@ -163,19 +163,18 @@ class Matrices:
         return found
 
     def _still_valid(self, size: Array) -> Array:
-        """Return the share of the residual to keep, which is all of it while sizes are usual.
+        """Return whether to keep the residual, as it is while the sizes of gradients are usual.
 
         It would drown the steps after an outlier, or after a phase with a much larger loss. But
-        where sizes always vary, as with alternating tasks, each cut would lose gradient.
+        where sizes always vary, as with alternating tasks, each drop would lose gradient.
         """
         xp, (low, high, last) = self._xp, self.usual
         used, low = xp.isfinite(size) & (size > 0), xp.where(low > 0, low, size)
-        after_fall = (_SUDDEN * size / low).clip(None, 1)
-        after_outlier = (_SUDDEN * xp.maximum(high, size) / last).clip(None, 1)
+        has_fallen, most = _SUDDEN * size < low, _SUDDEN * xp.maximum(high, size)
         low = xp.minimum(low / _NARROWING, size)
-        high = xp.maximum(high * _NARROWING, last * after_outlier) * after_fall
+        high = xp.where(has_fallen, size, xp.maximum(high * _NARROWING, xp.minimum(last, most)))
         self.usual = xp.where(used, xp.stack([low, high, size]), self.usual)
-        return xp.where(used, after_fall * after_outlier, 1)
+        return ~(used & (has_fallen | (last > most)))
 
 
 def _t(matrices: Array) -> Array:

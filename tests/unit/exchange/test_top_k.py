@@ -131,6 +131,13 @@ def test_nothing_is_lost_where_the_size_of_the_gradient_always_varies(kind):
     assert (means_of(gradients) * steady).sum() > 0.9 * (gradients * steady).sum()
 
 
+@pytest.mark.parametrize("factor", [30, 1000])
+def test_a_new_phase_gets_nothing_of_the_last_one(factor):
+    first, second = np.random.default_rng(0).standard_normal((2, *SHAPE))
+    later = means_of(np.array([factor * first] * 40 + [second] * 20))[40:].sum(0)
+    assert abs((later * first).sum()) < 0.05 * (later * second).sum()
+
+
 def test_an_outlier_does_not_drown_the_next_steps():
     gradients = np.random.default_rng(0).standard_normal((40, *SHAPE))
     gradients[30] *= 1000

@@ -102,8 +102,9 @@ class TopKRule:
         self._code = plan.code_for(list(layouts.values()), bits * entries / 8)
         sizes = list(layouts.values()), entries, self._code, self.start_steps - self._steps
         self._ranks.say(
-            f"{plan.announcement(bits, *sizes)}, for {price(bits, STEPS)}. Pass bits=4 if the loop "
-            "discards backward passes, as a GAN's does, or masks single entries, as pruning does"
+            f"{plan.announcement(bits, *sizes)}, for {price(bits, STEPS)}; a small model may need "
+            "far more steps. Pass bits=4 if the loop discards backward passes, as a GAN's does, or "
+            "masks single entries, as pruning does"
             + ("" if self._ranks.are_all else ", or if other groups hold copies of a layer")
         )
 
