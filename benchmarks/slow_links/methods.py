@@ -19,7 +19,10 @@ from paropt_hpc.torch import PeriodicSync, compress_gradients
 from paropt_hpc.torch.hooks import TopKState, topk_hook
 
 SIZES = {"steps": 800, "windows": 8, "width": 96, "blocks": 2}  # windows of all ranks in a step
+RACE = {"steps": 800, "windows": 16, "width": 192, "blocks": 4}  # of the README
+UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node
 WARMUP = 60  # steps
+DENSE = 2  # steps at the start of PowerSGD
 BEFORE = 24  # untimed steps at the start: DDP builds its buckets, PowerSGD starts
 
 
@@ -58,7 +61,7 @@ def every_step(backend: str, hook: Callable[[dist.ProcessGroup], Any] | None = N
     return join
 
 
-def few_bits(bits: int | str) -> Join:
+def few_bits(bits: float | str) -> Join:
     """Synchronise gradients in every step, in so many bits."""
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
@@ -81,14 +84,17 @@ class Method(NamedTuple):
     join: Join
 
 
-def _power_sgd(group: dist.ProcessGroup) -> tuple[Any, Any]:
-    return power.PowerSGDState(group, 4, start_powerSGD_iter=10), power.powerSGD_hook
+def power_sgd(rank: int) -> Join:
+    """Synchronise gradients by PyTorch's PowerSGD, after the fewest dense steps that it allows."""
+    return every_step(
+        "gloo", lambda group: (power.PowerSGDState(group, rank, DENSE), power.powerSGD_hook)
+    )
 
 
 METHODS = {
-    "compress_gradients": Method(clipped_adamw, few_bits(4)),
+    **{f"{bits} bits": Method(clipped_adamw, few_bits(bits)) for bits in (4, 2, 1, 0.5)},
+    **{f"PowerSGD {rank}": Method(clipped_adamw, power_sgd(rank)) for rank in (2, 4, 8, 16, 32)},
     "PeriodicSync": Method(adamw, periodically),
-    "PowerSGD": Method(clipped_adamw, every_step("gloo", _power_sgd)),
     "float16": Method(clipped_adamw, every_step("gloo", lambda group: (group, fp16_compress_hook))),
     "DDP": Method(clipped_adamw, every_step("gloo")),
     "alone": Method(clipped_adamw, lambda model, _: (model, None)),
