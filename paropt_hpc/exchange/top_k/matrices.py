@@ -163,10 +163,11 @@ class Matrices:
         return found
 
     def _still_valid(self, size: Array) -> Array:
-        """Return whether to keep the residual, as it is while the sizes of gradients are usual.
+        """Return the share of the residual to keep, which is all of it while sizes are usual.
 
-        It would drown the steps after an outlier, or after a phase with a much larger loss. But
-        where sizes always vary, as with alternating tasks, each drop would lose gradient.
+        It would drown the steps after a phase with a much larger loss, so then it is dropped. After
+        an outlier it only shrinks, since the spikes of a normal warm-up count as such. Where sizes
+        always vary, as with alternating tasks, nothing is cut: each cut would lose gradient.
         """
         xp, (low, high, last) = self._xp, self.usual
         used, low = xp.isfinite(size) & (size > 0), xp.where(low > 0, low, size)
@@ -174,7 +175,7 @@ class Matrices:
         low = xp.minimum(low / _NARROWING, size)
         high = xp.where(has_fallen, size, xp.maximum(high * _NARROWING, xp.minimum(last, most)))
         self.usual = xp.where(used, xp.stack([low, high, size]), self.usual)
-        return ~(used & (has_fallen | (last > most)))
+        return xp.where(used, (most / last).clip(None, 1) * ~has_fallen, 1)
 
 
 def _t(matrices: Array) -> Array:

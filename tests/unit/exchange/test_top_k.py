@@ -144,6 +144,13 @@ def test_an_outlier_does_not_drown_the_next_steps():
     assert np.linalg.norm(means_of(gradients)[31:], axis=(1, 2)).max() < 8 * math.prod(SHAPE) ** 0.5
 
 
+def test_a_spike_of_the_warm_up_loses_little():
+    gradients = np.tile(np.random.default_rng(0).standard_normal(SHAPE), (120, 1, 1))
+    spiked = gradients * np.where(np.arange(120) == 60, 4.5, 1)[:, None, None]
+    arrived = [(means_of(each) * gradients).sum() for each in (gradients, spiked)]
+    assert arrived[1] > arrived[0]
+
+
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("transposed", [False, True])
 def test_sharp_directions_on_either_side_arrive_at_once(size, transposed):
