@@ -20,8 +20,8 @@ import torch.distributed as dist
 from harness.launching import bytes_sent, launch, slowest
 from harness.results import Result, Runs, runs_parser
 from slow_links.bench_block_sync import resident
-from slow_links.bench_headline import UNLIMITED
 from slow_links.language_model import GPT, LENGTH, loss_of
+from slow_links.methods import UNLIMITED
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 

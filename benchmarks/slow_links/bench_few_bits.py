@@ -4,7 +4,7 @@
 
 cost: two ranks of one thread average the gradient of a large model through shared memory, in turns
 with a copy of it and with the passes in plain PyTorch. bytes: what leaves a test host, with all
-headers. steps: the GPT of bench_headline.py at any bits, in turns, in shared memory and between
+headers. steps: a small GPT at any bits, in turns, in shared memory and between
 two test hosts. bench_few_bits_steps.py has the steps to a loss.
 """
 
@@ -22,8 +22,17 @@ from harness.launching import bytes_sent, launch, slowest
 from harness.results import Result, Runs, runs_parser
 from harness.timing import Bench
 from slow_links.bench_block_sync import resident
-from slow_links.bench_headline import UNLIMITED, started, step_seconds
-from slow_links.methods import METHODS, SIZES, Method, clipped_adamw, every_step, few_bits
+from slow_links.language_model import Text
+from slow_links.methods import (
+    METHODS,
+    SIZES,
+    UNLIMITED,
+    Method,
+    Training,
+    clipped_adamw,
+    every_step,
+    few_bits,
+)
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -31,6 +40,7 @@ from paropt_hpc.torch import compress_gradients
 from paropt_hpc.torch.hooks.few_bits import lanes
 
 LINKS = {"shared memory": None, "1 Gbit/s": (1e9, 0.0), "100 Mbit/s": (1e8, 0.0)}
+TIMED = 12  # steps in a turn; "auto" has chosen after the first, which is not counted
 
 
 class Weights(nn.Module):
@@ -98,8 +108,12 @@ def time_steps(repeats: int) -> Result:
     """Return the seconds of a step in every turn by method, and the bits that "auto" has chosen."""
     methods = {"DDP, paropt": Method(clipped_adamw, every_step("paropt")), "DDP": METHODS["DDP"]}
     methods |= {str(bits): Method(clipped_adamw, few_bits(bits)) for bits in ("auto", 8, 4, 3, 2)}
-    trainings = started(methods, **SIZES)
-    timed = {"step_s": step_seconds(trainings, repeats), "repeats": repeats}
+    text = Text.read(None)
+    trainings = {name: Training(one, 4e-3, 0, text=text, **SIZES) for name, one in methods.items()}
+    calls = {name: partial(training.run, TIMED) for name, training in trainings.items()}
+    turns = Bench("steps", repeats, dist.barrier, slowest).measure(calls)
+    step_s = {name: [seconds / TIMED for seconds in each] for name, each in turns.items()}
+    timed = {"step_s": step_s, "repeats": repeats}
     return timed | {"chosen": trainings["auto"].forward.compression.bits}
 
 

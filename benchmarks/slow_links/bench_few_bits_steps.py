@@ -127,7 +127,7 @@ class Task(NamedTuple):
 
 
 def small_gpt(symbols: int) -> nn.Module:
-    """Return the GPT of bench_headline.py."""
+    """Return a GPT of 0.25 million parameters."""
     return GPT(symbols, width=96, blocks=2)
 
 

@@ -2,39 +2,36 @@
 
     python benchmarks/slow_links/bench_methods.py --json FILE [--ranks 4] [--methods gossip]
 
-All train the GPT of bench_headline.py with AdamW, for as many steps and with the same global batch,
-on real ranks. bench_few_bits_steps.py has the losses of DDP and of few bits. The learning rate is
-chosen on 4 ranks and the first seed: it is halved or doubled until both neighbours are worse.
-Gossip is on a ring. The parameter server is one more rank; an update takes as many gradients as
-there are workers, and none is dropped. Only its result depends on timing. Each run is saved at
-once; the next call skips it.
+All train a small GPT with AdamW, for as many steps and with the same global batch, on real ranks.
+bench_few_bits_steps.py has the losses of DDP and of few bits. The learning rate is halved or
+doubled until both neighbours are worse: for gossip on each number of ranks and a seed of its own,
+for the others on 4 ranks and the first seed. The parameter server is one more rank; an update takes
+as many gradients as there are workers, and none is dropped. Only its result depends on timing. The
+next call skips the runs that are stored.
 """
 
 import itertools
 import platform
 import sys
-from collections.abc import Iterable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-import torch
 from harness.launching import launch, slowest
 from harness.results import Result, Runs, runs_parser
+from slow_links import engine
 from slow_links.curves import search_rate
-from slow_links.language_model import GPT, LENGTH, Text, loss_of_rank
-from slow_links.methods import METHODS, SIZES, Training, loss_on, schedule
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from slow_links.engine import GRAPHS, SERVER
+from slow_links.language_model import GPT, Text
+from slow_links.methods import METHODS, SIZES, Training, loss_on
 
-from paropt_hpc.comm import Communicator, topology
-from paropt_hpc.train.gossip import Gossip
-from paropt_hpc.train.optimizers import AdamW
-from paropt_hpc.train.parameter_server import ParameterServer, default_bound
+from paropt_hpc.comm import Communicator
 
-SERVER = "parameter server"
-RATES = {"PeriodicSync": 6e-3, "Top-k": 1.5e-3, "gossip": 6e-3, SERVER: 3e-3}  # the first to try
+# The first rates to try.
+RATES = {"PeriodicSync": 6e-3, "Top-k": 1.5e-3, SERVER: 3e-3} | dict.fromkeys(GRAPHS, 1.2e-2)
+TUNING_SEED = 3
 LINK = 1e8, 0.0  # emulated for Top-k, which chooses its scheme by the link
 
 
@@ -56,51 +53,36 @@ def train_in_torch(method: str, lr: float, seed: int, steps: int, **sizes: int) 
     return results_of(training.model, training.text, sent / steps)
 
 
-def train_in_engine(
-    method: str, lr: float, seed: int, steps: int, windows: int, **sizes: int
-) -> Result:
-    """Train with a strategy of ``paropt train``, which works on one flat array."""
+def train_in_engine(steps: int, **case: Any) -> Result:
+    """Train with a strategy of ``paropt train``."""
     from mpi4py import MPI
 
-    torch.manual_seed(seed)
-    text, draws = Text.read(None), torch.Generator().manual_seed(seed)
-    comm = Communicator(MPI.COMM_WORLD)
-    model, workers = GPT(text.symbols, **sizes), comm.size - (method == SERVER)
-    flat = parameters_to_vector(model.parameters()).detach()
-    vector_to_parameters(flat, model.parameters())  # as views
-    optimizer = AdamW(lambda step: lr * schedule(step, steps), (0.9, 0.99), weight_decay=0.1)
-    if method == SERVER:
-        bound = default_bound(len(text.train) // (windows * LENGTH), workers, workers)
-        strategy = ParameterServer(comm, optimizer, bound, policy="wait", group=workers)
-    else:
-        strategy = Gossip(comm, optimizer, topology.ring(comm.size))
-    strategy.start(flat.numpy())
-    comm.traffic.reset()
-    for _ in range(steps if comm.rank < workers else 0):
-        starts = torch.randint(len(text.train) - LENGTH, (windows,), generator=draws)
-        loss = loss_of_rank(model, text.train, starts, comm.rank, workers)
-        gradient = parameters_to_vector(torch.autograd.grad(loss, list(model.parameters())))
-        strategy.step(flat.numpy(), gradient.numpy())
-    strategy.finish(flat.numpy())
+    comm, text = Communicator(MPI.COMM_WORLD), Text.read(None)
+    model, _ = engine.train(comm, text, lambda: 0, steps=steps, **case)
     return results_of(model, text, comm.traffic.bytes_sent / steps)
 
 
-def train(method: str, seeds: list[int], **case: Any) -> list[Result]:
-    """Train with each seed, as one of the ranks."""
-    once = train_in_torch if method in METHODS else train_in_engine
-    python = {"python": platform.python_version()}  # of the text
-    return [once(method, seed=seed, **case) | python for seed in seeds]
+def train(method: str, seeds: list[int], lr: float | None, **sizes: int) -> list[Result]:
+    """Train with each seed, as one of the ranks; without a rate, search for it first."""
+
+    def once(seed: int, lr: float) -> Result:
+        own = train_in_torch if method in METHODS else train_in_engine
+        case = {"method": method, "lr": lr, "seed": seed}
+        return case | own(**case, **sizes) | {"python": platform.python_version()}  # of the text
+
+    tried = [] if lr else search_rate(partial(once, TUNING_SEED), RATES[method])
+    return tried + [once(seed, lr or tried[0]["lr"]) for seed in seeds]
 
 
-def trained(runs: Runs, ranks: int, seeds: Iterable[int], **case: Any) -> list[Result]:
-    """Return the run of each seed. The missing ones share a job, since ranks are slow to start."""
-    cases = {seed: case | {"ranks": ranks, "seed": seed} for seed in seeds}
-    found, method = {}, case["method"]
-    if missing := [seed for seed, one in cases.items() if not runs.find(one)]:
-        link, size = LINK if method == "Top-k" else None, ranks + (method == SERVER)
-        results = launch(train, size, link, emulated=True, seeds=missing, **case)
-        found = dict(zip(missing, results, strict=True))
-    return [runs.get(one, ranks, partial(found.pop, seed)) for seed, one in cases.items()]
+def trained(runs: Runs, case: Result, seeds: list[int], lr: float | None) -> Result:
+    """Return the run of the first seed. The missing ones share a job, which is slow to start."""
+    wanted = [case | {"seed": seed} | ({"lr": lr} if lr else {}) for seed in seeds]
+    if missing := [one["seed"] for one in wanted if not runs.find(one)]:
+        method, ranks, sizes = case["method"], case["ranks"], {key: case[key] for key in SIZES}
+        job = train, ranks + (method == SERVER), LINK if method == "Top-k" else None
+        for run in launch(*job, emulated=True, method=method, seeds=missing, lr=lr, **sizes):
+            runs.get(case | {"lr": run["lr"], "seed": run["seed"]}, ranks, partial(dict, run))
+    return runs.find(wanted[0])
 
 
 def main() -> None:
@@ -112,13 +94,14 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=SIZES["steps"])
     options = parser.parse_args()
     runs, sizes = Runs(options.json, again=options.again), SIZES | {"steps": options.steps}
-
-    def first_seed(method: str, lr: float) -> Result:
-        return trained(runs, 4, [0], **sizes, method=method, lr=lr)[0]
-
     for ranks, method in itertools.product(options.ranks, options.methods):
-        lr = search_rate(partial(first_seed, method), RATES[method])[0]["lr"]
-        trained(runs, ranks, range(options.seeds), **sizes, method=method, lr=lr)
+        case, lr = sizes | {"method": method, "ranks": ranks}, None
+        if method not in GRAPHS:
+            lr = search_rate(partial(trained, runs, case | {"ranks": 4}, [0]), RATES[method])[0][
+                "lr"
+            ]
+        if (GRAPHS.get(method), ranks) != ("torus", 4):  # which is a ring
+            trained(runs, case, list(range(options.seeds)), lr)
 
 
 if __name__ == "__main__":

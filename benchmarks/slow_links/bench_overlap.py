@@ -75,12 +75,12 @@ def beside_traffic(training: Training, connection: socket.socket, nbytes: int) -
 
 def time_steps(repeats: int, **sizes: int) -> Result:
     """Return the seconds of a step in every turn, with the exchange and without."""
-    text, ways = Text.read(None), ("alone", "compress_gradients")
-    trainings = {way: Training(METHODS[way], 1e-3, 0, 800, text, **sizes) for way in ways}
+    text, ways = Text.read(None), {"alone": "alone", "compress_gradients": "4 bits"}
+    trainings = {way: Training(METHODS[ways[way]], 1e-3, 0, 800, text, **sizes) for way in ways}
     for training in trainings.values():
         training.run(UNTIMED)
     calls = {way: partial(training.run, TIMED) for way, training in trainings.items()}
-    state = trainings[ways[1]].forward.compression
+    state = trainings["compress_gradients"].forward.compression
     nbytes = state.bytes_sent // UNTIMED
     calls["floor"] = partial(beside_traffic, trainings["alone"], connect(), nbytes)
     waited = state.seconds_waited

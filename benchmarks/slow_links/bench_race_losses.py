@@ -3,10 +3,10 @@
     python benchmarks/slow_links/bench_race_losses.py --json FILE [--methods DDP "4 bits" ...]
 
 Every method trains the GPT on two real ranks, for as many steps and with the same global batch.
-DDP also runs shorter schedules, between which its steps for a loss are interpolated. Losses do not
-depend on the link, so these runs have none. The learning rate of DDP, and that of `PeriodicSync`,
-is halved or doubled until both neighbours are worse, on a seed and a part of the text that are not
-reported. The other methods take DDP's. Each run is saved at once; the next call skips it.
+DDP also runs a shorter schedule, so that its steps for any loss can be interpolated. Losses do not
+depend on the link, so these runs have none. DDP's learning rate is halved or doubled until both
+neighbours are worse, on a seed and a part of the text that are not reported. The other methods take
+it over. Each run is saved at once; the next call skips it.
 """
 
 import itertools
@@ -21,12 +21,10 @@ from harness.launching import launch
 from harness.results import Result, Runs, runs_parser
 from slow_links.curves import search_rate
 from slow_links.language_model import Text
-from slow_links.methods import METHODS, RACE, UNLIMITED, Training, loss_on
+from slow_links.methods import METHODS, RACE, RACED, UNLIMITED, Training, loss_on
 
-RACED = ["DDP", "4 bits", "1 bits", "0.5 bits", "PeriodicSync"]
-RACED += ["PowerSGD 4", "PowerSGD 8", "PowerSGD 16"]
 RATE, TUNING_SEED = 3e-3, 3  # with which the search begins
-SHORTER = 0.75, 0.5  # DDP's other lengths, as shares of the steps
+SHORTER = 0.75  # DDP's other length, as a share of the steps
 
 
 def train(method: str, lr: float, seed: int, steps: int, **sizes: int) -> Result:
@@ -50,14 +48,14 @@ def trained(runs: Runs, method: str, steps: int, seed: int, lr: float) -> Result
 def main() -> None:
     """Train what is not stored yet."""
     parser = runs_parser(__doc__)
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=RACED)
+    trained_ones = [one for one in RACED if one != "float16"]  # which is credited with DDP's steps
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=trained_ones)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     options = parser.parse_args()
     runs, steps = Runs(options.json, again=options.again), RACE["steps"]
+    lr = search_rate(partial(trained, runs, "DDP", steps, TUNING_SEED), RATE)[0]["lr"]
     for method in options.methods:
-        tuned = method if method == "PeriodicSync" else "DDP"
-        lr = search_rate(partial(trained, runs, tuned, steps, TUNING_SEED), RATE)[0]["lr"]
-        shares = (1, *SHORTER) if method == "DDP" else (1,)
+        shares = (1, SHORTER) if method == "DDP" else (1,)
         for share, seed in itertools.product(shares, options.seeds):
             trained(runs, method, round(share * steps), seed, lr)
 

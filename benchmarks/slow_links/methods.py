@@ -20,10 +20,12 @@ from paropt_hpc.torch.hooks import TopKState, topk_hook
 
 SIZES = {"steps": 800, "windows": 8, "width": 96, "blocks": 2}  # windows of all ranks in a step
 RACE = {"steps": 800, "windows": 16, "width": 192, "blocks": 4}  # of the README
+RACED = ["DDP", "float16", "PowerSGD 4", "PowerSGD 16", "PeriodicSync"]
+RACED += ["4 bits", "2 bits", "1 bits", "0.5 bits"]
 UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node
 WARMUP = 60  # steps
 DENSE = 2  # steps at the start of PowerSGD
-BEFORE = 24  # untimed steps at the start: DDP builds its buckets, PowerSGD starts
+ONE_BUCKET = 1000  # MB
 
 
 Joined = tuple[nn.Module, PeriodicSync | None]  # the forward pass, and what follows each step
@@ -46,13 +48,14 @@ def clipped_adamw(model: GPT, lr: float) -> list[Optimizer]:
     return [optimizer]
 
 
-def every_step(backend: str, hook: Callable[[dist.ProcessGroup], Any] | None = None) -> Join:
-    """Synchronise gradients in every step by DDP."""
+def every_step(
+    backend: str, hook: Callable[[dist.ProcessGroup], Any] | None = None, bucket_mb: int = 1
+) -> Join:
+    """Synchronise gradients in every step by DDP; small buckets overlap the backward pass."""
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
         group = dist.group.WORLD if backend == "paropt" else dist.new_group(backend=backend)
-        # In one bucket, which is the fastest for a model of this size.
-        wrapped = DistributedDataParallel(model, process_group=group, bucket_cap_mb=1000)
+        wrapped = DistributedDataParallel(model, process_group=group, bucket_cap_mb=bucket_mb)
         if hook is not None:
             wrapped.compression, function = hook(group)
             wrapped.register_comm_hook(wrapped.compression, function)
@@ -61,12 +64,12 @@ def every_step(backend: str, hook: Callable[[dist.ProcessGroup], Any] | None = N
     return join
 
 
-def few_bits(bits: float | str) -> Join:
+def few_bits(bits: float | str, **options: int) -> Join:
     """Synchronise gradients in every step, in so many bits."""
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
         wrapped = DistributedDataParallel(model)
-        wrapped.compression = compress_gradients(wrapped, bits)
+        wrapped.compression = compress_gradients(wrapped, bits, **options)
         return wrapped, None
 
     return join
@@ -86,9 +89,12 @@ class Method(NamedTuple):
 
 def power_sgd(rank: int) -> Join:
     """Synchronise gradients by PyTorch's PowerSGD, after the fewest dense steps that it allows."""
-    return every_step(
-        "gloo", lambda group: (power.PowerSGDState(group, rank, DENSE), power.powerSGD_hook)
-    )
+
+    def hook(group: dist.ProcessGroup) -> tuple[Any, Any]:
+        return power.PowerSGDState(group, rank, DENSE), power.powerSGD_hook
+
+    # Its callbacks start collectives, which gloo would get in any order from several buckets.
+    return every_step("gloo", hook, ONE_BUCKET)
 
 
 METHODS = {
@@ -99,13 +105,14 @@ METHODS = {
     "DDP": Method(clipped_adamw, every_step("gloo")),
     "alone": Method(clipped_adamw, lambda model, _: (model, None)),
     "Top-k": Method(
-        clipped_adamw, every_step("paropt", lambda group: (TopKState(group=group), topk_hook))
+        clipped_adamw,
+        every_step("paropt", lambda group: (TopKState(group=group), topk_hook), ONE_BUCKET),
     ),
 }
 
 
 class Training:
-    """One rank's part of a training."""
+    """One rank's part of a training; `places` has rank and ranks of each share that it computes."""
 
     def __init__(
         self,
@@ -115,23 +122,25 @@ class Training:
         steps: int,
         text: Text,
         windows: int,
+        make: Callable[..., nn.Module] = GPT,
         **model: int,
     ) -> None:
         torch.manual_seed(seed)
-        self.model = GPT(text.symbols, **model)
+        self.model = make(text.symbols, **model)
         self.optimizers = method.optimizers(self.model, lr)
         self.forward, self.sync = method.join(self.model, self.optimizers)
         self.schedules = [
             LambdaLR(optimizer, lambda step: schedule(step, steps)) for optimizer in self.optimizers
         ]
-        self.windows = windows
+        self.windows, self.places = windows, [(dist.get_rank(), dist.get_world_size())]
         self.text, self.draws = text, torch.Generator().manual_seed(seed)
 
     def step(self) -> None:
         """Train on this rank's part of the windows; all ranks draw the same ones."""
         starts = torch.randint(len(self.text.train) - LENGTH, (self.windows,), generator=self.draws)
-        place = dist.get_rank(), dist.get_world_size()
-        loss_of_rank(self.forward, self.text.train, starts, *place).backward()
+        for place in self.places:
+            loss = loss_of_rank(self.forward, self.text.train, starts, *place)
+            (loss / len(self.places)).backward()
         for optimizer, lr in zip(self.optimizers, self.schedules, strict=True):
             optimizer.step()
             optimizer.zero_grad()
@@ -160,18 +169,3 @@ def schedule(step: int, steps: int) -> float:
     if step < WARMUP:
         return (step + 1) / WARMUP
     return 0.55 + 0.45 * math.cos(math.pi * (step - WARMUP) / max(1, steps - WARMUP))
-
-
-def learn(training: Training, steps: int, points: int) -> dict[str, Any]:
-    """Train; return the final loss for choices, and the reported losses at evenly spaced steps.
-
-    The last losses are those of the synchronised model.
-    """
-    curve, text = [], training.text
-    for point in range(1, points + 1):
-        step = point * steps // points
-        training.run(step - (point - 1) * steps // points)
-        if step == steps and training.sync is not None:
-            training.sync.synchronize()
-        curve.append((step, loss_on(training.model, text.report)))
-    return {"choose": loss_on(training.model, text.choose), "curve": curve}

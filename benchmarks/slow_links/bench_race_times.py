@@ -1,0 +1,169 @@
+"""The times of the README's race, between test hosts; bench_race_losses.py has its steps.
+
+    sudo python benchmarks/slow_links/bench_race_times.py --json FILE [--parts links hosts known]
+
+links: the GPT on two hosts, on links of several bandwidths. hosts: its parameters on 2 to 16 hosts,
+which sleep in place of computing. known: distilgpt2 on two hosts.
+
+All methods take turns in one job, with one host alone among them. That host reads the batch at once
+and in two halves, since either may be faster. What a method does only at first is timed apart: the
+broadcast of the model with the first two steps, and the start below 2 bits.
+"""
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import torch
+import torch.distributed as dist
+from harness.launching import launch, slowest
+from harness.results import Result, Runs, runs_parser
+from slow_links.bench_few_bits import all_buckets
+from slow_links.bench_few_bits_steps import Pretrained, tokens
+from slow_links.language_model import Text
+from slow_links.methods import DENSE, METHODS, RACE, RACED, Method, Training, few_bits
+from slow_links.sleeping import Sleeper
+
+from paropt_hpc.exchange.top_k.plan import BITS
+
+MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
+FEW = ["DDP", "float16", "4 bits", "1 bits", "PeriodicSync"]
+SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
+
+Make = Callable[[Method], Training]
+
+
+def seconds(call: Callable[[], object]) -> float:
+    """Return the time of the slowest rank."""
+    dist.barrier()
+    began = time.perf_counter()
+    call()
+    return slowest(time.perf_counter() - began)
+
+
+def seconds_alone(call: Callable[[], object]) -> float:
+    """Return the time of rank 0; the others leave their cores idle."""
+    from mpi4py import MPI
+
+    began = time.perf_counter()
+    if dist.get_rank() == 0:
+        call()
+    taken, done = time.perf_counter() - began, MPI.COMM_WORLD.Ibarrier()
+    while not done.Test():
+        time.sleep(0.02)
+    return slowest(taken)
+
+
+class Runner:
+    """A method after its first steps, of which `found` has the times."""
+
+    def __init__(self, name: str, make: Make, steps: int) -> None:
+        self._steps = 1 if name in ("DDP", "float16") else steps  # these are slow, and steady
+        method, bits = METHODS[name], {f"{one:g} bits": one for one in BITS}.get(name)
+        if bits:
+            method = method._replace(join=few_bits(bits, start_steps=DENSE + steps))
+        self.found: Result = {"first_s": seconds(partial(self._begin, make, method)), "step_s": []}
+        if bits:
+            self.found["start_s"] = self._turn()
+
+    def _begin(self, make: Make, method: Method) -> None:
+        self.training = make(method)
+        self.training.run(DENSE)
+
+    def _turn(self) -> float:
+        return seconds(partial(self.training.run, self._steps)) / self._steps
+
+    def take_turn(self) -> None:
+        """Time some more steps."""
+        self.found["step_s"].append(self._turn())
+
+
+def race(methods: list[str], make: Make, steps: int, turns: int) -> Result:
+    """Return the times of each method and of one host; a turn has so many steps."""
+    alone, times = make(METHODS["alone"]), {1: [], 2: []}
+    alone.run(1)  # so that no method pays for PyTorch's imports
+    runners, own = {name: Runner(name, make, steps) for name in methods}, -(-steps // 2)
+    for _ in range(turns):
+        for pieces, each in times.items():
+            alone.places = [(piece, pieces) for piece in range(pieces)]
+            each.append(seconds_alone(partial(alone.run, own)) / own)
+        for runner in runners.values():
+            runner.take_turn()
+    return {
+        "times": {name: runner.found for name, runner in runners.items()},
+        "alone": {"at once": times[1], "in halves": times[2]},
+        "parameters": sum(map(torch.numel, alone.model.parameters())),
+    }
+
+
+def on_a_link(methods: list[str], turns: int) -> Result:
+    """Time the GPT; a turn has two rounds of `PeriodicSync`."""
+    return race(methods, partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE), 8, turns)
+
+
+def known(windows: int) -> Result:
+    """Time the pretrained model."""
+    text = tokens()
+
+    def make(method: Method) -> Training:
+        return Training(method, 1e-4, 0, RACE["steps"], text, windows, Pretrained)
+
+    return race(["DDP", "float16", "4 bits"], make, 1, 3)
+
+
+def asleep() -> Result:
+    """Time the sleeping model, and the exchange in 4 bits with nothing to wait for."""
+    text = Text.read(None)
+    sleeper = partial(Sleeper, window_s=SLEEPING["alone_s"] / RACE["windows"])
+
+    def make(method: Method) -> Training:
+        cheap = method._replace(optimizers=lambda model, lr: [torch.optim.SGD(model.parameters())])
+        return Training(cheap, 0, 0, text=text, make=sleeper, **RACE)
+
+    make(METHODS["alone"])  # for PyTorch's imports
+    runners = {name: Runner(name, make, 4) for name in FEW}
+    for runner in runners.values():
+        runner.take_turn()
+    times = {name: runner.found for name, runner in runners.items()}
+    return {"times": times} | exchange_alone(runners["4 bits"].training.forward)
+
+
+def exchange_alone(ddp: Any, turns: int = 5) -> Result:
+    """Return the seconds of whole exchanges, and the bytes of one without any headers."""
+    exchange, before = all_buckets(ddp), ddp.compression.bytes_sent
+    taken = [seconds(exchange) for _ in range(turns)]
+    sent = slowest((ddp.compression.bytes_sent - before) / turns)
+    return {"exchange_s": taken, "exchange_bytes": sent}
+
+
+def main() -> None:
+    """Measure what is not stored yet."""
+    parser, parts = runs_parser(__doc__), ["links", "hosts", "known"]
+    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    parser.add_argument("--mbits", nargs="+", type=int, default=MBITS, help="of the links")
+    parser.add_argument("--hosts", nargs="+", type=int, choices=HOSTS, default=HOSTS)
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=RACED, help="on the links")
+    parser.add_argument("--turns", type=int, default=4, help="on the links")
+    options = parser.parse_args()
+    runs = Runs(options.json, again=options.again)
+
+    def measure(function: Callable[..., Result], case: Result, **arguments: Any) -> None:
+        hosts, link = case["hosts"], (1e6 * case["mbit"], 0.0)
+        runs.get(case, hosts, partial(launch, function, hosts, link, **arguments))
+
+    for mbit in options.mbits if "links" in options.parts else ():
+        case = {"part": "links", "hosts": 2, "mbit": mbit}
+        measure(on_a_link, case, methods=options.methods, turns=options.turns)
+    for hosts in options.hosts if "hosts" in options.parts else ():
+        measure(asleep, {"part": "hosts", "hosts": hosts} | SLEEPING)
+    if "known" in options.parts:
+        measure(known, {"part": "known", "hosts": 2, "mbit": 1000, "windows": 8}, windows=8)
+
+
+if __name__ == "__main__":
+    main()

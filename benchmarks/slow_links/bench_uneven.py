@@ -1,0 +1,139 @@
+"""Gossip and a parameter server beside all-reduce, on ranks of unequal speed or far apart.
+
+    python benchmarks/slow_links/bench_uneven.py --json FILE [--parts steps trainings]
+
+Ranks sleep until a gradient has taken the time that the case gives it, and PAROPT_LINK emulates
+their network. steps: only the times, with gradients of zeros; that is enough where the result does
+not depend on timing, and bench_methods.py has the losses. trainings: the asynchronous strategies
+train its GPT, in those cases in which their steps are shorter than those of all-reduce.
+"""
+
+import itertools
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import numpy as np
+from harness.launching import launch, slowest
+from harness.results import Result, Runs, read, runs_parser
+from slow_links import engine
+from slow_links.curves import best_rate
+from slow_links.engine import ASYNCHRONOUS, GRAPHS, SERVER
+from slow_links.language_model import GPT, Text
+from slow_links.methods import SIZES, loss_on
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.train.optimizers import SGD
+
+GRADIENT_S, BANDWIDTH, TIMED = 0.03, 1e10, 64
+
+
+class Case(NamedTuple):
+    """How the ranks differ."""
+
+    first: float = 1.0  # the time of rank 0, as a multiple
+    stalls: float = 0.0  # the chance that a gradient takes five times as long
+    latency: float = 1e-4
+
+    def pace(self, rank: int, seed: int) -> engine.Pace:
+        """Return the times of one rank."""
+        draws, own = np.random.default_rng([seed, rank]), self.first if rank == 0 else 1
+        return lambda: GRADIENT_S * own * (5 if draws.random() < self.stalls else 1)
+
+
+CASES = {
+    "equal": Case(),
+    "slow": Case(first=4),
+    "stalls": Case(stalls=0.1),
+    "latency": Case(latency=0.05),
+}
+WORTH = 1.1  # a smaller gain in the time of a step does not make up for the steps of any of them
+
+
+def everybody() -> Communicator:
+    """Return a communicator of all ranks."""
+    from mpi4py import MPI
+
+    return Communicator(MPI.COMM_WORLD)
+
+
+def time_steps(jobs: list[Result]) -> list[Result]:
+    """Return the mean seconds of a step for each method and case."""
+    model = GPT(Text.read(None).symbols, SIZES["width"], SIZES["blocks"])
+    comm, zeros = everybody(), np.zeros(sum(one.numel() for one in model.parameters()), np.float32)
+
+    def timed(method: str, case: str, **_: Any) -> Result:
+        strategy = engine.strategy_of(method, comm, SGD(0.1), SIZES["steps"])
+        steps = TIMED * (3 if CASES[case].stalls else 1)  # these vary
+        pace = CASES[case].pace(comm.rank, 0)
+        seconds = engine.run(strategy, zeros.copy(), steps, lambda *_: zeros, pace)
+        return {"step_s": slowest(seconds) / steps}
+
+    return [timed(**job) for job in jobs]
+
+
+def train(jobs: list[Result]) -> list[Result]:
+    """Return the final loss and the mean seconds of a step for each training."""
+    comm, text = everybody(), Text.read(None)
+
+    def trained(method: str, case: str, lr: float, seed: int, **_: Any) -> Result:
+        pace = CASES[case].pace(comm.rank, seed)
+        model, seconds = engine.train(comm, text, pace, method, lr, seed, **SIZES)
+        return {"loss": loss_on(model, text.report), "step_s": slowest(seconds) / SIZES["steps"]}
+
+    return [trained(**job) for job in jobs]
+
+
+def measure(runs: Runs, function: Any, jobs: list[Result]) -> None:
+    """Run what is missing. Those with equal ranks and links share a job, which is slow to start."""
+
+    def needs(job: Result) -> tuple[int, float]:
+        return job["workers"] + (job["method"] == SERVER), CASES[job["case"]].latency
+
+    missing = sorted((job for job in jobs if not runs.find(job)), key=needs)
+    for (ranks, latency), group in itertools.groupby(missing, needs):
+        alike = list(group)
+        results = launch(function, ranks, (BANDWIDTH, latency), emulated=True, jobs=alike)
+        for job, result in zip(alike, results, strict=True):
+            runs.get(job, ranks, partial(dict, result))
+
+
+def trainings(runs: Runs) -> list[Result]:
+    """Return the trainings that may beat all-reduce, at the rates of bench_methods.py."""
+
+    def step_s(method: str, case: str) -> float:
+        return runs.find({"part": "steps", "workers": 4, "method": method, "case": case})["step_s"]
+
+    tuned, jobs = [run for run in read("methods")["runs"] if run["ranks"] == 4], []
+    for method, like in (SERVER, SERVER), (ASYNCHRONOUS, "gossip with one peer"):
+        job = {"part": "trainings", "workers": 4, "method": method}
+        job["lr"] = best_rate(run for run in tuned if run["method"] == like)
+        for case, seed in itertools.product(CASES, range(3)):
+            if step_s("all-reduce", case) > WORTH * step_s(method, case):
+                jobs.append(job | {"case": case, "seed": seed})
+    return jobs
+
+
+def main() -> None:
+    """Measure what is not stored yet."""
+    parser, parts = runs_parser(__doc__), ["steps", "trainings"]
+    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    options = parser.parse_args()
+    runs = Runs(options.json, again=options.again)
+    if "steps" in options.parts:
+        few = ["all-reduce", "gossip with one peer", "gossip on a ring", ASYNCHRONOUS, SERVER]
+        ways = [(4, method) for method in few] + [(16, one) for one in ("all-reduce", *GRAPHS)]
+        jobs = [
+            {"part": "steps", "workers": workers, "method": method, "case": case}
+            for (workers, method), case in itertools.product(ways, CASES)
+        ]
+        measure(runs, time_steps, jobs)
+    if "trainings" in options.parts:
+        measure(runs, train, trainings(runs))
+
+
+if __name__ == "__main__":
+    main()
