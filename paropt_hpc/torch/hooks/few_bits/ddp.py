@@ -39,6 +39,8 @@ _BUCKETS, _PARTS = 32, 8
 # Each part costs calls in Python and a latency, and its ranges should not be mere scraps.
 _MIN_ENTRIES, _MIN_RANGE = 1 << 15, 1 << 12
 _MIN_MESSAGE = 8192  # bytes below 2 bits, beside which the headers of MPI and TCP are few
+# Below 2 bits, each shape in a part costs as much as the work on so many entries.
+_CALL_ENTRIES = 1 << 17
 _NO_SYNC = "run all but the last inside `with model.no_sync():`"
 
 
@@ -71,9 +73,11 @@ def _plan_parts(
     entries = sum(one.numel() for one in dense)
     itemsize = sum(one.nbytes for one in dense) / entries
     smallest = max(entries // _BUCKETS, _MIN_ENTRIES, _MIN_RANGE * ddp.process_group.size())
+    largest = entries // _PARTS
     if bits < 2:
-        smallest = max(smallest, int(8 * _MIN_MESSAGE * (nodes if nodes > 2 else 1) / bits))
-    largest = min(max(entries // _PARTS, 2 * smallest), MAX_ENTRIES)
+        filled = int(8 * _MIN_MESSAGE * (nodes if nodes > 2 else 1) / bits)
+        smallest, largest = max(smallest, filled, _CALL_ENTRIES), max(largest, 4 * _CALL_ENTRIES)
+    largest = min(max(largest, 2 * smallest), MAX_ENTRIES)
     sizes = int(smallest * itemsize), int(largest * itemsize)
     plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, *sizes))
     wanted = {plan.names[one] for one in dense}
