@@ -5,7 +5,7 @@
 Two test hosts at 100 Mbit/s train a GPT at 4 bits. In turns with it, each trains the same model on
 the same windows without any exchange, and without DDP. The floor is that training while as many
 bytes cross a bare TCP socket in the background: the hosts' cores also carry and shape the packets.
-A second run takes the link of PAROPT_LINK, which has no packets; its socket is local.
+A second run takes the link of PAROPT_LINK, which has no packets, and so no floor.
 """
 
 import itertools
@@ -49,7 +49,7 @@ def backward_seconds(training: Training) -> float:
 
 def connect() -> socket.socket:
     """Return a TCP connection between the two ranks."""
-    host = os.environ.get("MASTER_ADDR", "127.0.0.1")
+    host = os.environ["MASTER_ADDR"]
     with socket.create_server(("127.0.0.1" if dist.get_rank() else host, 0)) as server:
         port = [server.getsockname()[1]]
         dist.broadcast_object_list(port)
@@ -82,7 +82,8 @@ def time_steps(repeats: int, **sizes: int) -> Result:
     calls = {way: partial(training.run, TIMED) for way, training in trainings.items()}
     state = trainings["compress_gradients"].forward.compression
     nbytes = state.bytes_sent // UNTIMED
-    calls["floor"] = partial(beside_traffic, trainings["alone"], connect(), nbytes)
+    if "PAROPT_LINK" not in os.environ:
+        calls["floor"] = partial(beside_traffic, trainings["alone"], connect(), nbytes)
     waited = state.seconds_waited
     turns = Bench("steps", repeats, dist.barrier, slowest).measure(calls)
     return {

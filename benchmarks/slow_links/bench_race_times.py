@@ -1,39 +1,48 @@
 """The times of the README's race, between test hosts; bench_race_losses.py has its steps.
 
-    sudo python benchmarks/slow_links/bench_race_times.py --json FILE [--parts links hosts known]
+    sudo python benchmarks/slow_links/bench_race_times.py --json FILE [--parts links hosts ...]
 
 links: the GPT on two hosts, on links of several bandwidths. hosts: its parameters on 2 to 16 hosts,
-which sleep in place of computing. known: distilgpt2 on two hosts.
+which sleep in place of computing. sizes: smaller GPTs on two hosts. known: distilgpt2 on two.
 
 All methods take turns in one job, with one host alone among them. That host reads the batch at once
 and in two halves, since either may be faster. What a method does only at first is timed apart: the
 broadcast of the model with the first two steps, and the start below 2 bits.
 """
 
+import os
 import sys
 import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 import torch.distributed as dist
-from harness.launching import launch, slowest
+from harness.launching import bytes_sent, launch, slowest
 from harness.results import Result, Runs, runs_parser
+from slow_links import methods
 from slow_links.bench_few_bits import all_buckets
 from slow_links.bench_few_bits_steps import Pretrained, tokens
 from slow_links.language_model import Text
 from slow_links.methods import DENSE, METHODS, RACE, RACED, Method, Training, few_bits
 from slow_links.sleeping import Sleeper
+from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.exchange.top_k.plan import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
-FEW = ["DDP", "float16", "4 bits", "1 bits", "PeriodicSync"]
+PLAIN = ["DDP", "float16", "4 bits"]
+FEW = [*PLAIN, "1 bits", "PeriodicSync"]
+SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, "windows": 8}
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
+ENOUGH_S = 15
+# By default malloc returns the large tensors of one host to the system, which costs it 4 %.
+KEEP_MEMORY = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(1 << 30))
 
 Make = Callable[[Method], Training]
 
@@ -63,7 +72,7 @@ class Runner:
     """A method after its first steps, of which `found` has the times."""
 
     def __init__(self, name: str, make: Make, steps: int) -> None:
-        self._steps = 1 if name in ("DDP", "float16") else steps  # these are slow, and steady
+        self._steps = 1 if name in ("DDP", "float16") else steps  # these are slow
         method, bits = METHODS[name], {f"{one:g} bits": one for one in BITS}.get(name)
         if bits:
             method = method._replace(join=few_bits(bits, start_steps=DENSE + steps))
@@ -79,15 +88,17 @@ class Runner:
         return seconds(partial(self.training.run, self._steps)) / self._steps
 
     def take_turn(self) -> None:
-        """Time some more steps."""
-        self.found["step_s"].append(self._turn())
+        """Time some more steps, unless the method is so slow that the steady link sets its pace."""
+        timed = self.found["step_s"]
+        if len(timed) < 3 or self._steps * sum(timed) < ENOUGH_S:
+            timed.append(self._turn())
 
 
-def race(methods: list[str], make: Make, steps: int, turns: int) -> Result:
+def race(names: list[str], make: Make, steps: int, turns: int) -> Result:
     """Return the times of each method and of one host; a turn has so many steps."""
     alone, times = make(METHODS["alone"]), {1: [], 2: []}
     alone.run(1)  # so that no method pays for PyTorch's imports
-    runners, own = {name: Runner(name, make, steps) for name in methods}, -(-steps // 2)
+    runners, own = {name: Runner(name, make, steps) for name in names}, -(-steps // 2)
     for _ in range(turns):
         for pieces, each in times.items():
             alone.places = [(piece, pieces) for piece in range(pieces)]
@@ -101,9 +112,10 @@ def race(methods: list[str], make: Make, steps: int, turns: int) -> Result:
     }
 
 
-def on_a_link(methods: list[str], turns: int) -> Result:
-    """Time the GPT; a turn has two rounds of `PeriodicSync`."""
-    return race(methods, partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE), 8, turns)
+def on_a_link(names: list[str], turns: int, **sizes: int) -> Result:
+    """Time a GPT; a turn has a round of `PeriodicSync`."""
+    make = partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE | sizes)
+    return race(names, make, 4, turns)
 
 
 def known(windows: int) -> Result:
@@ -113,7 +125,7 @@ def known(windows: int) -> Result:
     def make(method: Method) -> Training:
         return Training(method, 1e-4, 0, RACE["steps"], text, windows, Pretrained)
 
-    return race(["DDP", "float16", "4 bits"], make, 1, 3)
+    return race(PLAIN, make, 1, 3)
 
 
 def asleep() -> Result:
@@ -125,32 +137,36 @@ def asleep() -> Result:
         cheap = method._replace(optimizers=lambda model, lr: [torch.optim.SGD(model.parameters())])
         return Training(cheap, 0, 0, text=text, make=sleeper, **RACE)
 
-    make(METHODS["alone"])  # for PyTorch's imports
-    runners = {name: Runner(name, make, 4) for name in FEW}
+    # Only steps count here, and the broadcasts of the model would take minutes.
+    unsynced = partial(DistributedDataParallel, init_sync=False)
+    with patch.object(methods, "DistributedDataParallel", unsynced):
+        runners = {name: Runner(name, make, 4) for name in FEW}
     for runner in runners.values():
         runner.take_turn()
     times = {name: runner.found for name, runner in runners.items()}
     return {"times": times} | exchange_alone(runners["4 bits"].training.forward)
 
 
-def exchange_alone(ddp: Any, turns: int = 5) -> Result:
-    """Return the seconds of whole exchanges, and the bytes of one without any headers."""
-    exchange, before = all_buckets(ddp), ddp.compression.bytes_sent
+def exchange_alone(ddp: Any, turns: int = 7) -> Result:
+    """Return the seconds of whole exchanges, and the bytes of one with and without headers."""
+    exchange, before = all_buckets(ddp), (bytes_sent(), ddp.compression.bytes_sent)
     taken = [seconds(exchange) for _ in range(turns)]
-    sent = slowest((ddp.compression.bytes_sent - before) / turns)
-    return {"exchange_s": taken, "exchange_bytes": sent}
+    after = bytes_sent(), ddp.compression.bytes_sent
+    frames, payload = (slowest((b - a) / turns) for a, b in zip(before, after, strict=True))
+    return {"exchange_s": taken, "frames": frames, "payload": payload}
 
 
 def main() -> None:
     """Measure what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["links", "hosts", "known"]
+    parser, parts = runs_parser(__doc__), ["links", "hosts", "sizes", "known"]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--mbits", nargs="+", type=int, default=MBITS, help="of the links")
     parser.add_argument("--hosts", nargs="+", type=int, choices=HOSTS, default=HOSTS)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=RACED, help="on the links")
-    parser.add_argument("--turns", type=int, default=4, help="on the links")
+    parser.add_argument("--turns", type=int, default=10, help="on the links")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
+    os.environ |= KEEP_MEMORY
 
     def measure(function: Callable[..., Result], case: Result, **arguments: Any) -> None:
         hosts, link = case["hosts"], (1e6 * case["mbit"], 0.0)
@@ -158,9 +174,12 @@ def main() -> None:
 
     for mbit in options.mbits if "links" in options.parts else ():
         case = {"part": "links", "hosts": 2, "mbit": mbit}
-        measure(on_a_link, case, methods=options.methods, turns=options.turns)
+        measure(on_a_link, case, names=options.methods, turns=options.turns)
     for hosts in options.hosts if "hosts" in options.parts else ():
         measure(asleep, {"part": "hosts", "hosts": hosts} | SLEEPING)
+    for sizes in SMALLER if "sizes" in options.parts else ():
+        case = {"part": "sizes", "hosts": 2, "mbit": 100} | sizes
+        measure(on_a_link, case, names=PLAIN, turns=2 * options.turns, **sizes)
     if "known" in options.parts:
         measure(known, {"part": "known", "hosts": 2, "mbit": 1000, "windows": 8}, windows=8)
 
