@@ -30,7 +30,7 @@ from slow_links.methods import METHODS, SIZES, Training, loss_on
 from paropt_hpc.comm import Communicator
 
 # The first rates to try.
-RATES = {"PeriodicSync": 6e-3, "Top-k": 1.5e-3, SERVER: 3e-3} | dict.fromkeys(GRAPHS, 1.2e-2)
+RATES = {"PeriodicSync": 6e-3, "Top-k": 1.5e-3, SERVER: 3e-3} | dict.fromkeys(GRAPHS, 6e-3)
 TUNING_SEED = 3
 LINK = 1e8, 0.0  # emulated for Top-k, which chooses its scheme by the link
 

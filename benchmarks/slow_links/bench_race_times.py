@@ -37,7 +37,7 @@ from paropt_hpc.exchange.top_k.plan import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
 PLAIN = ["DDP", "float16", "4 bits"]
-FEW = [*PLAIN, "1 bits", "PeriodicSync"]
+FEW = [*PLAIN, "0.5 bits", "PeriodicSync"]
 SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, "windows": 8}
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
 ENOUGH_S = 15
