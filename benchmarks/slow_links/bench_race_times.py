@@ -181,6 +181,8 @@ def main() -> None:
         case = {"part": "sizes", "hosts": 2, "mbit": 100} | sizes
         measure(on_a_link, case, names=PLAIN, turns=2 * options.turns, **sizes)
     if "known" in options.parts:
+        Pretrained(tokens().symbols)  # downloads it, since the test hosts reach no hub
+        os.environ["HF_HUB_OFFLINE"] = "1"
         measure(known, {"part": "known", "hosts": 2, "mbit": 1000, "windows": 8}, windows=8)
 
 
