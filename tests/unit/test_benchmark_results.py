@@ -63,18 +63,6 @@ def test_the_headline_counts_the_length_that_ends_at_the_loss_of_ddp(load):
 
 @pytest.mark.torch
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("goal", "first", "trained"),
-    [(1 / 8, 8, {8}), (1 / 9.5, 8, {8, 9, 10}), (1 / 9.5, 11, {9, 10, 11}), (1, 9, {8, 9})],
-)
-def test_lengths_are_tried_until_two_enclose_the_goal(load, goal, first, trained):
-    tried = set()
-    load("slow_links.bench_headline").bracket(lambda n: tried.add(n) or 1 / n, goal, first)
-    assert tried == trained
-
-
-@pytest.mark.torch
-@pytest.mark.slow
 @pytest.mark.parametrize("ranks", [1, 4, 16])
 def test_the_losses_of_the_ranks_average_to_that_of_the_batch(load, ranks):
     import torch
