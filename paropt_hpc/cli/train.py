@@ -79,12 +79,15 @@ def train_command(
 
 
 def _about_straggler(summary: Summary) -> str:
-    return (
+    text = (
         f"rank {summary.straggler} takes {summary.straggler_factor:.1f} times as long as the "
         "others to compute a step, so they wait for it at every synchronisation; check its node "
-        "(clock, other jobs, pinning), or set strategy.name = 'parameter-server', which gives it "
-        "less work"
+        "(clock, other jobs, pinning)"
     )
+    # The server needs over twice the steps in our benchmarks, which a smaller wait does not repay.
+    if summary.straggler_factor < 4:
+        return text
+    return f"{text}, or set strategy.name = 'parameter-server', which gives it less work"
 
 
 def _shared_config(comm: Communicator, path: Path, assignments: list[str]) -> Config:

@@ -386,7 +386,7 @@ def _server(work: Workload, machine: Machine, memory: float) -> Way:
         memory,
         False,
         'strategy.name = "parameter-server"',
-        "for ranks of different speed: none waits for another",
+        "more steps: pays only if one rank is several times as slow",
     )
 
 

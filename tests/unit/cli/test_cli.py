@@ -8,10 +8,12 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from paropt_hpc.cli.train import _about_straggler
 from paropt_hpc.train import load_model
 
 pytestmark = pytest.mark.timeout(240)
@@ -322,3 +324,10 @@ def test_a_damaged_checkpoint_causes_a_one_line_warning(folder):
     assert done.returncode == 0, done.stderr
     assert "paropt: warning: checkpoint" in done.stderr
     assert "UserWarning" not in done.stderr
+
+
+@pytest.mark.parametrize(("factor", "advised"), [(1.5, False), (3.9, False), (4.5, True)])
+def test_the_server_is_advised_only_for_a_rank_that_is_far_slower(factor, advised):
+    text = _about_straggler(SimpleNamespace(straggler=2, straggler_factor=factor))
+    assert f"rank 2 takes {factor} times" in text
+    assert ("parameter-server" in text) == advised
