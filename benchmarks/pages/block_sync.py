@@ -10,9 +10,7 @@ def texts() -> dict[str, str]:
     """Return a paragraph and a table on time and memory of a large model, by marker."""
     result = read("block_sync")
     times, extra = result["median_s"], result["extra_bytes"]
-    slow, quick = (
-        median(run["step_s"] for run in result[key]) for key in ("with_link", "without_link")
-    )
+    waited = median(run["waited_s"] for run in result["with_link"])
     rows = [
         (
             "work of a round",
@@ -28,8 +26,8 @@ def texts() -> dict[str, str]:
             ", ".join(f"{one:.1f}" for one in extra.values()),
         ),
         (
-            "a step with 0.3 s of other computing, at 100 Mbit/s and 50 ms each way",
-            f"{slow:.2f} s, and {quick:.2f} s without a link",
+            "waiting for the link after 0.3 s of other work, at 100 Mbit/s and 50 ms each way",
+            f"{1e3 * waited:.0f} ms",
         ),
     ]
     text = f"{result['millions']} million float32 parameters on two ranks, on {hardware(result)}:"

@@ -2,7 +2,7 @@
 
 from harness.layout import span, table
 from harness.results import read
-from pages import headline, methods, performance
+from pages import methods, performance, race, uneven
 
 
 def times(*names: str) -> str:
@@ -12,25 +12,42 @@ def times(*names: str) -> str:
 
 
 def ring() -> str:
-    """Return the ring between hosts beside the fastest library, and beside the link."""
+    """Return the ring between hosts beside the link."""
     cases = performance.ring_seconds().values()
-    gain = span((min(others) / own for _, own, *others in cases), ".2f")
     share = span((100 * floor / own for floor, own, *_ in cases), ".0f")
     return (
-        f"between hosts, over MPICH, {gain} times as fast as the best of MPICH, Open MPI and gloo, "
-        f"at {share} % of the link's bandwidth"
+        f"fills the link: {share} % of its bandwidth carry data, "
+        "as with the best of MPICH, Open MPI and gloo"
     )
 
 
-def training() -> tuple[str, str]:
-    """Return the figures of few bits and of gossip."""
-    lines, goal = headline.lines_of(read("headline")["runs"])
-    gain = lines["DDP"].seconds_to(goal) / lines["compress_gradients"].seconds_to(goal)
-    gossip = [methods.points_of(ranks)[methods.NAMES["gossip"]] for ranks in methods.RANKS]
+def two_hosts() -> str:
+    """Return the speed-ups of few bits, and that of DDP."""
+    found = race.by_link()
     return (
-        f"{gain:.1f} times as fast as plain DDP to the same loss, at 100 Mbit/s",
-        "no rank waits for all; on a ring of 4 and of 16 ranks it needs "
-        f"{gossip[0].steps:.1f} and {gossip[1].steps:.1f} times the steps of DDP",
+        f"two hosts reach a loss {race.best_of_ours(found[100])} times as fast as one at "
+        f"100 Mbit/s, and {race.best_of_ours(found[20])} at 20 Mbit/s; plain DDP "
+        f"{found[100]['DDP']:.2f} and {found[20]['DDP']:.2f} times"
+    )
+
+
+def top_k() -> str:
+    """Return the speed of the kernel, and the steps of the methods that use it."""
+    points = [methods.points_of(ranks) for ranks in methods.RANKS]
+    ours, plain = (span(each[name].steps for each in points) for name in ("1 bits", "Top-k"))
+    return (
+        f"{times('Top-k of 1e7')} NumPy's `partition`. With AdamW, training [in one bit]"
+        f"(docs/top-k.md) needs {ours} times the steps of DDP, and plain Top-k of 1 % {plain} times"
+    )
+
+
+def gossip() -> str:
+    """Return what gossip gains and costs."""
+    wins = (gain["latency"][0] for (_, name), gain in uneven.gains().items() if "one peer" in name)
+    steps = span(methods.points_of(ranks)["gossip with one peer"].steps for ranks in methods.RANKS)
+    return (
+        f"with one peer and a latency of 100 ms, {span(wins)} times as fast as all-reduce to the "
+        f"same loss; without latency it loses, by {steps} times the steps"
     )
 
 
@@ -45,9 +62,13 @@ def slurm() -> str:
 
 def texts() -> dict[str, str]:
     """Return the table."""
-    few_bits, gossip = training()
     searches = "particle swarm", "differential evolution", "genetic algorithm", "CMA-ES"
     rows = [
+        (
+            "[Data-parallel training with few bits](docs/few-bits.md)",
+            "`compress_gradients(model)`",
+            two_hosts(),
+        ),
         (
             "[Ring all-reduce](docs/kernels.md#ring-all-reduce)",
             '`comm.allreduce(x, algorithm="ring")`',
@@ -56,7 +77,7 @@ def texts() -> dict[str, str]:
         (
             "[Top-k](docs/kernels.md#top-k)",
             "`topk.select(x, k)`",
-            f"{times('Top-k of 1e7')} NumPy's `partition`, on ten million entries",
+            top_k(),
         ),
         (
             "[Index encoding](docs/kernels.md#index-encoding)",
@@ -65,14 +86,9 @@ def texts() -> dict[str, str]:
             "the default, a shorter code, is slower than that",
         ),
         (
-            "[Data-parallel training with few bits](docs/few-bits.md)",
-            "`compress_gradients(model)`",
-            few_bits,
-        ),
-        (
             "[Gossip on a ring or mesh](docs/kernels.md#gossip)",
             "`comm.neighbor_exchange(x, ring(n))`",
-            gossip,
+            gossip(),
         ),
         (
             "[Parallel search](docs/optimize.md)",

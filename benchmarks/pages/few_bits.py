@@ -95,7 +95,7 @@ def overlap_table(runs: list[Result]) -> str:
             *(f"{1e3 * one:,.0f}" for one in (median(run["step_s"]["alone"]), run["backward_s"])),
             f"{1e3 * run['link_s']:.0f}",
             f"**{longer(run, 'compress_gradients')}**",
-            longer(run, "floor"),
+            "" if run["emulated"] else longer(run, "floor"),
         )
         for run in runs
     ]

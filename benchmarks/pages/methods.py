@@ -3,6 +3,7 @@
 from statistics import mean
 from typing import NamedTuple
 
+from harness.colours import COLOURS
 from harness.layout import save, span, table
 from harness.results import Result, read
 from matplotlib.figure import Figure
@@ -11,11 +12,17 @@ from slow_links.curves import best_rate, rate_text, steps_over_ddp
 
 from paropt_hpc.kernels import few_bits
 
-RANKS = 4, 16
+RANKS, SEEDS = (4, 16), 3  # higher seeds of the other methods are for tuning
+PARAMETERS = 252_576  # of the small GPT
+BITS = {"DDP": 32, "4 bits": 4, "2 bits": 2, "1 bits": 1}
 NAMES = {
+    "DDP": "DDP",
+    "4 bits": "`compress_gradients`, 4 bits",
+    "2 bits": "`compress_gradients`, 2 bits",
+    "1 bits": "`compress_gradients`, 1 bit",
     "PeriodicSync": "`PeriodicSync`",
     "Top-k": "Top-k of 1 %",
-    "gossip": "gossip on a ring",
+    **{name: name for name in ("gossip on a ring", "gossip on a mesh", "gossip with one peer")},
     "parameter server": "parameter server",
 }
 
@@ -38,25 +45,28 @@ def point_of(runs: list[Result], rate: str, bits: float, baseline: list[Result])
     return Point(rate, bits, losses, steps, (min(each), max(each)))
 
 
+def of_few_bits() -> list[Result]:
+    """Return the runs of DDP and of few bits."""
+    return [run for run in read("few_bits_steps")["runs"] if run["task"] == "gpt-adamw"]
+
+
 def points_of(ranks: int) -> dict[str, Point]:
     """Return the point of each method."""
-    gradients = [run for run in read("few_bits_steps")["runs"] if run["task"] == "gpt-adamw"]
-    n = next(run["parameters"] for run in read("headline")["runs"] if "parameters" in run)
-    others, share = read("methods")["runs"], 2 * (ranks - 1) / ranks
-    steps, points = others[0]["steps"], {}
-    for bits in 32, 4, 2, 1:
+    gradients, others, n = of_few_bits(), read("methods")["runs"], PARAMETERS
+    steps, share, points = others[0]["steps"], 2 * (ranks - 1) / ranks, {}
+    for method, bits in BITS.items():
         whole = bits == 32  # whose result does not depend on the ranks
         case = {"ranks": 1 if whole else ranks, "bits": bits, "steps": steps}
         own = [run for run in gradients if case.items() <= run.items()]
-        name = "DDP" if whole else f"`compress_gradients`, {bits} bit" + "s" * (bits > 1)
         sent = share * (bits if whole or bits == 1 else 8 * few_bits.nbytes(n, bits) / n)
-        points[name] = point_of(own, "0.006" if whole else "DDP's", sent, gradients)
-    for method, name in NAMES.items():
+        points[method] = point_of(own, "0.006" if whole else "DDP's", sent, gradients)
+    for method in NAMES:
         tried = [run for run in others if run["method"] == method]
-        rate = best_rate(tried)
-        own = [run for run in tried if (run["ranks"], run["lr"]) == (ranks, rate)]
-        sent = 8 * mean(run["step_bytes"] for run in own) / n
-        points[name] = point_of(own, rate_text(rate, tried), sent, gradients)
+        if here := [run for run in tried if run["ranks"] == ranks]:
+            rate, tried = best_rate(here), here if method.startswith("gossip") else tried
+            own = [run for run in here if run["lr"] == rate and run["seed"] < SEEDS]
+            sent = 8 * mean(run["step_bytes"] for run in own) / n
+            points[method] = point_of(own, rate_text(rate, tried), sent, gradients)
     return points
 
 
@@ -64,7 +74,7 @@ def texts() -> dict[str, str]:
     """Return the table."""
     rows = [
         (
-            *(name, ranks, f"{one.bits:#.3g}".rstrip("."), f"**{one.steps:.2f}**"),
+            *(NAMES[name], ranks, f"{one.bits:#.3g}".rstrip("."), f"**{one.steps:.2f}**"),
             *(span(one.losses, ".2f"), len(one.losses), one.rate),
         )
         for ranks in RANKS
@@ -79,11 +89,12 @@ def draw() -> None:
     figure = Figure(figsize=(8, 4), layout="constrained")
     axis = figure.add_subplot(xscale="log", yscale="log")
     by_ranks = [points_of(ranks) for ranks in RANKS]
-    for number, name in enumerate(by_ranks[0]):
-        color, both = f"C{number}", [points[name] for points in by_ranks]
-        bits, steps = [one.bits for one in both], [one.steps for one in both]
-        axis.plot(bits, steps, color=color, lw=2, label=name.replace("`", ""))
-        for one, marker in zip(both, "os", strict=True):
+    for name, label in NAMES.items():
+        color = COLOURS["below 2 bits" if name == "1 bits" else name]
+        both = {mark: each[name] for mark, each in zip("os", by_ranks, strict=True) if name in each}
+        bits, steps = [one.bits for one in both.values()], [one.steps for one in both.values()]
+        axis.plot(bits, steps, color=color, lw=2, label=label.replace("`", ""))
+        for marker, one in both.items():
             axis.plot([one.bits] * 2, one.spread, color=color, lw=0.7)
             axis.plot(one.bits, one.steps, marker, color=color, ms=7)
     for ranks, marker in zip(RANKS, "os", strict=True):

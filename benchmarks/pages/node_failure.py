@@ -8,15 +8,7 @@ def texts() -> dict[str, str]:
     """Return the table of jobs that have lost a node."""
     runs = read("node_failure")["runs"]
     kinds = sorted({run["kind"] for run in runs if run["kill"] is not None}, key=str.lower)
-    load = span((run["provenance"]["load"] for run in runs), ".0f")
-    heads = (
-        f"on {hardware(runs[0])}, load {load}",
-        "finished",
-        "killed while saving",
-        "requeued",
-        "seconds",
-        "result",
-    )
+    heads = f"on {hardware(runs[0])}", "finished", "killed while saving", "requeued", "result"
     rows = [[kind, *_cells([run for run in runs if run["kind"] == kind])] for kind in kinds]
     return {"node-failure": table(heads, rows)}
 
@@ -24,7 +16,7 @@ def texts() -> dict[str, str]:
 def _cells(runs: list[Result]) -> list[object]:
     killed = [run for run in runs if run["kill"] is not None]
     if not (done := [run for run in killed if run["finished"]]):
-        return [f"0/{len(killed)}", "", "", "", ""]
+        return [f"0/{len(killed)}", "", "", ""]
     if "repeated" in done[0]:
         result = f"{sum(run['repeated'] for run in done)} evaluations repeated"
     else:
@@ -32,10 +24,4 @@ def _cells(runs: list[Result]) -> list[object]:
         result = f"loss {span((run['final_loss'] for run in done), '.4f')}; undisturbed {whole}"
     saving = sum(run["during_checkpoint"] for run in done)
     requeued = sum(run["requeues"] > 0 for run in done)
-    return [
-        f"{len(done)}/{len(killed)}",
-        saving,
-        requeued,
-        span((r["seconds"] for r in done), ".0f"),
-        result,
-    ]
+    return [f"{len(done)}/{len(killed)}", saving, requeued, result]

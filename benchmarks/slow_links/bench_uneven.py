@@ -28,7 +28,7 @@ from slow_links.methods import SIZES, loss_on
 from paropt_hpc.comm import Communicator
 from paropt_hpc.train.optimizers import SGD
 
-GRADIENT_S, BANDWIDTH, TIMED = 0.03, 1e10, 64
+GRADIENT_S, BANDWIDTH, TIMED = 0.06, 1e10, 48  # two cores can compute four gradients in that time
 
 
 class Case(NamedTuple):
@@ -48,7 +48,7 @@ CASES = {
     "equal": Case(),
     "slow": Case(first=4),
     "stalls": Case(stalls=0.1),
-    "latency": Case(latency=0.05),
+    "latency": Case(latency=0.1),
 }
 WORTH = 1.1  # a smaller gain in the time of a step does not make up for the steps of any of them
 

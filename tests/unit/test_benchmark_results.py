@@ -48,17 +48,25 @@ def test_the_search_leaves_a_rate_that_diverges(load):
     assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
 
 
-def test_the_headline_counts_the_length_that_ends_at_the_loss_of_ddp(load):
-    def runs(lr, steps, *losses):
-        return [{"lr": lr, "steps": steps, "choose": x, "curve": [(steps, x)]} for x in losses]
+@pytest.mark.slow
+def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
+    def runs(method, steps, *losses, lr=2):
+        case = {"method": method, "steps": steps, "lr": lr}
+        return [case | {"seed": seed, "loss": x, "choose": x} for seed, x in enumerate(losses)]
 
-    page = load("pages.headline")
-    lucky = runs(1, 80, 0.5) + runs(2, 80, 0.5)  # one seed decides neither rate nor length
-    learnt = page.curves_of(lucky + runs(2, 90, 2.0, 2.4) + runs(2, 100, 1.7, 1.9))
-    line = page.Line(*learnt, step_s=[1, 2, 9], step_bytes=0)
-    assert (line.rate, line.length_for(2.1)) == (2, 100)
-    assert line.seconds_to(2.1) == pytest.approx(2 * 92.5)
-    assert line.steps_to(3) == 90  # no credit for a length that has not run
+    ddp = runs("DDP", 800, 1.9, 2.0, 2.1, 0.5) + runs("DDP", 400, 2.2, 2.2, 2.2)
+    others = runs("slow", 800, 2.2, 2.2, 2.2) + runs("lucky", 800, 1.9, 1.9, 1.9)
+    losses = load("pages.race").Losses(ddp + others + runs("DDP", 800, 0.1, lr=1))
+    prices = [losses.price(method) for method in ("slow", "lucky", "float16")]
+    assert prices == pytest.approx([2, 1, 1])
+
+
+@pytest.mark.slow
+def test_the_time_of_the_race_includes_its_start(load):
+    seconds_of, times = load("pages.race").seconds_of, {"first_s": 7, "step_s": [1, 1, 4]}
+    assert seconds_of(times, 800) == 7 + 798 * 2
+    assert seconds_of(times | {"start_s": 5}, 800) == 7 + 98 * 5 + 700 * 2
+    assert seconds_of(times | {"start_s": 5}, 800, first=0) == 100 * 5 + 700 * 2
 
 
 @pytest.mark.torch

@@ -1,5 +1,5 @@
-"""`PeriodicSync` in other people's training loops: ``use_periodic_sync`` of each framework.
+"""``compress_gradients`` and ``use_periodic_sync`` in the training loops of other packages.
 
-The framework keeps its DDP, but over the ranks of one node. ``transformers``, ``accelerate`` and
-``lightning`` report its steps, evaluations and checkpoints to a ``driver``.
+For `PeriodicSync` the framework keeps its DDP, but over the ranks of one node. ``transformers``,
+``accelerate`` and ``lightning`` report its steps, evaluations and checkpoints to a ``driver``.
 """

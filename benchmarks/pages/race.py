@@ -1,0 +1,217 @@
+"""The speed-up over one host to the same loss: the README's chart, and its tables in the guide."""
+
+from collections import defaultdict
+from statistics import mean
+
+import numpy as np
+from harness.colours import COLOURS
+from harness.layout import hardware, save, span, table, wrapped
+from harness.results import Result, read
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from pages import methods
+from pages.few_bits import ddp_losses
+from slow_links.curves import best_rate, steps_over_ddp
+
+from paropt_hpc.exchange.top_k.plan import START_STEPS
+
+FIRST = 2  # steps that are timed with the broadcast of the model
+NAMES = {
+    "4 bits": "`compress_gradients`, 4 bits",
+    "2 bits": "`compress_gradients`, 2 bits",
+    "1 bits": "`compress_gradients`, 1 bit",
+    "0.5 bits": "`compress_gradients`, 0.5 bits",
+    "PeriodicSync": "`PeriodicSync`",
+    "PowerSGD 4": "PowerSGD, matrix rank 4",
+    "PowerSGD 16": "PowerSGD, matrix rank 16",
+    "float16": "DDP with float16",
+    "DDP": "DDP",
+}
+LINES = {  # by colour: the label, and the settings of which the best is drawn
+    "4 bits": ("compress_gradients, 4 bits", ["4 bits"]),
+    "2 bits": ("compress_gradients, 2 bits", ["2 bits"]),
+    "below 2 bits": ("compress_gradients, 1 or 0.5 bits", ["1 bits", "0.5 bits"]),
+    "PeriodicSync": ("PeriodicSync", ["PeriodicSync"]),
+    "PowerSGD": ("PowerSGD, matrix rank 4 or 16", ["PowerSGD 4", "PowerSGD 16"]),
+    "float16": ("DDP with float16", ["float16"]),
+    "DDP": ("DDP", ["DDP"]),
+}
+
+SpeedUps = dict[int, dict[str, float]]  # by bandwidth or number of hosts, and by method
+
+
+class Losses:
+    """The final losses of the reported seeds, at the rate that was tuned on another."""
+
+    def __init__(self, runs: list[Result]) -> None:
+        self.rate, self.steps = best_rate(runs), max(run["steps"] for run in runs)
+        self._found: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
+        for run in runs:
+            if run["lr"] == self.rate and run["seed"] < methods.SEEDS:
+                self._found[run["method"]][run["steps"]].append(run["loss"])
+
+    def of(self, method: str) -> list[float]:
+        """Return those of a method; float16 is credited with DDP's."""
+        return self._found["DDP" if method == "float16" else method][self.steps]
+
+    def price(self, method: str) -> float:
+        """Return its steps over those of DDP; a lucky seed gains nothing."""
+        ddp = {steps: mean(losses) for steps, losses in self._found["DDP"].items()}
+        return max(1, steps_over_ddp(ddp, mean(self.of(method))))
+
+
+def seconds_of(times: Result, steps: int, first: int = FIRST) -> float:
+    """Return the time of a whole training, with all that it does only at first."""
+    step_s = mean(times["step_s"])
+    start = (START_STEPS - first) * times.get("start_s", step_s)
+    return times["first_s"] * bool(first) + start + (steps - START_STEPS) * step_s
+
+
+def alone_s(run: Result) -> float:
+    """Return the step of one host, in the faster of its ways."""
+    return min(map(mean, run["alone"].values()))
+
+
+def timed(part: str, key: str) -> dict[int, Result]:
+    """Return the runs of a part, by one of their settings."""
+    runs = [run for run in read("race_times")["runs"] if run["part"] == part]
+    return {run[key]: run for run in sorted(runs, key=lambda run: run[key])}
+
+
+def by_link() -> SpeedUps:
+    """Return the speed-ups of two hosts."""
+    losses = Losses(read("race_losses")["runs"])
+    return {
+        mbit: {
+            name: losses.steps / losses.price(name) * alone_s(run) / seconds_of(one, losses.steps)
+            for name, one in run["times"].items()
+            if losses.of(name)
+        }
+        for mbit, run in timed("links", "mbit").items()
+    }
+
+
+def price_on(ranks: int, name: str) -> float:
+    """Return the steps of a method over DDP's on more ranks, for which a smaller GPT stands in."""
+    if name != "0.5 bits":
+        return methods.points_of(ranks)["DDP" if name == "float16" else name].steps
+    wide = [run for run in read("few_bits_steps")["runs"] if run["task"] == "wide-gpt"]
+    own = [run for run in wide if (run["ranks"], run["bits"]) == (ranks, 0.5)]
+    return steps_over_ddp(ddp_losses(wide, own), mean(run["loss"] for run in own))
+
+
+def by_hosts() -> SpeedUps:
+    """Return the speed-ups of hosts that sleep; their steps are interpolated between the ranks."""
+    losses = Losses(read("race_losses")["runs"])
+
+    def speed_up(run: Result, name: str) -> float:
+        prices = [losses.price(name), *(max(1, price_on(one, name)) for one in methods.RANKS)]
+        price = np.interp(np.log(run["hosts"]), np.log([2, *methods.RANKS]), np.log(prices))
+        seconds = np.exp(price) * seconds_of(run["times"][name], losses.steps, first=0)
+        return float(losses.steps * run["alone_s"] / seconds)
+
+    runs = timed("hosts", "hosts").items()
+    return {hosts: {name: speed_up(run, name) for name in run["times"]} for hosts, run in runs}
+
+
+def best_of_ours(speed_ups: dict[str, float]) -> str:
+    """Return the speed-up of `compress_gradients` at its best bits, and these."""
+    best = max((name for name in speed_ups if name.endswith("bits")), key=speed_ups.__getitem__)
+    return f"{speed_ups[best]:.2f} ({NAMES[best].split(', ')[1]})"
+
+
+def cells(speed_ups: SpeedUps, name: str) -> list[str]:
+    """Return the row of a method; the best of each column is bold."""
+    return [
+        ("**{:.2f}**" if each[name] == max(each.values()) else "{:.2f}").format(each[name])
+        for each in speed_ups.values()
+    ]
+
+
+def links_texts() -> dict[str, str]:
+    """Return the race of two hosts."""
+    losses, found, runs = Losses(read("race_losses")["runs"]), by_link(), timed("links", "mbit")
+    rows = [
+        (label, span(losses.of(name), ".3f"), f"{losses.price(name):.2f}", *cells(found, name))
+        for name, label in NAMES.items()
+        if losses.of(name)
+    ]
+    alone = span((alone_s(run) for run in runs.values()), ".2f")
+    method = (
+        f"A GPT of {runs[100]['parameters'] / 1e6:.1f} million parameters trains on two emulated "
+        f"hosts with one of {hardware(runs[100])} each; the speed-up is to the same loss, from "
+        f"the steps of {len(losses.of('DDP'))} seeds and their time over TCP, start included."
+    )
+    setting = (
+        f"All train for {losses.steps} steps of 2,048 characters of Python code, with AdamW at "
+        f"DDP's tuned learning rate of {losses.rate:g}. A step of one host takes {alone} s."
+    )
+    return {
+        "race": wrapped(method),
+        "race setting": wrapped(setting),
+        "race table": table(
+            ("method", "loss", "steps", *(f"{one:,} Mbit/s" for one in found)), rows
+        ),
+    }
+
+
+def hosts_texts() -> dict[str, str]:
+    """Return the race of hosts that sleep."""
+    found, runs = by_hosts(), timed("hosts", "hosts").values()
+    rows = [(label, *cells(found, name)) for name, label in NAMES.items() if name in found[2]]
+    for kind, label in ("frames", "with all headers"), ("payload", "messages alone"):
+        shares = (8e-4 * run[kind] / run["mbit"] / mean(run["exchange_s"]) for run in runs)
+        rows.append((f"link in use at 4 bits, {label}", *(f"{one:.0f} %" for one in shares)))
+    return {"hosts table": table(("", *(f"{hosts} hosts" for hosts in found)), rows)}
+
+
+def models_table() -> str:
+    """Return how many times as fast as one host two hosts take a step of other models."""
+    runs = [*timed("sizes", "parameters").values(), timed("links", "mbit")[100]]
+    named, ways = [("GPT", run) for run in runs], ("4 bits", "float16", "DDP")
+    rows = [
+        (
+            f"{name}, {run['parameters'] / 1e6:.2g} million parameters",
+            f"{run['mbit']:,} Mbit/s",
+            f"{1e3 * alone_s(run):,.0f} ms",
+            *(f"{alone_s(run) / mean(run['times'][way]['step_s']):.2f}" for way in ways),
+        )
+        for name, run in (*named, ("distilgpt2", timed("known", "mbit")[1000]))
+    ]
+    return table(("model", "link", "step of one host", "4 bits", NAMES["float16"], "DDP"), rows)
+
+
+def texts() -> dict[str, str]:
+    """Return all texts."""
+    return links_texts() | hosts_texts() | {"models table": models_table()}
+
+
+def chart(found: SpeedUps, label: str) -> tuple[Figure, Axes]:
+    """Draw a line for each method, and that of one host."""
+    figure = Figure(figsize=(8.4, 3.6), layout="constrained")
+    axis = figure.add_subplot(xscale="log", xlabel=label)
+    axis.set_ylabel("times as fast as one host,\nto the same loss")
+    first = next(iter(found.values()))
+    for colour, (text, names) in LINES.items():
+        if known := [name for name in names if name in first]:
+            best = [max(each[name] for name in known) for each in found.values()]
+            text = text if known == names else NAMES[known[0]].replace("`", "")
+            style = {"color": COLOURS[colour], "lw": 2.4 if "bits" in colour else 1.4}
+            axis.plot(list(found), best, ".-", label=text, **style)
+    axis.axhline(1, color="black", ls=":", label="one host")
+    axis.set_xticks(list(found), [f"{one:,}" for one in found])
+    axis.minorticks_off()
+    axis.set_ylim(bottom=0)
+    axis.grid(alpha=0.3)
+    figure.legend(loc="outside right center", frameon=False)
+    return figure, axis
+
+
+def draw() -> None:
+    """Draw the speed-up against the bandwidth, and against the hosts."""
+    figure, axis = chart(by_link(), "Mbit/s between two hosts")
+    axis.set_ylim(top=2)
+    save(figure, "race")
+    figure, axis = chart(by_hosts(), "hosts")
+    axis.set_title("Computation replaced by sleeping; real kernels and TCP", fontsize="medium")
+    save(figure, "race-hosts")
