@@ -162,7 +162,8 @@ def hosts_texts() -> dict[str, str]:
     for kind, label in ("frames", "with all headers"), ("payload", "messages alone"):
         shares = (8e-4 * run[kind] / run["mbit"] / mean(run["exchange_s"]) for run in runs)
         rows.append((f"link in use at 4 bits, {label}", *(f"{one:.0f} %" for one in shares)))
-    return {"hosts table": table(("", *(f"{hosts} hosts" for hosts in found)), rows)}
+    heads = f"on {hardware(next(iter(runs)))}", *(f"{hosts} hosts" for hosts in found)
+    return {"hosts table": table(heads, rows)}
 
 
 def models_table() -> str:
@@ -173,12 +174,14 @@ def models_table() -> str:
         (
             f"{name}, {run['parameters'] / 1e6:.2g} million parameters",
             f"{run['mbit']:,} Mbit/s",
+            run["provenance"]["processor"],
             f"{1e3 * alone_s(run):,.0f} ms",
             *(f"{alone_s(run) / mean(run['times'][way]['step_s']):.2f}" for way in ways),
         )
         for name, run in (*named, ("distilgpt2", timed("known", "mbit")[1000]))
     ]
-    return table(("model", "link", "step of one host", "4 bits", NAMES["float16"], "DDP"), rows)
+    heads = "model", "link", "processor", "step of one host", "4 bits", NAMES["float16"], "DDP"
+    return table(heads, rows)
 
 
 def texts() -> dict[str, str]:
