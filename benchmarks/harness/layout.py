@@ -13,7 +13,8 @@ __all__ = ["hardware", "save", "span", "table", "wrapped"]
 
 def hardware(result: Result) -> str:
     """Return cores and processor of a result, or of one run."""
-    return "{cores} cores ({processor})".format(**result["provenance"])
+    text = "{cores} cores ({processor})".format(**result["provenance"])
+    return text.replace("(R)", "").replace(" Processor @", ",")
 
 
 def span(values: Iterable[float], spec: str = ".1f") -> str:

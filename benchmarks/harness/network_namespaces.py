@@ -17,7 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-__all__ = ["SlowNetwork", "check_rights"]
+__all__ = ["SlowNetwork", "check_rights", "set_own_rate"]
 
 _NETWORK = "10.77.0"
 
@@ -103,8 +103,8 @@ class SlowNetwork:
             _ip("-n", self._switch, "link", "set", port, "master", "switch", "up")
             _ip("-n", name, "address", "add", f"{address}/24", "dev", "eth0")
             _ip("-n", name, "link", "set", "eth0", "up")
-            self._shape(name, "eth0")
-            self._shape(self._switch, port)
+            _shape(name, "eth0", self._rate)
+            _shape(self._switch, port, self._rate)
         if self._delay:
             self._delay_port("port0")
 
@@ -125,15 +125,6 @@ class SlowNetwork:
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
         )
-
-    def _shape(self, name: str, interface: str) -> None:
-        # A bucket for a millisecond makes up for timers that fire late. Slow links need more, which
-        # would let short messages pass at once: a second bucket, of a packet, slows them down.
-        bucket = max(16_000, int(self._rate / 8 * 1e-3))
-        limit = ["rate", f"{self._rate:.0f}bit", "burst", str(bucket), "latency", "100ms"]
-        if bucket == 16_000:
-            limit += ["peakrate", f"{1.2 * self._rate:.0f}bit", "mtu", "1600"]
-        _run("tc", "-n", name, "qdisc", "add", "dev", interface, "root", "tbf", *limit)
 
     def _launcher(self) -> Path:
         """Write the script that mpiexec calls like ssh, with options, a host and a command."""
@@ -164,6 +155,26 @@ class SlowNetwork:
         self._folder.cleanup()
         if self._handler is not None:
             signal.signal(signal.SIGTERM, self._handler)  # type: ignore[arg-type]
+
+
+def set_own_rate(rate: float) -> None:
+    """Give the link of the host on which this process runs another rate."""
+    name = subprocess.check_output(["ip", "netns", "identify"], text=True).strip()
+    prefix, _, host = name.partition(f"{_NETWORK}.")
+    if not host:
+        sys.exit(f"the namespace {name!r} is no host of a SlowNetwork; start this on one")
+    for namespace, interface in (name, "eth0"), (f"{prefix}switch", f"port{int(host) - 1}"):
+        _shape(namespace, interface, rate)
+
+
+def _shape(name: str, interface: str, rate: float) -> None:
+    # A bucket for a millisecond makes up for timers that fire late. Slow links need more, which
+    # would let short messages pass at once: a second bucket, of a packet, slows them down.
+    bucket = max(16_000, int(rate / 8 * 1e-3))
+    limit = ["rate", f"{rate:.0f}bit", "burst", str(bucket), "latency", "100ms"]
+    if bucket == 16_000:
+        limit += ["peakrate", f"{1.2 * rate:.0f}bit", "mtu", "1600"]
+    _run("tc", "-n", name, "qdisc", "replace", "dev", interface, "root", "tbf", *limit)
 
 
 def _ip(*arguments: str) -> None:

@@ -18,7 +18,6 @@ from paropt_hpc.exchange.top_k.plan import START_STEPS
 FIRST = 2  # steps that are timed with the broadcast of the model
 NAMES = {
     "4 bits": "`compress_gradients`, 4 bits",
-    "2 bits": "`compress_gradients`, 2 bits",
     "1 bits": "`compress_gradients`, 1 bit",
     "0.5 bits": "`compress_gradients`, 0.5 bits",
     "PeriodicSync": "`PeriodicSync`",
@@ -29,7 +28,6 @@ NAMES = {
 }
 LINES = {  # by colour: the label, and the settings of which the best is drawn
     "4 bits": ("compress_gradients, 4 bits", ["4 bits"]),
-    "2 bits": ("compress_gradients, 2 bits", ["2 bits"]),
     "below 2 bits": ("compress_gradients, 1 or 0.5 bits", ["1 bits", "0.5 bits"]),
     "PeriodicSync": ("PeriodicSync", ["PeriodicSync"]),
     "PowerSGD": ("PowerSGD, matrix rank 4 or 16", ["PowerSGD 4", "PowerSGD 16"]),
@@ -170,17 +168,18 @@ def models_table() -> str:
     """Return how many times as fast as one host two hosts take a step of other models."""
     runs = [*timed("sizes", "parameters").values(), timed("links", "mbit")[100]]
     named, ways = [("GPT", run) for run in runs], ("4 bits", "float16", "DDP")
+    named.append(("distilgpt2", timed("known", "mbit")[1000]))
     rows = [
         (
             f"{name}, {run['parameters'] / 1e6:.2g} million parameters",
             f"{run['mbit']:,} Mbit/s",
-            run["provenance"]["processor"],
             f"{1e3 * alone_s(run):,.0f} ms",
             *(f"{alone_s(run) / mean(run['times'][way]['step_s']):.2f}" for way in ways),
         )
-        for name, run in (*named, ("distilgpt2", timed("known", "mbit")[1000]))
+        for name, run in named
     ]
-    heads = "model", "link", "processor", "step of one host", "4 bits", NAMES["float16"], "DDP"
+    where = " or ".join(sorted({hardware(run) for _, run in named}))
+    heads = f"on {where}", "link", "step of one host", "4 bits", NAMES["float16"], "DDP"
     return table(heads, rows)
 
 

@@ -5,9 +5,10 @@
 links: the GPT on two hosts, on links of several bandwidths. hosts: its parameters on 2 to 16 hosts,
 which sleep in place of computing. sizes: smaller GPTs on two hosts. known: distilgpt2 on two.
 
-All methods take turns in one job, with one host alone among them. That host reads the batch at once
-and in two halves, since either may be faster. What a method does only at first is timed apart: the
-broadcast of the model with the first two steps, and the start below 2 bits.
+All methods and links take turns in one job, with one host alone among them, so that a change in the
+machine's speed meets all alike. That host reads the batch at once and in two halves, since either
+may be faster. What a method does only at first is timed apart: the broadcast of the model with the
+first two steps, and the start below 2 bits.
 """
 
 import os
@@ -24,6 +25,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import torch
 import torch.distributed as dist
 from harness.launching import bytes_sent, launch, slowest
+from harness.network_namespaces import set_own_rate
 from harness.results import Result, Runs, runs_parser
 from slow_links import methods
 from slow_links.bench_few_bits import all_buckets
@@ -94,38 +96,51 @@ class Runner:
             timed.append(self._turn())
 
 
-def race(names: list[str], make: Make, steps: int, turns: int) -> Result:
-    """Return the times of each method and of one host; a turn has so many steps."""
-    alone, times = make(METHODS["alone"]), {1: [], 2: []}
+def change_link(mbit: int) -> None:
+    """Give all links this rate, and fill them for a moment so that TCP finds it."""
+    set_own_rate(1e6 * mbit)
+    dist.all_reduce(torch.zeros(5_000 * mbit))
+
+
+def race(names: list[str], make: Make, steps: int, turns: int, mbits: list[int]) -> list[Result]:
+    """Return the times of each method and of one host, for each link; a turn has so many steps."""
+    alone, times, own = make(METHODS["alone"]), {1: [], 2: []}, -(-steps // 2)
     alone.run(1)  # so that no method pays for PyTorch's imports
-    runners, own = {name: Runner(name, make, steps) for name in names}, -(-steps // 2)
-    for _ in range(turns):
+    runners: dict[int, dict[str, Runner]] = {}
+    for mbit in mbits:
+        change_link(mbit)
+        runners[mbit] = {name: Runner(name, make, steps) for name in names}
+    for mbit in turns * mbits:
         for pieces, each in times.items():
             alone.places = [(piece, pieces) for piece in range(pieces)]
             each.append(seconds_alone(partial(alone.run, own)) / own)
-        for runner in runners.values():
+        change_link(mbit)
+        for runner in runners[mbit].values():
             runner.take_turn()
-    return {
-        "times": {name: runner.found for name, runner in runners.items()},
+    common = {
         "alone": {"at once": times[1], "in halves": times[2]},
         "parameters": sum(map(torch.numel, alone.model.parameters())),
     }
+    return [
+        {"times": {name: runner.found for name, runner in each.items()}} | common
+        for each in runners.values()
+    ]
 
 
-def on_a_link(names: list[str], turns: int, **sizes: int) -> Result:
+def gpt(names: list[str], turns: int, mbits: list[int], **sizes: int) -> list[Result]:
     """Time a GPT; a turn has a round of `PeriodicSync`."""
     make = partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE | sizes)
-    return race(names, make, 4, turns)
+    return race(names, make, 4, turns, mbits)
 
 
-def known(windows: int) -> Result:
+def known(windows: int, mbits: list[int]) -> list[Result]:
     """Time the pretrained model."""
     text = tokens()
 
     def make(method: Method) -> Training:
         return Training(method, 1e-4, 0, RACE["steps"], text, windows, Pretrained)
 
-    return race(PLAIN, make, 1, 3)
+    return race(PLAIN, make, 1, 3, mbits)
 
 
 def asleep() -> Result:
@@ -168,22 +183,24 @@ def main() -> None:
     runs = Runs(options.json, again=options.again)
     os.environ |= KEEP_MEMORY
 
-    def measure(function: Callable[..., Result], case: Result, **arguments: Any) -> None:
-        hosts, link = case["hosts"], (1e6 * case["mbit"], 0.0)
-        runs.get(case, hosts, partial(launch, function, hosts, link, **arguments))
+    def on_two(function: Callable[..., Any], case: Result, mbits: list[int], **given: Any) -> None:
+        cases = [case | {"hosts": 2, "mbit": mbit} for mbit in mbits]
+        if not all(map(runs.find, cases)):
+            results = launch(function, 2, (1e6 * mbits[0], 0.0), mbits=mbits, **given)
+            for one, result in zip(cases, results, strict=True):
+                runs.get(one, 2, partial(dict, result))
 
-    for mbit in options.mbits if "links" in options.parts else ():
-        case = {"part": "links", "hosts": 2, "mbit": mbit}
-        measure(on_a_link, case, names=options.methods, turns=options.turns)
+    if "links" in options.parts:
+        on_two(gpt, {"part": "links"}, options.mbits, names=options.methods, turns=options.turns)
     for hosts in options.hosts if "hosts" in options.parts else ():
-        measure(asleep, {"part": "hosts", "hosts": hosts} | SLEEPING)
+        job = partial(launch, asleep, hosts, (1e6 * SLEEPING["mbit"], 0.0))
+        runs.get({"part": "hosts", "hosts": hosts} | SLEEPING, hosts, job)
     for sizes in SMALLER if "sizes" in options.parts else ():
-        case = {"part": "sizes", "hosts": 2, "mbit": 100} | sizes
-        measure(on_a_link, case, names=PLAIN, turns=2 * options.turns, **sizes)
+        on_two(gpt, {"part": "sizes"} | sizes, [100], names=PLAIN, turns=2 * options.turns, **sizes)
     if "known" in options.parts:
         Pretrained(tokens().symbols)  # downloads it, since the test hosts reach no hub
         os.environ["HF_HUB_OFFLINE"] = "1"
-        measure(known, {"part": "known", "hosts": 2, "mbit": 1000, "windows": 8}, windows=8)
+        on_two(known, {"part": "known", "windows": 8}, [1000], windows=8)
 
 
 if __name__ == "__main__":
