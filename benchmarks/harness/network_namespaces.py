@@ -20,6 +20,7 @@ from typing import Self
 __all__ = ["SlowNetwork", "check_rights", "set_own_rate"]
 
 _NETWORK = "10.77.0"
+_CUBIC = "congctl", "cubic"
 
 
 def check_rights() -> None:
@@ -103,6 +104,8 @@ class SlowNetwork:
             _ip("-n", self._switch, "link", "set", port, "master", "switch", "up")
             _ip("-n", name, "address", "add", f"{address}/24", "dev", "eth0")
             _ip("-n", name, "link", "set", "eth0", "up")
+            # Linux's default, since the machine may have BBR, which leaves a link partly idle.
+            _ip("-n", name, "route", "replace", f"{_NETWORK}.0/24", "dev", "eth0", *_CUBIC)
             _shape(name, "eth0", self._rate)
             _shape(self._switch, port, self._rate)
         if self._delay:
