@@ -1,6 +1,7 @@
 """The slow networks of the benchmarks are created, limited and removed; needs root, iproute2."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+SOURCE = BENCHMARKS / "harness" / "network_namespaces.py"
 
 MAKE = """
 import os, signal, subprocess, sys, time
@@ -58,9 +60,28 @@ def test_the_network_is_removed_after_a_signal(signal):
     assert done.stdout == "gone\n", done.stderr
 
 
+@pytest.mark.skipif(not can_make_namespaces(), reason="needs root, iproute2 and namespaces")
+def test_a_host_changes_both_ends_of_its_own_link(monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    from harness.network_namespaces import SlowNetwork
+
+    def rates(namespace):
+        lines = subprocess.check_output(["tc", "-n", namespace, "qdisc"], text=True)
+        return dict(re.findall(r"dev (\w+) root .*? rate (\w+)", lines))
+
+    script = f"import runpy; runpy.run_path({str(SOURCE)!r})['set_own_rate'](2e7)"
+    with SlowNetwork(2, 1e9) as network:
+        names = (*network.addresses, "switch")
+        first, second, switch = (f"paropt-{os.getpid()}-{name}" for name in names)
+        subprocess.run(["ip", "netns", "exec", second, sys.executable, "-c", script], check=True)
+        assert (rates(first), rates(second)) == ({"eth0": "1Gbit"}, {"eth0": "20Mbit"})
+        assert rates(switch) == {"port0": "1Gbit", "port1": "20Mbit"}
+        assert "congctl cubic" in subprocess.check_output(["ip", "-n", first, "route"], text=True)
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="changes the user, which needs root")
 def test_missing_root_rights_are_reported():
-    source = (BENCHMARKS / "harness" / "network_namespaces.py").read_text()
+    source = SOURCE.read_text()
     script = f"import os; exec({source!r}); os.setuid(65534); check_rights()"
     command = [sys.executable, "-c", script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
