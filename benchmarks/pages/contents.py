@@ -25,8 +25,8 @@ def two_hosts() -> str:
     """Return the speed-ups of few bits, and that of DDP."""
     found = race.by_link()
     return (
-        f"two hosts reach a loss {race.best_of_ours(found[100])} times as fast as one at "
-        f"100 Mbit/s, and {race.best_of_ours(found[20])} at 20 Mbit/s; plain DDP "
+        f"two hosts reach a loss sooner than one: {race.best_of_ours(found[100])} at 100 Mbit/s, "
+        f"and {race.best_of_ours(found[20])} at 20 Mbit/s; plain DDP "
         f"{found[100]['DDP']:.2f} and {found[20]['DDP']:.2f} times"
     )
 

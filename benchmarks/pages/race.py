@@ -115,7 +115,7 @@ def by_hosts() -> SpeedUps:
 def best_of_ours(speed_ups: dict[str, float]) -> str:
     """Return the speed-up of `compress_gradients` at its best bits, and these."""
     best = max((name for name in speed_ups if name.endswith("bits")), key=speed_ups.__getitem__)
-    return f"{speed_ups[best]:.2f} ({NAMES[best].split(', ')[1]})"
+    return f"{speed_ups[best]:.2f} times as fast in {NAMES[best].split(', ')[1]}"
 
 
 def cells(speed_ups: SpeedUps, name: str) -> list[str]:
