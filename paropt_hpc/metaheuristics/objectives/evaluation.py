@@ -13,9 +13,8 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextvars import copy_context
 from enum import IntEnum
+from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple, Protocol
 
@@ -24,6 +23,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics.objectives.numbering import ROWS, RUNNING
+from paropt_hpc.metaheuristics.objectives.threads import run_in_threads
 
 __all__ = [
     "SKIPPED",
@@ -264,27 +264,18 @@ class Scalar:
         start, m = time.perf_counter(), len(x)
         f, status = np.full((m, self._width), np.nan), np.full(m, SKIPPED, np.uint8)
         texts: dict[int, str] = {}
-        with ThreadPoolExecutor(self.threads) as pool:
-            places = {
-                pool.submit(copy_context().run, self._timed, row, i): i for i, row in enumerate(x)
-            }
-            try:
-                for future in as_completed(places):
-                    if future.cancelled():
-                        continue
-                    i, (value, code, text, seconds) = places[future], future.result()
-                    status[i] = code
-                    if code:
-                        texts[i] = text
-                    else:
-                        f[i] = value
-                    if self.observer and not self.observer(i, f[i], code, text, seconds):
-                        for waiting in places:  # as_completed would wait for ever after a shutdown
-                            waiting.cancel()
-            except KeyboardInterrupt:
-                pool.shutdown(wait=False, cancel_futures=True)
-                self.close()
-                raise
+
+        def take(i: int, result: tuple[Any, int, str, float]) -> bool:
+            value, code, text, seconds = result
+            status[i] = code
+            if code:
+                texts[i] = text
+            else:
+                f[i] = value
+            return self.observer is None or self.observer(i, f[i], code, text, seconds)
+
+        calls = [partial(self._timed, row, i) for i, row in enumerate(x)]
+        run_in_threads(calls, self.threads, take, self.close)
         return from_columns(f, status, texts, time.perf_counter() - start, self)
 
     def close(self) -> None:

@@ -204,20 +204,50 @@ def python_hears_ctrl_c():
     signal.signal(signal.SIGINT, before)
 
 
+def press_ctrl_c():
+    os.kill(os.getpid(), signal.SIGINT)
+
+
+def signal_this_thread():
+    """The main thread sleeps on, as after a signal just before it begins to wait."""
+    time.sleep(0.1)
+    signal.raise_signal(signal.SIGINT)
+
+
+class LateProgram(Program):
+    """Starts the rows of ones only after it was first closed, like one that waits for a core."""
+
+    def __init__(self, command):
+        super().__init__(command)
+        self.closed = threading.Event()
+
+    def __call__(self, row):
+        if row.all():
+            self.closed.wait()
+        return super().__call__(row)
+
+    def close(self):
+        super().close()
+        self.closed.set()
+
+
 @pytest.mark.usefixtures("python_hears_ctrl_c")
-def test_a_second_ctrl_c_ends_the_programs_at_once():
-    program = Program("sleep 60")
+@pytest.mark.parametrize(
+    ("send", "late"), [(press_ctrl_c, 0), (signal_this_thread, 0), (press_ctrl_c, 1)]
+)
+def test_a_second_ctrl_c_ends_the_programs_at_once(send, late):
+    program = LateProgram("sleep 60")
     objective = Scalar(program, threads=2)
 
     def interrupt():
-        while len(program._processes._guards) < 2:
+        while len(program._processes._guards) < 2 - late:
             time.sleep(0.01)
-        os.kill(os.getpid(), signal.SIGINT)
+        send()
 
     begun = time.monotonic()
     threading.Thread(target=interrupt).start()
     with pytest.raises(KeyboardInterrupt):
-        objective(np.zeros((5, 1)))
+        objective(np.array([[late], [0], [0], [0], [0]], float))
     assert time.monotonic() - begun < 30
     assert not program._processes._guards
 
