@@ -87,7 +87,10 @@ def _about_straggler(summary: Summary) -> str:
     # The server needs over twice the steps in our benchmarks, which a smaller wait does not repay.
     if summary.straggler_factor < 4:
         return text
-    return f"{text}, or set strategy.name = 'parameter-server', which gives it less work"
+    return (
+        f"{text}, or give it less work: set strategy.name = 'parameter-server', "
+        "strategy.staleness_policy = 'wait', and strategy.group to the number of workers"
+    )
 
 
 def _shared_config(comm: Communicator, path: Path, assignments: list[str]) -> Config:

@@ -385,7 +385,8 @@ def _server(work: Workload, machine: Machine, memory: float) -> Way:
         max(0.0, 1 - compute / seconds),
         memory,
         False,
-        'strategy.name = "parameter-server"',
+        'strategy.name = "parameter-server"\nstrategy.staleness_policy = "wait"\n'
+        f"strategy.group = {workers}",
         "more steps: pays only if one rank is several times as slow",
     )
 

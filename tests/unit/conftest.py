@@ -1,3 +1,4 @@
+import signal
 import sys
 
 import pytest
@@ -61,3 +62,11 @@ def path(request, monkeypatch):
     native.set_isa(before[0])
     native.set_openmp_threads(before[1])
     native.set_entries_per_thread(before[2])
+
+
+@pytest.fixture
+def python_hears_ctrl_c():
+    """Install Python's handler, which is missing in a background job of a shell."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)

@@ -23,7 +23,7 @@ from paropt_hpc.metaheuristics.calibration.report import fit_report
 from paropt_hpc.metaheuristics.calibration.residuals import Spent
 from paropt_hpc.metaheuristics.calibration.simulations import Simulations
 from paropt_hpc.metaheuristics.config import SearchConfig
-from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
+from paropt_hpc.metaheuristics.objectives.evaluation import Rows, Scalar
 from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.objectives.program import Program
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
@@ -34,6 +34,16 @@ from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.runs import StopRequest, stopped
 
 __all__ = ["Calibration"]
+
+
+class _Simulator:
+    """A program as a function of a `Scalar`, which returns all simulated values in one row."""
+
+    def __init__(self, program: Program) -> None:
+        self._program, self.close = program, program.close
+
+    def __call__(self, row: Rows) -> Rows:
+        return self._program._simulate(row).ravel()
 
 
 @dataclass
@@ -55,7 +65,7 @@ class Calibration:
         assert program.measurements is not None
         self._measurements: Measurements = program.measurements
         self._simulate = Scalar(
-            lambda row: program._simulate(row).ravel(),
+            _Simulator(program),
             outputs=3 * len(self._measurements.values),
             retries=self.objective.retries,
             threads=self.objective.threads,

@@ -1,5 +1,6 @@
 """Calls that wait, such as for a program, in several threads that Ctrl-C ends at once."""
 
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -48,20 +49,26 @@ def run_in_threads(
                     ended.put(error)
         ended.put(None)
 
+    def wind_up(meanwhile: Callable[[], None]) -> None:
+        waiting.clear()
+        while any(worker.is_alive() for worker in workers):
+            meanwhile()
+            time.sleep(_WAKE_S)
+
     workers = [Thread(target=work) for _ in range(min(threads, len(calls)))]
     try:
-        for worker in workers:
-            worker.start()
-        for _ in workers:
-            while result := _next(ended):
-                if not take(*result):
-                    waiting.clear()
-    except BaseException as error:
-        waiting.clear()
-        while running := [worker for worker in workers if worker.is_alive()]:
-            if isinstance(error, KeyboardInterrupt):
-                abort()
-            running[0].join(_WAKE_S)
+        try:
+            for worker in workers:
+                worker.start()
+            for _ in workers:
+                while result := _next(ended):
+                    if not take(*result):
+                        waiting.clear()
+        except (Exception, SystemExit):
+            wind_up(lambda: None)
+            raise
+    except BaseException:
+        wind_up(abort)
         raise
 
 

@@ -4,6 +4,7 @@ import csv
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +15,7 @@ from paropt_hpc.cli.check import check_search
 from paropt_hpc.cli.search_results import show_results
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, EvaluationError, StoppedError
+from paropt_hpc.metaheuristics.calibration.simulations import Simulations
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.minimise import minimise
 from paropt_hpc.settings import validate
@@ -273,6 +275,25 @@ def test_a_stopped_fit_is_resumed_without_repeats():
     assert [row["value"] for row in rows()] == [row["value"] for row in rows("whole")]
     with pytest.raises(ConfigError, match=r"cannot resume: measured\.y"):
         fit(y=MEASURED + 1, run={"resume": True})
+
+
+@pytest.mark.slow
+def test_a_second_ctrl_c_ends_the_simulations_at_once(monkeypatch):
+    armed, press, run = Path("armed").absolute(), f"kill -INT {os.getpid()}", Simulations.run
+
+    def arm_for_several(self, rows, *args):  # a single row takes no thread
+        if len(rows) > 1:
+            armed.touch()
+        run(self, rows, *args)
+
+    monkeypatch.setattr(Simulations, "run", arm_for_several)
+    Path("slow.sh").write_text(
+        f"if rm '{armed}'; then {press}; sleep 1.5; {press}; sleep 60; fi; awk \"$@\""
+    )
+    begun = time.monotonic()
+    with pytest.raises(KeyboardInterrupt):
+        fit(objective={"command": "sh slow.sh -v a={a} -v k={k} -f model.awk"})
+    assert time.monotonic() - begun < 30
 
 
 def test_an_output_of_a_run_by_hand_is_not_used():

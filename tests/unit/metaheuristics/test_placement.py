@@ -196,14 +196,6 @@ def test_a_missing_launcher_leaves_no_core_reserved(monkeypatch):
     assert machine._cores == [0, 1]
 
 
-@pytest.fixture
-def python_hears_ctrl_c():
-    """Install Python's handler, which is missing in a background job of a shell."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    yield
-    signal.signal(signal.SIGINT, before)
-
-
 def press_ctrl_c():
     os.kill(os.getpid(), signal.SIGINT)
 

@@ -1,5 +1,6 @@
 """An error in a call or in its receiver starts no further call, and leaves none running."""
 
+import signal
 import threading
 import time
 from functools import partial
@@ -31,3 +32,23 @@ def test_an_error_is_raised_after_the_running_calls(culprit):
         run_in_threads([partial(call, index) for index in range(200)], 2, take, pytest.fail)
     assert 2 <= len(started) < 200
     assert sorted(finished) == sorted(started)
+
+
+@pytest.mark.usefixtures("python_hears_ctrl_c")
+def test_ctrl_c_ends_the_calls_for_which_an_error_waits():
+    running, failed, aborted = threading.Event(), threading.Event(), threading.Event()
+
+    def call():
+        running.set()
+        failed.wait()
+        time.sleep(0.1)
+        signal.raise_signal(signal.SIGINT)
+        aborted.wait(30)
+
+    def take(index, result):
+        failed.set()
+        raise OSError
+
+    with pytest.raises(KeyboardInterrupt):
+        run_in_threads([running.wait, call], 2, take, aborted.set)
+    assert aborted.is_set()
