@@ -36,8 +36,9 @@ def top_k() -> str:
     points = [methods.points_of(ranks) for ranks in methods.RANKS]
     ours, plain = (span(each[name].steps for each in points) for name in ("1 bits", "Top-k"))
     return (
-        f"{times('Top-k of 1e7')} NumPy's `partition`. With AdamW, training [in one bit]"
-        f"(docs/top-k.md) needs {ours} times the steps of DDP, and plain Top-k of 1 % {plain} times"
+        f"{times('Top-k of 1e7')} NumPy's `partition` on ten million entries. With AdamW, "
+        f"training [in one bit](docs/top-k.md) needs {ours} times the steps of DDP, and plain "
+        f"Top-k of 1 % {plain} times"
     )
 
 
@@ -46,8 +47,9 @@ def gossip() -> str:
     wins = (gain["latency"][0] for (_, name), gain in uneven.gains().items() if "one peer" in name)
     steps = span(methods.points_of(ranks)["gossip with one peer"].steps for ranks in methods.RANKS)
     return (
-        f"with one peer and a latency of 100 ms, {span(wins)} times as fast as all-reduce to the "
-        f"same loss; without latency it loses, by {steps} times the steps"
+        f"with one changing neighbour, {span(wins)} times as fast as all-reduce to the same loss "
+        f"at a latency of 100 ms. It needs {steps} times the steps, so it loses without latency, "
+        "and a ring of 16 loses even with it"
     )
 
 
@@ -87,7 +89,7 @@ def texts() -> dict[str, str]:
         ),
         (
             "[Gossip on a ring or mesh](docs/kernels.md#gossip)",
-            "`comm.neighbor_exchange(x, ring(n))`",
+            "`comm.neighbor_exchange(x, topology)`",
             gossip(),
         ),
         (

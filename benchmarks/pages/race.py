@@ -115,7 +115,7 @@ def by_hosts() -> SpeedUps:
 def best_of_ours(speed_ups: dict[str, float]) -> str:
     """Return the speed-up of `compress_gradients` at its best bits, and these."""
     best = max((name for name in speed_ups if name.endswith("bits")), key=speed_ups.__getitem__)
-    return f"{speed_ups[best]:.2f} times as fast in {NAMES[best].split(', ')[1]}"
+    return f"{speed_ups[best]:.2f} times as fast with `bits={best.split()[0]}`"
 
 
 def cells(speed_ups: SpeedUps, name: str) -> list[str]:
@@ -137,8 +137,9 @@ def links_texts() -> dict[str, str]:
     alone = span((alone_s(run) for run in runs.values()), ".2f")
     method = (
         f"A GPT of {runs[100]['parameters'] / 1e6:.1f} million parameters trains on two emulated "
-        f"hosts with one of {hardware(runs[100])} each; the speed-up is to the same loss, from "
-        f"the steps of {len(losses.of('DDP'))} seeds and their time over TCP, start included."
+        f"hosts, which share the {hardware(runs[100])} of one machine; the speed-up is to the same "
+        f"loss, from the steps of {len(losses.of('DDP'))} seeds and their time over TCP, start "
+        "included."
     )
     setting = (
         f"All train for {losses.steps} steps of 2,048 characters of Python code, with AdamW at "

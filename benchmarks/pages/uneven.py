@@ -52,7 +52,7 @@ def texts() -> dict[str, str]:
         for (workers, method), each in gains().items()
     ]
     text = (
-        "These are the speed-ups over all-reduce to the same loss, for the small GPT on "
+        "These are the speed-ups over all-reduce to the same loss, for a small GPT on "
         f"{hardware(read('uneven')['runs'][0])}. Ranks sleep until a gradient has taken 60 ms, on "
         "an emulated link of 10 Gbit/s."
     )
