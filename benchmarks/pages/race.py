@@ -176,11 +176,11 @@ def models_table() -> str:
             f"{run['mbit']:,} Mbit/s",
             f"{1e3 * alone_s(run):,.0f} ms",
             *(f"{alone_s(run) / mean(run['times'][way]['step_s']):.2f}" for way in ways),
+            hardware(run),
         )
         for name, run in named
     ]
-    where = " or ".join(sorted({hardware(run) for _, run in named}))
-    heads = f"on {where}", "link", "step of one host", "4 bits", NAMES["float16"], "DDP"
+    heads = "model", "link", "step of one host", "4 bits", NAMES["float16"], "DDP", "machine"
     return table(heads, rows)
 
 
