@@ -36,6 +36,7 @@ _FORMS = {
     "alltoall": ("AllToAll", [1, 1]),
     "gather": ("Gather", [2, 1]),
     "gather_single": ("Gather", [0, 0]),
+    "gather_into_tensor": ("Gather", [0, 0]),
     "scatter": ("Scatter", [1, 2]),
 }
 # What torch calls the arguments before the options, in any of its overloads.

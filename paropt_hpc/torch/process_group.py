@@ -285,6 +285,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         reduce_scatter_single_coalesced, "reduce_scatter_tensor_coalesced"
     )
     alltoall_base = _alias(all_to_all_single, "alltoall_base")
+    gather_into_tensor = _alias(gather_single, "gather_into_tensor")
 
     # ---- messages ---------------------------------------------------------------------------
 

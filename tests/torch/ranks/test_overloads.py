@@ -65,10 +65,13 @@ def arguments_for(name, parameters, root):
 
 
 def by_function(name, values, root, group):
-    """Run a collective whose overloads fail on gloo, or always sum, in PyTorch 2.8."""
+    """Run a collective whose overloads fail on gloo, or always sum, in some PyTorch."""
     outputs, inputs, *_ = map(tree_leaves, values.values())
     if name == "gather":
         dist.gather(inputs[0], outputs, root, group)
+    elif name.startswith("gather"):
+        rows = list(outputs[0].view(-1, 3)) if group.rank() == root else []
+        dist.gather(inputs[0], rows, root, group)
     elif name == "scatter":
         dist.scatter(outputs[0], inputs, root, group)
     elif "reduce" in name:
@@ -93,7 +96,7 @@ def test_every_overload_does_what_it_does_on_gloo(gloo, rank, size, name, parame
     results = []
     for group in dist.group.WORLD, gloo:
         values = arguments_for(name, parameters, root)
-        if group is gloo and (name in ("alltoall", "gather") or "scatter" in name):
+        if group is gloo and re.search("^alltoall$|^gather|scatter", name):
             by_function(name, values, root, gloo)
         elif style == "keywords":
             getattr(group, name)(**values).wait()
