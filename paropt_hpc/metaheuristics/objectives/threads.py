@@ -51,9 +51,10 @@ def run_in_threads(
 
     def wind_up(meanwhile: Callable[[], None]) -> None:
         waiting.clear()
+        meanwhile()
         while any(worker.is_alive() for worker in workers):
-            meanwhile()
             time.sleep(_WAKE_S)
+            meanwhile()
 
     workers = [Thread(target=work) for _ in range(min(threads, len(calls)))]
     try:
@@ -64,10 +65,11 @@ def run_in_threads(
                 while result := _next(ended):
                     if not take(*result):
                         waiting.clear()
-        except (Exception, SystemExit):
-            wind_up(lambda: None)
+        except BaseException as error:
+            if not isinstance(error, KeyboardInterrupt):
+                wind_up(lambda: None)
             raise
-    except BaseException:
+    except KeyboardInterrupt:  # also during the wait above
         wind_up(abort)
         raise
 
