@@ -177,7 +177,9 @@ def test_only_what_a_launcher_has_set_is_removed(launcher):
     before = without_launcher(dict(os.environ)) | OWN
     printed = subprocess.check_output([launcher, "-n", "1", "env", "-0"], env=before, text=True)
     passed = dict(one.split("=", 1) for one in printed.split("\0") if one)
-    left = without_launcher(OWN | passed)  # Open MPI 5 keeps PRTE's settings from its ranks
+    if "PRTE_LAUNCHED" in passed:  # Open MPI 5 keeps PRTE's settings from its ranks
+        passed |= {name: value for name, value in OWN.items() if name.startswith("PRTE_")}
+    left = without_launcher(passed)
     assert OWN.items() <= left.items()
     added = {name for name in left.keys() - before.keys() if "PMI" in name or "MPI" in name}
     assert all("_MCA_" in name or "_CVAR_" in name for name in added)
