@@ -8,7 +8,7 @@ which sleep in place of computing. sizes: smaller GPTs on two hosts. known: dist
 All methods and links take turns in one job, with one host alone among them, so that a change in the
 machine's speed meets all alike. That host reads the batch at once and in two halves, since either
 may be faster. What a method does only at first is timed apart: the broadcast of the model with the
-first two steps, and the start below 2 bits.
+first two steps, and the start below 2 bits. Each turn is stored with the hypervisor's steal.
 """
 
 import os
@@ -24,6 +24,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 import torch.distributed as dist
+from harness.cores import pin, with_steal
 from harness.launching import bytes_sent, launch, slowest
 from harness.network_namespaces import set_own_rate
 from harness.results import Result, Runs, runs_parser
@@ -38,10 +39,12 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc.exchange.top_k.plan import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
+TIMED = [*RACED, "no exchange"]  # which no hook of DDP can beat
 PLAIN = ["DDP", "float16", "4 bits"]
 FEW = [*PLAIN, "0.5 bits", "PeriodicSync"]
 SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, "windows": 8}
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
+SLOWER_MBIT = 10  # leaves the cores, which all sleeping hosts share, twice the time for an exchange
 ENOUGH_S = 15
 # By default malloc returns the large tensors of one host to the system, which costs it 4 %.
 KEEP_MEMORY = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(1 << 30))
@@ -92,8 +95,8 @@ class Runner:
     def take_turn(self) -> None:
         """Time some more steps, unless the method is so slow that the steady link sets its pace."""
         timed = self.found["step_s"]
-        if len(timed) < 3 or self._steps * sum(timed) < ENOUGH_S:
-            timed.append(self._turn())
+        if len(timed) < 3 or self._steps * sum(step_s for step_s, _ in timed) < ENOUGH_S:
+            timed.append(with_steal(self._turn))
 
 
 def change_link(mbit: int) -> None:
@@ -104,6 +107,7 @@ def change_link(mbit: int) -> None:
 
 def race(names: list[str], make: Make, steps: int, turns: int, mbits: list[int]) -> list[Result]:
     """Return the times of each method and of one host, for each link; a turn has so many steps."""
+    pin(dist.get_rank())
     alone, times, own = make(METHODS["alone"]), {1: [], 2: []}, -(-steps // 2)
     alone.run(1)  # so that no method pays for PyTorch's imports
     runners: dict[int, dict[str, Runner]] = {}
@@ -113,7 +117,7 @@ def race(names: list[str], make: Make, steps: int, turns: int, mbits: list[int])
     for mbit in turns * mbits:
         for pieces, each in times.items():
             alone.places = [(piece, pieces) for piece in range(pieces)]
-            each.append(seconds_alone(partial(alone.run, own)) / own)
+            each.append(with_steal(lambda: seconds_alone(partial(alone.run, own)) / own))
         change_link(mbit)
         for runner in runners[mbit].values():
             runner.take_turn()
@@ -159,16 +163,19 @@ def asleep() -> Result:
     for runner in runners.values():
         runner.take_turn()
     times = {name: runner.found for name, runner in runners.items()}
-    return {"times": times} | exchange_alone(runners["4 bits"].training.forward)
+    ddp = runners["4 bits"].training.forward
+    exchanges = [exchange_alone(ddp, mbit) for mbit in (SLEEPING["mbit"], SLOWER_MBIT)]
+    return {"times": times, "exchanges": exchanges}
 
 
-def exchange_alone(ddp: Any, turns: int = 7) -> Result:
+def exchange_alone(ddp: Any, mbit: int, turns: int = 7) -> Result:
     """Return the seconds of whole exchanges, and the bytes of one with and without headers."""
+    change_link(mbit)
     exchange, before = all_buckets(ddp), (bytes_sent(), ddp.compression.bytes_sent)
-    taken = [seconds(exchange) for _ in range(turns)]
+    taken = [with_steal(partial(seconds, exchange)) for _ in range(turns)]
     after = bytes_sent(), ddp.compression.bytes_sent
     frames, payload = (slowest((b - a) / turns) for a, b in zip(before, after, strict=True))
-    return {"exchange_s": taken, "frames": frames, "payload": payload}
+    return {"mbit": mbit, "exchange_s": taken, "frames": frames, "payload": payload}
 
 
 def main() -> None:
@@ -177,7 +184,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--mbits", nargs="+", type=int, default=MBITS, help="of the links")
     parser.add_argument("--hosts", nargs="+", type=int, choices=HOSTS, default=HOSTS)
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=RACED, help="on the links")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=TIMED, help="on the links")
     parser.add_argument("--turns", type=int, default=10, help="on the links")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)

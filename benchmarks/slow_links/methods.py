@@ -9,6 +9,7 @@ import torch.distributed as dist
 from slow_links.language_model import GPT, LENGTH, Text, batch, loss_of, loss_of_rank
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
+from torch.distributed.algorithms.ddp_comm_hooks.debugging_hooks import noop_hook
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_
@@ -20,7 +21,7 @@ from paropt_hpc.torch.hooks import TopKState, topk_hook
 
 SIZES = {"steps": 800, "windows": 8, "width": 96, "blocks": 2}  # windows of all ranks in a step
 RACE = {"steps": 800, "windows": 16, "width": 192, "blocks": 4}  # of the README
-RACED = ["DDP", "float16", "PowerSGD 4", "PowerSGD 16", "PeriodicSync"]
+RACED = ["DDP", "float16", "PowerSGD 4", "PowerSGD 8", "PowerSGD 16", "PeriodicSync"]
 RACED += ["4 bits", "1 bits", "0.5 bits"]
 UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node
 WARMUP = 60  # steps
@@ -103,6 +104,7 @@ METHODS = {
     "PeriodicSync": Method(adamw, periodically),
     "float16": Method(clipped_adamw, every_step("gloo", lambda group: (group, fp16_compress_hook))),
     "DDP": Method(clipped_adamw, every_step("gloo")),
+    "no exchange": Method(clipped_adamw, every_step("gloo", lambda group: (group, noop_hook))),
     "alone": Method(clipped_adamw, lambda model, _: (model, None)),
     "Top-k": Method(
         clipped_adamw,
