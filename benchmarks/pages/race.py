@@ -5,6 +5,7 @@ from statistics import mean
 
 import numpy as np
 from harness.colours import COLOURS
+from harness.cores import quiet_mean
 from harness.layout import hardware, save, span, table, wrapped
 from harness.results import Result, read
 from matplotlib.axes import Axes
@@ -22,6 +23,7 @@ NAMES = {
     "0.5 bits": "`compress_gradients`, 0.5 bits",
     "PeriodicSync": "`PeriodicSync`",
     "PowerSGD 4": "PowerSGD, matrix rank 4",
+    "PowerSGD 8": "PowerSGD, matrix rank 8",
     "PowerSGD 16": "PowerSGD, matrix rank 16",
     "float16": "DDP with float16",
     "DDP": "DDP",
@@ -30,7 +32,7 @@ LINES = {  # by colour: the label, and the settings of which the best is drawn
     "4 bits": ("compress_gradients, 4 bits", ["4 bits"]),
     "below 2 bits": ("compress_gradients, 1 or 0.5 bits", ["1 bits", "0.5 bits"]),
     "PeriodicSync": ("PeriodicSync", ["PeriodicSync"]),
-    "PowerSGD": ("PowerSGD, matrix rank 4 or 16", ["PowerSGD 4", "PowerSGD 16"]),
+    "PowerSGD": ("PowerSGD, best of 3 matrix ranks", ["PowerSGD 4", "PowerSGD 8", "PowerSGD 16"]),
     "float16": ("DDP with float16", ["float16"]),
     "DDP": ("DDP", ["DDP"]),
 }
@@ -60,14 +62,14 @@ class Losses:
 
 def seconds_of(times: Result, steps: int, first: int = FIRST) -> float:
     """Return the time of a whole training, with all that it does only at first."""
-    step_s = mean(times["step_s"])
+    step_s = quiet_mean(times["step_s"])
     start = (START_STEPS - first) * times.get("start_s", step_s)
     return times["first_s"] * bool(first) + start + (steps - START_STEPS) * step_s
 
 
 def alone_s(run: Result) -> float:
     """Return the step of one host, in the faster of its ways."""
-    return min(map(mean, run["alone"].values()))
+    return min(map(quiet_mean, run["alone"].values()))
 
 
 def timed(part: str, key: str) -> dict[int, Result]:
@@ -135,6 +137,10 @@ def links_texts() -> dict[str, str]:
         if losses.of(name)
     ]
     alone = span((alone_s(run) for run in runs.values()), ".2f")
+    ceiling = span(
+        (alone_s(run) / quiet_mean(run["times"]["no exchange"]["step_s"]) for run in runs.values()),
+        ".2f",
+    )
     method = (
         f"A GPT of {runs[100]['parameters'] / 1e6:.1f} million parameters trains on two emulated "
         f"hosts, which share the {hardware(runs[100])} of one machine; the speed-up is to the same "
@@ -143,7 +149,8 @@ def links_texts() -> dict[str, str]:
     )
     setting = (
         f"All train for {losses.steps} steps of 2,048 characters of Python code, with AdamW at "
-        f"DDP's tuned learning rate of {losses.rate:g}. A step of one host takes {alone} s."
+        f"DDP's tuned learning rate of {losses.rate:g}. A step of one host takes {alone} s. "
+        f"Two hosts whose DDP exchanges nothing at all take a step {ceiling} times as fast."
     )
     return {
         "race": wrapped(method),
@@ -154,13 +161,19 @@ def links_texts() -> dict[str, str]:
     }
 
 
+def link_share(exchange: Result, kind: str) -> float:
+    """Return the per cent of the link that the bytes of this kind fill during an exchange."""
+    return 8e-4 * exchange[kind] / exchange["mbit"] / quiet_mean(exchange["exchange_s"])
+
+
 def hosts_texts() -> dict[str, str]:
     """Return the race of hosts that sleep."""
     found, runs = by_hosts(), timed("hosts", "hosts").values()
     rows = [(label, *cells(found, name)) for name, label in NAMES.items() if name in found[2]]
-    for kind, label in ("frames", "with all headers"), ("payload", "messages alone"):
-        shares = (8e-4 * run[kind] / run["mbit"] / mean(run["exchange_s"]) for run in runs)
-        rows.append((f"link in use at 4 bits, {label}", *(f"{one:.0f} %" for one in shares)))
+    for each in zip(*(run["exchanges"] for run in runs), strict=True):
+        label = f"share of {each[0]['mbit']} Mbit/s that 4 bits use (with headers)"
+        shares = ((link_share(one, "payload"), link_share(one, "frames")) for one in each)
+        rows.append((label, *("{:.0f} % ({:.0f} %)".format(*pair) for pair in shares)))
     heads = f"on {hardware(next(iter(runs)))}", *(f"{hosts} hosts" for hosts in found)
     return {"hosts table": table(heads, rows)}
 
@@ -175,7 +188,7 @@ def models_table() -> str:
             f"{name}, {run['parameters'] / 1e6:.2g} million parameters",
             f"{run['mbit']:,} Mbit/s",
             f"{1e3 * alone_s(run):,.0f} ms",
-            *(f"{alone_s(run) / mean(run['times'][way]['step_s']):.2f}" for way in ways),
+            *(f"{alone_s(run) / quiet_mean(run['times'][way]['step_s']):.2f}" for way in ways),
             hardware(run),
         )
         for name, run in named

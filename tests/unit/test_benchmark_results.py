@@ -48,6 +48,13 @@ def test_the_search_leaves_a_rate_that_diverges(load):
     assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
 
 
+def test_turns_are_left_out_for_their_steal_and_not_for_their_time(load):
+    quiet_mean = load("harness.cores").quiet_mean
+    assert quiet_mean([(9, 0.0), (1, 0.5), (3, 0.1), (20, 0.9)]) == 6
+    assert quiet_mean([(1, 0.0), (1, 0.0), (7, 0.0)]) == 3
+    assert quiet_mean([(5, 0.4)]) == 5
+
+
 @pytest.mark.slow
 def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
     def runs(method, steps, *losses, lr=2):
@@ -63,7 +70,8 @@ def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
 
 @pytest.mark.slow
 def test_the_time_of_the_race_includes_its_start(load):
-    seconds_of, times = load("pages.race").seconds_of, {"first_s": 7, "step_s": [1, 1, 4]}
+    seconds_of = load("pages.race").seconds_of
+    times = {"first_s": 7, "step_s": [(1, 0), (1, 0), (4, 0)]}
     assert seconds_of(times, 800) == 7 + 798 * 2
     assert seconds_of(times | {"start_s": 5}, 800) == 7 + 98 * 5 + 700 * 2
     assert seconds_of(times | {"start_s": 5}, 800, first=0) == 100 * 5 + 700 * 2
