@@ -44,7 +44,7 @@ PLAIN = ["DDP", "float16", "4 bits"]
 FEW = [*PLAIN, "0.5 bits", "PeriodicSync"]
 SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, "windows": 8}
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
-SLOWER_MBIT = 10  # leaves the cores, which all sleeping hosts share, twice the time for an exchange
+SLOWER_MBIT = 10  # a second link for the exchange alone, which leaves the shared cores more time
 ENOUGH_S = 15
 # By default malloc returns the large tensors of one host to the system, which costs it 4 %.
 KEEP_MEMORY = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(1 << 30))
