@@ -145,7 +145,8 @@ class Matrices:
         A mean that is zero or not finite changes nothing.
         """
         xp, (_, m, n) = self._xp, self._shape
-        level = sums[0].sum(1, keepdims=True) / (m * n)
+        # In NumPy 1, an integer above 65,535 would make the quotient float64.
+        level = sums[0].sum(1, keepdims=True) / float(m * n)
         usable = xp.isfinite(level) & (level > 1 / _MAX_LEVEL) & (level < _MAX_LEVEL)
         bounded = level.clip(self.level / _MAX_CHANGE, self.level * _MAX_CHANGE)
         self.level = xp.where(usable, bounded, self.level)

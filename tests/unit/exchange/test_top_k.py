@@ -113,6 +113,14 @@ def test_nothing_is_lost(size, shape):
     assert np.linalg.norm(behind) < 0.15 * np.linalg.norm(total)
 
 
+@pytest.mark.parametrize("shape", [(256, 256), (70_000, 8), (8, 70_000)])
+def test_the_state_of_a_large_matrix_stays_in_float32(shape):
+    rng, ranks = np.random.default_rng(0), Ranks(2, [shape], start=1)
+    for _ in range(3):
+        ranks.step(rng.standard_normal((2, *shape)))
+    assert {one.dtype.name for one in ranks.means[0].state().values()} == {"float32"}
+
+
 def means_of(gradients):
     layout = layout_of([SHAPE], 0.5)
     mean, code = TopKMean(Mirror(), TopKPasses(), layout), plan.code_for([layout], 960)
