@@ -178,9 +178,11 @@ class Reducer:
         size = (buffer._values() if buffer.is_sparse else buffer).nbytes
         self._begin()
         work = dist.all_reduce(buffer.div_(group.size()), group=group, async_op=True)
+        # A thread of gloo frees the callback. If that freed the group too, it would join itself.
+        reducer, sent = weakref.proxy(self), self._averager.uncompressed_bytes(size)
 
         def outcome(ended: Future[list[Tensor]]) -> Tensor:
-            self._finish(self._averager.uncompressed_bytes(size))
+            reducer._finish(sent)
             return ended.value()[0]
 
         return work.get_future().then(outcome)

@@ -1,0 +1,46 @@
+"""A script may free its model and its group right after a backward pass."""
+
+import sys
+
+import pytest
+
+# gloo's threads run only while the main thread waits, so they are the last to leave a step.
+SCRIPT = """
+import itertools
+import os
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.torch import compress_gradients
+
+dist.init_process_group("gloo")
+cores = sorted(os.sched_getaffinity(0))
+for bits, model_first, _ in itertools.product((32, 4), (True, False), range(5)):
+    group = dist.new_group()
+    model = DistributedDataParallel(torch.nn.Linear(256, 256), process_group=group)
+    compress_gradients(model, bits)
+    for thread in Path("/proc/self/task").iterdir():
+        try:
+            os.sched_setaffinity(int(thread.name), {cores[dist.get_rank() % len(cores)]})
+            if "runloop" in (thread / "comm").read_text():
+                os.sched_setscheduler(int(thread.name), os.SCHED_IDLE, os.sched_param(0))
+        except (FileNotFoundError, ProcessLookupError):
+            pass  # a thread of the last group has just ended
+    model(torch.ones(1, 256)).sum().backward()
+    if model_first:
+        model = None
+    dist.destroy_process_group(group)
+    del group, model
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_no_thread_of_gloo_is_left_to_free_its_own_group(start):
+    options = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2 --no-python"
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *options.split()]
+    done = start(SCRIPT, launcher=torchrun, environment={"PAROPT_LINK": "10Gbit"}, timeout=240)
+    assert done.returncode == 0, done.stderr
