@@ -116,7 +116,10 @@ class Training:
 
     def train(self, step: int) -> None:
         self.model.zero_grad()
-        self.model(gradients_of(self.case, step, dist.get_rank())).backward()
+        loss = self.model(gradients_of(self.case, step, dist.get_rank()))
+        if self.case.sharded and dist.get_backend() == "gloo" and torch.__version__ < "2.9":
+            loss = loss / 2  # there gloo sums the two shards that FSDP2 asks it to average
+        loss.backward()
         if self.optimizer:
             self.optimizer.step()
 
