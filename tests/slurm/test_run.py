@@ -230,7 +230,8 @@ def test_hyperthreads_are_named_and_can_be_avoided(monkeypatch):
         line = "exec paropt run --ntasks-per-node=2 -- printenv OMP_NUM_THREADS"
         for size in ("-N2 --ntasks-per-node=2", "-N1-2 --no-kill --mincpus=4"):
             for hint, cpus in (("", "8"), ("--hint=nomultithread", "16")):
-                job = Job.of(slurm, folder, f"{size} -c2 {hint} --output=job.out", line)
+                options = f"{size} -c2 {hint} --output=job.out"
+                job = Job.of(slurm, folder, options, line, OMP_NUM_THREADS="")  # not make's
                 assert job.end() == ("COMPLETED", 0), job.log()
                 assert slurm.job(job.number)["NumCPUs"] == cpus, (size, hint)
                 assert job.log().count("\n2") == 4
