@@ -1,7 +1,5 @@
 """Time and memory of PeriodicSync for a large model."""
 
-from statistics import median
-
 from harness.layout import hardware, table, wrapped
 from harness.results import read
 
@@ -10,7 +8,6 @@ def texts() -> dict[str, str]:
     """Return a paragraph and a table on time and memory of a large model, by marker."""
     result = read("block_sync")
     times, extra = result["median_s"], result["extra_bytes"]
-    waited = median(run["waited_s"] for run in result["with_link"])
     rows = [
         (
             "work of a round",
@@ -24,10 +21,6 @@ def texts() -> dict[str, str]:
         (
             "extra bytes per parameter: training, `save`, `state_dict` (SGD)",
             ", ".join(f"{one:.1f}" for one in extra.values()),
-        ),
-        (
-            "waiting for the link after 0.3 s of other work, at 100 Mbit/s and 50 ms each way",
-            f"{1e3 * waited:.0f} ms",
         ),
     ]
     text = f"{result['millions']} million float32 parameters on two ranks, on {hardware(result)}:"

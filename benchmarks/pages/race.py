@@ -32,7 +32,7 @@ LINES = {  # by colour: the label, and the settings of which the best is drawn
     "4 bits": ("compress_gradients, 4 bits", ["4 bits"]),
     "below 2 bits": ("compress_gradients, 1 or 0.5 bits", ["1 bits", "0.5 bits"]),
     "PeriodicSync": ("PeriodicSync", ["PeriodicSync"]),
-    "PowerSGD": ("PowerSGD, best of 3 matrix ranks", ["PowerSGD 4", "PowerSGD 8", "PowerSGD 16"]),
+    "PowerSGD": ("PowerSGD, best matrix rank", ["PowerSGD 4", "PowerSGD 8", "PowerSGD 16"]),
     "float16": ("DDP with float16", ["float16"]),
     "DDP": ("DDP", ["DDP"]),
 }
@@ -211,7 +211,7 @@ def chart(found: SpeedUps, label: str) -> tuple[Figure, Axes]:
     for colour, (text, names) in LINES.items():
         if known := [name for name in names if name in first]:
             best = [max(each[name] for name in known) for each in found.values()]
-            text = text if known == names else NAMES[known[0]].replace("`", "")
+            text = text if len(known) > 1 else NAMES[known[0]].replace("`", "")
             style = {"color": COLOURS[colour], "lw": 2.4 if "bits" in colour else 1.4}
             axis.plot(list(found), best, ".-", label=text, **style)
     axis.axhline(1, color="black", ls=":", label="one host")
