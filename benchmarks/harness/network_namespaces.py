@@ -20,6 +20,7 @@ from typing import Self
 __all__ = ["SlowNetwork", "check_rights", "set_own_rate"]
 
 _NETWORK = "10.77.0"
+_QUEUE_S, _HOST_QUEUE = 0.1, 1000 * 1514  # the latter in bytes: Linux's default of 1,000 packets
 _CUBIC = "congctl", "cubic"
 
 
@@ -174,7 +175,10 @@ def _shape(name: str, interface: str, rate: float) -> None:
     # A bucket for a millisecond makes up for timers that fire late. Slow links need more, which
     # would let short messages pass at once: a second bucket, of a packet, slows them down.
     bucket = max(16_000, int(rate / 8 * 1e-3))
-    limit = ["rate", f"{rate:.0f}bit", "burst", str(bucket), "latency", "100ms"]
+    queue = bucket + int(rate / 8 * _QUEUE_S)
+    if interface == "eth0":  # with less, a host drops its own packets when it sends to many
+        queue = max(queue, _HOST_QUEUE)
+    limit = ["rate", f"{rate:.0f}bit", "burst", str(bucket), "limit", str(queue)]
     if bucket == 16_000:
         limit += ["peakrate", f"{1.2 * rate:.0f}bit", "mtu", "1600"]
     _run("tc", "-n", name, "qdisc", "replace", "dev", interface, "root", "tbf", *limit)
