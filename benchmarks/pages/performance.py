@@ -31,6 +31,7 @@ WORKS = [
     Work("to float16, bfloat16", "PyTorch", "quantize", "b?float16", "torch", "encode$"),
     Work("to int8", "NumPy", "quantize", "int8", "numpy", "encode$"),
     Work("to signs", "NumPy", "quantize", "sign", "numpy", "encode$"),
+    Work("ring between hosts", "tuned Open MPI", "ring", theirs="openmpi", ours="ring, {}$"),
     Work("all-reduce, 2 ranks", "tuned MPI", "allreduce", ours="paropt, {}$"),
     Work("all-reduce, 4 ranks sharing cores", "tuned MPI", "allreduce_4", ours="paropt, {}$"),
     Work("all-gather", "MPICH", "collectives", "allgather", ours="paropt"),
