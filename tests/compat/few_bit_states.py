@@ -36,7 +36,7 @@ SMALL = [(7,), (35, 123), (70,), (1,), (45, 101), (141, 30), (45,)]
 class Case(NamedTuple):
     """A training whose state is stored."""
 
-    bits: int | str
+    bits: float | str
     shapes: list[tuple[int, ...]] = SMALL
     steps: int = 120
     muon: bool = False
@@ -55,6 +55,12 @@ CASES = {
     },
     3: {"4": Case(4, LARGE), "3": Case(3), "2": Case(2), "muon": Case(3, steps=20, muon=True)},
     4: {"4": Case(4, LARGE), "fsdp2": Case(4, sharded=True)},  # two nodes of two ranks
+}
+# From release ecbb87e on. The first 100 steps are the warm-up.
+BELOW_2_BITS = {
+    2: {"1": Case(1), "0.5": Case(0.5), "1-in-warm-up": Case(1, steps=20)},
+    3: {"1": Case(1)},
+    4: {"1": Case(1)},
 }
 
 
@@ -142,6 +148,16 @@ class Training:
         pairs = zip(gradients, sizes_of(self.case.shapes), strict=True)
         return torch.cat([(gradient / size).flatten() for gradient, size in pairs])
 
+    def drained(self) -> Tensor:
+        """Return the sum of the gradients of some steps without a loss, which is the residual."""
+        self.model.zero_grad()
+        total = 0
+        for _ in range(30):
+            self.model([*map(torch.zeros, self.case.shapes)]).backward()
+            total += torch.cat([one.grad.flatten() for one in self.model.parameters()])
+            self.model.zero_grad()
+        return total
+
     def counters(self) -> list[float]:
         return [self.state.bits, self.state.bytes_sent, self.state.seconds_waited]
 
@@ -159,7 +175,11 @@ def write(case: Case, folder: Path) -> None:
         checkpointer.close()
     dcp.save({"compression": training.state}, checkpoint_id=folder / "dcp")
     torch.save(training.state.state_dict(), folder / f"{rank}.pt")
-    then = {"counters": training.counters(), "error": training.step(case.steps)}
+    then = {"counters": training.counters()}
+    if case.bits in (1, 0.5):
+        torch.save(training.drained().half(), folder / f"{rank}-residual.pt")
+    else:
+        then["error"] = training.step(case.steps)
     (folder / f"{rank}.json").write_text(json.dumps(then))
 
 
@@ -193,6 +213,18 @@ def check(case: Case, folder: Path) -> None:
             training.train(case.steps + step)
         assert equal_on_all_ranks(torch.tensor(training.state.bits)), folder
         assert folder.name == "auto-undecided" or training.state.bits == then["counters"][0]
+
+
+def check_residual(case: Case, folder: Path) -> None:
+    then = json.loads((folder / f"{dist.get_rank()}.json").read_text())
+    expected = torch.load(folder / f"{dist.get_rank()}-residual.pt").float()
+    for way in "state_dict", "dcp", "checkpointer":
+        said.flush()
+        training = loaded(case, folder, way)
+        assert training.counters() == then["counters"], (folder, way)
+        error = (training.drained() - expected).norm() / expected.norm()
+        assert error < 0.15, (folder, way, error)
+        assert not any(map(has_said, ["afresh", "repeated", "restarts"])), (folder, way)
 
 
 def check_other_ranks(case: Case, folder: Path) -> None:
@@ -230,6 +262,12 @@ if __name__ == "__main__":
             check(case, folder)
         elif slow == (case.bits == "auto"):
             write(case, folder)
+    for name, case in BELOW_2_BITS[size].items():
+        folder = Path(f"states/{size}-ranks", name)
+        if writes and not slow:
+            write(case, folder)
+        elif not writes and sys.argv[2] != "b1666b2":
+            check_residual(case, folder)
     if size == 3 and not writes:
         check_other_ranks(CASES[2]["2"], Path("states/2-ranks/2"))
     dist.destroy_process_group()

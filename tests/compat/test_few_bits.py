@@ -13,9 +13,10 @@ HERE = Path(__file__).parent
 SCRIPT = runpy.run_path(str(HERE / "make_few_bits_fixtures.py"))
 
 
-@pytest.fixture(autouse=True, params=["b1666b2"])
-def _stored(request, unpack_release):
+@pytest.fixture(autouse=True, params=["b1666b2", "ecbb87e"])
+def release(request, unpack_release):
     unpack_release(request.param, "few_bits")
+    return request.param
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
@@ -32,8 +33,8 @@ def test_messages_are_read_and_written_to_the_bit(bits):
 @pytest.mark.slow
 @pytest.mark.torch
 @pytest.mark.parametrize("ranks", ["2", "3", "4"])
-def test_states_and_checkpoints_load_whole_and_go_on(ranks):
+def test_states_and_checkpoints_load_whole_and_go_on(release, ranks):
     mpiexec = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
-    command = [*mpiexec, "-n", ranks, sys.executable, HERE / "few_bit_states.py", "check"]
+    command = [*mpiexec, "-n", ranks, sys.executable, HERE / "few_bit_states.py", "check", release]
     done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -53,6 +53,7 @@ CHANGED = {
     "9670a7c": {*CORRECTED, "PeriodicSync(exchange)", "PeriodicSync(outer_lr)"},
     "2e68fe8": set(),
     "b1666b2": set(),
+    "ecbb87e": set(),
 }
 
 

@@ -26,8 +26,8 @@ RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 EXAMPLES = RELEASES / "2dad7c3" / "examples"
 MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
 first_only = pytest.mark.parametrize("names", ["2dad7c3"], indirect=True)
-from_second = pytest.mark.parametrize("names", ["9670a7c", "2e68fe8", "b1666b2"], indirect=True)
-from_third = pytest.mark.parametrize("names", ["2e68fe8", "b1666b2"], indirect=True)
+from_second = pytest.mark.parametrize("names", ["9670a7c", "2e68fe8", "b1666b2", "ecbb87e"], indirect=True)
+from_third = pytest.mark.parametrize("names", ["2e68fe8", "b1666b2", "ecbb87e"], indirect=True)
 # Stopped once more, so that the second start reads what the migration has left.
 REQUEUE = """
 import sys
@@ -46,7 +46,7 @@ with world() as comm:
 """
 
 
-@pytest.fixture(params=["2dad7c3", "9670a7c", "2e68fe8", "b1666b2"])
+@pytest.fixture(params=["2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e"])
 def names(request, unpack_release):
     """Unpack the folders of a release into the working folder; return its trainings."""
     unpack_release(request.param, "training")
@@ -80,8 +80,8 @@ def test_a_requeued_job_ends_as_it_would_have(names):
         assert read_metrics(Path("stopped", name))[0] == first[name], "it has started again"
         assert now["steps"] == then["steps"]
         # Few bits may be rounded otherwise than by their release.
-        close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03}.get(name, 1e-4)
-        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close), name
+        close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03, "few-bits-1": 0.03}
+        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close.get(name, 1e-4)), name
 
 
 def test_they_go_on_with_another_number_of_ranks_and_leave_a_model(names):
