@@ -45,7 +45,7 @@ SOURCES = {
         "bindings/population.cpp",
         "bindings/block_sync.cpp",
         "bindings/few_bits.cpp",
-        "bindings/scaling.cpp",
+        "bindings/low_rank.cpp",
         "base/*.cpp",
         "kernels/*.cpp",
         "search/*.cpp",

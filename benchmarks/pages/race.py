@@ -14,7 +14,7 @@ from pages import methods
 from pages.few_bits import ddp_losses
 from slow_links.curves import best_rate, steps_over_ddp
 
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 
 FIRST = 2  # steps that are timed with the broadcast of the model
 NAMES = {
@@ -63,8 +63,8 @@ class Losses:
 def seconds_of(times: Result, steps: int, first: int = FIRST) -> float:
     """Return the time of a whole training, with all that it does only at first."""
     step_s = quiet_mean(times["step_s"])
-    start = (START_STEPS - first) * times.get("start_s", step_s)
-    return times["first_s"] * bool(first) + start + (steps - START_STEPS) * step_s
+    start = (WARM_UP_STEPS - first) * times.get("start_s", step_s)
+    return times["first_s"] * bool(first) + start + (steps - WARM_UP_STEPS) * step_s
 
 
 def alone_s(run: Result) -> float:

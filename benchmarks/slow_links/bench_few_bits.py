@@ -37,7 +37,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.torch import compress_gradients
-from paropt_hpc.torch.hooks.few_bits import lanes
+from paropt_hpc.torch.compression import lanes
 
 LINKS = {"shared memory": None, "1 Gbit/s": (1e9, 0.0), "100 Mbit/s": (1e8, 0.0)}
 TIMED = 12  # steps in a turn; "auto" has chosen after the first, which is not counted

@@ -20,6 +20,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
+from pydoc_data.topics import topics
 from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -35,10 +36,11 @@ from torch.optim import Optimizer
 from paropt_hpc.exchange.few_bits import RATE, SURGE, WITH_FEEDBACK
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.mean import TopKMean
-from paropt_hpc.exchange.top_k.passes import TopKPasses
+from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS, Schedule
 from paropt_hpc.kernels import few_bits
-from paropt_hpc.torch.hooks.few_bits.rule import WHITENED
-from paropt_hpc.torch.hooks.few_bits.whitening import Whitener
+from paropt_hpc.torch.compression.quantizer import WHITENED
+from paropt_hpc.torch.compression.whitening import Whitener
 from paropt_hpc.torch.muon import Muon, muon_and_adamw
 
 PRETRAINED = "distilbert/distilgpt2"
@@ -88,6 +90,16 @@ def characters() -> Text:
     return Text.read(None)
 
 
+def code_and_prose() -> Text:
+    """Return Python code and as much English of Python's reference; a tenth of each is held out."""
+    paragraphs = (" ".join(one.split()) for text in topics.values() for one in text.split("\n\n"))
+    prose, page = " ".join(dict.fromkeys(paragraphs)).encode("ascii", "ignore"), 16 * LENGTH
+    n = len(prose) - len(prose) % (10 * page)
+    found, numbers = np.unique(np.frombuffer(library()[:n] + prose[:n], "u1"), return_inverse=True)
+    pages = torch.from_numpy(numbers).view(-1, 10, page)
+    return Text(len(found), pages[:, 1:].flatten(), *[pages[:, 0].flatten()] * 2)
+
+
 def tokens() -> Text:
     """Return Python code by the tokens of the pretrained model, with 16 windows to report."""
     from transformers import AutoTokenizer
@@ -124,6 +136,7 @@ class Task(NamedTuple):
     text: Callable[[], Text] = characters
     factor: Callable[[int, int], float] = schedule
     shorter: tuple[float, ...] = (0.75,)  # DDP's other lengths, as shares of the steps
+    order: list[int] | None = None  # of the windows, if they alternate between two halves of a text
 
 
 def small_gpt(symbols: int) -> nn.Module:
@@ -142,12 +155,16 @@ def linear(step: int, steps: int) -> float:
 
 
 SHORTER = 0.75, 0.5, 0.25, 0.125  # also for the methods of bench_methods.py, which lose more
+TWO_TEXTS = Task(small_gpt, clipped_adamw, 6e-3, 800, 8, (4,), text=code_and_prose)
 TASKS = {
     "gpt-adamw": Task(small_gpt, clipped_adamw, 6e-3, 800, 8, (2, 4, 16), shorter=SHORTER),
     "gpt-muon": Task(small_gpt, muon_and_adamw, 1.2e-2, 800, 8, (4, 16)),
     "cnn-sgd": Task(Convolutions, sgd, 0.1, 800, 8, (4,)),
     "distilgpt2": Task(Pretrained, clipped_adamw, 1e-4, 60, 2, (2,), 1, tokens, linear),
     "wide-gpt": Task(wide_gpt, clipped_adamw, 3e-3, 800, 8, (4, 16)),
+    # The same batches: each rank has one kind of text, or, as the control, both.
+    "two-kinds": TWO_TEXTS._replace(order=[0, 1, 2, 3, 4, 5, 6, 7]),
+    "two-kinds-mixed": TWO_TEXTS._replace(order=[0, 2, 4, 6, 1, 3, 5, 7]),
     "distilgpt2-long": Task(
         CutVocabulary, clipped_adamw, 1e-4, 400, 2, (4,), 1, used_tokens, linear
     ),
@@ -204,32 +221,24 @@ class Thread:
 
 
 class TopKRanks:
-    """The states of all ranks below 2 bits; what is equal on all, only the first computes."""
+    """The states of all ranks below 2 bits, each on a thread."""
 
     def __init__(self, params: list[Tensor], ranks: int, bits: float, start: int) -> None:
-        regions = plan.consecutive([tuple(one.shape) for one in params])
-        n = sum(one.stop for one in regions)
-        layout, passes = plan.layout_of(regions, bits), TopKPasses()
-        self.code, self.steps = plan.code_for([layout], bits * n / 8), 0
-        board, barrier = [[]] * ranks, threading.Barrier(ranks, timeout=600)
-        self.means = [TopKMean(Thread(one, board, barrier), passes, layout) for one in range(ranks)]
-        self.threads, self.start = ThreadPoolExecutor(ranks), start
+        layout = plan.layout_of(plan.consecutive([tuple(one.shape) for one in params]), bits)
+        self.schedule, self.steps = Schedule([layout], bits, start, overlaps=True), 0
+        board, barrier, ops = [[]] * ranks, threading.Barrier(ranks, timeout=600), Operations()
+        self.means = [TopKMean(Thread(one, board, barrier), ops, layout) for one in range(ranks)]
+        self.threads, self.gradients = ThreadPoolExecutor(ranks), [[]] * ranks
 
     def encode(self, rank: int, gradients: list[Tensor]) -> None:
-        """Add the gradient of a rank to its residual."""
-        self.means[rank].add([one.flatten().numpy() for one in gradients])
+        """Keep the gradients of a rank, without a copy."""
+        self.gradients[rank] = [one.view(-1).numpy() for one in gradients]
 
-    def decode(self, gradients: list[Tensor]) -> None:
-        """Overwrite the gradients with the mean."""
+    def decode(self, _: list[Tensor]) -> None:
+        """Overwrite the gradients of all ranks with the mean."""
         self.steps += 1
-        code = plan.START if self.steps <= self.start else self.code
-        (messages, _), *_ = self.threads.map(lambda one: one.exchange(code), self.means)
-        first, *others = self.means
-        first.write(messages, [one.view(-1).numpy() for one in gradients], self.steps)
-        learnt = first.shared()
-        for other in others:
-            for name, array in other.shared().items():
-                array[:] = learnt[name]
+        step = itertools.repeat(self.schedule.step(self.steps))
+        list(self.threads.map(TopKMean.average, self.means, self.gradients, step))
 
 
 def losses_of_ranks(model: nn.Module, text: Tensor, starts: Tensor, ranks: int) -> Iterator[Tensor]:
@@ -255,14 +264,17 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: float) -> Result:
         torch.optim.lr_scheduler.LambdaLR(one, lambda at: kind.factor(at, steps))
         for one in optimizers
     ]
-    start = min(plan.START_STEPS, steps // 8)
+    start = min(WARM_UP_STEPS, steps // 8)
     make = functools.partial(TopKRanks, start=start) if bits < 2 else Ranks
     states = make(params, ranks, bits) if ranks > 1 else None
     muons = [one for one in optimizers if isinstance(one, Muon) and states and bits in WHITENED]
     matrices = [param for one in muons for param in one.param_groups[0]["params"]]
-    whiteners = {param: Whitener(param.shape, param.device) for param in matrices}
+    whiteners = {param: Whitener(param.shape, Operations()) for param in matrices}
     for _ in range(steps):
         starts = torch.randint(len(text.train) - LENGTH, (kind.windows,), generator=draws)
+        if kind.order:
+            half = len(text.train) // 2
+            starts = (starts % (half - LENGTH) + torch.arange(kind.windows) % 2 * half)[kind.order]
         for rank, loss in enumerate(losses_of_ranks(model, text.train, starts, ranks)):
             model.zero_grad()
             loss.backward(retain_graph=ranks > kind.windows)

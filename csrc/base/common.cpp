@@ -70,10 +70,12 @@ void set_isa(Isa isa) {
 int openmp_max_threads() { return omp_get_max_threads(); }
 void set_openmp_threads(int threads) { omp_set_num_threads(threads); }
 int thread_number() { return omp_get_thread_num(); }
+bool in_parallel() { return omp_in_parallel() != 0; }
 #else
 int openmp_max_threads() { return 1; }
 void set_openmp_threads(int) {}
 int thread_number() { return 0; }
+bool in_parallel() { return false; }
 #endif
 
 int threads_for(std::size_t items, std::size_t grain) {

@@ -51,6 +51,7 @@ void set_entries_per_thread(std::size_t entries);
 int openmp_max_threads();
 void set_openmp_threads(int threads);  // for kernels called from this thread
 int thread_number();
+bool in_parallel();  // inside a parallel region of several threads
 
 #if PAROPT_X86
 #define PAROPT_DISPATCH(...)                                      \

@@ -11,6 +11,7 @@
 
 #include "base/common.hpp"
 #include "collectives/lane.hpp"
+#include "collectives/link_wait.hpp"
 #include "collectives/neighbor_exchange.hpp"
 #include "collectives/progress.hpp"
 #include "collectives/shared_allreduce.hpp"
@@ -44,20 +45,33 @@ bool mpi_initialized() {
   return flag != 0;
 }
 
-// An MPI_Comm is an int in MPICH and a pointer in Open MPI. mpi4py sign-extends the int, so the
-// Python integer is read modulo 2^64.
-MPI_Comm communicator(const py::int_& handle) {
+// A handle is an int in MPICH and a pointer in Open MPI. mpi4py sign-extends the int, so the Python
+// integer is read modulo 2^64.
+template <class Handle>
+Handle from_handle(const py::int_& handle) {
   const std::uint64_t bits = PyLong_AsUnsignedLongLongMask(handle.ptr());
   if (PyErr_Occurred()) throw py::error_already_set();
-  static_assert(sizeof(MPI_Comm) == sizeof(std::uint32_t) ||
-                sizeof(MPI_Comm) == sizeof(std::uint64_t));
-  MPI_Comm comm;
-  if constexpr (sizeof(MPI_Comm) == sizeof(std::uint32_t)) {
-    const auto low = static_cast<std::uint32_t>(bits);
-    std::memcpy(&comm, &low, sizeof comm);
-  } else {
-    std::memcpy(&comm, &bits, sizeof comm);
-  }
+  static_assert(sizeof(Handle) <= sizeof bits);
+  return paropt::load<Handle>(reinterpret_cast<const std::uint8_t*>(&bits));
+}
+
+void bind_link_wait(py::module_& m) {
+  using paropt::Doorbell;
+  py::class_<Doorbell>(m, "Doorbell").def(py::init<>()).def("set", &Doorbell::set);
+  m.def("wait_in_background", [](const py::int_& handle, Doorbell& bell, double interval) {
+    const auto request = from_handle<MPI_Request>(handle);
+    const py::gil_scoped_release release;
+    paropt::wait_in_background(request, bell, interval);
+  });
+  m.def("wait_in_foreground", [](const py::int_& handle, double waited, double seconds) {
+    const auto request = from_handle<MPI_Request>(handle);
+    const py::gil_scoped_release release;
+    paropt::wait_in_foreground(request, waited, seconds);
+  });
+}
+
+MPI_Comm communicator(const py::int_& handle) {
+  const auto comm = from_handle<MPI_Comm>(handle);
   if (comm == MPI_COMM_NULL) throw py::value_error("comm_handle must not be MPI_COMM_NULL");
   return comm;
 }
@@ -580,6 +594,7 @@ PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
   py::register_exception_translator(&translate);
   bind_groups(m);
   bind_lanes(m);
+  bind_link_wait(m);
   bind_neighbor_exchange<float>(m);
   bind_neighbor_exchange<double>(m);
 }

@@ -19,8 +19,8 @@
 #include "kernels/reduce.hpp"
 #include "kernels/sgd.hpp"
 #include "kernels/topk.hpp"
+#include "low_rank.hpp"
 #include "population.hpp"
-#include "scaling.hpp"
 
 namespace py = pybind11;
 
@@ -562,7 +562,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("read_header", &read_header, py::arg("data").noconvert());
   define_block_sync(m);
   define_few_bits(m);
-  define_scaling(m);
+  define_low_rank(m);
   define_population(m);
   m.def("crc32", &crc32, py::arg("data").noconvert());
 }

@@ -16,12 +16,14 @@ struct Lookahead {
   std::size_t at, end;
 
   Lookahead(const SyncArrays<T>& a, std::size_t first)
-      : arrays(a), at(first), end(a.params == nullptr ? 0 : std::min(a.n, first + kSyncBlock)) {}
+      : arrays(a), at(first), end(std::min(a.n, first + kSyncBlock)) {}
 
   PAROPT_TARGET PAROPT_ALWAYS_INLINE void fetch_line() {
     if (at >= end) return;
-    __builtin_prefetch(arrays.params + at, 0, 2);
-    __builtin_prefetch(arrays.common + at, 0, 2);
+    if (arrays.params != nullptr) {
+      __builtin_prefetch(arrays.params + at, 0, 2);
+      __builtin_prefetch(arrays.common + at, 0, 2);
+    }
     __builtin_prefetch(arrays.residual + at, 0, 2);
     if constexpr (kSnapshot) __builtin_prefetch(arrays.snapshot + at, 0, 2);
     at += 16;

@@ -120,6 +120,21 @@ void block_add(float* dense, std::size_t n, const BlockMessages& messages, Block
   }));
 }
 
+void select_blocks(float* residual, std::size_t n, BlockCode code, std::uint8_t* out) {
+  const SyncArrays<float> arrays = {nullptr, nullptr, nullptr, residual, nullptr, n};
+  thread_local std::int32_t guess = 0;  // the last call has mostly had the blocks before these
+  for (std::size_t first = 0; first < n; first += kSyncBlock) {
+    const BlockRecord record(std::min(kSyncBlock, n - first), code);
+    PAROPT_DISPATCH(select_block(arrays, first, 0, record, 0, guess, out));
+    out += record.bytes;
+  }
+}
+
+void sum_block(const BlockMessages& messages, std::size_t offset, std::size_t n, BlockCode code,
+               float* sum) {
+  require_valid(PAROPT_DISPATCH(sum_records(messages, offset, BlockRecord(n, code), sum)));
+}
+
 void block_pack(const std::uint16_t* positions, float* values, std::size_t n, BlockCode code,
                 std::uint64_t seed, std::uint8_t* out) {
   const bool valid = all_blocks(n, code, [&](const Block& block) {

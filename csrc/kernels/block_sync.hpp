@@ -62,6 +62,13 @@ void block_apply(const SyncArrays<T>& arrays, const BlockMessages& messages, Blo
 // dense += the sum of the messages. Throws as block_apply does.
 void block_add(float* dense, std::size_t n, const BlockMessages& messages, BlockCode code);
 
+// For callers that divide the blocks among threads themselves. The first moves the largest entries
+// of a residual to `out`. The second writes the sum of the records at `offset` of the messages, for
+// a block of n entries, and throws as block_apply does.
+void select_blocks(float* residual, std::size_t n, BlockCode code, std::uint8_t* out);
+void sum_block(const BlockMessages& messages, std::size_t offset, std::size_t n, BlockCode code,
+               float* sum);
+
 // Encode entries that were selected elsewhere, and replace the values by their rounding errors.
 // Throws std::invalid_argument unless the positions of each block ascend and lie within it.
 void block_pack(const std::uint16_t* positions, float* values, std::size_t n, BlockCode code,

@@ -88,9 +88,9 @@ PAROPT_TARGET bool select_block(const SyncArrays<T>& a, std::size_t first, float
 }
 
 // Sum the records at `offset` of all messages, in their order; return whether all are valid.
-template <class Next>
+template <class Next = NoLookahead>
 PAROPT_TARGET bool sum_records(const BlockMessages& messages, std::size_t offset,
-                               const BlockRecord& record, float* sum, Next next) {
+                               const BlockRecord& record, float* sum, Next next = {}) {
   alignas(64) std::uint16_t positions[kPaddedBlock];
   alignas(64) float values[kSyncBlock];
   std::fill_n(sum, record.n, 0.0f);
@@ -110,7 +110,7 @@ PAROPT_TARGET bool sum_records(const BlockMessages& messages, std::size_t offset
 PAROPT_TARGET inline bool add_block(float* dense, const BlockMessages& messages, std::size_t offset,
                                     const BlockRecord& record) {
   alignas(64) float sum[kSyncBlock];
-  if (!sum_records(messages, offset, record, sum, NoLookahead{})) return false;
+  if (!sum_records(messages, offset, record, sum)) return false;
   for (std::size_t i = 0; i < record.n; ++i) dense[i] += sum[i];
   return true;
 }

@@ -12,7 +12,7 @@ from typing import Any
 
 from generators import markdown
 from generators.docstrings import Entry, comments, entries, sections
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
 
 HEAD = ("argument", "value", "default", "meaning")
@@ -134,7 +134,9 @@ def declared(path: str) -> Callable[..., Any]:
             for argument in ast.walk(node.args):
                 if isinstance(argument, ast.arg):
                     argument.annotation = None
-            function = eval(f"lambda {ast.unparse(node.args)}: None", {"START_STEPS": START_STEPS})
+            function = eval(
+                f"lambda {ast.unparse(node.args)}: None", {"WARM_UP_STEPS": WARM_UP_STEPS}
+            )
             function.__doc__ = ast.get_docstring(node)
             return function
     raise ValueError(f"{module} has no function {name}")

@@ -13,6 +13,7 @@ today's way for the warning.
 =================  ===============================================================================
 """
 
+_COMPRESSION = ".ddp .hsdp .lanes .muon_matrices .passes .state .trial .whitening"
 _TUNING = "_compat.search_tuning"
 _PARTS = ("importance", "pruning", "samplers", "table", "tune")
 _OPTIMISE = "paropt_hpc.experiments.optimise"
@@ -33,6 +34,10 @@ OLD: dict[str, str | tuple[str, str]] = {
     "torch.periodic_sync.parts": "torch.periodic_sync.fragments",
     "torch.periodic_sync.rule": "torch.periodic_sync.outer_optimizer",
     "torch.periodic_sync.team": "torch.periodic_sync.replica_group",
+    **{
+        f"torch.hooks.few_bits{one}": f"torch.compression{one}"
+        for one in ["", *_COMPRESSION.split()]
+    },
     # Memory
     "metaheuristics.memory": "runs._memory",
     "train.memory": "runs._memory",

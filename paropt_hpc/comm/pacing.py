@@ -117,6 +117,10 @@ class DelayedSend:
         """Return whether the buffer may be used again."""
         return self._begun.done() and self._begun.result().Test(status)
 
+    def posted(self, seconds: float) -> MPI.Request | None:
+        """Return MPI's request, if the message passes the link within some seconds."""
+        return self._begun.result() if futures.wait([self._begun], seconds).done else None
+
 
 @functools.cache
 def _deliveries() -> _Thread:

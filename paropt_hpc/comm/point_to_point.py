@@ -6,6 +6,7 @@ the order in which they were sent.
 
 from __future__ import annotations
 
+import threading
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +19,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.buffers import as_bytes
 from paropt_hpc.comm.pacing import DelayedSend, send_over
+from paropt_hpc.comm.polling import Background
 from paropt_hpc.comm.request import Request
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveTimeout
@@ -37,7 +39,7 @@ __all__ = [
 ]
 
 _SUBGROUP_TAG, _SWAP_TAG = 7309, 7310
-_POLLS = 16
+_POLLS, _REST_SECONDS = 16, 0.02  # the latter between two looks for ranks that have failed
 _FIRST_TAG = 24576  # smaller tags are for collectives and mailboxes
 
 
@@ -88,17 +90,30 @@ class Message:
         self.fault = fault
         self._expected = expected
         self._ended = False
+        self._polling = threading.Lock()  # a test would free the request under a native wait
         self._error: Exception | None = None
         self.source: int | None = None
 
     def ended(self) -> bool:
         """Return whether the message has been sent or received, or has failed."""
-        if not self._ended:
+        if not self._ended and self._polling.acquire(blocking=False):
             try:
-                self._ended = self._ask()
+                self._ended = self._ended or self._ask()
             except Exception as error:
                 self._ended, self._error = True, error
+            finally:
+                self._polling.release()
         return self._ended
+
+    def rest(self, waited: float = 0.0, idle: Background | None = None) -> None:
+        """Wait natively for the end: for a moment, or with `idle` until the training waits."""
+        module, own = self._transport.module, self._request
+        request = own.posted(_REST_SECONDS) if isinstance(own, DelayedSend) else own
+        with self._polling:
+            if module and request and idle:
+                module.wait_in_background(request.handle, idle.bell, idle.interval)
+            elif module and request:
+                module.wait_in_foreground(request.handle, waited, _REST_SECONDS)
 
     def Test(self) -> bool:
         """Return whether the message has been sent or received; raise if it has failed."""
@@ -185,10 +200,15 @@ def swap(
     transport.cached(_UnderWay).add(*messages)
     sent, received = (sum(each[rank].size for rank in others) for each in (outgoing, incoming))
     transport.traffic.record(operation, sent, received, time.perf_counter() - began, begun=began)
+    if isinstance(idle, Background):
+        idle.resting.set()
     for message in messages:
-        # MPI moves bytes only while it is called, over TCP some kilobytes each time.
-        while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():
-            pass
+        if isinstance(idle, Background) and idle.bell:
+            while not (message.Test() or idle.awaited.is_set()):
+                message.rest(idle=idle)
+        else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
+            while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():
+                pass
         message.wait(operation)
 
 

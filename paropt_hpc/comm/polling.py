@@ -7,9 +7,10 @@ ends soon after its condition is true, and a long wait uses almost no processor 
 
 import math
 import os
+import threading
 import time
 from collections.abc import Callable
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from paropt_hpc.errors import CollectiveTimeout
 
@@ -28,8 +29,33 @@ class Testable(Protocol):
         ...
 
 
+class Background:
+    """The `idle` of a thread that swaps beside the training, with which it waits natively.
+
+    Until the training waits for it, the thread polls once in `interval` seconds and no timeout
+    runs. `resting` is set whenever it leaves the core to the training.
+    """
+
+    def __init__(self, interval: float, module: Any) -> None:
+        self.interval, self.bell = interval, module and module.Doorbell()
+        self.awaited, self.resting = threading.Event(), threading.Event()
+
+    def set(self, awaited: bool) -> None:
+        """Say whether the training waits."""
+        self.awaited.set() if awaited else self.awaited.clear()
+        if self.bell:
+            self.bell.set(awaited)
+
+    def __call__(self) -> bool:
+        """Sleep for an interval; return whether the training still computes."""
+        return not self.awaited.wait(self.interval)
+
+
 def poll(
-    ask: Callable[[], _T], seconds: float = math.inf, look: Callable[[], None] | None = None
+    ask: Callable[[], _T],
+    seconds: float = math.inf,
+    look: Callable[[], None] | None = None,
+    rest: Callable[[float], None] | None = None,
 ) -> _T | None:
     """Call `ask` until its result is true, and return it; None after `seconds`.
 
@@ -40,17 +66,21 @@ def poll(
         0 calls it once.
     look : callable, optional
         Called repeatedly during long waits; raises to end the wait, for instance if a rank failed.
+    rest : callable, optional
+        Waits natively for a while; it gets the seconds waited so far.
     """
-    for _ in range(_EAGER if seconds else 1):
+    for _ in range(_EAGER if seconds and not rest else 1):
         if answer := ask():
             return answer
     begun = time.perf_counter()
     while (waited := time.perf_counter() - begun) < seconds:
-        if waited < _AWAKE:
+        if look is not None and waited >= _AWAKE:
+            look()
+        if rest is not None:
+            rest(waited)
+        elif waited < _AWAKE:
             os.sched_yield()
         else:
-            if look is not None:
-                look()
             time.sleep(min(1e-3, waited / 50))
         if answer := ask():
             return answer

@@ -356,7 +356,8 @@ class Transport:
             return
         start = time.perf_counter()
         look = partial(self.look, getattr(request, "fault", ""))  # a message knows its partner
-        if not poll(request.Test, self.options.timeout or math.inf, look):
+        rest = getattr(request, "rest", None) if self.module else None
+        if not poll(request.Test, self.options.timeout or math.inf, look, rest):
             raise CollectiveTimeout(self.explain(f"{operation} did not end"))
         self.waited += time.perf_counter() - start
 

@@ -1,11 +1,11 @@
 """The mean of gradients in 2 to 8 bits, with nearly the convergence of whole ones.
 
 `paropt_hpc.kernels.few_bits` has the rule. Every rank encodes its gradient, the owner of each range
-combines the messages, and every rank decodes the same result. Two ranks need no owner: each sends
-all to the other, for the same bytes.
+combines the messages, and every rank decodes the same result.
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Annotated, Any, Literal
 
 import numpy as np
@@ -15,9 +15,9 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
-from paropt_hpc.exchange.owners import Combined, Peers, cut, ranges_of, reduce_at_owners
+from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
 from paropt_hpc.exchange.top_k.exchange import DirectionsAndTopK
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, all_finite
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
@@ -78,7 +78,7 @@ class FewBitMean:
 
     def __init__(self, peers: Peers, passes: Passes, n: int, turn: int = 0) -> None:
         self._peers, self._passes, self.steps = peers, passes, 0
-        self._ranges = ranges_of(padded(n), peers.size, ROW, turn)
+        self._ranges = shards_of(peers, padded(n), ROW, turn)
         self.square = passes.zeros(padded(n))
         self.residual = self.owned = passes.zeros(0)
 
@@ -88,41 +88,25 @@ class FewBitMean:
         if len(self.residual) != n:
             longest = max(one.stop - one.start for one in self._ranges)  # one shape on all ranks
             self.residual = self._passes.zeros(n)
-            self.owned = self._passes.zeros(longest if n and self._peers.size > 2 else 0)
+            self.owned = self._passes.zeros(longest if n and len(self._ranges) > 1 else 0)
 
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
         """Replace the gradient by the mean, in place; collective. Return the bytes sent."""
         self.prepare(bits)
-        exchange = self._with_owners if self._peers.size > 2 else self._in_pair
-        messages, sent = exchange(gradient, bits)
+        sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
+        calls = partial(self._encode, gradient, bits), partial(self._combine, bits)
+        messages = allreduce(self._peers, sizes, self._passes.buffer, *calls)
         self.steps += 1
         rate = max(RATE, 1 / (self.steps + 1))
         self._passes.decode(messages, self.square, bits, rate, gradient, surge=SURGE)
-        return sent
+        return bytes_sent(self._peers, sizes)
 
-    def _in_pair(self, gradient: Any, bits: int) -> tuple[Array, int]:
-        size = nbytes(len(self.square), bits)
-        both = self._passes.buffer(0, 2 * size)
-        messages = cut(both, [size, size])
-        own = messages[self._peers.rank]
-        self._passes.encode(gradient, _if_any(self.residual), self.square, bits, own)
-        self._peers.swap([own, own], messages)
-        return both, size
+    def _encode(self, gradient: Any, bits: int, _: int | None, out: Array) -> None:
+        self._passes.encode(gradient, _if_any(self.residual), self.square, bits, out)
 
-    def _with_owners(self, gradient: Any, bits: int) -> tuple[Array, int]:
-        passes, rank, count = self._passes, self._peers.rank, self._peers.size
-        sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
-        whole, arrived = passes.buffer(0, sum(sizes)), passes.buffer(1, count * sizes[rank])
-        passes.encode(gradient, _if_any(self.residual), self.square, bits, whole)
-        ranges, square = cut(whole, sizes), self.square[self._ranges[rank]]
-
-        def combine(_: object) -> Combined:
-            owned = _if_any(self.owned[: len(square)])
-            passes.combine(arrived, owned, square, bits, ranges[rank])
-            return Combined(ranges[rank], ranges)
-
-        reduce_at_owners(self._peers, ranges, cut(arrived, [sizes[rank]] * count), combine)
-        return whole, sum(sizes) + (count - 2) * sizes[rank]
+    def _combine(self, bits: int, shard: int, arrived: Array, out: Array) -> None:
+        square = self.square[self._ranges[shard]]
+        self._passes.combine(arrived, _if_any(self.owned[: len(square)]), square, bits, out)
 
 
 def _if_any(residual: Array) -> Array | None:
@@ -201,7 +185,7 @@ class FewBitsConfig(ExchangeConfig):
     name: Literal["few-bits"] = "few-bits"
     # for each entry, plus an eighth for scales (a quarter at 2); below 2, of the whole message
     bits: _Bits = 4
-    start_steps: Annotated[int, Field(ge=0)] = START_STEPS  # below 2 bits, these send more
+    start_steps: Annotated[int, Field(ge=0)] = WARM_UP_STEPS  # below 2 bits, these send more
 
     def check(self, compress: CompressConfig) -> None:
         """Raise ValueError if a compressor is set too."""

@@ -22,7 +22,6 @@ EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
 """The same for an optimizer that fewer bits mislead: L-BFGS, or Muon without whitening."""
 
 _MAX_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
-_LITTLE = 0.1  # of a step: waiting for less is not worth a remark
 _TOP_K_WORK = 4.0  # over that of 4 bits, on a CPU
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
 
@@ -42,13 +41,14 @@ class Costs(NamedTuple):
     whole_overlaps: bool = False  # whether whole gradients use the window too
     steps: Mapping[float, float] = STEPS
     top_k_passes: float | None = None  # in place of `passes` below 2 bits; None: as on a CPU
+    top_k_bits: Mapping[float, float] = {}  # really sent, where that is not the number asked for
 
     def nbytes(self, bits: float) -> float:
         """Return the bytes that a rank sends in a step."""
         if bits == WHOLE:
             each = self.itemsize
         else:
-            each = bits / 8 if bits < 2 else nbytes(ROW, int(bits)) / ROW
+            each = self.top_k_bits.get(bits, bits) / 8 if bits < 2 else nbytes(ROW, int(bits)) / ROW
         return 2 * (self.nodes - 1) / self.nodes * self.entries * each
 
     def waiting(self, bits: float) -> float:
@@ -56,6 +56,9 @@ class Costs(NamedTuple):
         transfer = self.nbytes(bits) / self.bandwidth
         latency = self.latency * (1 if self.nodes == 2 and bits != WHOLE else 2)
         window = self.window if bits != WHOLE or self.whole_overlaps else 0.0
+        if bits < 2 and window:  # about half travels after the backward pass
+            late = transfer - self.compute - self.work(bits)
+            return latency + max(late, transfer / 2 - window, transfer / 2 / self.parts)
         return latency + max(transfer - window, transfer / self.parts)
 
     def work(self, bits: float) -> float:
@@ -72,30 +75,21 @@ class Costs(NamedTuple):
         """Predict the seconds for the progress of one step with whole gradients."""
         return self.step(bits) * self.steps[bits]
 
-    def gain(self, bits: float, over: float) -> float:
-        """Predict how many times as fast these bits reach a loss as others do."""
-        return self.to_loss(over) / self.to_loss(bits)
-
     def harmless(self) -> list[float]:
         """Return the bits that learn like whole gradients; 2 bits have no code for zero."""
         return [bits for bits, steps in self.steps.items() if steps <= _MAX_STEPS and bits > 2]
 
     def best(self, among: Iterable[float] | None = None) -> float:
-        """Return the bits that reach a loss soonest; the most of equally good ones."""
-        return min(self.steps if among is None else among, key=self.to_loss)
-
-    def accumulation(self) -> tuple[int, float] | None:
-        """Return the batches in a step at which the best bits hardly wait, and a batch's seconds.
-
-        None if they hardly wait as it is.
-        """
-        bits = self.best()
-        batches = math.ceil(self.waiting(bits) / (_LITTLE * self.compute))
-        extra = self.step(bits) - self.compute
-        return (batches, self.compute + extra / batches) if batches > 1 else None
+        """Return the bits that reach a loss soonest; never 2, which can ruin an embedding."""
+        return min((bits for bits in among or self.steps if bits != 2), key=self.to_loss)
 
     def periodic_sync(self) -> tuple[float, float]:
         """Predict the seconds of a step of `PeriodicSync`, and its steps over those of DDP."""
         transfer = self.entries * _PERIODIC_BITS / 8 * min(self.nodes - 1, 5) / self.bandwidth
         steps = max(1.15, 0.7 * math.log2(self.nodes))  # as a small GPT needs on 2, 4 and 16 ranks
         return max(self.compute, transfer + self.latency), steps
+
+
+def overhead(steps: float) -> str:
+    """Return a ratio of steps in words."""
+    return f"about {steps - 1:.0%} more steps"

@@ -10,7 +10,7 @@ References
    operations in MPICH", IJHPCA 19(1), 2005.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, NamedTuple, Protocol
 
@@ -68,6 +68,46 @@ def reduce_at_owners(
     return combined.results
 
 
+def shards_of(peers: Peers, n: int, unit: int, turn: int) -> list[slice]:
+    """Return the shards of a message for `allreduce`, as `ranges_of` does.
+
+    Two ranks need no owners: each sends all to the other, for the same bytes and one latency.
+    """
+    return ranges_of(n, peers.size if peers.size > 2 else 1, unit, turn)
+
+
+def allreduce(
+    peers: Peers,
+    sizes: Sequence[int],
+    buffer: Callable[[int, int], Array],
+    pack: Callable[[int | None, Array], None],
+    combine: Callable[[int, Array, Array], None],
+) -> Array:
+    """Return the same messages on all ranks, one after the other; collective.
+
+    `sizes` are the bytes of the shards, and ``buffer(number, size)`` gives one of two buffers.
+    ``pack(owned, out)`` writes this rank's message, and ``combine(owned, arrived, out)`` the shard
+    that it owns, from that shard of each rank.
+    """
+    rank, count = peers.rank, peers.size
+    if len(sizes) == 1:
+        messages = cut(both := buffer(0, count * sizes[0]), [sizes[0]] * count)
+        pack(None, messages[rank])
+        peers.swap([messages[rank]] * count, messages)
+        return both
+    whole, arrived = buffer(0, sum(sizes)), buffer(1, count * sizes[rank])
+    pack(rank, whole)
+    peers.swap(shards := cut(whole, sizes), cut(arrived, [sizes[rank]] * count))
+    combine(rank, arrived, shards[rank])
+    peers.swap([shards[rank]] * count, shards)
+    return whole
+
+
+def bytes_sent(peers: Peers, sizes: Sequence[int]) -> int:
+    """Return what this rank sends in `allreduce`."""
+    return sum(sizes) + (peers.size - 2) * sizes[peers.rank % len(sizes)]
+
+
 def ranges_of(n: int, size: int, unit: int = 1, turn: int = 0) -> list[slice]:
     """Divide n entries among `size` owners, in whole units but for the last.
 
@@ -79,6 +119,6 @@ def ranges_of(n: int, size: int, unit: int = 1, turn: int = 0) -> list[slice]:
     return [slice(min(a, n), min(b, n)) for a, b in pairwise(accumulate(lengths, initial=0))]
 
 
-def cut(buffer: Array, lengths: Sequence[int]) -> list[Array]:
+def cut(buffer: Array, lengths: Iterable[int]) -> list[Array]:
     """Return consecutive views of a vector, from its start."""
     return [buffer[a:b] for a, b in pairwise(accumulate(lengths, initial=0))]

@@ -45,7 +45,7 @@ from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 
 __all__ = [
     "Advice",
@@ -318,13 +318,13 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     link = machine.ranks, 1e6 / (machine.message(1e6) - latency), latency
     costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, *link)
     costs = costs._replace(top_k_passes=work.top_k_seconds)
-    starting = min(1.0, START_STEPS / work.updates) if work.updates else 0.0
+    starting = min(1.0, WARM_UP_STEPS / work.updates) if work.updates else 0.0
 
     def way(bits: float) -> Way:
         waiting, remark = costs.waiting(bits), f"about {STEPS[bits] - 1:.0%} more steps"
         if bits < 2:
             waiting += starting * (costs.waiting(2) - waiting / 2)  # its directions travel as well
-            remark += f", by Top-k after a start of {START_STEPS} steps"
+            remark += f", by Top-k after a start of {WARM_UP_STEPS} steps"
         busy = plain.seconds + costs.work(bits), plain.losses, work.memory(machine.ranks, extra=1)
         settings = f'exchange.name = "few-bits"\nexchange.bits = {bits}'
         remark += "; in PyTorch: compress_gradients"

@@ -16,7 +16,7 @@ from paropt_hpc.comm.emulated_link import parse_bandwidth
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
-from paropt_hpc.exchange.top_k.passes import TopKPasses
+from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.rehearsal import rehearsal
 from paropt_hpc.experiments.advisor import DENSITY, Workload
 from paropt_hpc.kernels import few_bits
@@ -69,7 +69,7 @@ def measure_workload(config: Config) -> Workload:
 
 def _top_k_seconds(shapes: list[tuple[int, ...]], n: int) -> float:
     """Time the work below 2 bits, which for a small model depends on the number of its shapes."""
-    step, times = rehearsal(TopKPasses(), shapes), []
+    step, times = rehearsal(Operations(), shapes), []
     for seed in range(3):
         gradient = np.random.default_rng(seed).standard_normal(n, np.float32)
         began = time.perf_counter()

@@ -21,8 +21,8 @@ __all__ = [
 
 _MODULES = {
     "Checkpointer": "checkpointer",
-    "GradientCompression": "hooks.few_bits",
-    "compress_gradients": "hooks.few_bits",
+    "GradientCompression": "compression",
+    "compress_gradients": "compression",
     "Muon": "muon",
     "MuonAdamW": "muon",
     "muon_and_adamw": "muon",
@@ -33,7 +33,7 @@ _MODULES = {
 
 if TYPE_CHECKING:
     from paropt_hpc.torch.checkpointer import Checkpointer
-    from paropt_hpc.torch.hooks.few_bits import GradientCompression, compress_gradients
+    from paropt_hpc.torch.compression import GradientCompression, compress_gradients
     from paropt_hpc.torch.muon import Muon, MuonAdamW, muon_and_adamw
     from paropt_hpc.torch.periodic_sync import PeriodicSync, largest_changes, node_group
 else:

@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError, StoppedError
 from paropt_hpc.runs import StopRequest
+from paropt_hpc.torch.compression import GradientCompression
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.hooks.few_bits import GradientCompression
 from paropt_hpc.torch.periodic_sync import PeriodicSync
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.guards import finiteness, watchdog

@@ -11,6 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.comm.polling import Background
 from paropt_hpc.torch import work
 from paropt_hpc.torch.creation import interrupt_at_exit
 from paropt_hpc.torch.gloo import GlooCommunicator
@@ -28,13 +29,12 @@ class Link:
         self, comm: Communicator, operation: str = "PeriodicSync", poll_seconds: float = 0.005
     ) -> None:
         self.comm, self.rank, self.size = comm, comm.rank, comm.size
-        self._operation, self._poll_seconds = operation, poll_seconds
+        self._operation, self._idle = operation, Background(poll_seconds, comm._transport.module)
         without_mpi = isinstance(comm, GlooCommunicator | SerialCommunicator)
         self._threaded = without_mpi or _mpi_allows_threads()
         self._sequence = work.Sequence(
             work.Threads.SPARE_CORE if self._threaded else work.Threads.NONE
         )
-        self._awaited, self._resting = threading.Event(), threading.Event()
         self._waiters: set[object] = set()
         self._lock = threading.Lock()
         self._last = self._sequence.start(lambda: None, None)
@@ -56,13 +56,13 @@ class Link:
             try:
                 transfer()
             finally:
-                self._resting.set()
+                self._idle.resting.set()
 
         free = self._last.is_completed()
-        self._resting.clear()
+        self._idle.resting.clear()
         self.start(then_rest)
-        if free and not self._awaited.is_set():
-            self._resting.wait(_YIELD_SECONDS)
+        if free and not self._idle.awaited.is_set():
+            self._idle.resting.wait(_YIELD_SECONDS)
 
     def wait(self, transfer: work.Work | None = None) -> None:
         """Wait for a transfer. After waiting for the last, the default, `comm` is free for use."""
@@ -85,20 +85,15 @@ class Link:
         """Say whether one of the link's users waits for its transfers, without waiting here."""
         with self._lock:
             self._waiters = self._waiters | {waiter} if waits else self._waiters - {waiter}
-            self._awaited.set() if self._waiters else self._awaited.clear()
+            self._idle.set(bool(self._waiters))
 
     def swap(self, outgoing: Sequence[Any], incoming: Sequence[Any]) -> None:
         """Send bytes to each rank, and fill a buffer of the right size from each; collective."""
         if isinstance(self.comm, GlooCommunicator):  # it never calls `_idle`
-            self._resting.set()
+            self._idle.resting.set()
         self.comm.swap(
             outgoing, incoming, self._operation, idle=self._idle if self._threaded else None
         )
-
-    def _idle(self) -> bool:
-        """Sleep: the core belongs to the training, and no timeout runs, until it waits."""
-        self._resting.set()
-        return not self._awaited.wait(self._poll_seconds)
 
     def close(self) -> None:
         """End the thread; local."""

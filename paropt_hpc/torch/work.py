@@ -22,6 +22,7 @@ from torch.futures import Future
 
 from paropt_hpc.comm.polling import poll
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch._private import MessageMethods, Work
 
 __all__ = ["Done", "Message", "Sequence", "Started", "Threads", "Work", "as_torch"]
@@ -81,6 +82,8 @@ class Started(Work):
         self._call: Callable[[], None] | None = call
         self._result = result
         self._inference = torch.is_inference_mode_enabled()
+        native = self._native = native_module()
+        self._threads = min(torch.get_num_threads(), native.openmp_threads()) if native else 1
         self._error: Exception | None = None
         self._running = threading.Lock()
         self._running.acquire()
@@ -89,6 +92,8 @@ class Started(Work):
     def run(self) -> None:
         """Run the collective, then the callbacks of its future."""
         assert self._call is not None
+        if self._native:  # OpenMP's limit belongs to a thread, and a new one would take all cores
+            self._native.set_openmp_threads(min(torch.get_num_threads(), self._threads))
         try:
             with torch.inference_mode(self._inference):  # only in it may its tensors be written
                 self._call()

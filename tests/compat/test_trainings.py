@@ -26,7 +26,9 @@ RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 EXAMPLES = RELEASES / "2dad7c3" / "examples"
 MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
 first_only = pytest.mark.parametrize("names", ["2dad7c3"], indirect=True)
-from_second = pytest.mark.parametrize("names", ["9670a7c", "2e68fe8", "b1666b2", "ecbb87e"], indirect=True)
+from_second = pytest.mark.parametrize(
+    "names", ["9670a7c", "2e68fe8", "b1666b2", "ecbb87e"], indirect=True
+)
 from_third = pytest.mark.parametrize("names", ["2e68fe8", "b1666b2", "ecbb87e"], indirect=True)
 # Stopped once more, so that the second start reads what the migration has left.
 REQUEUE = """
@@ -81,7 +83,9 @@ def test_a_requeued_job_ends_as_it_would_have(names):
         assert now["steps"] == then["steps"]
         # Few bits may be rounded otherwise than by their release.
         close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03, "few-bits-1": 0.03}
-        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close.get(name, 1e-4)), name
+        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close.get(name, 1e-4)), (
+            name
+        )
 
 
 def test_they_go_on_with_another_number_of_ranks_and_leave_a_model(names):

@@ -15,7 +15,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from paropt_hpc.kernels import cuda_driver
-from paropt_hpc.torch.hooks.few_bits import gpu, lanes
+from paropt_hpc.torch.compression import gpu, lanes
 
 CUDA = 13
 FAULTS = ["none", "refuses image", "refuses launch", "computes wrongly", "breaks context"]

@@ -14,9 +14,9 @@ sys.path.insert(0, str(Path(sys.argv[1], "fake")))
 
 from stand_in import DEVICE, counts
 
-from paropt_hpc.torch.hooks.few_bits import GradientCompression, ddp
-from paropt_hpc.torch.hooks.few_bits.advice import Advisor
-from paropt_hpc.torch.hooks.few_bits.parts import cut
+from paropt_hpc.torch.compression import GradientCompression, ddp
+from paropt_hpc.torch.compression.advice import Advisor
+from paropt_hpc.torch.compression.chunks import cut
 
 
 def train(device, bits, tensors, steps=4):

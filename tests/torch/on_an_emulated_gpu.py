@@ -22,8 +22,8 @@ from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.experiments.bench import compression_on_gpu, output, run
 from paropt_hpc.kernels.nvrtc import Nvrtc
 from paropt_hpc.torch import compress_gradients
+from paropt_hpc.torch.compression import ddp, gpu, hsdp, lanes, trial
 from paropt_hpc.torch.connection import connect
-from paropt_hpc.torch.hooks.few_bits import ddp, gpu, hsdp, lanes, trial
 
 
 class Listener(logging.Handler):

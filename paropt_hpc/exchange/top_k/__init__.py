@@ -1,18 +1,17 @@
-"""The mean of gradients in one bit or less: a few directions at once, and the rest by Top-k.
+"""The mean of gradients in one bit or less: low-rank plus Top-k.
 
-Top-k with error feedback [1]_ loses nothing, but delivers most entries some steps late. An
-optimizer at a tuned rate bears that, except along a few sharp directions on each side of a matrix.
-These dominate the mean gradient, so all ranks learn them from it, as in PowerSGD [2]_. With ``U``
-and ``V`` for their orthonormal columns, and ``e`` for the residual of a rank::
+Top-k with error feedback [1]_ loses nothing, but delivers most entries some steps late. Training
+tolerates that, except in the dominant singular subspaces of each matrix. All ranks learn these from
+the mean gradient, as in PowerSGD [2]_. With ``U`` and ``V`` for their orthonormal bases, and ``e``
+for the residual of a rank::
 
     e += gradient / unit
     c = e V;   d = U' (e - c V');   e -= c V' + U d        c and d travel in 4 bits
     s = TopK(e);   e -= s                                  s travels in 2 bits and its index
     gradient = unit * mean(c V' + U d + s)
 
-`plan` divides the bits, `matrices` has these formulas, `streams` the messages and their way to the
-owners, and `mean` joins them. `passes` has all that differs between a host and a GPU, and
-`exchange` is for ``paropt train``.
+`mean` takes a chunk through a step, by the native kernels or by their reference, `codec`. `plan`
+divides the bits, `schedule` has the warm-up, and `exchange` is for ``paropt train``.
 
 References
 ----------

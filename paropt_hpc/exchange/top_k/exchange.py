@@ -1,4 +1,4 @@
-"""The rule as an exchange, for a flat gradient."""
+"""Low-rank plus Top-k as an exchange, for a flat gradient."""
 
 import logging
 from typing import Any
@@ -10,7 +10,8 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.mean import TopKMean
-from paropt_hpc.exchange.top_k.passes import TopKPasses
+from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.top_k.schedule import Schedule
 from paropt_hpc.kernels.arrays import Array, all_finite, copy_to_device, to_host
 
 _log = logging.getLogger(__name__)
@@ -19,7 +20,7 @@ _log = logging.getLogger(__name__)
 class DirectionsAndTopK(Exchange):
     """Averages gradients in one of `plan.BITS`; those on a GPU pass through the host.
 
-    With other bits, shapes or ranks, a loaded state is dropped and the start is repeated.
+    With other bits, shapes or ranks, a loaded state is dropped and the warm-up restarts.
     """
 
     def __init__(self, comm: Communicator, bits: float, start_steps: int) -> None:
@@ -32,11 +33,11 @@ class DirectionsAndTopK(Exchange):
         super().start(n, dtype, xp)
         self.sent_whole, self._steps = why_whole(n, self.comm.size), 0
         regions = plan.consecutive(self.shapes or [(n,)])
-        layout = self._layout = plan.layout_of(regions, self._bits)
+        layout = plan.layout_of(regions, self._bits)
         self._announces = self.comm.rank == 0  # in the first step, when a state has been loaded
-        self._code = plan.code_for([layout], self._bits * n / 8)
+        self._schedule = Schedule([layout], self._bits, self._start_steps)
         self._key = plan.key_of((layout, self.comm.size, self._bits))
-        self._mean = None if self.sent_whole else TopKMean(self.comm, TopKPasses(), layout)
+        self._mean = None if self.sent_whole else TopKMean(self.comm, Operations(), layout)
 
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Encode, combine and decode; collective. See `Exchange.finish`.
@@ -47,14 +48,12 @@ class DirectionsAndTopK(Exchange):
             self.comm.allreduce(gradient, "mean")
         else:
             if self._announces:
-                self._announces, ahead = False, self._start_steps - self._steps
-                sizes = [self._layout], gradient.size, self._code, ahead
-                _log.warning("exchange.bits: %s", plan.announcement(self._bits, *sizes))
+                self._announces = False
+                _log.warning("exchange.bits: %s", self._schedule.announcement(self._steps))
             self._steps += 1
             with np.errstate(over="ignore"):
                 narrow = to_host(gradient).astype(np.float32, copy=False)
-            code = plan.START if self._steps <= self._start_steps else self._code
-            self._mean.average([narrow], code, self._steps)
+            self._mean.average([narrow], self._schedule.step(self._steps))
             copy_to_device(narrow.astype(gradient.dtype, copy=False), gradient)
         return not check or all_finite(gradient)
 
@@ -69,5 +68,6 @@ class DirectionsAndTopK(Exchange):
         saved = state.get("top_k")
         if self._mean is not None and saved and int(saved["key"]) == self._key:
             self._steps = int(saved["steps"])
-            for name, own in self._mean.state().items():
-                own[:] = to_host(saved[name])
+            self._mean.load_state(
+                {name: to_host(saved[name]) for name in saved.keys() - {"key", "steps"}}
+            )

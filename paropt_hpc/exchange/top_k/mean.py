@@ -1,152 +1,116 @@
-"""Averages one vector of gradients, step after step."""
+"""Averages one chunk of a gradient, step after step."""
 
-import bisect
-import math
-from collections.abc import Iterable, Sequence
-from itertools import accumulate
+from collections.abc import Mapping, Sequence
+from functools import partial
 
 import numpy as np
 
-from paropt_hpc.exchange.owners import Peers, cut
-from paropt_hpc.exchange.top_k import streams
-from paropt_hpc.exchange.top_k.matrices import Matrices
-from paropt_hpc.exchange.top_k.passes import TopKPasses
-from paropt_hpc.exchange.top_k.plan import (
-    CHECKSUM_BITS,
-    COEFFICIENT_BITS,
-    SMALL_BITS,
-    START,
-    Layout,
-)
+from paropt_hpc.exchange import owners
+from paropt_hpc.exchange.top_k.codec import Codec, Format, Messages
+from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.top_k.plan import Layout
+from paropt_hpc.exchange.top_k.schedule import Step
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
-from paropt_hpc.kernels.few_bits import ROW
+from paropt_hpc.kernels.quantize import ValueType
 
-# The directions learn from their own coefficients, which is cheap. The whole mean may show new
-# ones, so they learn from that during the start, and then once in so many steps.
-SEARCH_EVERY = 16
-_UNEQUAL = (
-    "the ranks have computed unequal mean gradients: below 2 bits, their matrix products must "
-    "round alike. Use like processors, libraries and numbers of threads (on x86, set "
-    "OPENBLAS_CORETYPE=Haswell and OPENBLAS_NUM_THREADS=1 on all), or send 2 bits or more"
+_ALL, _URGENT, _LATE = range(4), range(3), range(3, 4)  # the streams of a message
+_UNEQUAL = (  # CUDA's assertions take at most 254 characters
+    "the ranks have computed unequal mean gradients; install the same version of paropt-hpc on "
+    "all, on GPUs also the same PyTorch with the same settings of TF32, or send 4 bits"
 )
 
 
 class TopKMean:
-    """The state of one vector on one rank.
+    """The state of one chunk on one of several peers.
 
-    Parameters
-    ----------
-    peers : Peers
-        Two ranks or more.
-    passes : TopKPasses
-        For the memory that the vector is in.
-    layout : Layout
-        Where its matrices and its other parameters are.
-    turn : int
-        Spreads the longer ranges of several vectors over their owners.
+    `turn` spreads the longer shards of several chunks over their owners. With `holds`, a matrix
+    that no rank has used gets zeros, and its late entries at its next use.
     """
 
-    def __init__(self, peers: Peers, passes: TopKPasses, layout: Layout, turn: int = 0) -> None:
-        self._peers, self._passes, self._layout, self._turn = peers, passes, layout, turn
-        self._matrices = [Matrices(passes, one) for one in layout.stacks]
-        small, coefficients, flags, entries = layout.lengths()
-        self._small = streams.Rounded(passes, small, SMALL_BITS, feedback=False)
-        self._coefficients = streams.Rounded(passes, coefficients, COEFFICIENT_BITS, feedback=True)
-        self._flags, self._rest = streams.Flags(passes, flags), streams.Largest(passes, entries)
-        self._shifts = passes.placed(np.arange(CHECKSUM_BITS))
+    def __init__(
+        self,
+        peers: owners.Peers,
+        ops: Operations,
+        layout: Layout,
+        turn: int = 0,
+        *,
+        holds: bool = False,
+    ) -> None:
+        self._peers, self._ops, self._turn = peers, ops, turn
+        self._arrays = Codec(ops, layout, holds=holds)
+        self._codec: Codec = self._arrays.fastest()
+        self._formats: dict[tuple[range, Code], Format] = {}
+        self._postponed: Code | None = None  # of the Top-k entries that the last step has left
+        self._late: Messages | None = None  # these, once they have arrived
+        self._failure: Exception | None = None
 
-    def average(self, gradient: Sequence[Array], code: Code, step: int) -> int:
-        """Replace a vector, given in pieces, by the mean; collective. Return the bytes sent.
+    def average(self, gradient: Sequence[Array], step: Step) -> int:
+        """Replace a vector, given in pieces, by the mean; collective. Return the bytes sent."""
+        self.exchange_late()
+        if self._failure is not None:
+            raise self._failure
+        self._codec.project(gradient)
+        is_late = step.is_late or self._postponed is not None  # a loaded state may be further
+        forms = [self._format(one, step.code) for one in ((_URGENT, _LATE) if is_late else (_ALL,))]
+        late, self._late, self._postponed = self._late, None, None
+        now = self._exchange(forms[0])
+        equal = self._codec.decode(now, late, self._peers.size, step.pattern_rate, gradient)
+        self._ops.require(equal, _UNEQUAL)
+        if step.subspace_rate:
+            self._codec.update_subspace(step.subspace_rate, gradient if step.searches else [])
+        self._postponed = step.code if is_late and self._arrays.matrices else None
+        return sum(owners.bytes_sent(self._peers, one.sizes) for one in forms)
 
-        Steps count from 1.
-        """
-        self.add(gradient)
-        messages, sent = self.exchange(code)
-        self.write(messages, gradient, step)
-        return sent
-
-    @np.errstate(all="ignore")
-    def add(self, gradient: Sequence[Array]) -> None:
-        """Put this rank's gradient into the streams."""
-        matrices, small = self._views(gradient)
-        own = self._cut(self._rest.values, self._coefficients.values, self._flags.values)
-        for one, views, *state in zip(self._matrices, matrices, *own, strict=True):
-            one.split(views, *state)
-        if small:
-            self._small.values[:] = self._passes.xp.concatenate(small)
-        self._write_checksum()
-
-    @np.errstate(all="ignore")
-    def exchange(self, code: Code) -> tuple[streams.Messages, int]:
-        """Return the messages of the sum, and the bytes sent; collective."""
-        self._rest.code = code
-        each = self._small, self._coefficients, self._flags, self._rest
-        return streams.exchange(self._peers, each, self._turn)
-
-    @np.errstate(all="ignore")
-    def write(self, messages: streams.Messages, gradient: Sequence[Array], step: int) -> None:
-        """Overwrite the gradient with the mean, and learn from it."""
-        (matrices, small), ranks = self._views(gradient), self._peers.size
-        self._check_checksums(flags := self._flags.sum_of(messages[2]))
-        self._passes.spread(self._small.sum_of(messages[0]) / ranks, small)
-        total = self._passes.scratch(len(self._rest.values))
-        sums = self._cut(total, self._coefficients.sum_of(messages[1]), flags)
-        stacks = list(zip(self._matrices, matrices, *sums, strict=True))
-        factors = [one.factors(coefficients) for one, _, _, coefficients, _ in stacks]
-        for thin, (_, _, entries, _, _) in zip(factors, stacks, strict=True):
-            self._passes.xp.matmul(*thin, out=entries)
-        self._rest.add(total, messages[3])
-        searches = self._rest.code == START or step % SEARCH_EVERY == 0
-        for (one, views, entries, _, used), thin in zip(stacks, factors, strict=True):
-            one.learn(one.write(entries, used, ranks, views), [entries] if searches else thin, step)
-
-    def shared(self) -> dict[str, Array]:
-        """Return the state that is equal on all ranks, without copies."""
-        each = enumerate(one.shared() for one in self._matrices)
-        return {f"{number} {name}": one for number, found in each for name, one in found.items()}
+    def exchange_late(self) -> None:
+        """Exchange the postponed entries, if any; collective. The next step raises any error."""
+        if self._postponed is not None and self._late is None and self._failure is None:
+            try:
+                self._late = self._exchange(self._format(_LATE, self._postponed))
+            except Exception as error:
+                self._failure = error
 
     def state(self) -> dict[str, Array]:
-        """Return all the state, without copies."""
-        own = {f"{number} usual": one.usual for number, one in enumerate(self._matrices)}
-        own |= {"residual": self._rest.values, "coefficients": self._coefficients.values}
-        return self.shared() | own
+        """Return the state, without copies; call `exchange_late` first."""
+        arrays = self._arrays
+        found = {"residual": arrays.residual.values, "coefficients": arrays.coefficients.values}
+        for number, matrices in enumerate(arrays.matrices):
+            found |= {f"{number} {name}": one for name, one in matrices.state().items()}
+        if any(one.holding.any() for one in arrays.matrices):
+            found["held"] = arrays.held
+        if self._late is not None:
+            found |= {"late": self._late.data, "late code": np.array(self._postponed)}
+        return found
 
-    def _views(self, pieces: Sequence[Array]) -> tuple[list[list[Array]], list[Array]]:
-        """Return the matrices of each stack, and the small parameters with their padding."""
-        starts = list(accumulate(map(len, pieces), initial=0))
+    def load_state(self, saved: Mapping[str, Array]) -> None:
+        """Continue from a state of the same layout; that of release 0.5.0 has fewer arrays."""
+        for name, own in (self.state() | {"held": self._arrays.held}).items():
+            if name in saved:
+                own[:] = self._ops.placed(saved[name])
+        if "late" in saved:
+            kept, value_type = saved["late code"].tolist()
+            code = self._postponed = Code(kept, ValueType(value_type))
+            self._late = Messages(self._format(_LATE, code), self._ops.placed(saved["late"]))
 
-        def view(at: int, n: int) -> Array:
-            number = bisect.bisect(starts, at) - 1
-            return pieces[number][at - starts[number] :][:n]
+    def _format(self, streams: range, code: Code) -> Format:
+        if (streams, code) not in self._formats:
+            bounds = []
+            for number, stream in enumerate(self._arrays.streams):
+                records = len(stream.starts) - 1 if number in streams else 0
+                shards = owners.shards_of(self._peers, records, 1, self._turn + number)
+                bounds.append([0, *(one.stop for one in shards)])
+            self._formats[streams, code] = self._codec.format(bounds, code)
+        return self._formats[streams, code]
 
-        small, padding = [], self._passes.zeros(ROW, str(pieces[0].dtype))
-        for one in self._layout.small:
-            n = one.stop - one.start
-            small += [view(one.start, n), padding[: -n % ROW]]
-        stacks = self._layout.stacks
-        return [[view(at, one.rows * one.columns) for at in one.starts] for one in stacks], small
+    def _exchange(self, form: Format) -> Messages:
+        pack, combine = partial(self._codec.pack, form), partial(self._codec.combine, form)
+        data = owners.allreduce(self._peers, form.sizes, self._buffer, pack, combine)
+        return Messages(form, data)
 
-    def _cut(self, entries: Array, coefficients: Array, flags: Array) -> Iterable[list[Array]]:
-        """Return the views of three vectors for each stack, with its matrices as the first axis."""
-        stacks = self._layout.stacks
-        for vector, shapes in (
-            (entries, [(len(one.starts), one.rows, one.columns) for one in stacks]),
-            (coefficients, [(len(one.starts), one.coefficients) for one in stacks]),
-            (flags, [(len(one.starts), one.flags) for one in stacks]),
-        ):
-            views = cut(vector, list(map(math.prod, shapes)))
-            yield [view.reshape(shape) for view, shape in zip(views, shapes, strict=True)]
+    def _buffer(self, _: int, size: int) -> Array:
+        return self._ops.zeros(size, "uint8")
 
-    def _write_checksum(self) -> None:
-        """Set one flag for each bit that is 1, and another for each that is 0."""
-        xp, total = self._passes.xp, self._shifts[0]
-        for one in self._matrices:
-            for array in one.rows.pattern, one.columns.pattern, one.rows.basis, one.columns.basis:
-                total = total + array.view(xp.int32).sum(dtype=xp.int64)
-        bits = total >> self._shifts & 1
-        self._flags.values[-2 * CHECKSUM_BITS :] = xp.concatenate([bits, 1 - bits])
 
-    def _check_checksums(self, flags: Array) -> None:
-        ones, zeros = flags[-2 * CHECKSUM_BITS :].reshape(2, -1) > 0
-        self._passes.require(~(ones & zeros).any(), _UNEQUAL)
+def is_shared(name: str) -> bool:
+    """Return whether an array of the state is equal on all peers."""
+    return not name.endswith(("residual", "coefficients", "usual"))

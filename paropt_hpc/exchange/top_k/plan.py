@@ -15,14 +15,13 @@ from paropt_hpc.kernels.quantize import ValueType
 BITS = (1, 0.5, 0.25)
 """The sizes of a whole message that can be asked for, in bits for each parameter."""
 
-START_STEPS = 100
-START = Code(BLOCK, ValueType.TWO_BIT)  # nothing waits while the directions change fast
+DENSE = Code(BLOCK, ValueType.TWO_BIT)
 COEFFICIENT_BITS, SMALL_BITS, CHECKSUM_BITS = 4, 8, 32
 FLAG_WORD = 32
+SHRINK_FLAGS = 7  # say how often a rank has halved its residual, so that late entries shrink too
 
 _DIRECTIONS_SHARE = 0.5  # of the bits of a matrix
 _MAX_DIRECTIONS = 32  # of both sides; the thin products cost in proportion to them
-_TOLERANCE = 1.05  # a message that exceeds the bits by less is not worth a remark
 _MIN_KEPT = 16  # of a block; with fewer, entries would wait for hundreds of steps
 _MIN_ENTRIES, _MIN_SIDE = 512, 4  # of a matrix; else its flags and one direction use up its bits
 _MIN_STACKED = 64  # sides from which the last two dimensions are matrices, and not a kernel
@@ -48,6 +47,11 @@ class Stack(NamedTuple):
     right: int
 
     @property
+    def entries(self) -> int:
+        """Those of one matrix."""
+        return self.rows * self.columns
+
+    @property
     def coefficients(self) -> int:
         """Those of one matrix along its directions."""
         return self.right * self.rows + self.left * self.columns
@@ -55,7 +59,7 @@ class Stack(NamedTuple):
     @property
     def flags(self) -> int:
         """Of one matrix: whether each row and column has a gradient, and whether all is finite."""
-        return self.rows + self.columns + 1
+        return self.rows + self.columns + 1 + SHRINK_FLAGS
 
 
 class Layout(NamedTuple):
@@ -71,14 +75,19 @@ class Layout(NamedTuple):
             sum(few_bits.padded(one.stop - one.start) for one in self.small),
             sum(len(one.starts) * one.coefficients for one in self.stacks),
             flags + -flags % FLAG_WORD,
-            sum(len(one.starts) * one.rows * one.columns for one in self.stacks),
+            sum(len(one.starts) * one.entries for one in self.stacks),
         )
+
+    def entries(self) -> int:
+        """Return the number of all entries."""
+        return self.lengths()[-1] + sum(one.stop - one.start for one in self.small)
 
     def nbytes(self, code: Code) -> int:
         """Return the size of a whole message."""
-        small, coefficients, flags, entries = self.lengths()
+        small, coefficients, flags, _ = self.lengths()
         dense = few_bits.nbytes(small, SMALL_BITS) + few_bits.nbytes(coefficients, COEFFICIENT_BITS)
-        return dense + flags // 8 + code.nbytes(entries)
+        sparse = sum(len(one.starts) * code.nbytes(one.entries) for one in self.stacks)
+        return dense + flags // 8 + sparse
 
 
 def consecutive(shapes: Sequence[tuple[int, ...]]) -> list[Region]:
@@ -122,18 +131,9 @@ def code_for(layouts: Sequence[Layout], nbytes: float) -> Code:
     codes = range(_MIN_KEPT, BLOCK // 4)
 
     def total(kept: int) -> int:
-        return sum(one.nbytes(START._replace(kept=kept)) for one in layouts)
+        return sum(one.nbytes(DENSE._replace(kept=kept)) for one in layouts)
 
-    return START._replace(kept=codes[max(0, bisect.bisect(codes, nbytes, key=total) - 1)])
-
-
-def announcement(bits: float, layouts: Sequence[Layout], n: int, code: Code, start: int) -> str:
-    """Say what n parameters really send, with so many steps of the start ahead."""
-    first, later = (8 * sum(one.nbytes(each) for one in layouts) / n for each in (START, code))
-    text = f"sending {later:.2f} bits for each parameter"
-    if later > _TOLERANCE * bits:
-        text += f" (more than bits={bits}, since small or narrow parameters take that much)"
-    return text + (f", after {start} steps in {first:.1f} bits" if start > 0 else "")
+    return DENSE._replace(kept=codes[max(0, bisect.bisect(codes, nbytes, key=total) - 1)])
 
 
 def key_of(planned: object) -> int:

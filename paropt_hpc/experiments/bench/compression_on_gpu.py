@@ -12,9 +12,9 @@ from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.exchange.few_bits import RATE, SURGE
 from paropt_hpc.experiments.bench.timing import Call, Seconds, Timer
 from paropt_hpc.kernels.few_bits import nbytes, padded
-from paropt_hpc.torch.hooks.few_bits import gpu
-from paropt_hpc.torch.hooks.few_bits.passes import TorchPasses
-from paropt_hpc.torch.hooks.few_bits.trial import BITS, Clock
+from paropt_hpc.torch.compression import gpu
+from paropt_hpc.torch.compression.passes import TorchPasses
+from paropt_hpc.torch.compression.trial import BITS, Clock
 
 _OWNERS = 4
 

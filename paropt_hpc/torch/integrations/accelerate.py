@@ -7,7 +7,7 @@ from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
@@ -26,7 +26,7 @@ _REMEDIES = in_framework(
 
 
 def compress_gradients(
-    accelerator: Accelerator, bits: float | str = "auto", *, start_steps: int = START_STEPS
+    accelerator: Accelerator, bits: float | str = "auto", *, start_steps: int = WARM_UP_STEPS
 ) -> Compression:
     """Send gradients between nodes in a few bits; call it before or after ``prepare``.
 

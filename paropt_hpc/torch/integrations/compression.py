@@ -11,10 +11,10 @@ import torch.distributed as dist
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.runs.files import replacing
-from paropt_hpc.torch.hooks.few_bits import GradientCompression, compress_gradients
-from paropt_hpc.torch.hooks.few_bits.state import check_bits, check_start
+from paropt_hpc.torch.compression import GradientCompression, compress_gradients
+from paropt_hpc.torch.compression.state import check_bits, check_start
 from paropt_hpc.torch.hooks.plan import wrapper_in
 
 _log = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ class Compression:
     states : list of GradientCompression
     """
 
-    def __init__(self, framework: Any, bits: float | str, start_steps: int = START_STEPS) -> None:
+    def __init__(self, framework: Any, bits: float | str, start_steps: int = WARM_UP_STEPS) -> None:
         self._bits, self._start_steps = check_bits(bits), check_start(start_steps)
         if hasattr(framework, "gradient_compression") or hasattr(framework, "periodic_sync"):
             raise ConfigError(

@@ -5,7 +5,7 @@ from typing import Any
 
 from transformers import Trainer, TrainerCallback
 
-from paropt_hpc.exchange.top_k.plan import START_STEPS
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.accelerate import FOLDER, compress_prepared, keep_ddp_in_nodes
 from paropt_hpc.torch.integrations.compression import Compression
@@ -24,7 +24,7 @@ _REMEDIES = in_framework(
 
 
 def compress_gradients(
-    trainer: Trainer, bits: float | str = "auto", *, start_steps: int = START_STEPS
+    trainer: Trainer, bits: float | str = "auto", *, start_steps: int = WARM_UP_STEPS
 ) -> Compression:
     """Send gradients between nodes in a few bits; call it before ``train``.
 

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 from mpi4py import MPI
 
-from paropt_hpc.torch.hooks.few_bits import ddp, lanes
+from paropt_hpc.torch.compression import ddp, lanes
 
 
 @pytest.hookimpl(trylast=True)

@@ -31,8 +31,8 @@ from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.kernels.few_bits import padded
 from paropt_hpc.torch import Checkpointer, Muon, MuonAdamW, compress_gradients
+from paropt_hpc.torch.compression import lanes, trial
 from paropt_hpc.torch.hooks import QuantizeState, quantize_hook
-from paropt_hpc.torch.hooks.few_bits import lanes, trial
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 

@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import MuonAdamW, compress_gradients
-from paropt_hpc.torch.hooks.few_bits import hsdp, trial
+from paropt_hpc.torch.compression import hsdp, trial
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 

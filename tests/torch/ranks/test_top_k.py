@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import MuonAdamW, compress_gradients
-from paropt_hpc.torch.hooks.few_bits import ddp, lanes
+from paropt_hpc.torch.compression import ddp, lanes
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 each_node_size = pytest.mark.parametrize(

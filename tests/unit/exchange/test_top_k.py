@@ -2,57 +2,20 @@
 
 import contextlib
 import math
-import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from top_k_ranks import SHAPE, Ranks, layout_of
 
 from paropt_hpc.errors import CollectiveMismatch, MessageError
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.matrices import IDLE_STEPS
 from paropt_hpc.exchange.top_k.mean import TopKMean
-from paropt_hpc.exchange.top_k.passes import TopKPasses
+from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.rehearsal import Mirror
-
-SHAPE = 96, 160
-
-
-def layout_of(shapes, bits):
-    return plan.layout_of(plan.consecutive(shapes), bits)
-
-
-class Peer:
-    def __init__(self, rank, board, barrier):
-        self.rank, self.size, self.board, self.barrier = rank, len(board), board, barrier
-
-    def swap(self, outgoing, incoming):
-        self.board[self.rank] = outgoing
-        self.barrier.wait()
-        for sent, arriving in zip(self.board, incoming, strict=True):
-            arriving[:] = sent[self.rank]
-        self.barrier.wait()
-
-
-class Ranks:
-    def __init__(self, size, shapes=(SHAPE,), bits=1, start=10):
-        layout, self.n = layout_of(shapes, bits), sum(map(math.prod, shapes))
-        self.code, self.start, self.steps = plan.code_for([layout], bits * self.n / 8), start, 0
-        shared = [None] * size, threading.Barrier(size, timeout=20)
-        self.means = [TopKMean(Peer(rank, *shared), TopKPasses(), layout) for rank in range(size)]
-
-    def step(self, gradients):
-        self.steps += 1
-        code = plan.START if self.steps <= self.start else self.code
-        found = np.array(gradients, np.float32).reshape(len(self.means), -1)
-        with ThreadPoolExecutor(len(found)) as threads:
-            self.sent = list(
-                threads.map(lambda one, x: one.average([x], code, self.steps), self.means, found)
-            )
-        assert len({one.tobytes() for one in found}) == 1
-        return found[0].reshape(np.shape(gradients)[1:])
+from paropt_hpc.exchange.top_k.schedule import Schedule
 
 
 def relative(found, expected):
@@ -123,10 +86,11 @@ def test_the_state_of_a_large_matrix_stays_in_float32(shape):
 
 def means_of(gradients):
     layout = layout_of([SHAPE], 0.5)
-    mean, code = TopKMean(Mirror(), TopKPasses(), layout), plan.code_for([layout], 960)
+    mean = TopKMean(Mirror(), Operations(), layout)
+    schedule = Schedule([layout], 0.5, 10, overlaps=True)
     found = np.array(gradients, np.float32).reshape(len(gradients), -1)
     for step, one in enumerate(found, 1):
-        mean.average([one], code if step > 10 else plan.START, step)
+        mean.average([one], schedule.step(step))
     return found.reshape(gradients.shape)
 
 
@@ -218,7 +182,7 @@ def test_an_overflow_reaches_all_and_leaves_no_trace(size, spoilt, at):
 def test_ranks_that_differ_in_one_bit_are_told(size):
     ranks, gradients = Ranks(size), np.random.default_rng(0).standard_normal((size, *SHAPE))
     ranks.step(gradients)
-    ranks.means[1].shared()["0 columns basis"].view(np.int32)[0, 0, 0] ^= 1
+    ranks.means[1].state()["0 columns basis"].view(np.int32)[0, 0, 0] ^= 1
     with pytest.raises(CollectiveMismatch, match="unequal mean gradients"):
         ranks.step(gradients)
 
@@ -233,9 +197,10 @@ def test_any_bytes_decode_or_are_refused(seed, changes, starts):
             incoming[1][rng.integers(0, len(incoming[1]), changes)] = rng.integers(0, 256, changes)
 
     layout = layout_of([(40, 110), (9,)], 1)
-    mean, code = TopKMean(Hostile(), TopKPasses(), layout), plan.code_for([layout], 900)
+    mean = TopKMean(Hostile(), Operations(), layout)
+    schedule = Schedule([layout], 1, 3 * starts, overlaps=True)
     with contextlib.suppress(*((MessageError, CollectiveMismatch) if changes else ())):
         for step in 1, 2, 3:
             gradient = rng.standard_normal(4409, np.float32)
-            mean.average([gradient], plan.START if starts else code, step)
+            mean.average([gradient], schedule.step(step))
     assert all(np.isfinite(one).all() for one in mean.state().values())

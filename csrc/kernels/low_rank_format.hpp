@@ -1,0 +1,64 @@
+// The constants of low-rank plus Top-k, its order of summation, and its rules for single numbers.
+//
+// paropt_hpc/exchange/top_k has the method and the meaning of the constants, and
+// docs/message-format.md the bytes. There is no host code here, so that a GPU can share it.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+
+#include "base/scalars.hpp"
+
+namespace paropt::subspace {
+
+// A matrix product, or a sum down a column, adds segments of kSegment terms, each from its first
+// term on, and then the segments in their order. A sum along a row puts term j into the lane
+// j % kLanes, and folds the lanes by halves. Every product is rounded before it is added.
+constexpr std::size_t kSegment = 128, kLanes = 16;
+
+template <class T>
+PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE T fold_lanes(const T* lanes) {
+  T four[4];
+  for (int i = 0; i < 4; ++i) four[i] = (lanes[i] + lanes[i + 8]) + (lanes[i + 4] + lanes[i + 12]);
+  return (four[0] + four[2]) + (four[1] + four[3]);
+}
+
+}  // namespace paropt::subspace
+
+namespace paropt::low_rank {
+
+constexpr int kCoefficientBits = 4, kSmallBits = 8;
+constexpr std::size_t kChecksumBits = 32, kFlagWord = 32, kShrinkFlags = 7;
+constexpr float kMinEntry = 0x1p-80f, kMaxEntry = 0x1p40f, kMaxFloat16 = 65504;
+constexpr float kIdleSteps = 32, kFloor = 0.1f, kSudden = 4, kNarrowing = 0.97f;
+constexpr float kMaxChange = 0x1p20f, kMaxLevel = 0x1p100f;
+
+PAROPT_HOST_DEVICE inline bool finite(float x) { return key_of(x) < FloatBits<float>::kInfinity; }
+PAROPT_HOST_DEVICE inline float lesser(float a, float b) { return b < a ? b : a; }
+PAROPT_HOST_DEVICE inline float greater(float a, float b) { return b > a ? b : a; }
+
+// Note the size of a rank's gradient, and return the share of its residual to keep.
+PAROPT_HOST_DEVICE inline float retention(float size, float& low, float& high, float& last) {
+  if (!finite(size) || size <= 0) return 1;
+  low = low > 0 ? low : size;
+  const bool has_fallen = kSudden * size < low;
+  const float limit = kSudden * greater(high, size), kept = last > limit ? limit / last : 1;
+  low = lesser(low / kNarrowing, size);
+  high = has_fallen ? size : greater(high * kNarrowing, lesser(last, limit));
+  last = size;
+  return has_fallen ? 0 : kept;
+}
+
+// A rank sets shrink flag i if it keeps less than this share of its residual.
+PAROPT_HOST_DEVICE inline float shrink_bound(std::size_t i) {
+  return 1.0f / static_cast<float>(2 << i);
+}
+
+// The share of late entries that all ranks keep, by the shrink flags of all.
+PAROPT_HOST_DEVICE inline float shared_retention(const float* flags) {
+  float kept = 1;
+  for (std::size_t i = 0; i < kShrinkFlags; ++i) kept -= flags[i] > 0 ? shrink_bound(i) : 0;
+  return flags[kShrinkFlags - 1] > 0 ? 0 : kept;
+}
+
+}  // namespace paropt::low_rank

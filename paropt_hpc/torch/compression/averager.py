@@ -1,0 +1,193 @@
+"""Averages the chunks of one model's gradient: all that `ddp` and `hsdp` need of the exchange."""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.few_bits import Passes
+from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS, WHOLE
+from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.top_k.schedule import Schedule
+from paropt_hpc.torch.compression import gpu, lanes, trial
+from paropt_hpc.torch.compression.advice import Advisor
+from paropt_hpc.torch.compression.chunks import Chunk, cut
+from paropt_hpc.torch.compression.lanes import Job, Lane
+from paropt_hpc.torch.compression.muon_matrices import MuonMatrices
+from paropt_hpc.torch.compression.operations import TorchOperations
+from paropt_hpc.torch.compression.quantizer import Quantizer
+from paropt_hpc.torch.compression.ranks import Ranks
+from paropt_hpc.torch.compression.top_k import LowRankTopK
+
+
+class Averager:
+    """The lanes, the compressors and the bits of one model.
+
+    Attributes
+    ----------
+    chunks : list of Chunk
+        Whoever hands over the gradients sets them before the first step.
+    unpadded_chunks : list of Chunk
+        Those of a state that release 0.4.0 has stored for the same model.
+    trial : Trial or None
+        While ``"auto"`` has not chosen the bits.
+    resume : callable or None
+        Is called once, at the start of the next step.
+    """
+
+    def __init__(self, ranks: Ranks, device: torch.device, bits: Any, start_steps: int) -> None:
+        self.ranks, self.device, self._start_steps = ranks, device, start_steps
+        self.trial = trial.Trial(device) if bits == "auto" else None
+        self.bits: float = trial.BITS if self.trial else bits
+        self.lanes: list[Lane] = []
+        self.chunks: list[Chunk] = []
+        self.unpadded_chunks: list[Chunk] = []
+        self.resume: Callable[[], None] | None = None
+        self._itemsizes: dict[str, int] = {}  # of the chunks that have been sent
+        self._round_alike = True
+        self._make_compressors({}, Operations(), {})
+
+    @property
+    def compressor(self) -> Quantizer | LowRankTopK:
+        """The one for the current bits."""
+        return self.top_k if self.bits in plan.BITS else self.quantizer
+
+    def open(self, advisor: Advisor, matrices: Mapping[str, Tensor], why_not: str = "") -> bool:
+        """Make the lanes and return True, unless gradients stay uncompressed; collective.
+
+        `matrices` are the parameters by name, if each rank has their whole gradients.
+        """
+        ranks, self._advisor = self.ranks, advisor
+        self._make_compressors({}, Operations(), matrices)
+        if not why_not:
+            self.check(self.bits)
+        if ranks.agreeing().gather_scalars(ranks.nodes.count).min() == 1:
+            why_not = "all ranks are on one node (PAROPT_LINK emulates several)"
+        if why_not:
+            ranks.say(f"gradients are summed whole, since {why_not}")
+            self.use(WHOLE)
+            return False
+        if lanes.is_host(self.device):
+            self.lanes = lanes.host_lanes(ranks.replicas(), ranks.nodes)
+            self._make_compressors({one: Passes() for one in self.lanes}, Operations(), matrices)
+        else:
+            self._open_device(matrices)
+        advisor.check_bits(self.bits, whitens=self._whitens())
+        return True
+
+    def check(self, bits: float) -> None:
+        """Raise ConfigError if this model cannot send these bits."""
+        if bits in plan.BITS and not self.top_k.shapes:
+            raise ConfigError(
+                f"the replicas of FSDP2 need at least 2 bits, got bits={bits}: Top-k needs whole "
+                "matrices, and they exchange shards; pass bits=4, or use DistributedDataParallel"
+            )
+        if bits in plan.BITS and not self._round_alike:
+            raise ConfigError(
+                f"bits={bits} needs devices that round matrix products alike, and those of these "
+                "ranks do not; use one model of GPU with the same PyTorch and TF32 setting on all, "
+                "or pass bits=4"
+            )
+
+    def settle(self) -> None:
+        """Wait for the Top-k entries that travel between two steps; all ranks have started them."""
+        for lane in self.lanes if self.bits in plan.BITS else ():
+            lane.wait()
+
+    def use(self, bits: float) -> None:
+        """Send these bits from the next step on, and end the trial."""
+        self.check(bits)
+        self.settle()
+        old, self.bits, self.trial = self.compressor, bits, None
+        if bits == WHOLE or self.compressor is not old:
+            old.load_state_dict({})  # frees the memory
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Let the current compressor continue from a state, and the other forget its own."""
+        for one in self.quantizer, self.top_k:
+            one.load_state_dict(state if one is self.compressor else {})
+
+    def begin_step(self) -> None:
+        """Prepare a backward pass, before the first of its chunks; collective."""
+        if self.resume is not None:
+            resume, self.resume = self.resume, None
+            resume()
+        self.compressor.begin_step(self.chunks, self.bits)
+        if self.trial is not None and self.trial.begin_step():
+            self._choose(self.trial)
+        self._advisor.begin_step(self._bytes_of_node)
+        if self.trial is None and self.bits not in EXACTING_STEPS:
+            self._advisor.check_bits(self.bits, whitens=self._whitens())
+
+    def job(self, chunk: Chunk, gradients: list[Tensor]) -> Job:
+        """Return the job that replaces the gradients of a chunk by their mean."""
+        lane = self.lanes[chunk.number % len(self.lanes)]
+        self._itemsizes[chunk.name] = gradients[0].itemsize
+        return self.compressor.job(chunk, lane, gradients, self.bits)
+
+    def uncompressed_bytes(self, size: int) -> int:
+        """Return what this rank sends to other nodes in a ring all-reduce of so many bytes."""
+        return 2 * (self.ranks.nodes.count - 1) * size // self.ranks.nodes.size
+
+    def _open_device(self, matrices: Mapping[str, Tensor]) -> None:
+        """Find out whether the devices can share a state, which PyTorch's products compute.
+
+        That also loads their solver, which may find no memory amid a backward pass.
+        """
+        passes, line = gpu.passes_for(self.device, self.ranks.agreeing())
+        self.ranks.say(line)
+        self.lanes = [lanes.DeviceLane(self.ranks.group, self.ranks.nodes, self.device)]
+        ops = TorchOperations(self.device, passes)
+        layouts = self.top_k.layouts(cut({name: x.numel()} for name, x in matrices.items()), 1)
+        shapes = {one._replace(starts=()) for each in layouts.values() for one in each.stacks}
+        crc = ops.fingerprint(sorted(shapes))
+        self._round_alike = sum(self.ranks.largest([crc, -crc])) == 0
+        self._make_compressors({self.lanes[0]: passes}, ops, matrices)
+        self.check(self.bits)
+
+    def _make_compressors(
+        self, codecs: Mapping[Lane, Passes], ops: Operations, matrices: Mapping[str, Tensor]
+    ) -> None:
+        self._muon = MuonMatrices(matrices if self._round_alike else {}, ops)
+        self.quantizer = Quantizer(self.ranks, codecs, self._muon)
+        self.top_k = LowRankTopK(self.ranks, ops, matrices, self._start_steps)
+
+    def _bytes_of_node(self) -> int:
+        """Return about what the ranks of a node send in one backward pass."""
+        count, sizes = self.ranks.nodes.count, self._itemsizes
+        if self.bits == WHOLE:
+            message = sum(chunk.entries * sizes.get(chunk.name, 4) for chunk in self.chunks)
+        else:
+            message = self.compressor.nbytes(self.chunks, self.bits)
+        return 2 * (count - 1) * message // count
+
+    def _whitens(self) -> bool:
+        return self._muon.is_searching or bool(self._muon.whiteners)
+
+    def _choose(self, timed: trial.Trial) -> None:
+        """End the trial; collective."""
+        sizes = [(one.entries, self._itemsizes.get(one.name, 0)) for one in self.chunks]
+        sent = [(entries, itemsize) for entries, itemsize in sizes if itemsize]
+        exacting = self._advisor.exacting_optimizer(whitens=self._whitens())
+        any_sent, is_exacting = self.ranks.largest([bool(sent), bool(exacting)])
+        if not any_sent:  # all modules are too small
+            self.use(WHOLE)
+            return
+        steps = EXACTING_STEPS if is_exacting else MUON_STEPS if self._muon.whiteners else STEPS
+        lane, real = self.lanes[0], {}
+        for bits in plan.BITS if self.top_k.shapes and self._round_alike else ():
+            schedule = Schedule(self.top_k.layouts(self.chunks, bits).values(), bits, 0)
+            real[bits] = schedule.bits_of(schedule.code)
+        steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in real}
+        codecs = self.quantizer.codecs[lane], self.top_k.ops
+        costs = timed.costs(self.ranks.agreeing(), lane, *codecs, sent)
+        costs = costs._replace(steps=steps, top_k_bits=real)
+        # Other groups of the job may hold copies of a parameter, which stay equal only with equal
+        # bits. They cannot be asked, so their timings must not decide.
+        among: Sequence[float] = costs.harmless() if self.ranks.are_all else [max(4, min(steps))]
+        self.use(int(self.ranks.agreeing().gather_scalars(costs.best(among))[0]))
+        knows = self._advisor.knows_optimizers
+        self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))

@@ -1,0 +1,92 @@
+"""A gradient is averaged in chunks: fixed runs of entries that travel together.
+
+Inside a chunk every parameter begins at a row of the kernels. So its rounding depends neither on
+its neighbours nor on the chunk that it is in.
+"""
+
+import math
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels.few_bits import ROW, padded
+
+MAX_ENTRIES = 25 << 18  # of a chunk, which bounds the temporary memory; DDP's buckets in float32
+
+
+class Piece(NamedTuple):
+    """A range of the entries of one parameter."""
+
+    parameter: str
+    start: int
+    stop: int
+
+    @property
+    def entries(self) -> int:
+        """The length of the range."""
+        return self.stop - self.start
+
+
+class Chunk(NamedTuple):
+    """Pieces that are averaged together; `number` spreads chunks over lanes and owners."""
+
+    name: str
+    number: int
+    pieces: tuple[Piece, ...]
+
+    @property
+    def entries(self) -> int:
+        """The length with each piece padded to whole rows."""
+        return sum(padded(piece.entries) for piece in self.pieces)
+
+
+def cut(groups: Iterable[Mapping[str, int]], limit: int = MAX_ENTRIES) -> list[Chunk]:
+    """Return a chunk for each group of parameters; for a group above `limit`, several equal ones.
+
+    A group has the number of entries of each parameter, by its name.
+    """
+    chunks: list[Chunk] = []
+    for group in groups:
+        rows = {name: padded(n) for name, n in group.items()}
+        total = sum(rows.values())
+        for wanted in ranges_of(total, math.ceil(total / limit), ROW) if total else ():
+            pieces = tuple(
+                piece._replace(stop=min(piece.stop, group[piece.parameter]))
+                for piece in pieces_in(rows, wanted)
+            )
+            chunks.append(Chunk(name_of(pieces), len(chunks), pieces))
+    return chunks
+
+
+def pieces_in(lengths: Mapping[str, int], wanted: slice) -> list[Piece]:
+    """Return the pieces in a range of the vector that has these parameters one after the other."""
+    pieces, at = [], 0
+    for name, n in lengths.items():
+        if (start := max(wanted.start - at, 0)) < (stop := min(wanted.stop - at, n)):
+            pieces.append(Piece(name, start, stop))
+        at += n
+    return pieces
+
+
+def name_of(pieces: Sequence[Piece]) -> str:
+    """Return a name that is the same for the same pieces, in any process."""
+    return f"{pieces[0].parameter} {zlib.crc32(repr(list(map(tuple, pieces))).encode()):08x}"
+
+
+def tapered(buckets: Sequence[Mapping[str, int]], limit: int) -> list[dict[str, int]]:
+    """Join buckets, given in the order of the backward pass, into groups that shrink at its end.
+
+    A group can travel only while the later ones are computed, and the last one not at all. So none
+    grows beyond half of all that follows it. Early groups are large, since each costs some calls.
+    """
+    groups: list[dict[str, int]] = []
+    following = room = 0
+    for bucket in reversed(buckets):
+        entries = sum(bucket.values())
+        if entries > room or not groups:
+            groups.append({})
+            room = min(following // 2, limit)
+        groups[-1] = {**bucket, **groups[-1]}
+        following, room = following + entries, room - entries
+    return groups[::-1]

@@ -1,0 +1,210 @@
+"""What `compress_gradients` returns: the counters, and the state for checkpoints."""
+
+import numbers
+import zlib
+from typing import Any, NoReturn
+
+import torch
+import torch.distributed as dist
+
+from paropt_hpc.errors import ConfigError, DataError
+from paropt_hpc.exchange.few_bits_cost import STEPS, overhead
+from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.runs import check_agreement
+from paropt_hpc.runs.formats import Format
+from paropt_hpc.torch._private import keys_being_loaded
+from paropt_hpc.torch.compression import quantizer, top_k, trial
+from paropt_hpc.torch.compression.averager import Averager
+from paropt_hpc.torch.compression.chunks import Chunk, Piece
+from paropt_hpc.torch.compression.migration import ByParameter
+from paropt_hpc.torch.compression.ranks import Ranks
+from paropt_hpc.torch.link import shared
+
+# Version 1 does not say which pieces its chunks have; they follow from the model.
+# Version 2 has no late or held entries below 2 bits.
+_MIGRATIONS = {1: lambda record: record | {"pieces": None}, 2: lambda record: record}
+_FORMAT = Format("state of compress_gradients", 3, _MIGRATIONS)
+
+
+def check_bits(bits: Any) -> Any:
+    """Return "auto" or a built-in number; raise ConfigError unless these bits can be asked for."""
+    is_number = hasattr(bits, "__index__") or (isinstance(bits, numbers.Real) and bits < 2)
+    if is_number and not isinstance(bits, bool) and bits in STEPS:
+        return float(bits) if bits < 1 else int(bits)
+    if bits != "auto":
+        raise ConfigError(
+            f'bits must be "auto", 0.25, 0.5, 1, 2, 3, 4, 8, or 32 for whole gradients, '
+            f"got {bits!r}"
+        )
+    return bits
+
+
+def check_start(steps: Any) -> int:
+    """Return the steps of the warm-up; raise ConfigError unless they are a count."""
+    if not isinstance(steps, numbers.Integral) or isinstance(steps, bool) or steps < 0:
+        raise ConfigError(
+            f"start_steps must be a whole number of at least 0, got {steps!r}; leave it out for "
+            f"{WARM_UP_STEPS}"
+        )
+    return int(steps)
+
+
+class GradientCompression:
+    """The state of `compress_gradients` on this rank.
+
+    Every rank saves and loads its own, by ``torch.distributed.checkpoint``, by `Checkpointer`, or
+    as a ``state_dict``. The same ranks then continue to the bit. Without it, or on other ranks,
+    the state starts afresh, as in the first step of a run.
+
+    Attributes
+    ----------
+    bits : int or float
+        In which gradients travel between nodes; 32 stands for whole ones. It may be set between two
+        steps, to the same number on all ranks. Each new number below 2 begins with a warm-up.
+    bytes_sent : int
+        By this rank to other nodes; for whole gradients, as a ring would send them.
+    seconds_waited : float
+        By this rank for the exchange, after its backward passes. On a GPU the host does not wait,
+        except while ``"auto"`` measures.
+    """
+
+    def __init__(
+        self,
+        group: dist.ProcessGroup,
+        device: torch.device,
+        bits: Any,
+        agreeing: dist.ProcessGroup | None = None,
+        start_steps: int = WARM_UP_STEPS,
+    ) -> None:
+        ranks = Ranks(group, agreeing)
+        agreed = {"the bits of compress_gradients": str(bits), "its start_steps": str(start_steps)}
+        check_agreement(ranks.agreeing(), agreed)
+        self._averager, self._automatic = Averager(ranks, device, bits, start_steps), bits == "auto"
+        self.bytes_sent, self.seconds_waited = 0, 0.0
+        self._assigned = False  # whether the script has set the bits since the call
+        self._loaded: dict[str, Any] = {}  # until the next step takes it over
+        self._averager.resume = self._take_over
+
+    @property
+    def bits(self) -> float:
+        """In which gradients travel between nodes now."""
+        return self._averager.bits
+
+    @bits.setter
+    def bits(self, bits: float) -> None:
+        bits = check_bits(bits)
+        if isinstance(bits, str):
+            raise ConfigError(
+                'expected a number of bits, got "auto"; pass that to compress_gradients'
+            )
+        if self._averager.lanes:
+            self._averager.use(bits)
+            self._assigned = True
+            if self._loaded:
+                self._loaded |= {"bits": self.bits, "assigned": True}
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "the state of compress_gradients holds threads and communicators, so it cannot be "
+            "pickled or copied; save state.state_dict() on each rank"
+        )
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of this rank's state, on the host; local, but waits for late entries."""
+        key, known = f"rank{dist.get_rank()}", keys_being_loaded()
+        if known and not any(one.rpartition(".")[2] == key for one in known):
+            return {}  # torch.distributed.checkpoint would demand a key that fewer ranks lack
+        averager = self._averager
+        averager.settle()
+        record = self._loaded or {
+            "bits": None if averager.trial or not averager.lanes else self.bits,
+            "assigned": self._assigned,
+            "layout": averager.ranks.layout(),
+            "counters": (self.bytes_sent, self.seconds_waited),
+            "pieces": _described(averager.chunks),
+            **averager.compressor.state_dict(),
+        }
+        # torch.distributed.checkpoint stores a tuple whole, so its content may change.
+        return {key: (_FORMAT.stamped(record),)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a state; call it on all ranks, which compare theirs in the next step."""
+        if not all(key.startswith("rank") and isinstance(state[key], tuple) for key in state):
+            raise DataError(
+                f"expected a state of compress_gradients, got the keys {list(state)[:5]}"
+            )
+        self._averager.settle()
+        own = state.get(f"rank{dist.get_rank()}")
+        self._loaded = _FORMAT.read(own[0], "the loaded state") if own else {}
+        self.bytes_sent, self.seconds_waited = self._loaded.get("counters", (0, 0.0))
+        self._averager.resume = self._take_over
+        if self._averager.lanes:
+            self._averager.bits = self._bits_of(self._loaded) or self.bits
+
+    def _bits_of(self, record: dict[str, Any]) -> float:
+        """Return the bits of a loaded state if they replace those of the call, else 0."""
+        return (record.get("bits") or 0) if self._automatic or record.get("assigned") else 0
+
+    def _take_over(self) -> None:
+        """Continue from the loaded state if all ranks have theirs, else afresh; collective."""
+        averager, ranks = self._averager, self._averager.ranks
+        record, self._loaded = self._loaded, {}
+        own = not self._fits(record), bool(record), self._bits_of(record), record.get("assigned", 0)
+        lacks, any_loaded, bits, assigned = ranks.largest(own)
+        if lacks and any_loaded:
+            ranks.say("the loaded state is of other ranks, or some lack theirs; it starts afresh")
+        if bits:
+            averager.use(check_bits(bits if bits < 1 else int(bits)))
+            self._assigned = bool(assigned)
+            if averager.bits < trial.BITS and not assigned:
+                ranks.say(
+                    f"sending {averager.bits} bits as the loaded state did, for "
+                    f"{overhead(STEPS[averager.bits])}; pass bits={trial.BITS} to avoid that"
+                )
+        averager.load_state_dict({} if lacks else self._in_current_chunks(record))
+
+    def _fits(self, record: dict[str, Any]) -> bool:
+        """Return whether the replicas have loaded states that belong together; collective.
+
+        Peers with unequal second moments would decode the same message to unequal gradients.
+        """
+        ranks, nodes = self._averager.ranks, self._averager.ranks.nodes
+        own = (
+            quantizer.checksum(record) ^ top_k.checksum(record),
+            zlib.crc32(repr(record.get("pieces")).encode()),
+        )
+        moments, pieces = ranks.replicas().gather_vectors(own).T
+        agree = len(set(pieces)) == len(set(moments[nodes.alike(nodes.local_ranks)])) == 1
+        return agree and record.get("layout") == ranks.layout()
+
+    def _in_current_chunks(self, record: dict[str, Any]) -> dict[str, Any]:
+        """Return the record for the chunks of this run; collective."""
+        averager, ranks, described = self._averager, self._averager.ranks, record["pieces"]
+        is_top_k = "top_k" in record and averager.bits < 2
+        if is_top_k and _entries(_chunks(described)) == _entries(averager.chunks):
+            # Its state belongs to whole chunks, and any chunks can be cut from DDP's buckets.
+            averager.chunks = _chunks(described)
+        if "parts" not in record or described == _described(averager.chunks):
+            return record
+        stored = averager.unpadded_chunks if described is None else _chunks(described)
+        node = shared.split(ranks.replicas(), ranks.nodes.leaders, ranks.nodes.local_ranks, "state")
+        state = ByParameter(averager.lanes[0], node)
+        state.read(stored, record["parts"], is_padded=described is not None)
+        return record | {"parts": {chunk.name: state.written(chunk) for chunk in averager.chunks}}
+
+
+def _described(chunks: list[Chunk]) -> dict[str, Any]:
+    """Return chunks in built-in types, which ``torch.load`` accepts by default."""
+    return {chunk.name: (chunk.number, list(map(tuple, chunk.pieces))) for chunk in chunks}
+
+
+def _entries(chunks: list[Chunk]) -> dict[str, int]:
+    """Return the length of each parameter, at which its last piece ends."""
+    return {name: stop for chunk in chunks for name, _, stop in chunk.pieces}
+
+
+def _chunks(described: dict[str, Any]) -> list[Chunk]:
+    return [
+        Chunk(name, number, tuple(map(Piece._make, pieces)))
+        for name, (number, pieces) in described.items()
+    ]

@@ -1,0 +1,205 @@
+"""``bits="auto"``: time a few steps and the link once, agree on the bits, and say why."""
+
+import contextlib
+import math
+import time
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from statistics import median
+from typing import Any
+
+import torch
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange.few_bits import Passes
+from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs, overhead
+from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.top_k.rehearsal import rehearsal
+from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
+from paropt_hpc.torch.compression import lanes
+from paropt_hpc.torch.compression.lanes import Lane
+
+BITS = 4  # during the trial
+_UNTIMED, _TIMED = 2, 5  # steps; DDP builds its buckets in the first two
+_PROBE_BYTES = (1 << 16, 1 << 18, 1 << 20, 1 << 22, 1 << 24)
+_PROBE_SECONDS = 0.03  # a transfer this long is no longer a burst
+_PASS_ENTRIES = 1 << 22
+_MIN_GAIN = 1.1  # a smaller one is within the error of the prediction
+
+
+class Clock:
+    """Marks moments in the work of a device: by events on its stream, since the host runs ahead."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._streams = device, lanes.streams_of(device)
+
+    def mark(self) -> Any:
+        """Return the moment at which the current stream will have done its work so far."""
+        if not self._streams:
+            return time.perf_counter()
+        event = self._streams.Event(enable_timing=True)
+        event.record(self._streams.current_stream(self._device))
+        return event
+
+    def between(self, first: Any, second: Any) -> float:
+        """Return the seconds between two marks; waits for them."""
+        if not self._streams:
+            return float(second - first)
+        first.synchronize()
+        second.synchronize()
+        return float(first.elapsed_time(second)) / 1000
+
+
+class Trial:
+    """The times of the first steps on this rank.
+
+    In these steps no exchange overlaps the backward pass. It would lengthen the computation: by
+    its share of a core, or by filling the queue of a GPU until the host blocks.
+
+    Attributes
+    ----------
+    overlaps : bool
+        Whether exchanges will overlap it afterwards.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._clock, self.overlaps = device, Clock(device), True
+        self._steps: list[tuple[Any, list[tuple[Any, Any]]]] = []  # its start, and its exchanges
+
+    def begin_step(self) -> bool:
+        """Note that the first gradients of a step are there; return whether the trial is over."""
+        self._steps.append((self._clock.mark(), []))
+        return len(self._steps) > _UNTIMED + _TIMED
+
+    @contextlib.contextmanager
+    def exchange(self, used: Sequence[Lane]) -> Iterator[None]:
+        """Time the jobs that the block starts on some lanes, and wait for them."""
+        began = self._clock.mark()
+        yield
+        for lane in used:
+            lane.wait()
+        self._steps[-1][1].append((began, self._clock.mark()))
+
+    def costs(
+        self,
+        comm: Communicator,
+        lane: Lane,
+        codec: Passes,
+        ops: Operations,
+        chunks: Sequence[tuple[int, int]],
+    ) -> Costs:
+        """Return the costs of the slowest rank, for chunks of (entries, itemsize); collective."""
+        entries, count = sum(n for n, _ in chunks), max(1, len(chunks))
+        share = entries / lane.nodes.shares
+        latency, bandwidth = time_link(comm, lane, self._device)
+        passes = count * time_passes(lane, codec, int(share / count), self._device)
+        itemsize = sum(n * size for n, size in chunks) / max(1, entries)
+        top_k = math.inf  # a hint is not worth ending a run for, as by a lack of memory
+        with contextlib.suppress(RuntimeError):
+            top_k = (
+                count / lane.nodes.shares * time_top_k(lane, ops, entries // count, self._device)
+            )
+        own = *self._seconds(), passes, share, itemsize, top_k
+        compute, window, passes, share, itemsize, top_k = comm.gather_vectors(own).max(0).tolist()
+        return Costs(
+            compute,
+            window,
+            passes,
+            share,
+            itemsize,
+            nodes=lane.nodes.count,
+            bandwidth=bandwidth,
+            latency=latency,
+            parts=count,
+            whole_overlaps=not lanes.is_host(self._device),
+            top_k_passes=top_k,
+        )
+
+    def _seconds(self) -> tuple[float, float]:
+        """Return the seconds of computing in a step, and those in which gradients can travel."""
+        between, computing, windows = self._clock.between, [], []
+        for (began, exchanges), (ended, _) in pairwise(self._steps[_UNTIMED:]):
+            waits = [between(*one) for one in exchanges]
+            computing.append(between(began, ended) - sum(waits))
+            if exchanges:
+                windows.append(between(began, exchanges[-1][0]) - sum(waits[:-1]))
+        return median(computing), median(windows) if windows and self.overlaps else 0.0
+
+
+def time_link(everybody: Communicator, lane: Lane, device: torch.device) -> tuple[float, float]:
+    """Return latency and bandwidth of a rank while all send to their peers; collective."""
+    nodes = lane.nodes
+
+    def seconds(total: int) -> float:
+        each = total // (nodes.count - 1)
+        buffers = torch.zeros(1 + nodes.count, each, dtype=torch.uint8, device=device)
+        own, *incoming = map(lane.view, buffers)
+        everybody.barrier()
+        began = time.perf_counter()
+        if nodes.local_rank < nodes.shares:
+            lane.start(lambda: lane.peers.swap([own] * nodes.count, incoming))
+            lane.wait()
+        return float(everybody.gather_scalars(time.perf_counter() - began).max())
+
+    latency = min(seconds(16 * lane.nodes.count) for _ in range(3))
+    for total in _PROBE_BYTES:
+        if (transfer := min(seconds(total), seconds(total)) - latency) >= _PROBE_SECONDS:
+            break
+    return latency, total / max(transfer, 1e-6)
+
+
+def time_passes(lane: Lane, passes: Passes, entries: int, device: torch.device) -> float:
+    """Return the seconds of this rank's passes over a chunk of which it has so many entries."""
+    clock, owners = Clock(device), lane.nodes.count
+    owned = max(ROW, padded(min(entries, _PASS_ENTRIES) // owners))
+    n, generator = owners * owned, torch.Generator().manual_seed(0)  # not the script's numbers
+    values = torch.randn(n, generator=generator, dtype=torch.float32, device="cpu").to(device)
+    gradient, square, times = [lane.view(values)], passes.zeros(n), []
+    message, combined = passes.buffer(0, nbytes(n, BITS)), passes.buffer(1, nbytes(owned, BITS))
+    for _ in range(3):
+        began = clock.mark()
+        passes.encode(gradient, None, square, BITS, message)
+        if owners > 2:
+            passes.combine(message, None, square[:owned], BITS, combined)
+        passes.decode(message, square, BITS, 1.0, gradient)
+        times.append(clock.between(began, clock.mark()))
+    return min(times) * max(1, entries / n)
+
+
+def time_top_k(lane: Lane, ops: Operations, entries: int, device: torch.device) -> float:
+    """Return the seconds of the work on a chunk of so many entries below 2 bits; local."""
+    side, generator = math.isqrt(min(entries, _PASS_ENTRIES)), torch.Generator().manual_seed(0)
+    step, clock = rehearsal(ops, [(side, side)]), Clock(device)
+    values = torch.randn(side**2, generator=generator, dtype=torch.float32, device="cpu").to(device)
+    times = []
+    for _ in range(3):
+        began = clock.mark()
+        step(lane.view(values))
+        times.append(clock.between(began, clock.mark()))
+    return min(times) * entries / side**2
+
+
+def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> str:
+    """Return one line with the choice, and the best other option if that is clearly faster."""
+    text = f"sending {'uncompressed gradients' if bits == WHOLE else f'{bits} bits'}"
+    if bits < 8:
+        text += f", for {overhead(costs.steps[bits])}"
+        text += "" if knows_optimizers else " (far more if Muon trains it: then give it 8 bits)"
+    text += (
+        f"; pin it with bits={bits}. At {8e-6 * costs.bandwidth:,.0f} Mbit/s a step takes about "
+        f"{_ms(costs.step(bits))}, and computes for {_ms(costs.compute)}"
+    )
+    # One node needs at most this long for the batches of all, since it has one optimizer step.
+    if (own := costs.to_loss(bits)) > costs.nodes * costs.compute:
+        text += "; one machine alone would be faster"
+    options = {f"bits={(best := costs.best())}": (costs.step(best), costs.steps[best])}
+    if costs.steps.get(BITS) == STEPS[BITS]:  # its steps are known only for the usual optimizers
+        options["PeriodicSync"] = costs.periodic_sync()
+    name, (seconds, steps) = min(options.items(), key=lambda one: math.prod(one[1]))
+    if (gain := own / (seconds * steps)) >= _MIN_GAIN:
+        text += f"; {name} would reach a loss {gain:.1f} times as fast, for {overhead(steps)}"
+    return text
+
+
+def _ms(seconds: float) -> str:
+    return f"{1e3 * seconds:,.0f} ms" if seconds >= 0.01 else f"{1e3 * seconds:.2g} ms"
