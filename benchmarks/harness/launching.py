@@ -7,13 +7,14 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 from harness.network_namespaces import SlowNetwork, check_rights
 
-__all__ = ["bytes_sent", "launch", "mpiexec", "run_ranks", "slowest"]
+__all__ = ["bytes_sent", "launch", "mpiexec", "run_ranks", "seconds", "slowest"]
 
 Link = tuple[float, float]  # bits per second, and seconds of delay
 
@@ -81,6 +82,17 @@ def slowest(seconds: float) -> float:
     from mpi4py import MPI
 
     return MPI.COMM_WORLD.allreduce(seconds, MPI.MAX)
+
+
+def seconds(call: Callable[[], object], *, together: bool = True) -> float:
+    """Return the time of a call on the slowest rank; unless `together`, without a barrier first."""
+    import torch.distributed as dist
+
+    if together:
+        dist.barrier()
+    began = time.perf_counter()
+    call()
+    return slowest(time.perf_counter() - began)
 
 
 def _serve(call: Path) -> None:

@@ -18,23 +18,29 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 import torch.distributed as dist
 from harness.cores import pin, with_steal
-from harness.launching import bytes_sent, launch, slowest
-from harness.network_namespaces import set_own_rate
+from harness.launching import bytes_sent, launch, seconds, slowest
 from harness.results import Result, Runs, runs_parser
-from slow_links import methods
 from slow_links.bench_few_bits import all_buckets
 from slow_links.bench_few_bits_steps import Pretrained, tokens
 from slow_links.language_model import Text
-from slow_links.methods import DENSE, METHODS, RACE, RACED, Method, Training, few_bits
+from slow_links.methods import (
+    DENSE,
+    KEEP_MEMORY,
+    METHODS,
+    RACE,
+    RACED,
+    Method,
+    Training,
+    change_link,
+    few_bits,
+)
 from slow_links.sleeping import Sleeper
-from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.exchange.top_k.plan import BITS
 
@@ -46,18 +52,8 @@ SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, 
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
 SLOWER_MBIT = 10  # a second link for the exchange alone, which leaves the shared cores more time
 ENOUGH_S = 15
-# By default malloc returns the large tensors of one host to the system, which costs it 4 %.
-KEEP_MEMORY = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(1 << 30))
 
 Make = Callable[[Method], Training]
-
-
-def seconds(call: Callable[[], object]) -> float:
-    """Return the time of the slowest rank."""
-    dist.barrier()
-    began = time.perf_counter()
-    call()
-    return slowest(time.perf_counter() - began)
 
 
 def seconds_alone(call: Callable[[], object]) -> float:
@@ -97,12 +93,6 @@ class Runner:
         timed = self.found["step_s"]
         if len(timed) < 3 or self._steps * sum(step_s for step_s, _ in timed) < ENOUGH_S:
             timed.append(with_steal(self._turn))
-
-
-def change_link(mbit: int) -> None:
-    """Give all links this rate, and fill them for a moment so that TCP finds it."""
-    set_own_rate(1e6 * mbit)
-    dist.all_reduce(torch.zeros(5_000 * mbit))
 
 
 def race(names: list[str], make: Make, steps: int, turns: int, mbits: list[int]) -> list[Result]:
@@ -156,10 +146,7 @@ def asleep() -> Result:
         cheap = method._replace(optimizers=lambda model, lr: [torch.optim.SGD(model.parameters())])
         return Training(cheap, 0, 0, text=text, make=sleeper, **RACE)
 
-    # Only steps count here, and the broadcasts of the model would take minutes.
-    unsynced = partial(DistributedDataParallel, init_sync=False)
-    with patch.object(methods, "DistributedDataParallel", unsynced):
-        runners = {name: Runner(name, make, 4) for name in FEW}
+    runners = {name: Runner(name, make, 4) for name in FEW}
     for runner in runners.values():
         runner.take_turn()
     times = {name: runner.found for name, runner in runners.items()}

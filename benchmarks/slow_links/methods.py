@@ -2,10 +2,12 @@
 
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from harness.network_namespaces import set_own_rate
 from slow_links.language_model import GPT, LENGTH, Text, batch, loss_of, loss_of_rank
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook as power
@@ -27,10 +29,19 @@ UNLIMITED = 8e11, 0.0  # an emulated link that only makes each rank a node
 WARMUP = 60  # steps
 DENSE = 2  # steps at the start of PowerSGD
 ONE_BUCKET = 1000  # MB
-
+# By default malloc returns the large tensors of one host to the system, which costs it 4 %.
+KEEP_MEMORY = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(1 << 30))
+# All ranks begin with equal weights, which `PeriodicSync` does not broadcast either.
+unsynced_ddp = partial(DistributedDataParallel, init_sync=False)
 
 Joined = tuple[nn.Module, PeriodicSync | None]  # the forward pass, and what follows each step
 Join = Callable[[nn.Module, list[Optimizer]], Joined]
+
+
+def change_link(mbit: int) -> None:
+    """Give all links this rate, and fill them for a moment so that TCP finds it."""
+    set_own_rate(1e6 * mbit)
+    dist.all_reduce(torch.zeros(5_000 * mbit))
 
 
 def adamw(model: GPT, lr: float) -> list[Optimizer]:
@@ -56,7 +67,7 @@ def every_step(
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
         group = dist.group.WORLD if backend == "paropt" else dist.new_group(backend=backend)
-        wrapped = DistributedDataParallel(model, process_group=group, bucket_cap_mb=bucket_mb)
+        wrapped = unsynced_ddp(model, process_group=group, bucket_cap_mb=bucket_mb)
         if hook is not None:
             wrapped.compression, function = hook(group)
             wrapped.register_comm_hook(wrapped.compression, function)
@@ -69,7 +80,7 @@ def few_bits(bits: float | str, **options: int) -> Join:
     """Synchronise gradients in every step, in so many bits."""
 
     def join(model: nn.Module, optimizers: list[Optimizer]) -> Joined:
-        wrapped = DistributedDataParallel(model)
+        wrapped = unsynced_ddp(model)
         wrapped.compression = compress_gradients(wrapped, bits, **options)
         return wrapped, None
 

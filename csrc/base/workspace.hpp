@@ -4,7 +4,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <memory>
-#include <vector>
 
 namespace paropt {
 
@@ -29,37 +28,6 @@ class Workspace {
   std::unique_ptr<std::uint8_t[]> memory_;
   std::size_t bytes_ = 0;
   int idle_ = 0;
-};
-
-// A local array of n numbers with any values, aligned to a cache line. It borrows a Workspace of
-// its thread, so nested functions can each have some. Other threads may use its entries.
-template <class T>
-class Scratch {
- public:
-  explicit Scratch(std::size_t n) {
-    auto& unused = pool();
-    if (!unused.empty()) workspace_ = std::move(unused.back()), unused.pop_back();
-    std::uint8_t* const bytes = workspace_.room(n * sizeof(T) + 64);
-    data_ = reinterpret_cast<T*>(bytes + (64 - reinterpret_cast<std::uintptr_t>(bytes) % 64));
-  }
-  Scratch(const Scratch&) = delete;
-  ~Scratch() {
-#ifndef __SANITIZE_ADDRESS__  // the end of a larger array would hide an overflow
-    pool().push_back(std::move(workspace_));
-#endif
-  }
-
-  T* data() const { return data_; }
-  operator T*() const { return data_; }
-
- private:
-  static std::vector<Workspace>& pool() {
-    thread_local std::vector<Workspace> unused;
-    return unused;
-  }
-
-  Workspace workspace_;
-  T* data_;
 };
 
 }  // namespace paropt

@@ -42,8 +42,9 @@ PAROPT_TARGET std::int32_t accumulate_block(const SyncArrays<T> a, std::size_t f
         const Keys keys = reinterpret_cast<Keys>(accumulate<Floats>(a, i + j, ahead)) & 0x7fffffff;
         lanes = keys > lanes ? keys : lanes;
       }
+      fetch_ahead(a.residual + i);
       if (!aligned) continue;
-      fetch_ahead(a.params + i, a.common + i, a.residual + i);
+      fetch_ahead(a.params + i, a.common + i);
       stream_line(a.snapshot + i, a.params + i);
     }
     found.collect(a.residual + first, done, done + 64);

@@ -62,6 +62,31 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Threshold bisect(const std::int32_t* keys, st
   return {low, count - k};
 }
 
+// Copy those of 8 positions whose key is at least `least`, and count them. May write 8 entries.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::size_t keep_winners(const std::uint16_t* positions,
+                                                            const std::int32_t* keys,
+                                                            std::int32_t least,
+                                                            std::uint16_t* out) {
+#if PAROPT_LEVEL > 0
+  const __m256i wins = _mm256_cmpgt_epi32(_mm256_load_si256(reinterpret_cast<const __m256i*>(keys)),
+                                          _mm256_set1_epi32(least - 1));
+  const int byte = _mm256_movemask_ps(_mm256_castsi256_ps(wins));
+  Eight places;
+  std::memcpy(&places, kByteOnes.at[byte], sizeof places);
+  const __m128i all = _mm_loadu_si128(reinterpret_cast<const __m128i*>(positions));
+  const auto order = reinterpret_cast<__m128i>(places * 0x0202 + 0x0100);  // two bytes of each
+  _mm_storeu_si128(reinterpret_cast<__m128i*>(out), _mm_shuffle_epi8(all, order));
+  return static_cast<std::size_t>(__builtin_popcount(byte));
+#else
+  std::size_t kept = 0;
+  for (std::size_t j = 0; j < 8; ++j) {
+    out[kept] = positions[j];
+    kept += keys[j] >= least;
+  }
+  return kept;
+#endif
+}
+
 // Reduce the candidates to the k largest of n magnitudes; ties go to the lowest positions.
 template <class Next>
 PAROPT_TARGET void top_positions(const float* x, std::size_t n, std::size_t k, std::int32_t largest,
@@ -84,10 +109,7 @@ PAROPT_TARGET void top_positions(const float* x, std::size_t n, std::size_t k, s
   std::fill_n(positions + count, 8, 0);
   for (std::size_t i = 0, kept = 0; i < count; i += 8) {
     next.fetch_line();
-    for (std::size_t j = 0; j < 8; ++j) {
-      positions[kept] = positions[i + j];
-      kept += keys[i + j] >= threshold.least;
-    }
+    kept += keep_winners(positions + i, keys + i, threshold.least, positions + kept);
   }
   guess = threshold.least;
 }

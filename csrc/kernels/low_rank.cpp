@@ -90,14 +90,11 @@ void project_matrix(const Chunk& chunk, const Matrix& matrix, const T* gradient)
   rescale(columns, 1);
   const Scratch<float> inverse(n), fresh(matrix.coefficients());
   for (std::size_t j = 0; j < n; ++j) inverse[j] = 1 / columns.unit[j];
-  project_both(matrix, basis_of(rows), basis_of(columns), fresh, [&](Rows tile, float*) {
-    for (std::size_t i = tile.first; i < tile.end; ++i) {
-      PAROPT_DISPATCH(accumulate_row(residual + i * n, {rows.change[i] * kept, columns.change},
-                                     gradient + i * n, {weight / rows.unit[i], inverse}, n));
-    }
-    return Tile{residual + tile.first * n, next_tile(matrix, tile, gradient),
-                next_tile(matrix, tile, residual)};
-  });
+  const auto accumulate = [&](std::size_t i, float* row) {
+    PAROPT_DISPATCH(accumulate_row(residual + i * n, {rows.change[i] * kept, columns.change},
+                                   gradient + i * n, {weight / rows.unit[i], inverse}, row, n));
+  };
+  project_both(matrix, basis_of(rows), basis_of(columns), fresh, gradient, residual, accumulate);
   deflate(matrix, fresh, residual);
   float* const coefficients = chunk.values[kCoefficients] + matrix.first_coefficient;
   const float change = mean_of(rows.change, m) * kept;
@@ -212,7 +209,7 @@ void decode_matrix(const Arrival& arrival, const Matrix& matrix, T* gradient) {
   const LowRank component(matrix, chunk.summed + matrix.first_coefficient);
   const BandSums columns(matrix, n);
   all_bands(matrix, [&](Rows band) {
-    const std::size_t stride = LowRank::stride_for(matrix.columns);
+    const std::size_t stride = stride_for(matrix.columns);
     const Scratch<float> tile(tile_rows(matrix) * stride);
     SparseRows sparse(matrix, arrival.sparse);
     float* const sums = columns.cleared(band);
@@ -274,12 +271,8 @@ void iterate_with_mean(const Matrix& matrix, float rate, const T* mean) {
   const Scratch<float> inverse(n);
   for (std::size_t j = 0; j < n; ++j) inverse[j] = 1 / matrix.columns.unit[j];
   iterate(matrix, rate, [&](View left, View right, float* out) {
-    project_both(matrix, left, right, out, [&](Rows tile, float* buffer) {
-      for (std::size_t i = tile.first; i < tile.end; ++i) {
-        float* const row = buffer + (i - tile.first) * n;
-        PAROPT_DISPATCH(scale_row(mean + i * n, {1 / matrix.rows.unit[i], inverse}, row, n));
-      }
-      return Tile{buffer, {}, next_tile(matrix, tile, mean)};
+    project_both(matrix, left, right, out, mean, nullptr, [&](std::size_t i, float* row) {
+      PAROPT_DISPATCH(scale_row(mean + i * n, {1 / matrix.rows.unit[i], inverse}, row, n));
     });
   });
 }

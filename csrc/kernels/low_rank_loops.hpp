@@ -50,20 +50,23 @@ PAROPT_TARGET float measure_row(const T* row, std::size_t n, float* columns) {
 
 template <class V, class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void accumulate_at(std::size_t j, float* residual, Factors kept,
-                                                      const T* gradient, Factors added) {
+                                                      const T* gradient, Factors added,
+                                                      float* copy) {
   const V fresh = scaled<V>(gradient, added, j);
   const V sum = scaled<V>(residual, kept, j) + (fresh == fresh ? fresh : V{});
-  write(residual + j,
-        absolute(sum) >= low_rank::kMinEntry ? bounded(sum, low_rank::kMaxEntry) : V{});
+  const V x = absolute(sum) >= low_rank::kMinEntry ? bounded(sum, low_rank::kMaxEntry) : V{};
+  write(residual + j, x);
+  write(copy + j, x);
 }
 
-// residual = residual * kept + gradient * added, within its limits; NaN becomes 0.
+// residual = copy = residual * kept + gradient * added, within its limits; NaN becomes 0.
 template <class T>
 PAROPT_TARGET void accumulate_row(float* residual, Factors kept, const T* gradient, Factors added,
-                                  std::size_t n) {
+                                  float* copy, std::size_t n) {
   std::size_t j = 0;
-  for (; j + kFloats <= n; j += kFloats) accumulate_at<Floats>(j, residual, kept, gradient, added);
-  for (; j < n; ++j) accumulate_at<float>(j, residual, kept, gradient, added);
+  for (; j + kFloats <= n; j += kFloats)
+    accumulate_at<Floats>(j, residual, kept, gradient, added, copy);
+  for (; j < n; ++j) accumulate_at<float>(j, residual, kept, gradient, added, copy);
 }
 
 // sums += values * factors

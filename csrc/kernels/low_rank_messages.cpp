@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "base/parallel.hpp"
-#include "base/workspace.hpp"
+#include "base/scratch.hpp"
 #include "few_bits.hpp"
 #include "low_rank.hpp"
 

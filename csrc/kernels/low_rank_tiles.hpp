@@ -5,7 +5,7 @@
 #include <algorithm>
 
 #include "base/parallel.hpp"
-#include "base/workspace.hpp"
+#include "base/scratch.hpp"
 #include "low_rank.hpp"
 #include "subspace.hpp"
 
@@ -34,14 +34,18 @@ inline View basis_of(const Side& side) { return dense(side.basis, side.rank, sid
 inline std::size_t bands_of(const Matrix& matrix) { return ceil_div(matrix.rows.n, kBand); }
 inline std::size_t tile_rows(const Matrix& matrix) { return matrix.columns.n > 1024 ? 16 : 32; }
 
-// Threads take whole matrices if each gets several, and else share the bands of one at a time.
+// An odd number of cache lines, so that a column spreads over all sets of the cache.
+inline std::size_t stride_for(const Side& side) { return (ceil_div(side.n, 16) | 1) * 16; }
+
+// Threads take whole matrices if that loads them evenly, and else share the bands of one at a time.
 template <class Visit>
 void all_matrices(const Chunk& chunk, const Visit& visit) {
   const std::size_t entries = chunk.lengths[kResidual], work = kWorkPerEntry * entries;
-  std::size_t largest = 0;
-  for (const Matrix& one : chunk.matrices) largest = std::max(largest, one.entries());
-  const bool many = 3 * largest * threads_for_entries(work) <= entries;
-  parallel_for(chunk.matrices.size(), many ? work : 0, visit);
+  std::vector<std::size_t> loads(threads_for_entries(work));
+  for (const Matrix& one : chunk.matrices)
+    *std::min_element(loads.begin(), loads.end()) += one.entries();
+  const bool even = 5 * loads.size() * *std::max_element(loads.begin(), loads.end()) <= 6 * entries;
+  parallel_for(chunk.matrices.size(), even ? work : 0, visit);
 }
 
 template <class Visit>
@@ -62,6 +66,7 @@ void all_tiles(const Matrix& matrix, Rows band, const Visit& visit) {
 template <class T>
 Prefetch next_tile(const Matrix& matrix, Rows tile, const T* entries) {
   const std::size_t n = matrix.columns.n;
+  if (entries == nullptr) return {};
   return {entries + tile.end * n, std::min(tile.count(), matrix.rows.n - tile.end) * n};
 }
 
@@ -91,27 +96,26 @@ class BandSums {
   Scratch<float> sums_;
 };
 
-// Some rows of a matrix, and what will be needed for the next ones.
-struct Tile {
-  const float* entries;
-  Prefetch first, second;
-};
-
-// Write right X' and then left X, in one pass over X. load(rows, buffer) returns a Tile of X.
-template <class Load>
-void project_both(const Matrix& matrix, View left, View right, float* out, const Load& load) {
+// Write right X' and then left X, in one pass over X. load(i, row) writes row i of X, from an
+// array of the matrix's shape and from another unless that is null.
+template <class T, class Load>
+void project_both(const Matrix& matrix, View left, View right, float* out, const T* source,
+                  const float* other, const Load& load) {
   const std::size_t m = matrix.rows.n, n = matrix.columns.n, width = subspace::padded(right.rows);
   const Scratch<float> packed(n * width);
   const BandSums of_left(matrix, left.rows * n);
   subspace::copy(right.transposed(), packed, width);
   all_bands(matrix, [&](Rows band) {
-    const Scratch<float> buffer(tile_rows(matrix) * n), of_right(tile_rows(matrix) * width);
+    const std::size_t stride = stride_for(matrix.columns);
+    const Scratch<float> buffer(tile_rows(matrix) * stride), of_right(tile_rows(matrix) * width);
     all_tiles(matrix, band, [&](Rows rows) {
-      const Tile tile = load(rows, buffer.data());
-      const View x = dense(tile.entries, rows.count(), n);
-      multiply(x, dense(packed, n, width), of_right, width, Mode::assign, tile.first);
+      for (std::size_t i = 0; i < rows.count(); ++i) load(rows.first + i, buffer + i * stride);
+      const View x = {buffer, rows.count(), n, stride};
+      multiply(x, dense(packed, n, width), of_right, width, Mode::assign,
+               next_tile(matrix, rows, source));
       multiply(left.column_range(rows.first, x.rows), x, of_left.of(band), n,
-               rows.first == band.first ? Mode::assign : Mode::resume, tile.second);
+               rows.first == band.first ? Mode::assign : Mode::resume,
+               next_tile(matrix, rows, other));
       for (std::size_t k = 0; k < right.rows; ++k) {
         for (std::size_t i = 0; i < x.rows; ++i)
           out[k * m + rows.first + i] = of_right[i * width + k];
@@ -154,9 +158,6 @@ class LowRank {
     product(left, first.transposed(), inner);
     product(dense(inner, left.rows, rank_), second, out + right.rows * first.columns);
   }
-
-  // An odd number of cache lines, so that a column spreads over all sets of the cache.
-  static std::size_t stride_for(const Side& side) { return (ceil_div(side.n, 16) | 1) * 16; }
 
  private:
   std::size_t rank_;

@@ -4,7 +4,7 @@
 #include <cmath>
 
 #include "base/parallel.hpp"
-#include "base/workspace.hpp"
+#include "base/scratch.hpp"
 
 #define PAROPT_LOOPS "kernels/subspace_loops.hpp"
 #include "base/foreach_isa.hpp"

@@ -21,6 +21,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void multiply_tile(const View a, const View b
     const V* old = reinterpret_cast<const V*>(out + s / kVectors * stride) + s % kVectors;
     sums[s] = mode == Mode::resume ? *old : V{};
   }
+#pragma GCC unroll 2
   for (std::size_t k = 0; k < a.columns; ++k) {
     const V* row = reinterpret_cast<const V*>(b.data + k * b.row_stride);
 #pragma GCC unroll 16

@@ -209,7 +209,8 @@ def swap(
         else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
             while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():
                 pass
-        message.wait(operation)
+        if not message.Test():
+            message.wait(operation)
 
 
 def _outgoing(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int) -> Message:

@@ -39,6 +39,8 @@ class Link:
         self._lock = threading.Lock()
         self._last = self._sequence.start(lambda: None, None)
         atexit.register(self._leave)  # runs before the sequence waits for its thread
+        if not without_mpi:
+            _before_finalize(weakref.WeakMethod(self._drain))
 
     def start(self, transfer: Callable[[], None]) -> work.Work:
         """Start a function that calls `swap`."""
@@ -104,9 +106,22 @@ class Link:
     def _leave(self) -> None:
         """Keep a transfer that other ranks never join from holding up the end of the script."""
         self.hurry(self, True)
-        last = self._last if isinstance(self.comm, GlooCommunicator) else None
-        if isinstance(last, work.Started) and not last.ends_within(_EXIT_SECONDS):
+        if isinstance(self.comm, GlooCommunicator):
+            self._drain()
+
+    def _drain(self) -> None:
+        self.hurry(self, True)
+        if isinstance(self._last, work.Started) and not self._last.ends_within(_EXIT_SECONDS):
             self.comm.interrupt("its script has ended before the others")
+
+
+def _before_finalize(method: Callable[[], Callable[[], None] | None]) -> None:
+    """If the script finalizes MPI itself, call a method first, as MPI does with such attributes."""
+    from mpi4py import MPI
+
+    MPI.COMM_SELF.Set_attr(
+        MPI.Comm.Create_keyval(None, lambda *_: (call := method()) and call()), 0
+    )
 
 
 @functools.cache

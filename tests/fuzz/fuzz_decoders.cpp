@@ -13,6 +13,7 @@
 #include <string>
 #include <vector>
 
+#include "../fake/low_rank_chunk.hpp"
 #include "base/common.hpp"
 #include "kernels/block_sync.hpp"
 #include "kernels/few_bits.hpp"
@@ -305,17 +306,50 @@ void fuzz_few_bits(const std::uint8_t* data, std::size_t size) {
   });
 }
 
+// Any shape, any gradient, and messages with any damage; none can spoil a basis.
+void fuzz_low_rank(const std::uint8_t* data, std::size_t size) {
+  if (size < 12) return;
+  const std::size_t m = 1 + data[0] % 140, n = 1 + data[1] % 140, damages = data[4] % 8;
+  const paropt::BlockCode code = {16 + 16 * std::size_t{data[5]}, ValueType::two_bit};
+  by_each_isa([&] {
+    TestChunk state(m, n, std::min<std::size_t>(m, data[2] % 10),
+                    std::min<std::size_t>(n, data[3] % 10), 5);
+    std::size_t at = 0;
+    const auto next = [&] { return paropt::load<std::uint32_t>(data + 6 + (at += 4) % (size - 9)); };
+    const auto spoil = [&](std::vector<std::uint8_t>& bytes) {
+      for (std::size_t i = 0; i < damages && !bytes.empty(); ++i) {
+        const std::uint32_t word = next();
+        bytes[(word >> 8) % bytes.size()] ^= word & 255;
+      }
+    };
+    std::vector<float> gradient(m * n + 5);
+    std::string found;
+    for (const bool late : {false, true}) {
+      for (float& x : gradient) x = data[4] < 128 ? next() % 201 - 100.0f : paropt::float_of(next());
+      demand(state.step(gradient, code, late, spoil) || damages > 0, "equal checksums differ");
+      found += text(gradient);
+    }
+    for (const auto& side : {state.chunk.matrices[0].rows, state.chunk.matrices[0].columns}) {
+      const std::vector basis(side.basis, side.basis + side.rank * side.n);
+      for (const float x : basis) demand(x * x <= 1.001f, "a basis is not orthonormal");
+      found += text(basis);
+    }
+    return found;
+  });
+}
+
 }  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size == 0) return 0;
-  const unsigned kind = data[0] == 255 ? 7 : data[0] % 7;  // the corpus keeps its meaning
+  const unsigned kind = data[0] >= 254 ? 262 - data[0] : data[0] % 7;  // as the corpus expects
   if (kind == 0) fuzz_codec(data + 1, size - 1);
   if (kind == 1) fuzz_values(data + 1, size - 1);
   if (kind == 4) fuzz_quantize(data + 1, size - 1);
   if (kind == 5) fuzz_choice(data + 1, size - 1);
   if (kind == 6) fuzz_blocks(data + 1, size - 1);
   if (kind == 7) fuzz_few_bits(data + 1, size - 1);
+  if (kind == 8) fuzz_low_rank(data + 1, size - 1);
   if (kind != 2 && kind != 3) return 0;
   std::vector<std::uint8_t> bytes(data + 1, data + size);
   if (kind == 3 && bytes.size() >= paropt::kHeaderBytes) {

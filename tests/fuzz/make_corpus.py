@@ -70,6 +70,9 @@ def main() -> None:
         few_bits.encode(gradient, *np.zeros((2, few_bits.padded(300)), np.uint16), bits, out)
         head = struct.pack("<BBHB", 255, number, 299, 100)
         (CORPUS / f"few-bits-{bits}").write_bytes(head + out.tobytes())
+    for damages in 0, 2, 128:  # from 128 on, the gradient has any bits
+        head = bytes([254, 130, 36, 3, 5, damages, 20])
+        (CORPUS / f"low-rank-{damages}").write_bytes(head + gradient[:50].tobytes())
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "../fake/low_rank_chunk.hpp"
 #include "kernels/block_sync.hpp"
 #include "kernels/few_bits.hpp"
 #include "kernels/index_codec.hpp"
@@ -129,6 +130,23 @@ void check_few_bits(const std::vector<float>& values, int bits) {
   }
 }
 
+template <class T>
+void check_low_rank(const std::vector<float>& values) {
+  TestChunk state(141, 157, 5, 11, 9);
+  std::vector<T> gradient(141 * 157 + 9);
+  for (std::size_t step = 0; step < 6; ++step) {
+    for (std::size_t i = 0; i < gradient.size(); ++i) {
+      const float x = step == 3 ? 0 : values[(i + 7 * step) % kMax];
+      if constexpr (std::is_same_v<T, float>) gradient[i] = x;
+      if constexpr (!std::is_same_v<T, float>) gradient[i] = paropt::rounded<T>(x);
+    }
+    const auto note = [](const std::vector<std::uint8_t>& message) { take(message); };
+    if (!state.step(gradient, {300, paropt::ValueType::two_bit}, step > 1, note)) std::abort();
+    take(gradient);
+    for (const auto& array : state.arrays) take(array);
+  }
+}
+
 }  // namespace
 
 int main() {
@@ -148,5 +166,8 @@ int main() {
     check_few_bits<paropt::Float16>(values, bits);
     check_few_bits<paropt::BFloat16>(values, bits);
   }
+  check_low_rank<float>(values);
+  check_low_rank<paropt::Float16>(values);
+  check_low_rank<paropt::BFloat16>(values);
   std::printf("%08x\n", static_cast<unsigned>(digest));
 }

@@ -25,7 +25,7 @@ def train(device, bits, tensors, steps=4):
     state = GradientCompression(dist.group.WORLD, device, bits, start_steps=1)
     averager, named = state._averager, {name: one for one, name in params.items() if bits < 2}
     assert averager.open(Advisor(averager.ranks, lambda: list(params), ""), named)
-    averager.parts = cut([{name: param.numel() for param, name in params.items()}])
+    averager.chunks = cut([{name: param.numel() for param, name in params.items()}])
     reducer, means = ddp.Reducer(state, params), []
     for step in range(steps):
         generator = torch.Generator().manual_seed(100 * step + dist.get_rank())

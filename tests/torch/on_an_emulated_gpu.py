@@ -71,7 +71,7 @@ def results(origin="compiled by NVRTC 13"):
         said("our CUDA kernels encode", origin, "PAROPT_CUDA_KERNELS=0")
         assert torch.equal(found, gradients(make, bits, on_host=True)[0]), (bits, dtype)
         assert streams.waits == waits
-        assert min(part.entries for part in state._averager.parts) == 256
+        assert min(part.entries for part in state._averager.chunks) == 256
         if "NVRTC" in origin:
             stream = state._averager.lanes[0]._stream
             assert (driver["stream"].value, stream.priority) == (stream.cuda_stream, -1)
@@ -83,7 +83,7 @@ def results(origin="compiled by NVRTC 13"):
     make = functools.partial(sharded, dist.get_world_size())
     found, state = gradients(make, 4)
     assert torch.equal(found, gradients(make, 4, on_host=True)[0])
-    assert max(part.entries for part in state._averager.parts) <= 5000 + 256
+    assert max(part.entries for part in state._averager.chunks) <= 5000 + 256
     lines.clear()
 
 
@@ -147,7 +147,7 @@ def faults():
         gpu._checked_kernels.cache_clear()
         found, state = gradients(in_ddp, 4)
         said("plain PyTorch encodes", *words)
-        assert not isinstance(state._averager.lanes[0].passes, gpu.KernelPasses)
+        assert not isinstance(*state._averager.quantizer.codecs.values(), gpu.KernelPasses)
         assert torch.equal(found, expected)
 
     for fault, words in enumerate(("cuModuleLoadData", "cuLaunchKernel", "decode differs"), 1):
@@ -207,7 +207,7 @@ def nodes_of_two():
 driver, streams = emulated_gpu.install(sys.argv[2])
 lines, compile_once = [], functools.cache(Nvrtc(emulated_gpu.CUDA).compile)
 Nvrtc.compile = lambda _, kernels, capability: compile_once(tuple(kernels), capability)
-logging.getLogger("paropt_hpc.torch.hooks").addHandler(Listener())
+logging.getLogger("paropt_hpc.torch.compression").addHandler(Listener())
 ddp._MIN_ENTRIES = ddp._MIN_RANGE = 256
 torch.set_num_threads(1)
 dist.init_process_group("gloo")

@@ -44,3 +44,42 @@ def test_no_thread_of_gloo_is_left_to_free_its_own_group(start):
     torchrun = [sys.executable, "-m", "torch.distributed.run", *options.split()]
     done = start(SCRIPT, launcher=torchrun, environment={"PAROPT_LINK": "10Gbit"}, timeout=240)
     assert done.returncode == 0, done.stderr
+
+
+IN_FLIGHT = """
+import sys
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from paropt_hpc.torch import compress_gradients
+
+backend, ending = sys.argv[1:]
+dist.init_process_group(backend)
+model = DistributedDataParallel(torch.nn.Linear(256, 256), init_sync=False)
+state = compress_gradients(model, 1, start_steps=0)
+model(torch.randn(8, 256)).square().sum().backward()
+if ending == "first saves" and dist.get_rank() == 0:
+    assert all("late" in one for one in state.state_dict()["rank0"][0]["top_k"]["parts"].values())
+if ending == "destroys":
+    dist.destroy_process_group()
+if ending == "finalizes":
+    from mpi4py import MPI
+
+    MPI.Finalize()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("backend", "ending"),
+    [
+        *(("paropt", one) for one in ("first saves", "destroys", "finalizes")),
+        *(("gloo", one) for one in ("first saves", "destroys")),
+    ],
+)
+def test_a_script_may_end_while_late_entries_travel(start, backend, ending):
+    done = start(IN_FLIGHT, 2, environment={"PAROPT_LINK": "100kbit"}, arguments=[backend, ending])
+    assert done.returncode == 0, done.stderr
+    assert "Error" not in done.stderr

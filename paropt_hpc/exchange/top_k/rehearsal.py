@@ -1,6 +1,7 @@
 """The work of a step without any other rank, for those who time it."""
 
 from collections.abc import Callable, Sequence
+from itertools import count
 
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.mean import TopKMean
@@ -20,7 +21,7 @@ class Mirror:
 
 
 def rehearsal(ops: Operations, shapes: Sequence[tuple[int, ...]]) -> Callable[[Array], object]:
-    """Return a function that takes a gradient of these shapes through a usual step."""
+    """Return a function that takes a gradient of these shapes through the next step."""
     layout = plan.layout_of(plan.consecutive(shapes), 1)
-    mean, step = TopKMean(Mirror(), ops, layout), Schedule([layout], 1, 0).step(1)
-    return lambda gradient: mean.average([gradient], step)
+    mean, steps = TopKMean(Mirror(), ops, layout), map(Schedule([layout], 1, 0).step, count(1))
+    return lambda gradient: mean.average([gradient], next(steps))

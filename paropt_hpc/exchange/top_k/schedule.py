@@ -9,7 +9,7 @@ from paropt_hpc.kernels.block_sync import Code
 WARM_UP_STEPS = 100
 # The subspace follows its own coefficients, which is cheap. Only the whole mean shows new
 # directions, so it is searched during the warm-up, and then once in so many steps.
-FOLLOW_EVERY, SEARCH_EVERY = 1, 16
+FOLLOW_EVERY, SEARCH_EVERY = 4, 16
 _PATTERN_RATE, _SUBSPACE_RATE = 0.05, 0.2  # weights of an update in the running means
 _TOLERANCE = 1.05  # a message that exceeds the bits by less is not worth a remark
 

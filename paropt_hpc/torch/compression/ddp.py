@@ -81,7 +81,7 @@ def _plan_chunks(
     sizes = int(smallest * itemsize), int(largest * itemsize)
     plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, *sizes))
     wanted = {plan.names[one] for one in dense}
-    buckets = [[name for name in bucket if name in wanted] for bucket in plan.chunks]
+    buckets = [[name for name in bucket if name in wanted] for bucket in plan.parts]
     # The backward pass reaches last what the model has registered first.
     order = {name: number for number, name in enumerate(plan.trained)}
     buckets = sorted(filter(None, buckets), key=lambda bucket: -min(map(order.__getitem__, bucket)))

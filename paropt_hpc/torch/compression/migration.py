@@ -35,7 +35,7 @@ def unpadded_chunks(ddp: DistributedDataParallel, dense: Sequence[Tensor]) -> li
     resized = _private_ddp.has_default_buckets(ddp) and nbytes < _DDP_BYTES
     plan = Plan(ddp, nbytes if resized else None)
     names, chunks = {plan.names[one] for one in dense}, list[Chunk]()
-    for bucket in plan.chunks:
+    for bucket in plan.parts:
         lengths = {name: plan.entries([name]) for name in bucket if name in names}
         total = sum(lengths.values())
         count = max(1, total // min(each, _DDP_BYTES // 4))

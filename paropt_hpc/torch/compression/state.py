@@ -157,9 +157,10 @@ class GradientCompression:
             averager.use(check_bits(bits if bits < 1 else int(bits)))
             self._assigned = bool(assigned)
             if averager.bits < trial.BITS and not assigned:
+                noise = " and noise in gradients that are zero" * (averager.bits == 2)
                 ranks.say(
                     f"sending {averager.bits} bits as the loaded state did, for "
-                    f"{overhead(STEPS[averager.bits])}; pass bits={trial.BITS} to avoid that"
+                    f"{overhead(STEPS[bits])}{noise}; pass bits={trial.BITS} to avoid that"
                 )
         averager.load_state_dict({} if lacks else self._in_current_chunks(record))
 

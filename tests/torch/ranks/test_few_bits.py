@@ -297,8 +297,7 @@ def test_auto_chooses_by_the_link_and_says_so_once(
     assert state.bits == bits
     lines = [line for line in caplog.messages if f"pin it with bits={bits}" in line]
     assert len(lines) == (rank == 0)
-    hints = "bits=0.25 would reach a loss", "50% more steps", "after a start"
-    for words in "accumulating", "PeriodicSync", *hints:
+    for words in "would reach a loss", "one machine alone would be faster":
         assert all((words in line) == (bits == 4) for line in lines)
     resumed, loaded = compressed("auto")
     loaded.load_state_dict(state.state_dict())
@@ -389,7 +388,7 @@ def test_only_the_matrices_of_muon_are_whitened_also_if_one_rank_trains_them(ran
         for step in range(3):  # accumulated
             loss(model, step).backward()
         train(model, optimizer, range(5))
-        assert state._averager.rule.whiteners(4).keys() == expected
+        assert state._averager.quantizer.whiteners(4).keys() == expected
 
 
 @pytest.mark.parametrize("before", [1, 5])

@@ -208,7 +208,7 @@ def test_a_state_carries_over_to_other_buckets(passes, nodes, said, bits, per_no
         gradient(model, step)
     resumed, loaded = compressed(bits, bucket_cap_mb=1)
     loaded.load_state_dict(state.state_dict())
-    assert loaded._averager.parts != state._averager.parts
+    assert loaded._averager.chunks != state._averager.chunks
     found, expected = gradient(resumed, 4), gradient(model, 4)
     if bits == 4 or state._averager.ranks.nodes.count == 2:
         assert torch.equal(found, expected)
@@ -240,7 +240,7 @@ def test_fsdp2_with_parameters_that_come_and_go(monkeypatch, size):
             model.used = used
             model.experts[0].requires_grad_(step > 2)
         assert 0 < error(*models, step) < ERROR[4]
-    assert max(part.entries for part in state._averager.parts) <= 5000 + 256
+    assert max(part.entries for part in state._averager.chunks) <= 5000 + 256
 
 
 def test_fsdp2_resumes_to_the_bit_after_a_layer_was_trained_for_a_while(size):

@@ -1,6 +1,7 @@
 """compress_gradients below 2 bits: in DDP, on nodes, on the way of a GPU, and in checkpoints."""
 
 import copy
+import functools
 import math
 import threading
 
@@ -16,8 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch import MuonAdamW, compress_gradients
 from paropt_hpc.torch.compression import ddp, lanes
+from paropt_hpc.torch.compression.operations import TorchOperations
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
 each_node_size = pytest.mark.parametrize(
@@ -74,6 +77,7 @@ def test_the_bytes_are_those_of_the_name_after_the_start(monkeypatch, said, size
         before = state.bytes_sent
         counted.clear()
         gradient(model, step)
+        state._averager.settle()
         sent.append(state.bytes_sent - before)
     assert sum(counted) == sent[-1]
     each = of_all_ranks(torch.tensor(sent)).float().mean(0) * 8 / len(vector(model))
@@ -209,8 +213,8 @@ def test_the_bits_may_change_between_steps(passes, rank):
 def test_ranks_that_differ_are_told(passes, rank):
     model, state = compressed()
     gradient(model, 0)
-    for mean in state._averager.rule._means.values() if rank == 1 else ():
-        for name, array in mean.shared().items():
+    for mean in state._averager.top_k._means.values() if rank == 1 else ():
+        for name, array in mean.state().items():
             array *= 1.000001 if "basis" in name else 1
     with pytest.raises(RuntimeError, match="unequal mean gradients"):
         gradient(model, 1)
@@ -221,8 +225,8 @@ def test_the_node_of_a_rank_that_is_told_does_not_wait(nodes, rank):
     nodes(lambda rank: min(rank // 2, 1))
     model, state = compressed(1, nn.Linear(WIDTH, 256), bucket_cap_mb=10)
     gradient(model, 0)
-    for mean in state._averager.rule._means.values():
-        mean.shared()["0 rows basis"][:] += rank
+    for mean in state._averager.top_k._means.values():
+        mean.state()["0 rows basis"][:] += rank
     if rank in (0, 2):  # they send the only part
         with pytest.raises(RuntimeError, match="unequal mean gradients"):
             gradient(model, 1)
@@ -230,10 +234,89 @@ def test_the_node_of_a_rank_that_is_told_does_not_wait(nodes, rank):
         assert gradient(model, 1).isnan().all()
 
 
+class Heads(nn.Module):
+    """Each step uses one of them."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.heads = nn.ModuleList(nn.Linear(64, 64, bias=False) for _ in range(6))
+
+    def forward(self, step):
+        draws = torch.Generator().manual_seed(dist.get_rank())
+        return (self.heads[step % 6].weight * torch.randn(64, 64, generator=draws)).sum()
+
+
+def of_head(model, step):
+    model.zero_grad()
+    model(step).backward()
+    return model.module.heads[step % 6].weight.grad
+
+
+def test_unused_parameters_get_their_entries_at_the_next_use_also_after_resuming(passes):
+    (model, state), (fresh, loaded) = (
+        compressed(1, Heads(), find_unused_parameters=True) for _ in range(2)
+    )
+    exact = of_head(DistributedDataParallel(Heads(), find_unused_parameters=True), 0)
+    found = torch.stack([of_head(model, step) for step in range(60)])[24:].mean(0)
+    assert (found * exact).sum() / exact.square().sum() == pytest.approx(1, abs=0.03)
+    loaded.load_state_dict(state.state_dict())
+    for step in range(60, 63):
+        assert torch.equal(of_head(fresh, step), of_head(model, step))
+
+
+def test_devices_that_round_differently_are_found_before_the_first_step(monkeypatch, said, rank):
+    monkeypatch.setattr(lanes, "is_host", lambda device: False)
+    if rank == 1:
+        monkeypatch.setattr(TorchOperations, "product", lambda _, a, b: a.flip(-1) @ b.flip(-2))
+    with pytest.raises(ConfigError, match="bits=1 needs devices that round matrix products alike"):
+        compressed()
+    model, state = compressed(4)
+    with pytest.raises(ConfigError, match="round matrix products alike"):
+        state.bits = 0.5
+    train(model, MuonAdamW(model, 0.01), range(4))
+    assert equal_on_all_ranks(vector(model))
+    assert len(said("are not whitened")) == 1
+
+
+@pytest.mark.parametrize("bits", [1, 4])
+def test_heterogeneous_hosts_get_bitwise_identical_gradients(request, rank, bits):
+    native = native_module()
+    request.addfinalizer(functools.partial(native.set_isa, native.isa()))
+    request.addfinalizer(functools.partial(torch.set_num_threads, 1))
+    native.set_isa(native.isas()[-rank % len(native.isas())])
+    torch.set_num_threads(1 + rank % 2)
+    model, state = compressed(bits, wide(600))
+    optimizer = MuonAdamW(model, 0.0)
+    for step in range(6):
+        assert equal_on_all_ranks(gradient(model, step))
+        if step == 0:
+            optimizer.step()
+    assert bool(state._averager.quantizer.whiteners(bits)) == (bits == 4)
+
+
+def test_a_lane_keeps_to_the_threads_of_the_training():
+    (lane, *_), native, seen = compressed()[1]._averager.lanes, native_module(), []
+    lane.start(lambda: native.set_openmp_threads(8))  # as a new thread has on 8 cores
+    lane.start(lambda: seen.append(native.openmp_threads()))
+    lane.wait()
+    assert seen == [1]
+
+
+@pytest.mark.parametrize("first", [2, 4])
+def test_two_bits_with_an_embedding_get_a_warning(said, first):
+    gradient(compressed(2)[0], 0)
+    model, state = compressed(first, Various(), find_unused_parameters=True)
+    assert len(said("rows of an embedding")) == (first == 2)
+    state.bits = 2
+    gradient(model, 0)
+    assert len(said("rows of an embedding")) == 1
+
+
 def test_muon_is_told_the_better_choice(said):
     model, _ = compressed()
     train(model, MuonAdamW(model, 0.01), range(3))
-    assert len(said("bits=2 needs")) == 1
+    assert len(said("bits=4 needs")) == 1
 
 
 def test_what_cannot_work_is_refused(rank, size):

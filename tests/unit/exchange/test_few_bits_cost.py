@@ -25,11 +25,10 @@ def test_only_bits_that_keep_zeros_and_cost_few_steps_are_harmless():
     assert costs(100).harmless() == [WHOLE, 8, 4]
     assert costs(100)._replace(steps={WHOLE: 1, 4: 1.06, 3: 1.05, 2: 1}).harmless() == [WHOLE, 3]
     assert costs(100).best(costs(100).harmless()) == 4
-    assert costs(10).gain(2, over=4) == pytest.approx(4.125 / 2.25 * 1.02 / 1.1, rel=0.02)
 
 
 def test_top_k_is_not_the_best_where_its_own_work_takes_too_long():
-    assert costs(100)._replace(top_k_passes=5.0).best() == 2
+    assert costs(100)._replace(top_k_passes=9.0).best() == 3, "and 2 bits never are"
 
 
 def test_bytes_are_those_of_a_ring():
@@ -38,10 +37,12 @@ def test_bytes_are_those_of_a_ring():
     assert costs(1, nodes=2).nbytes(0.5) == 0.5 / 8 * 1e8
 
 
-def test_other_methods_are_named_only_where_the_best_bits_wait():
-    assert costs(1000).accumulation() is None
-    batches, seconds = costs(10).accumulation()
-    assert (batches, seconds) == (32, pytest.approx(1.1, abs=0.01))
+def test_top_k_is_priced_by_its_real_bits_and_uses_the_whole_step():
+    assert costs(1)._replace(top_k_bits={0.25: 0.5}).nbytes(0.25) == costs(1).nbytes(0.5)
+    assert costs(100).step(1) == pytest.approx(1.5, abs=0.01)
+
+
+def test_periodic_sync_pays_in_steps():
     assert costs(100).periodic_sync() == (1.0, pytest.approx(1.4))
 
 

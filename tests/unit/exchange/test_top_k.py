@@ -76,6 +76,33 @@ def test_nothing_is_lost(size, shape):
     assert np.linalg.norm(behind) < 0.15 * np.linalg.norm(total)
 
 
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("start", [0, 10])
+@pytest.mark.parametrize("bits", [1, 0.25])
+def test_a_matrix_behind_a_zero_layer_gets_nothing_of_its_neighbors(size, start, bits):
+    rng, ranks = np.random.default_rng(0), Ranks(size, [(27, 33)] * 3, bits, start)
+    for step in range(12):
+        gradients = 1e-3 * rng.standard_normal((size, 3, 27, 33))
+        gradients[:, 0, 1:] = 0  # so few entries that Top-k also selects zeros
+        gradients[:, 1] *= 1e-5 * (step >= 4)
+        assert np.linalg.norm(ranks.step(gradients)[1]) <= 3 * np.linalg.norm(gradients[0, 1])
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("period", [8, IDLE_STEPS + 8])
+@pytest.mark.parametrize("holds", [False, True])
+def test_a_matrix_that_most_steps_leave_unused_gets_all_of_its_gradient(size, period, holds):
+    rng, ranks = np.random.default_rng(0), Ranks(size, [(64, 64)], 0.5, holds=holds)
+    steady, found, expected = rng.standard_normal((64, 64)), 0, 0
+    for step in range(321):
+        gradients = np.zeros((size, 64, 64))
+        gradients[step % size] = (step % period == 0) * (steady + rng.standard_normal((64, 64)))
+        mean = ranks.step(gradients)
+        assert gradients.any() or not (holds and mean.any()), "DDP would discard it"
+        found, expected = found + mean, expected + gradients.mean(0)
+    assert 0.88 < (found * steady).sum() / (expected * steady).sum() < 1.02
+
+
 @pytest.mark.parametrize("shape", [(256, 256), (70_000, 8), (8, 70_000)])
 def test_the_state_of_a_large_matrix_stays_in_float32(shape):
     rng, ranks = np.random.default_rng(0), Ranks(2, [shape], start=1)
@@ -156,12 +183,14 @@ def test_rows_and_columns_move_only_while_some_rank_uses_them(size):
 
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("factor", [1e-3, 1e-12])
-def test_a_phase_with_a_far_smaller_loss_is_not_drowned(size, factor):
-    rng, ranks = np.random.default_rng(0), Ranks(size)
+@pytest.mark.parametrize("late", [False, True])
+def test_a_phase_with_a_far_smaller_loss_is_not_drowned(size, factor, late):
+    rng, ranks = np.random.default_rng(0), Ranks(size, late=late)
     for step in range(40):
         gradients = rng.standard_normal((size, *SHAPE)) * (factor if step >= 20 else 1)
         ratio = np.linalg.norm(ranks.step(gradients)) / np.linalg.norm(gradients.mean(0))
-        assert 0.5 < ratio < (6 if 20 <= step < 35 else 2)
+        only_low_rank = late and step in (10, 20)  # after the warm-up, and after the fall
+        assert (0.3 if only_low_rank else 0.5) < ratio < (6 if 20 <= step < 35 else 2)
 
 
 @pytest.mark.parametrize("size", [2, 3])
