@@ -200,11 +200,10 @@ def swap(
     transport.cached(_UnderWay).add(*messages)
     sent, received = (sum(each[rank].size for rank in others) for each in (outgoing, incoming))
     transport.traffic.record(operation, sent, received, time.perf_counter() - began, begun=began)
-    if isinstance(idle, Background):
-        idle.resting.set()
     for message in messages:
         if isinstance(idle, Background) and idle.bell:
             while not (message.Test() or idle.awaited.is_set()):
+                idle.resting.set()
                 message.rest(idle=idle)
         else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
             while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():

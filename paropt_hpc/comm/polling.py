@@ -48,6 +48,7 @@ class Background:
 
     def __call__(self) -> bool:
         """Sleep for an interval; return whether the training still computes."""
+        self.resting.set()
         return not self.awaited.wait(self.interval)
 
 

@@ -74,11 +74,13 @@ def name_of(pieces: Sequence[Piece]) -> str:
     return f"{pieces[0].parameter} {zlib.crc32(repr(list(map(tuple, pieces))).encode()):08x}"
 
 
-def tapered(buckets: Sequence[Mapping[str, int]], limit: int) -> list[dict[str, int]]:
+def tapered(
+    buckets: Sequence[Mapping[str, int]], limit: int, share: float = 0.5
+) -> list[dict[str, int]]:
     """Join buckets, given in the order of the backward pass, into groups that shrink at its end.
 
     A group can travel only while the later ones are computed, and the last one not at all. So none
-    grows beyond half of all that follows it. Early groups are large, since each costs some calls.
+    grows beyond a share of all that follows it. Early groups are large, since each costs calls.
     """
     groups: list[dict[str, int]] = []
     following = room = 0
@@ -86,7 +88,7 @@ def tapered(buckets: Sequence[Mapping[str, int]], limit: int) -> list[dict[str, 
         entries = sum(bucket.values())
         if entries > room or not groups:
             groups.append({})
-            room = min(following // 2, limit)
+            room = min(int(share * following), limit)
         groups[-1] = {**bucket, **groups[-1]}
         following, room = following + entries, room - entries
     return groups[::-1]

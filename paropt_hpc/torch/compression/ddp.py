@@ -38,7 +38,7 @@ _BUCKETS, _CHUNKS = 32, 8
 # Each chunk costs calls in Python and a latency, and its ranges should not be mere scraps.
 _MIN_ENTRIES, _MIN_RANGE = 1 << 15, 1 << 12
 _MIN_MESSAGE = 8192  # bytes below 2 bits, beside which the headers of MPI and TCP are few
-# Below 2 bits, each shape in a chunk costs as much as the work on so many entries.
+# Below 2 bits, the two messages of a chunk cost as much as the work on so many entries.
 _CALL_ENTRIES = 1 << 17
 _NO_SYNC = "run all but the last inside `with model.no_sync():`"
 
@@ -73,10 +73,11 @@ def _plan_chunks(
     entries = sum(one.numel() for one in dense)
     itemsize = sum(one.nbytes for one in dense) / entries
     smallest = max(entries // _BUCKETS, _MIN_ENTRIES, _MIN_RANGE * ddp.process_group.size())
-    largest = entries // _CHUNKS
+    largest, share = entries // _CHUNKS, 0.5
     if bits < 2:
+        share = 1.0  # only about half of a message travels during the backward pass
         filled = int(8 * _MIN_MESSAGE * (nodes if nodes > 2 else 1) / bits)
-        smallest, largest = max(smallest, filled, _CALL_ENTRIES), max(largest, 4 * _CALL_ENTRIES)
+        smallest, largest = max(smallest, filled, _CALL_ENTRIES), max(largest, 5 * _CALL_ENTRIES)
     largest = min(max(largest, 2 * smallest), MAX_ENTRIES)
     sizes = int(smallest * itemsize), int(largest * itemsize)
     plan = Plan(ddp, _private_ddp.use_smaller_buckets(ddp, *sizes))
@@ -87,7 +88,8 @@ def _plan_chunks(
     buckets = sorted(filter(None, buckets), key=lambda bucket: -min(map(order.__getitem__, bucket)))
     groups = []
     for _, alike in itertools.groupby(buckets, lambda bucket: plan.trained[bucket[0]].dtype):
-        groups += tapered([{name: plan.entries([name]) for name in one} for one in alike], largest)
+        lengths = [{name: plan.entries([name]) for name in one} for one in alike]
+        groups += tapered(lengths, largest, share)
     return cut(groups, MAX_ENTRIES if bits < 2 else largest)  # a cut matrix needs more directions
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -91,10 +92,12 @@ class Lane(ABC):
     def average(self, job: Job) -> int:
         """Average a chunk in place; return the bytes sent to other nodes."""
         pieces = job.gradients
-        vector = pieces[0] if len(pieces) == 1 else torch.cat(self._padded(pieces, _ZEROS))
+        if (padding := self._paddings.get(pieces[0].dtype)) is None:
+            padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
+        vector = pieces[0] if len(pieces) == 1 else torch.cat(_padded(pieces, padding[_ZEROS]))
         sent = self._average_vector(job, vector)
         if len(pieces) > 1:
-            spread(vector, self._padded(pieces, _DISCARDED))
+            spread(vector, _padded(pieces, padding[_DISCARDED]))
         return sent
 
     def _average_vector(self, job: Job, vector: Tensor) -> int:
@@ -118,16 +121,6 @@ class Lane(ABC):
             if nodes.local_size > 1:
                 self._gather_in_node(shares)
 
-    def _padded(self, pieces: list[Tensor], row: int) -> list[Tensor]:
-        """Return the pieces, and between them what fills their last rows."""
-        if (padding := self._paddings.get(pieces[0].dtype)) is None:
-            padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
-        found = []
-        for piece in pieces[:-1]:
-            missing = -len(piece) % ROW
-            found += [piece, padding[row, :missing]] if missing else [piece]
-        return [*found, pieces[-1]]
-
     @abstractmethod
     def view(self, tensor: Tensor) -> Any:
         """Return a tensor as the codecs take it; no copy."""
@@ -150,6 +143,15 @@ class Lane(ABC):
     def _gather_in_node(self, shares: list[Tensor]) -> None: ...
 
 
+def _padded(pieces: list[Any], padding: Any) -> list[Any]:
+    """Return the pieces, and between them what fills their last rows."""
+    found = []
+    for piece in pieces[:-1]:
+        missing = -len(piece) % ROW
+        found += [piece, padding[:missing]] if missing else [piece]
+    return [*found, pieces[-1]]
+
+
 class HostLane(Lane):
     """A thread that runs the fused kernels, and sends over MPI or gloo."""
 
@@ -165,9 +167,8 @@ class HostLane(Lane):
         """Average a chunk in place; if each rank is a node, without joining its pieces."""
         if job.mean is None or self.nodes.count < self.nodes.size:
             return super().average(job)
-        arrays = [as_array(one) for one in self._padded(job.gradients, _DISCARDED)]
-        as_array(self._paddings[job.gradients[0].dtype])[_DISCARDED] = 0  # here it is read too
-        return job.mean.average(arrays, job.setting)
+        arrays = list(map(as_array, job.gradients))
+        return job.mean.average(_padded(arrays, np.zeros(ROW, arrays[0].dtype)), job.setting)
 
     def view(self, tensor: Tensor) -> Any:
         """Return a tensor as an array."""
