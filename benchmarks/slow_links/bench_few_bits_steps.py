@@ -300,6 +300,7 @@ def cases(name: str, bits: float, seeds: list[int] | None) -> list[Result]:
     """Return the runs of a task."""
     task = TASKS[name]
     ways = [(steps, 1, 32) for steps in (math.ceil(one * task.steps) for one in (1, *task.shorter))]
+    ways = [] if name.endswith("-mixed") else ways  # DDP does not depend on who reads what
     ways += [(task.steps, ranks, bits) for ranks in task.ranks]
     return [
         {"task": name, "steps": steps, "seed": seed, "ranks": ranks, "bits": one}

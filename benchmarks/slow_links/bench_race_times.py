@@ -7,8 +7,8 @@ which sleep in place of computing. sizes: smaller GPTs on two hosts. known: dist
 
 All methods and links take turns in one job, with one host alone among them, so that a change in the
 machine's speed meets all alike. That host reads the batch at once and in two halves, since either
-may be faster. What a method does only at first is timed apart: the broadcast of the model with the
-first two steps, and the start below 2 bits. Each turn is stored with the hypervisor's steal.
+may be faster. What a method does only at first is timed apart: its first two steps, and the
+warm-up below 2 bits. Each turn is stored with the hypervisor's steal.
 """
 
 import os
@@ -52,6 +52,7 @@ SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, 
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
 SLOWER_MBIT = 10  # a second link for the exchange alone, which leaves the shared cores more time
 ENOUGH_S = 15
+WARM_UP = 10  # timed steps, through the densities of the real warm-up
 
 Make = Callable[[Method], Training]
 
@@ -75,18 +76,25 @@ class Runner:
     def __init__(self, name: str, make: Make, steps: int) -> None:
         self._steps = 1 if name in ("DDP", "float16") else steps  # these are slow
         method, bits = METHODS[name], {f"{one:g} bits": one for one in BITS}.get(name)
+        self._sends_late = bool(bits)
         if bits:
-            method = method._replace(join=few_bits(bits, start_steps=DENSE + steps))
+            method = method._replace(join=few_bits(bits, start_steps=DENSE + WARM_UP))
         self.found: Result = {"first_s": seconds(partial(self._begin, make, method)), "step_s": []}
         if bits:
-            self.found["start_s"] = self._turn()
+            self.found["start_s"] = seconds(partial(self.training.run, WARM_UP)) / WARM_UP
 
     def _begin(self, make: Make, method: Method) -> None:
         self.training = make(method)
         self.training.run(DENSE)
 
     def _turn(self) -> float:
-        return seconds(partial(self.training.run, self._steps)) / self._steps
+        run = partial(self.training.run, self._steps)
+        if not self._sends_late:
+            return seconds(run) / self._steps
+        self.training.step()  # whose late entries the first timed step must wait for
+        taken = seconds(run, together=False)
+        self.training.forward.compression._averager.settle()  # or the next method would pay
+        return taken / self._steps
 
     def take_turn(self) -> None:
         """Time some more steps, unless the method is so slow that the steady link sets its pace."""

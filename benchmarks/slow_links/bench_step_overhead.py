@@ -14,7 +14,7 @@ import time
 import tomllib
 from functools import partial
 from pathlib import Path
-from statistics import median
+from statistics import mean
 from unittest.mock import patch
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
@@ -26,8 +26,8 @@ from harness.results import Result, options_parser, write
 from slow_links.language_model import Text
 from slow_links.methods import KEEP_MEMORY, METHODS, RACE, Training, change_link, few_bits
 
-CASES = ["1000:4", "1000:1", "100:4", "100:1", "20:1", "20:0.5", "10:0.5"]
-STEPS = 16  # of a turn; each has one step that searches for new directions
+CASES = ["1000:4", "1000:1", "100:4", "20:1", "10:1"]
+STEPS = 4  # of a turn, of which one updates the subspace
 
 
 def turn(training: Training) -> Result:
@@ -59,12 +59,12 @@ def job(cases: list[str], turns: int) -> list[Result]:
 
 
 def main() -> None:
-    """Measure, and print the medians."""
+    """Measure, and print the means."""
     parser = options_parser(__doc__)
     parser.add_argument("--baseline", type=Path, metavar="TREE")
     parser.add_argument("--cases", nargs="+", default=CASES, metavar="MBIT:BITS")
     parser.add_argument("--jobs", type=int, default=2, help="of each version")
-    parser.add_argument("--turns", type=int, default=2, help="in each job")
+    parser.add_argument("--turns", type=int, default=8, help="in each job")
     options, versions = parser.parse_args(), {"current": {}}
     if options.baseline:
         project = tomllib.loads((options.baseline / "pyproject.toml").read_text())["project"]
@@ -77,10 +77,8 @@ def main() -> None:
     for name, turns in found.items():
         for number, case in enumerate(options.cases):
             own = turns[number :: len(options.cases)]
-            ratio = median(one["step_s"] / one["plain_s"] for one in own)
-            plain, lanes = (
-                1e3 * median(x[key] for x in own) for key in ("plain_s", "background_s")
-            )
+            ratio = mean(one["step_s"] / one["plain_s"] for one in own)
+            plain, lanes = (1e3 * mean(x[key] for x in own) for key in ("plain_s", "background_s"))
             print(f"{name} {case}: {ratio:.3f} times {plain:.0f} ms; lanes {lanes:.1f} ms")
 
 

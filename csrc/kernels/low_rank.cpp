@@ -83,9 +83,13 @@ void project_matrix(const Chunk& chunk, const Matrix& matrix, const T* gradient)
   float* const flags = chunk.values[kFlags] + matrix.first_flag;
   float* const residual = chunk.values[kResidual] + matrix.first_entry;
   const float size = flag_lines(matrix, gradient, flags), weight = finite(size) ? 1 : 0;
-  const float kept = retention(size, *matrix.low, *matrix.high, *matrix.last);
+  const Retention own = retention(size, *matrix.low, *matrix.high, *matrix.last);
+  const float kept = own.kept,
+              last_mean = *matrix.level * *matrix.usable * static_cast<float>(m * n);
   flags[m + n] = 1 - weight;
-  for (std::size_t i = 0; i < kShrinkFlags; ++i) flags[m + n + 1 + i] = kept < shrink_bound(i);
+  for (std::size_t i = 0; i < kRangeFlags; ++i) {
+    flags[m + n + 1 + i] = last_mean * range_share(i) < own.limit;
+  }
   rescale(rows, *matrix.level);
   rescale(columns, 1);
   const Scratch<float> inverse(n), fresh(matrix.coefficients());

@@ -29,7 +29,7 @@ struct Matrix {
 
   std::size_t entries() const { return rows.n * columns.n; }
   std::size_t coefficients() const { return columns.rank * rows.n + rows.rank * columns.n; }
-  std::size_t flags() const { return rows.n + columns.n + 1 + kShrinkFlags; }
+  std::size_t flags() const { return rows.n + columns.n + 1 + kRangeFlags; }
 };
 
 // The vectors that a message sums over the ranks, in its order.

@@ -28,7 +28,7 @@ PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE T fold_lanes(const T* lanes) {
 namespace paropt::low_rank {
 
 constexpr int kCoefficientBits = 4, kSmallBits = 8;
-constexpr std::size_t kChecksumBits = 32, kFlagWord = 32, kShrinkFlags = 7;
+constexpr std::size_t kChecksumBits = 32, kFlagWord = 32, kRangeFlags = 7;
 constexpr float kMinEntry = 0x1p-80f, kMaxEntry = 0x1p40f, kMaxFloat16 = 65504;
 constexpr float kIdleSteps = 32, kFloor = 0.1f, kSudden = 4, kNarrowing = 0.97f;
 constexpr float kMaxChange = 0x1p20f, kMaxLevel = 0x1p100f;
@@ -37,28 +37,34 @@ PAROPT_HOST_DEVICE inline bool finite(float x) { return key_of(x) < FloatBits<fl
 PAROPT_HOST_DEVICE inline float lesser(float a, float b) { return b < a ? b : a; }
 PAROPT_HOST_DEVICE inline float greater(float a, float b) { return b > a ? b : a; }
 
-// Note the size of a rank's gradient, and return the share of its residual to keep.
-PAROPT_HOST_DEVICE inline float retention(float size, float& low, float& high, float& last) {
-  if (!finite(size) || size <= 0) return 1;
+struct Retention {
+  float kept;   // the share of a rank's residual
+  float limit;  // of the sizes that are usual for it; 0 after a fall
+};
+
+// Note the size of a rank's gradient.
+PAROPT_HOST_DEVICE inline Retention retention(float size, float& low, float& high, float& last) {
+  if (!finite(size) || size <= 0) return {1, kSudden * greater(high, last)};
   low = low > 0 ? low : size;
   const bool has_fallen = kSudden * size < low;
   const float limit = kSudden * greater(high, size), kept = last > limit ? limit / last : 1;
   low = lesser(low / kNarrowing, size);
   high = has_fallen ? size : greater(high * kNarrowing, lesser(last, limit));
   last = size;
-  return has_fallen ? 0 : kept;
+  return has_fallen ? Retention{0, 0} : Retention{kept, limit};
 }
 
-// A rank sets shrink flag i if it keeps less than this share of its residual.
-PAROPT_HOST_DEVICE inline float shrink_bound(std::size_t i) {
-  return 1.0f / static_cast<float>(2 << i);
+// A rank sets range flag i if this share of the last mean is below its limit.
+PAROPT_HOST_DEVICE inline float range_share(std::size_t i) {
+  return 1.0f / static_cast<float>(1 << i);
 }
 
-// The share of late entries that all ranks keep, by the shrink flags of all.
+// The share of the late entries to keep: the largest that any rank finds usual.
 PAROPT_HOST_DEVICE inline float shared_retention(const float* flags) {
-  float kept = 1;
-  for (std::size_t i = 0; i < kShrinkFlags; ++i) kept -= flags[i] > 0 ? shrink_bound(i) : 0;
-  return flags[kShrinkFlags - 1] > 0 ? 0 : kept;
+  for (std::size_t i = 0; i < kRangeFlags; ++i) {
+    if (flags[i] > 0) return range_share(i);
+  }
+  return 0;
 }
 
 }  // namespace paropt::low_rank

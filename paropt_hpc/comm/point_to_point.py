@@ -87,7 +87,7 @@ class Message:
         self._transport = transport
         self._request = request
         self._status = MPI.Status()  # made once, since a message may be tested thousands of times
-        self.fault = fault
+        self.fault, self.sleeps = fault, False  # the latter: whether its wait is native
         self._expected = expected
         self._ended = False
         self._polling = threading.Lock()  # a test would free the request under a native wait
@@ -105,7 +105,7 @@ class Message:
                 self._polling.release()
         return self._ended
 
-    def rest(self, waited: float = 0.0, idle: Background | None = None) -> None:
+    def sleep(self, waited: float = 0.0, idle: Background | None = None) -> None:
         """Wait natively for the end: for a moment, or with `idle` until the training waits."""
         module, own = self._transport.module, self._request
         request = own.posted(_REST_SECONDS) if isinstance(own, DelayedSend) else own
@@ -204,11 +204,12 @@ def swap(
         if isinstance(idle, Background) and idle.bell:
             while not (message.Test() or idle.awaited.is_set()):
                 idle.resting.set()
-                message.rest(idle=idle)
+                message.sleep(idle=idle)
         else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
             while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():
                 pass
         if not message.Test():
+            message.sleeps = transport.module is not None
             message.wait(operation)
 
 

@@ -356,7 +356,7 @@ class Transport:
             return
         start = time.perf_counter()
         look = partial(self.look, getattr(request, "fault", ""))  # a message knows its partner
-        rest = getattr(request, "rest", None) if self.module else None
+        rest = getattr(request, "sleep", None) if getattr(request, "sleeps", False) else None
         if not poll(request.Test, self.options.timeout or math.inf, look, rest):
             raise CollectiveTimeout(self.explain(f"{operation} did not end"))
         self.waited += time.perf_counter() - start

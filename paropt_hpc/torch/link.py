@@ -40,7 +40,7 @@ class Link:
         self._last = self._sequence.start(lambda: None, None)
         atexit.register(self._leave)  # runs before the sequence waits for its thread
         if not without_mpi:
-            _before_finalize(weakref.WeakMethod(self._drain))
+            _before_finalize(shared.close_links)
 
     def start(self, transfer: Callable[[], None]) -> work.Work:
         """Start a function that calls `swap`."""
@@ -106,22 +106,17 @@ class Link:
     def _leave(self) -> None:
         """Keep a transfer that other ranks never join from holding up the end of the script."""
         self.hurry(self, True)
-        if isinstance(self.comm, GlooCommunicator):
-            self._drain()
-
-    def _drain(self) -> None:
-        self.hurry(self, True)
-        if isinstance(self._last, work.Started) and not self._last.ends_within(_EXIT_SECONDS):
+        last = self._last if isinstance(self.comm, GlooCommunicator) else None
+        if isinstance(last, work.Started) and not last.ends_within(_EXIT_SECONDS):
             self.comm.interrupt("its script has ended before the others")
 
 
-def _before_finalize(method: Callable[[], Callable[[], None] | None]) -> None:
-    """If the script finalizes MPI itself, call a method first, as MPI does with such attributes."""
+@functools.cache
+def _before_finalize(call: Callable[[], None]) -> None:
+    """If the script finalizes MPI itself, call this first, as MPI does for such attributes."""
     from mpi4py import MPI
 
-    MPI.COMM_SELF.Set_attr(
-        MPI.Comm.Create_keyval(None, lambda *_: (call := method()) and call()), 0
-    )
+    MPI.COMM_SELF.Set_attr(MPI.Comm.Create_keyval(delete_fn=lambda *_: call()), None)
 
 
 @functools.cache
@@ -148,11 +143,15 @@ class _Shared:
     def forget_destroyed(self) -> None:
         """Free those from before the last ``init_process_group``."""
         if self._world is None or self._world() is not dist.group.WORLD:
-            while self._links:
-                self._links.popitem()[1].close()
+            self.close_links()
             while self._comms:
                 self._comms.popitem()[1].release()
             self._world = weakref.ref(dist.group.WORLD) if dist.group.WORLD else None
+
+    def close_links(self) -> None:
+        """Finish their transfers, and end their threads."""
+        while self._links:
+            self._links.popitem()[1].close()
 
     def split(
         self,

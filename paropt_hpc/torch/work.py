@@ -93,7 +93,8 @@ class Started(Work):
         """Run the collective, then the callbacks of its future."""
         assert self._call is not None
         if self._native:  # OpenMP's limit belongs to a thread, and a new one would take all cores
-            self._native.set_openmp_threads(min(torch.get_num_threads(), self._threads))
+            torch.get_num_threads()  # its first call on a thread would overwrite the limit
+            self._native.set_openmp_threads(self._threads)
         try:
             with torch.inference_mode(self._inference):  # only in it may its tensors be written
                 self._call()

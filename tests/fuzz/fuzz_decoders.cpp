@@ -315,7 +315,9 @@ void fuzz_low_rank(const std::uint8_t* data, std::size_t size) {
     TestChunk state(m, n, std::min<std::size_t>(m, data[2] % 10),
                     std::min<std::size_t>(n, data[3] % 10), 5);
     std::size_t at = 0;
-    const auto next = [&] { return paropt::load<std::uint32_t>(data + 6 + (at += 4) % (size - 9)); };
+    const auto next = [&] {
+      return paropt::load<std::uint32_t>(data + 6 + (at += 4) % (size - 9));
+    };
     const auto spoil = [&](std::vector<std::uint8_t>& bytes) {
       for (std::size_t i = 0; i < damages && !bytes.empty(); ++i) {
         const std::uint32_t word = next();
@@ -325,7 +327,8 @@ void fuzz_low_rank(const std::uint8_t* data, std::size_t size) {
     std::vector<float> gradient(m * n + 5);
     std::string found;
     for (const bool late : {false, true}) {
-      for (float& x : gradient) x = data[4] < 128 ? next() % 201 - 100.0f : paropt::float_of(next());
+      for (float& x : gradient)
+        x = data[4] < 128 ? next() % 201 - 100.0f : paropt::float_of(next());
       demand(state.step(gradient, code, late, spoil) || damages > 0, "equal checksums differ");
       found += text(gradient);
     }

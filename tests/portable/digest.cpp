@@ -4,8 +4,8 @@
 #include <cstdlib>
 #include <vector>
 
-#include "base/common.hpp"
 #include "../fake/low_rank_chunk.hpp"
+#include "base/common.hpp"
 #include "kernels/block_sync.hpp"
 #include "kernels/few_bits.hpp"
 #include "kernels/index_codec.hpp"

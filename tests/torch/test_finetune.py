@@ -64,3 +64,29 @@ def test_a_model_learns_to_count(tmp_path, monkeypatch, lora, periodic):
     )
     assert model.dtype == torch.bfloat16
     assert model(torch.arange(6)[None]).logits.argmax(-1).tolist() == [[1, 2, 3, 4, 5, 6]]
+
+
+@pytest.mark.slow
+@pytest.mark.full
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.frameworks
+def test_one_bit_on_heterogeneous_ranks_resumes_after_its_warm_up(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PAROPT_LINK", "100Mbit,50ms")
+    write_model(tmp_path / "tiny")
+    (tmp_path / "text.txt").write_text(" ".join(WORDS * 50))
+    script = [sys.executable, EXAMPLE, "text.txt", "--model=tiny", "--length=16", "--bits=1"]
+    script += ["--start-steps=4", "--steps=30"]
+    other = "PAROPT_ISA=baseline OPENBLAS_CORETYPE=Nehalem OMP_NUM_THREADS=2 OPENBLAS_NUM_THREADS=2"
+
+    def command(out):
+        first = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "1", *script, out]
+        return [*first, ":", "-n", "1", "env", *other.split(), *script, out]
+
+    with subprocess.Popen(command("--out=killed"), stdout=subprocess.PIPE) as killed:
+        next(line for line in killed.stdout if line.startswith(b"step 12/"))
+        killed.terminate()
+        killed.communicate(timeout=60)
+    assert b"resumed at step" in subprocess.check_output(command("--out=killed"), timeout=200)
+    subprocess.run(command("--out=whole"), timeout=200, check=True)
+    assert len({Path(one, "model.safetensors").read_bytes() for one in ("killed", "whole")}) == 1

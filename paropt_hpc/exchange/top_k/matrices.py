@@ -10,7 +10,7 @@ from functools import reduce
 import numpy as np
 
 from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.plan import SHRINK_FLAGS, Stack
+from paropt_hpc.exchange.top_k.plan import RANGE_FLAGS, Stack
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.subspace import random_basis
 
@@ -94,7 +94,7 @@ class Matrices:
         self.rows, self.columns = Side(ops, count, m, stack.left), Side(ops, count, n, stack.right)
         self.level, self.usual = ops.zeros((count, 1)) + 1, ops.zeros((3, count, 1))
         self.usable, self.holding = ops.zeros((count, 1)), ops.zeros((count, 1))
-        self._bounds = ops.placed(np.array([0.5 / 2**i for i in range(SHRINK_FLAGS)], np.float32))
+        self._shares = ops.placed(np.array([0.5**i for i in range(RANGE_FLAGS)], np.float32))
 
     def project(
         self, gradients: Sequence[Array], coefficients: Array, flags: Array, residual: Array
@@ -103,8 +103,9 @@ class Matrices:
         ops, xp, rows, columns = self._ops, self._xp, self.rows, self.columns
         x, residual = ops.joined(gradients).reshape(self._shape), residual.reshape(self._shape)
         sums = self._magnitudes(x)
-        finite, kept = xp.isfinite(size := ops.total(sums[0])), self._retention(size)
-        flags[:] = xp.concatenate([sums[0] > 0, sums[1] > 0, ~finite, kept < self._bounds], 1)
+        finite, (kept, limit) = xp.isfinite(size := ops.total(sums[0])), self._retention(size)
+        is_usual = self.level * self.usable * float(self.stack.entries) * self._shares < limit
+        flags[:] = xp.concatenate([sums[0] > 0, sums[1] > 0, ~finite, is_usual], 1)
         rows.rescale(self.level)
         columns.rescale()
         x = xp.nan_to_num(_scale(x, finite / rows.unit, 1 / columns.unit))
@@ -122,11 +123,12 @@ class Matrices:
         """Return the mean of the summed coefficients, flags and Top-k entries.
 
         A matrix that is not finite on some rank is NaN. With `held`, one that no rank has used is
-        zero, since DDP would discard it, and gets what has arrived at its next use.
+        zero, since DDP would discard it, and gets what has arrived at its next use. Late
+        entries shrink only if the last mean is an outlier for all ranks.
         """
         xp, (_, m, n), (coefficients, flags, sparse) = self._xp, self._shape, sums
-        used, shrunk = (flags[:, : m + n + 1] > 0).any(1)[:, None], flags[:, m + n + 1 :] > 0
-        kept = (1 - (shrunk * self._bounds).sum(1)[:, None]) * ~shrunk[:, -1:]
+        used = (flags[:, : m + n + 1] > 0).any(1)[:, None]
+        kept = xp.amax((flags[:, m + n + 1 :] > 0) * self._shares, 1)[:, None]
         from_last, sparse = (self.rows.change * kept, self.columns.change), sparse.reshape(-1, m, n)
         x = self._ops.product(*self._factors(coefficients))
         x += _scale(sparse, *from_last) if late else sparse
@@ -181,21 +183,22 @@ class Matrices:
         first = xp.concatenate([of_right, self.rows.basis], 1)
         return [_t(first), xp.concatenate([self.columns.basis, of_left], 1)]
 
-    def _retention(self, size: Array) -> Array:
-        """Return the share of the residual to keep, which is all of it while sizes are usual.
+    def _retention(self, size: Array) -> tuple[Array, Array]:
+        """Return the share of the residual to keep, and the limit of usual sizes; 0 after a fall.
 
-        It would drown the steps after a phase with a much larger loss, so then it is dropped. After
-        an outlier it only shrinks, since the spikes of a normal warm-up count as such. Where sizes
+        A residual would drown the steps after a phase with a much larger loss, so it is dropped.
+        After an outlier it only shrinks, since the spikes of a warm-up count as such. Where sizes
         always vary, as with alternating tasks, nothing is cut: each cut would lose gradient.
         """
         xp, (low, high, last) = self._xp, self.usual
         used, low = xp.isfinite(size) & (size > 0), xp.where(low > 0, low, size)
         has_fallen, limit = _SUDDEN * size < low, _SUDDEN * xp.maximum(high, size)
         kept = xp.where(used, (limit / last).clip(None, 1) * ~has_fallen, 1)
+        usual = xp.where(used, limit * ~has_fallen, _SUDDEN * xp.maximum(high, last))
         low = xp.minimum(low / _NARROWING, size)
         high = xp.where(has_fallen, size, xp.maximum(high * _NARROWING, xp.minimum(last, limit)))
         self.usual[:] = xp.where(used, xp.stack([low, high, size]), self.usual)
-        return kept
+        return kept, usual
 
 
 def _scale(x: Array, rows: Array, columns: Array) -> Array:

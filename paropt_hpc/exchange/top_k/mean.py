@@ -1,5 +1,6 @@
 """Averages one chunk of a gradient, step after step."""
 
+import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 
@@ -14,6 +15,7 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.quantize import ValueType
 
+_log = logging.getLogger(__name__)
 _ALL, _URGENT, _LATE = range(4), range(3), range(3, 4)  # the streams of a message
 _UNEQUAL = (  # CUDA's assertions take at most 254 characters
     "the ranks have computed unequal mean gradients; install the same version of paropt-hpc on "
@@ -72,6 +74,8 @@ class TopKMean:
 
     def state(self) -> dict[str, Array]:
         """Return the state, without copies; call `exchange_late` first."""
+        if self._failure is not None:  # no error: a script may be saving what it can
+            _log.warning("the saved state lacks the last Top-k entries: %s", self._failure)
         arrays = self._arrays
         found = {"residual": arrays.residual.values, "coefficients": arrays.coefficients.values}
         for number, matrices in enumerate(arrays.matrices):
@@ -85,7 +89,7 @@ class TopKMean:
     def load_state(self, saved: Mapping[str, Array]) -> None:
         """Continue from a state of the same layout; that of release 0.5.0 has fewer arrays."""
         for name, own in (self.state() | {"held": self._arrays.held}).items():
-            if name in saved:
+            if name in saved and own is not None:
                 own[:] = self._ops.placed(saved[name])
         if "late" in saved:
             kept, value_type = saved["late code"].tolist()

@@ -18,7 +18,7 @@ BITS = (1, 0.5, 0.25)
 DENSE = Code(BLOCK, ValueType.TWO_BIT)
 COEFFICIENT_BITS, SMALL_BITS, CHECKSUM_BITS = 4, 8, 32
 FLAG_WORD = 32
-SHRINK_FLAGS = 7  # say how often a rank has halved its residual, so that late entries shrink too
+RANGE_FLAGS = 7  # whether the last mean, its half, and so on are of a size that is usual for a rank
 
 _DIRECTIONS_SHARE = 0.5  # of the bits of a matrix
 _MAX_DIRECTIONS = 32  # of both sides; the thin products cost in proportion to them
@@ -59,7 +59,7 @@ class Stack(NamedTuple):
     @property
     def flags(self) -> int:
         """Of one matrix: whether each row and column has a gradient, and whether all is finite."""
-        return self.rows + self.columns + 1 + SHRINK_FLAGS
+        return self.rows + self.columns + 1 + RANGE_FLAGS
 
 
 class Layout(NamedTuple):

@@ -1,4 +1,8 @@
-"""What each step sends and learns, during the compression warm-up and after it; pure."""
+"""What each step sends and learns, during the compression warm-up and after it; pure.
+
+At one bit the density of the warm-up falls exponentially, as in Y. Lin et al., "Deep gradient
+compression", ICLR 2018. With fewer bits that costs steps, so their warm-up sends every entry.
+"""
 
 from collections.abc import Iterable
 from typing import NamedTuple
@@ -7,10 +11,11 @@ from paropt_hpc.exchange.top_k.plan import DENSE, Layout, code_for
 from paropt_hpc.kernels.block_sync import Code
 
 WARM_UP_STEPS = 100
-# The subspace follows its own coefficients, which is cheap. Only the whole mean shows new
-# directions, so it is searched during the warm-up, and then once in so many steps.
+_STAGES, _MIN_FIRST_KEPT, _MAX_FIRST_KEPT = 10, 600, 1024  # densities; entries of a block
+# After the warm-up the subspace follows its own coefficients, which is cheap, every few steps.
+# More rarely it searches the whole mean, which alone shows new directions.
 FOLLOW_EVERY, SEARCH_EVERY = 4, 16
-_PATTERN_RATE, _SUBSPACE_RATE = 0.05, 0.2  # weights of an update in the running means
+_PATTERN_RATE, _FIRST_RATE, _LATER_RATE = 0.05, 0.2, 0.4  # weights of an update in running means
 _TOLERANCE = 1.05  # a message that exceeds the bits by less is not worth a remark
 
 
@@ -37,14 +42,15 @@ class Schedule:
 
     def step(self, number: int) -> Step:
         """Return the settings of a step; they count from 1."""
-        warms_up = number <= self._warm_up
-        return Step(
-            DENSE if warms_up else self.code,
-            self._overlaps and not warms_up,
-            max(_PATTERN_RATE, 1 / number),
-            _SUBSPACE_RATE * (warms_up or number % FOLLOW_EVERY == 0),
-            warms_up or number % SEARCH_EVERY == 0,
-        )
+        pattern_rate = max(_PATTERN_RATE, 1 / number)
+        if number > self._warm_up:
+            rate = _LATER_RATE * (number % FOLLOW_EVERY == 0)
+            return Step(self.code, self._overlaps, pattern_rate, rate, number % SEARCH_EVERY == 0)
+        first = min(max(2 * self.code.kept, _MIN_FIRST_KEPT), _MAX_FIRST_KEPT)
+        stage = (number - 1) * _STAGES // self._warm_up
+        kept = round(first * (self.code.kept / first) ** (stage / _STAGES))
+        code = DENSE if self._bits < 1 else self.code._replace(kept=kept)
+        return Step(code, False, pattern_rate, _FIRST_RATE, True)
 
     def bits_of(self, code: Code) -> float:
         """Return the bits per parameter of a step's messages."""

@@ -7,7 +7,7 @@ makes the host wait.
 import functools
 import zlib
 from collections.abc import Iterable, Sequence
-from itertools import accumulate
+from itertools import accumulate, product
 from typing import Any
 
 import torch
@@ -76,13 +76,13 @@ class TorchOperations(Operations):
     def fingerprint(self, stacks: Iterable[Stack]) -> int:
         """Return a checksum that differs between devices that round these shapes differently."""
         crc = 0
-        for _, m, n, *ranks in stacks:
+        for (_, m, n, *ranks), count in product(stacks, (1, 2)):  # a batch may take other kernels
             rank = max(1, *ranks)
-            left, right = (self.placed(random_basis(rank, one))[None] for one in (m, n))
+            left, right = (self.placed(random_basis(rank, k)).repeat(count, 1, 1) for k in (m, n))
             x = self.product(left.mT, right).abs_().sqrt_()
             images = self.product(left, x), self.product(right, x.mT)
             for one in self.total(x), *(self.orthonormalize(one)[0] for one in images):
-                crc = zlib.crc32(one.cpu().contiguous().numpy(), crc)
+                crc = zlib.crc32(one.cpu().numpy().tobytes(), crc)
         return crc
 
 

@@ -63,11 +63,13 @@ class Quantizer:
 
 
 def checksum(state: Mapping[str, Any]) -> int:
-    """Return a checksum of what must be equal on all peers: steps and second moments."""
+    """Return a checksum of what must be equal on all peers: steps, second moments, bases."""
     crc = 0
     for name, chunk in sorted(state.get("parts", {}).items()):
         crc = zlib.crc32(f"{name} {chunk['steps']}".encode(), crc)
         crc = zlib.crc32(chunk["square"].view(torch.int16).cpu().numpy(), crc)
+    for _, tensors in sorted(state.get("muon", {}).get("whiteners", {}).items()):
+        crc = zlib.crc32(b"".join(one.cpu().numpy().tobytes() for one in tensors), crc)
     return crc
 
 

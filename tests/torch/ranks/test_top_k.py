@@ -82,7 +82,7 @@ def test_the_bytes_are_those_of_the_name_after_the_start(monkeypatch, said, size
     assert sum(counted) == sent[-1]
     each = of_all_ranks(torch.tensor(sent)).float().mean(0) * 8 / len(vector(model))
     each /= 2 * (size - 1) / size
-    assert 2 < each[0] == each[2] < 2.3 + bits
+    assert 1 < each[2] < each[0] < 1.8 if bits == 1 else 2 < each[0] == each[2] < 2.3 + bits
     assert 0.95 * bits < each[3] == each[4] <= bits
     (line,) = said()
     assert all(words in line for words in ("after 3 steps", "more steps", "discards", "masks"))

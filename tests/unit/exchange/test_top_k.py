@@ -103,12 +103,37 @@ def test_a_matrix_that_most_steps_leave_unused_gets_all_of_its_gradient(size, pe
     assert 0.88 < (found * steady).sum() / (expected * steady).sum() < 1.02
 
 
+def test_a_fall_on_one_rank_leaves_the_held_entries_of_the_others():
+    ranks, found = Ranks(2, start=0, holds=True), 0
+    first, second = np.random.default_rng(0).standard_normal((2, *SHAPE))
+    for gradients in [first, second / 1e3], *np.zeros((40, 2, *SHAPE)), [second, second / 1e4]:
+        found = found + ranks.step(gradients)
+    assert (found * first).sum() / (first * first).sum() == pytest.approx(0.5, abs=0.02)
+
+
+def test_an_outlier_on_one_rank_shrinks_the_late_entries():
+    ranks, gradients = Ranks(4), np.random.default_rng(0).standard_normal((34, 4, *SHAPE))
+    gradients[30, 0] *= 1000
+    late = [ranks.step(one) for one in gradients][31]
+    assert np.linalg.norm(late) < 0.1 * np.linalg.norm(gradients[30].mean(0))
+
+
 @pytest.mark.parametrize("shape", [(256, 256), (70_000, 8), (8, 70_000)])
 def test_the_state_of_a_large_matrix_stays_in_float32(shape):
     rng, ranks = np.random.default_rng(0), Ranks(2, [shape], start=1)
     for _ in range(3):
         ranks.step(rng.standard_normal((2, *shape)))
     assert {one.dtype.name for one in ranks.means[0].state().values()} == {"float32"}
+
+
+def test_the_warm_up_thins_out_at_one_bit_only():
+    for bits in plan.BITS:
+        schedule = Schedule([layout_of([(256, 256)], bits)], bits, 100, overlaps=True)
+        steps = [schedule.step(number) for number in range(1, 102)]
+        sent = [schedule.bits_of(one.code) for one in steps]
+        assert sent == sorted(sent, reverse=True)
+        assert [one.is_late for one in steps] == [False] * 100 + [True]
+        assert 1.5 > sent[0] > sent[50] > sent[99] if bits == 1 else sent[0] == sent[99] > 2
 
 
 def means_of(gradients):
@@ -189,7 +214,7 @@ def test_a_phase_with_a_far_smaller_loss_is_not_drowned(size, factor, late):
     for step in range(40):
         gradients = rng.standard_normal((size, *SHAPE)) * (factor if step >= 20 else 1)
         ratio = np.linalg.norm(ranks.step(gradients)) / np.linalg.norm(gradients.mean(0))
-        only_low_rank = late and step in (10, 20)  # after the warm-up, and after the fall
+        only_low_rank = late and step in (10, 20, 21)  # after the warm-up and the fall
         assert (0.3 if only_low_rank else 0.5) < ratio < (6 if 20 <= step < 35 else 2)
 
 
