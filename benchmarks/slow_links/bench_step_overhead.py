@@ -27,7 +27,7 @@ from slow_links.language_model import Text
 from slow_links.methods import KEEP_MEMORY, METHODS, RACE, Training, change_link, few_bits
 
 CASES = ["1000:4", "1000:1", "100:4", "20:1", "10:1"]
-STEPS = 4  # of a turn, of which one updates the subspace
+STEPS = 4  # of a turn
 
 
 def turn(training: Training) -> Result:

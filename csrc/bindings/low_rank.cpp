@@ -76,9 +76,9 @@ class Codec {
 
   Format format(Format::Bounds bounds, std::pair<std::size_t, int> code) const {
     const auto type = static_cast<paropt::ValueType>(code.second);
-    require(code.first > 0 && code.first <= paropt::kSyncBlock &&
-                (type == paropt::ValueType::two_bit || type == paropt::ValueType::sign),
-            "a block keeps 1 to 4096 entries, of one or two bits");
+    require(
+        code.first > 0 && code.first <= paropt::kSyncBlock && type == paropt::ValueType::two_bit,
+        "a block keeps 1 to 4096 entries, of two bits");
     return {chunk_, std::move(bounds), {code.first, type}};
   }
 

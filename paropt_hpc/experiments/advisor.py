@@ -323,15 +323,14 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     def way(bits: float) -> Way:
         waiting, remark = costs.waiting(bits), f"about {STEPS[bits] - 1:.0%} more steps"
         if bits < 2:
-            # Below one bit the warm-up sends every entry, and the coefficients as well.
-            waiting += starting * (costs.waiting(2) - waiting / 2 if bits < 1 else waiting / 4)
+            waiting += starting * (costs.waiting(2) - waiting / 2)  # if its warm-up is dense
             remark += f", by Top-k after a warm-up of {WARM_UP_STEPS} steps"
         busy = plain.seconds + costs.work(bits), plain.losses, work.memory(machine.ranks, extra=1)
         settings = f'exchange.name = "few-bits"\nexchange.bits = {bits}'
         remark += "; in PyTorch: compress_gradients"
         return _Plain(*busy).way(_NAMES[bits], waiting, settings, remark)
 
-    for among in (8, 4), (1, 0.5, 0.25):
+    for among in (8, 4), (2, 1, 0.5, 0.25):
         yield min(map(way, among), key=lambda one: one.to_loss)
 
 

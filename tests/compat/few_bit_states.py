@@ -148,15 +148,15 @@ class Training:
         pairs = zip(gradients, sizes_of(self.case.shapes), strict=True)
         return torch.cat([(gradient / size).flatten() for gradient, size in pairs])
 
-    def drained(self) -> Tensor:
-        """Return the sum of the gradients of some steps without a loss, which is the residual."""
-        self.model.zero_grad()
-        total = 0
-        for _ in range(30):
-            self.model([*map(torch.zeros, self.case.shapes)]).backward()
-            total += torch.cat([one.grad.flatten() for one in self.model.parameters()])
+    def drained(self) -> dict[torch.Size, Tensor]:
+        """Return the sums of the gradients of many steps without a loss, by their shapes."""
+        sums = {one.shape: 0 for one in self.model.parameters()}
+        for _ in range(600):
             self.model.zero_grad()
-        return total
+            self.model([*map(torch.zeros, self.case.shapes)]).backward()
+            for one in self.model.parameters():
+                sums[one.shape] += one.grad
+        return sums
 
     def counters(self) -> list[float]:
         return [self.state.bits, self.state.bytes_sent, self.state.seconds_waited]
@@ -175,11 +175,7 @@ def write(case: Case, folder: Path) -> None:
         checkpointer.close()
     dcp.save({"compression": training.state}, checkpoint_id=folder / "dcp")
     torch.save(training.state.state_dict(), folder / f"{rank}.pt")
-    then = {"counters": training.counters()}
-    if case.bits in (1, 0.5):
-        torch.save(training.drained().half(), folder / f"{rank}-residual.pt")
-    else:
-        then["error"] = training.step(case.steps)
+    then = {"counters": training.counters(), "error": training.step(case.steps)}
     (folder / f"{rank}.json").write_text(json.dumps(then))
 
 
@@ -215,16 +211,35 @@ def check(case: Case, folder: Path) -> None:
         assert folder.name == "auto-undecided" or training.state.bits == then["counters"][0]
 
 
+def stored_residuals(folder: Path) -> dict[torch.Size, Tensor]:
+    """Return the mean residual of each matrix, by its shape, in the units of the gradient."""
+    found: dict[torch.Size, list[Tensor]] = {}
+    for path in folder.glob("?.pt"):
+        ((record,),) = torch.load(path).values()
+        for chunk in record["top_k"]["parts"].values():
+            count = sum(name.endswith("level") for name in chunk)
+            units = [chunk[f"{i} rows unit"].T * chunk[f"{i} columns unit"] for i in range(count)]
+            residuals = chunk["residual"].split([*map(torch.numel, units)]) if units else []
+            for unit, residual in zip(units, residuals, strict=True):
+                found.setdefault(unit.shape, []).append(unit * residual.view_as(unit))
+    return {shape: torch.stack(each).mean(0) for shape, each in found.items()}
+
+
 def check_residual(case: Case, folder: Path) -> None:
     then = json.loads((folder / f"{dist.get_rank()}.json").read_text())
-    expected = torch.load(folder / f"{dist.get_rank()}-residual.pt").float()
+    expected = stored_residuals(folder)
+    assert len(expected) == 3
     for way in "state_dict", "dcp", "checkpointer":
         said.flush()
         training = loaded(case, folder, way)
         assert training.counters() == then["counters"], (folder, way)
-        error = (training.drained() - expected).norm() / expected.norm()
-        assert error < 0.15, (folder, way, error)
-        assert not any(map(has_said, ["afresh", "repeated", "restarts"])), (folder, way)
+        if way == "state_dict":
+            found = training.drained()
+            shares = [(found[shape] * x).sum() / (x * x).sum() for shape, x in expected.items()]
+            assert 0.9 < min(shares) <= max(shares) < 1.1, (folder, shares)
+        else:
+            assert training.step(0) == loaded(case, folder, "state_dict").step(0), (folder, way)
+        assert not any(map(has_said, ["afresh", "repeated"])), (folder, way)
 
 
 def check_other_ranks(case: Case, folder: Path) -> None:

@@ -142,7 +142,7 @@ class Codec:
         for stream, starts in form.starts.items():
             pieces = [one[form.places[stream][i]] for i, one in enumerate(shards, first)]
             if size := sum(map(len, pieces)):
-                data = self._ops.zeros(size, "uint8")
+                data = self._ops.zeros(size, "uint8")  # aligned, unlike a shard
                 stream.pack(slice(starts[first], starts[first + len(shards)]), form.code, data)
                 self._ops.spread(data, pieces)
 
@@ -150,8 +150,9 @@ class Codec:
         sums, join = self._ops.zeros(len(stream.values)), self._ops.xp.concatenate
         if messages is not None and len(sums):
             form, data = messages
-            each = (cut(one, form.sizes) for one in data.reshape(-1, sum(form.sizes)))
-            own = [join([one[i][at] for i, at in enumerate(form.places[stream])]) for one in each]
+            rows = data.reshape(-1, sum(form.sizes))
+            each = zip(accumulate(form.sizes, initial=0), form.places[stream], strict=False)
+            own = list(join([rows[:, at:][:, place] for at, place in each], 1))
             stream.add(slice(0, len(sums)), form.code, own, sums)
         return sums
 

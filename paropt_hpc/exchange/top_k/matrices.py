@@ -69,7 +69,7 @@ class Side:
         ops, xp, active = self._ops, self._xp, (self.idle < IDLE_STEPS)[:, None]
         images = reduce(ops.product, [*map(_t, reversed(factors)), *factors], self.basis) * active
         size = ops.total(abs(images).reshape(len(images), 1, -1))
-        usable = (usable[:, None] > 0) & xp.isfinite(size) & (size > 0)
+        usable = (usable[:, None] * size > 0) & (size < np.inf)
         moved = (self.images + rate * (images / size - self.images)) * active
         self.images[:] = xp.where(usable, moved, self.images)
         self.basis[:] = xp.where(usable, ops.orthonormalize(self.images)[0], self.basis)
@@ -94,6 +94,7 @@ class Matrices:
         self.rows, self.columns = Side(ops, count, m, stack.left), Side(ops, count, n, stack.right)
         self.level, self.usual = ops.zeros((count, 1)) + 1, ops.zeros((3, count, 1))
         self.usable, self.holding = ops.zeros((count, 1)), ops.zeros((count, 1))
+        self._ones = ops.zeros((count, 1, m)) + 1
         self._shares = ops.placed(np.array([0.5**i for i in range(RANGE_FLAGS)], np.float32))
 
     def project(
@@ -103,7 +104,7 @@ class Matrices:
         ops, xp, rows, columns = self._ops, self._xp, self.rows, self.columns
         x, residual = ops.joined(gradients).reshape(self._shape), residual.reshape(self._shape)
         sums = self._magnitudes(x)
-        finite, (kept, limit) = xp.isfinite(size := ops.total(sums[0])), self._retention(size)
+        finite, (kept, limit) = (size := ops.total(sums[0])) < np.inf, self._retention(size)
         is_usual = self.level * self.usable * float(self.stack.entries) * self._shares < limit
         flags[:] = xp.concatenate([sums[0] > 0, sums[1] > 0, ~finite, is_usual], 1)
         rows.rescale(self.level)
@@ -127,8 +128,8 @@ class Matrices:
         entries shrink only if the last mean is an outlier for all ranks.
         """
         xp, (_, m, n), (coefficients, flags, sparse) = self._xp, self._shape, sums
-        used = (flags[:, : m + n + 1] > 0).any(1)[:, None]
-        kept = xp.amax((flags[:, m + n + 1 :] > 0) * self._shares, 1)[:, None]
+        used = flags[:, : m + n + 1].any(1)[:, None]
+        kept = xp.amax(flags[:, m + n + 1 :] * self._shares, 1)[:, None]
         from_last, sparse = (self.rows.change * kept, self.columns.change), sparse.reshape(-1, m, n)
         x = self._ops.product(*self._factors(coefficients))
         x += _scale(sparse, *from_last) if late else sparse
@@ -156,8 +157,9 @@ class Matrices:
 
     def update_subspace(self, coefficients: Array, means: Sequence[Array], rate: float) -> None:
         """Follow the means, or without them their low-rank component."""
-        factors = self._factors(coefficients)
-        if means:
+        if not means:
+            factors = self._factors(coefficients)
+        else:
             x = self._ops.joined(means).reshape(self._shape)
             factors = [_scale(x, 1 / self.rows.unit, 1 / self.columns.unit)]
         self.rows.follow([_t(one) for one in reversed(factors)], self.usable, rate)
@@ -172,8 +174,7 @@ class Matrices:
         return found
 
     def _magnitudes(self, x: Array) -> tuple[Array, Array]:
-        x, ones = abs(x), self._xp.ones_like(self.rows.unit)[:, None]
-        return self._ops.total(x)[:, :, 0], self._ops.product(ones, x)[:, 0]
+        return self._ops.total(x := abs(x))[:, :, 0], self._ops.product(self._ones, x)[:, 0]
 
     def _factors(self, coefficients: Array) -> list[Array]:
         """Return two thin matrices whose product is what these coefficients stand for."""
@@ -191,7 +192,7 @@ class Matrices:
         always vary, as with alternating tasks, nothing is cut: each cut would lose gradient.
         """
         xp, (low, high, last) = self._xp, self.usual
-        used, low = xp.isfinite(size) & (size > 0), xp.where(low > 0, low, size)
+        used, low = (size < np.inf) & (size > 0), xp.where(low > 0, low, size)
         has_fallen, limit = _SUDDEN * size < low, _SUDDEN * xp.maximum(high, size)
         kept = xp.where(used, (limit / last).clip(None, 1) * ~has_fallen, 1)
         usual = xp.where(used, limit * ~has_fallen, _SUDDEN * xp.maximum(high, last))

@@ -10,7 +10,7 @@ from paropt_hpc.exchange import owners
 from paropt_hpc.exchange.top_k.codec import Codec, Format, Messages
 from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.plan import Layout
-from paropt_hpc.exchange.top_k.schedule import Step
+from paropt_hpc.exchange.top_k.schedule import SUBSPACE_RATE, Step
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.quantize import ValueType
@@ -59,8 +59,7 @@ class TopKMean:
         now = self._exchange(forms[0])
         equal = self._codec.decode(now, late, self._peers.size, step.pattern_rate, gradient)
         self._ops.require(equal, _UNEQUAL)
-        if step.subspace_rate:
-            self._codec.update_subspace(step.subspace_rate, gradient if step.searches else [])
+        self._codec.update_subspace(SUBSPACE_RATE, gradient if step.searches else [])
         self._postponed = step.code if is_late and self._arrays.matrices else None
         return sum(owners.bytes_sent(self._peers, one.sizes) for one in forms)
 

@@ -1,7 +1,8 @@
 """What each step sends and learns, during the compression warm-up and after it; pure.
 
-At one bit the density of the warm-up falls exponentially, as in Y. Lin et al., "Deep gradient
-compression", ICLR 2018. With fewer bits that costs steps, so their warm-up sends every entry.
+The density of the warm-up falls exponentially, as in Y. Lin et al., "Deep gradient compression",
+ICLR 2018. That costs steps below one bit, and if the matrices have few directions; there the
+warm-up sends every entry.
 """
 
 from collections.abc import Iterable
@@ -11,11 +12,11 @@ from paropt_hpc.exchange.top_k.plan import DENSE, Layout, code_for
 from paropt_hpc.kernels.block_sync import Code
 
 WARM_UP_STEPS = 100
-_STAGES, _MIN_FIRST_KEPT, _MAX_FIRST_KEPT = 10, 600, 1024  # densities; entries of a block
-# After the warm-up the subspace follows its own coefficients, which is cheap, every few steps.
-# More rarely it searches the whole mean, which alone shows new directions.
-FOLLOW_EVERY, SEARCH_EVERY = 4, 16
-_PATTERN_RATE, _FIRST_RATE, _LATER_RATE = 0.05, 0.2, 0.4  # weights of an update in running means
+_STAGES, _MAX_KEPT, _MIN_DIRECTIONS = 10, 1024, 28  # of a warm-up that thins out
+# The subspace follows its own coefficients in every step, since less often costs steps. Only the
+# whole mean shows new directions; after the warm-up it is searched once in so many steps.
+SEARCH_EVERY = 16
+SUBSPACE_RATE, _PATTERN_RATE = 0.2, 0.05  # weights of a step in the running means
 _TOLERANCE = 1.05  # a message that exceeds the bits by less is not worth a remark
 
 
@@ -25,7 +26,6 @@ class Step(NamedTuple):
     code: Code  # of the Top-k entries
     is_late: bool  # whether these travel after the step, and count in the next
     pattern_rate: float
-    subspace_rate: float  # 0 if the subspace stays
     searches: bool
 
 
@@ -39,18 +39,18 @@ class Schedule:
         self._warm_up, self._overlaps = warm_up, overlaps
         self._entries = sum(one.entries() for one in self._layouts)
         self.code = code_for(self._layouts, bits * self._entries / 8)
+        stacks = [one for layout in self._layouts for one in layout.stacks]
+        directions = sum(len(one.starts) * one.entries * (one.left + one.right) for one in stacks)
+        self._thins = bits == 1 and directions >= _MIN_DIRECTIONS * self._entries
 
     def step(self, number: int) -> Step:
         """Return the settings of a step; they count from 1."""
         pattern_rate = max(_PATTERN_RATE, 1 / number)
         if number > self._warm_up:
-            rate = _LATER_RATE * (number % FOLLOW_EVERY == 0)
-            return Step(self.code, self._overlaps, pattern_rate, rate, number % SEARCH_EVERY == 0)
-        first = min(max(2 * self.code.kept, _MIN_FIRST_KEPT), _MAX_FIRST_KEPT)
+            return Step(self.code, self._overlaps, pattern_rate, number % SEARCH_EVERY == 0)
         stage = (number - 1) * _STAGES // self._warm_up
-        kept = round(first * (self.code.kept / first) ** (stage / _STAGES))
-        code = DENSE if self._bits < 1 else self.code._replace(kept=kept)
-        return Step(code, False, pattern_rate, _FIRST_RATE, True)
+        kept = min(round(self.code.kept * 2 ** (1 - stage / _STAGES)), _MAX_KEPT)
+        return Step(DENSE._replace(kept=kept) if self._thins else DENSE, False, pattern_rate, True)
 
     def bits_of(self, code: Code) -> float:
         """Return the bits per parameter of a step's messages."""

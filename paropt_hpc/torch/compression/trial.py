@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from statistics import mean, median
+from statistics import median
 from typing import Any
 
 import torch
@@ -15,7 +15,6 @@ from paropt_hpc.exchange.few_bits import Passes
 from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs, overhead
 from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.rehearsal import rehearsal
-from paropt_hpc.exchange.top_k.schedule import FOLLOW_EVERY
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
 from paropt_hpc.torch.compression import lanes
 from paropt_hpc.torch.compression.lanes import Lane
@@ -173,11 +172,11 @@ def time_top_k(lane: Lane, ops: Operations, entries: int, device: torch.device) 
     step, clock = rehearsal(ops, [(side, side)]), Clock(device)
     values = torch.randn(side**2, generator=generator, dtype=torch.float32, device="cpu").to(device)
     times = []
-    for _ in range(1 + FOLLOW_EVERY):  # one of the steps also updates the subspace
+    for _ in range(3):
         began = clock.mark()
         step(lane.view(values))
         times.append(clock.between(began, clock.mark()))
-    return mean(times[1:]) * entries / side**2
+    return min(times) * entries / side**2
 
 
 def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> str:

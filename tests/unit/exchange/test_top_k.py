@@ -126,14 +126,14 @@ def test_the_state_of_a_large_matrix_stays_in_float32(shape):
     assert {one.dtype.name for one in ranks.means[0].state().values()} == {"float32"}
 
 
-def test_the_warm_up_thins_out_at_one_bit_only():
-    for bits in plan.BITS:
-        schedule = Schedule([layout_of([(256, 256)], bits)], bits, 100, overlaps=True)
+def test_the_warm_up_thins_out_for_wide_matrices_at_one_bit():
+    for bits, n, thins in (1, 256, True), (1, 96, False), (0.5, 1024, False):
+        schedule = Schedule([layout_of([(n, n)], bits)], bits, 100, overlaps=True)
         steps = [schedule.step(number) for number in range(1, 102)]
         sent = [schedule.bits_of(one.code) for one in steps]
         assert sent == sorted(sent, reverse=True)
         assert [one.is_late for one in steps] == [False] * 100 + [True]
-        assert 1.5 > sent[0] > sent[50] > sent[99] if bits == 1 else sent[0] == sent[99] > 2
+        assert 1.5 > sent[0] > sent[50] > sent[99] if thins else sent[0] == sent[99] > 2
 
 
 def means_of(gradients):
