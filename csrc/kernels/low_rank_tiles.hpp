@@ -104,7 +104,7 @@ void project_both(const Matrix& matrix, View left, View right, float* out, const
   const std::size_t m = matrix.rows.n, n = matrix.columns.n, width = subspace::padded(right.rows);
   const Scratch<float> packed(n * width);
   const BandSums of_left(matrix, left.rows * n);
-  subspace::copy(right.transposed(), packed, width);
+  copy_padded(right.transposed(), packed);
   all_bands(matrix, [&](Rows band) {
     const std::size_t stride = stride_for(matrix.columns);
     const Scratch<float> buffer(tile_rows(matrix) * stride), of_right(tile_rows(matrix) * width);
@@ -116,10 +116,7 @@ void project_both(const Matrix& matrix, View left, View right, float* out, const
       multiply(left.column_range(rows.first, x.rows), x, of_left.of(band), n,
                rows.first == band.first ? Mode::assign : Mode::resume,
                next_tile(matrix, rows, other));
-      for (std::size_t k = 0; k < right.rows; ++k) {
-        for (std::size_t i = 0; i < x.rows; ++i)
-          out[k * m + rows.first + i] = of_right[i * width + k];
-      }
+      copy(View{of_right, x.rows, right.rows, width}.transposed(), out + rows.first, m);
     });
   });
   of_left.add_up(out + right.rows * m);

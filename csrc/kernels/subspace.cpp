@@ -50,7 +50,7 @@ void product(View a, View b, float* out) {
   const View first = swaps ? b.transposed() : a, second = swaps ? a.transposed() : b;
   const std::size_t width = padded(second.columns);
   const Scratch<float> packed(second.rows * width), wide(first.rows * width);
-  copy(second, packed, width);
+  copy_padded(second, packed);
   multiply_in_tiles(first, dense(packed, second.rows, width), wide);
   const View result = {wide, first.rows, second.columns, width};
   copy(swaps ? result.transposed() : result, out, b.columns);
@@ -61,19 +61,30 @@ void copy(View from, float* to, std::size_t stride) {
     for (std::size_t i = 0; i < from.rows; ++i) {
       std::copy_n(from.at(i, 0), from.columns, to + i * stride);
     }
-  } else {
-    // Few rows at a time on both sides, since rows of some lengths share a set of the cache.
-    constexpr std::size_t kSide = 8;
-    for (std::size_t first = 0; first < from.rows; first += kSide) {
-      const std::size_t end = std::min(from.rows, first + kSide);
-      for (std::size_t j = 0; j < from.columns; ++j) {
-        for (std::size_t i = first; i < end; ++i) to[i * stride + j] = *from.at(i, j);
-      }
+    return;
+  }
+  std::size_t rows = 0, columns = 0;  // that vectors have copied
+#if PAROPT_X86
+  if (from.row_stride == 1) rows = from.rows / 4 * 4, columns = from.columns / 4 * 4;
+  for (std::size_t i = 0; i < rows; i += 4) {
+    for (std::size_t j = 0; j < columns; j += 4) {
+      __m128 four[4];
+      for (std::size_t k = 0; k < 4; ++k) four[k] = _mm_loadu_ps(from.at(i, j + k));
+      _MM_TRANSPOSE4_PS(four[0], four[1], four[2], four[3]);
+      for (std::size_t k = 0; k < 4; ++k) _mm_storeu_ps(to + (i + k) * stride + j, four[k]);
     }
   }
-  for (std::size_t j = from.columns; j < stride; ++j) {
-    for (std::size_t i = 0; i < from.rows; ++i) to[i * stride + j] = 0;
+#endif
+  for (std::size_t i = columns < from.columns ? 0 : rows; i < from.rows; ++i) {
+    for (std::size_t j = i < rows ? columns : 0; j < from.columns; ++j)
+      to[i * stride + j] = *from.at(i, j);
   }
+}
+
+void copy_padded(View from, float* to) {
+  const std::size_t width = padded(from.columns);
+  if (width > from.columns) std::fill_n(to, from.rows * width, 0.0f);
+  copy(from, to, width);
 }
 
 float total(const float* x, std::size_t n) { return PAROPT_DISPATCH(sum_in_lanes<false>(x, x, n)); }

@@ -54,8 +54,9 @@ void multiply(View a, View b, float* out, std::size_t stride, Mode mode, Prefetc
 // out = a b, contiguous, for any strides.
 void product(View a, View b, float* out);
 
-// Copy a matrix into rows of `stride` entries, and fill them up with zeros.
+// Copy a matrix into rows that are `stride` entries apart, or into `padded` rows that end in zeros.
 void copy(View from, float* to, std::size_t stride);
+void copy_padded(View from, float* to);
 
 float total(const float* x, std::size_t n);
 
