@@ -223,7 +223,7 @@ fuzz-tools:
 	  echo "libFuzzer needs clang and its runtime: apt-get install clang libclang-rt-dev"; exit 1; }
 
 DECODERS := $(filter-out %/topk.cpp %/sgd.cpp,$(KERNELS))
-$(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp) | fuzz-tools
+$(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp tests/fake/*.hpp) | fuzz-tools
 	@mkdir -p $(@D)
 	clang++ -std=c++17 -O1 -g1 -ffp-contract=off -Icsrc -fno-sanitize-recover=undefined \
 	  -fsanitize=fuzzer,address,undefined $< $(DECODERS) -o $@
@@ -260,7 +260,7 @@ portable: $(VENV)/portable/here $(VENV)/portable/$(AARCH64)  ## check that the k
 	  there=$$($(QEMU) -L /usr/$(AARCH64) $(VENV)/portable/$(AARCH64)) && \
 	  echo "here $$here, aarch64 $$there" && test "$$here" = "$$there"
 
-$(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(KERNELS) $(wildcard csrc/*/*.hpp)
+$(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(KERNELS) $(wildcard csrc/*/*.hpp tests/fake/*.hpp)
 	@command -v $(AARCH64)-g++ >/dev/null && test -n "$(QEMU)" || { \
 	  echo "aarch64 needs a cross compiler and QEMU: apt-get install g++-$(AARCH64) qemu-user-static"; exit 1; }
 	@mkdir -p $(@D)

@@ -1,7 +1,9 @@
 """Steps, time, bytes and memory of gradients in few bits."""
 
 from collections import defaultdict
+from collections.abc import Iterator
 from statistics import mean, median
+from typing import NamedTuple
 
 from harness.layout import hardware, span, table, wrapped
 from harness.results import Result, read
@@ -13,6 +15,8 @@ TASKS = {
     "cnn-sgd": "CNN, SGD with momentum",
     "distilgpt2": "fine-tuning distilgpt2, AdamW",
     "wide-gpt": "wide GPT, AdamW",
+    "two-kinds": "GPT, code on half the ranks and prose on the others",
+    "two-kinds-mixed": "GPT, both kinds of text on each rank",
     "distilgpt2-long": "fine-tuning distilgpt2, AdamW",
 }
 
@@ -26,17 +30,36 @@ def ddp_losses(runs: list[Result], others: list[Result]) -> dict[int, float]:
     return {steps: mean(each) for steps, each in losses.items() if len(each) == len(seeds)}
 
 
+class Row(NamedTuple):
+    """The runs of a task with some bits and ranks."""
+
+    task: str
+    bits: float
+    ranks: int
+    losses: list[float]
+    ddp_loss: float
+    steps: float
+
+
+def steps_rows(runs: list[Result]) -> Iterator[Row]:
+    """Yield the rows of all tasks; a control with mixed data has the DDP runs of its task."""
+    for task in TASKS:
+        of_task = [run for run in runs if run["task"] == task]
+        dense = [run for run in runs if run["task"] == task.removesuffix("-mixed")]
+        for fewer, ranks in sorted({(-r["bits"], r["ranks"]) for r in of_task if r["ranks"] > 1}):
+            own = [run for run in of_task if (run["ranks"], run["bits"]) == (ranks, -fewer)]
+            losses, ddp = [run["loss"] for run in own], ddp_losses(dense, own)
+            yield Row(task, -fewer, ranks, losses, ddp[max(ddp)], steps_over_ddp(ddp, mean(losses)))
+
+
 def steps_table(runs: list[Result]) -> str:
     """Return the losses and steps of each task, number of bits and number of ranks."""
     rows = []
-    for task, name in TASKS.items():
-        of_task = [run for run in runs if run["task"] == task]
-        for fewer, ranks in sorted({(-r["bits"], r["ranks"]) for r in of_task if r["ranks"] > 1}):
-            own = [run for run in of_task if (run["ranks"], run["bits"]) == (ranks, -fewer)]
-            losses, ddp = [run["loss"] for run in own], ddp_losses(of_task, own)
-            final = f"{mean(losses):.3f}" + f" ({span(losses, '.3f')})" * (len(own) > 1)
-            steps = f"**{steps_over_ddp(ddp, mean(losses)):.2f}**"
-            rows.append((name, -fewer, ranks, len(own), final, f"{ddp[max(ddp)]:.3f}", steps))
+    for task, bits, ranks, losses, ddp, steps in steps_rows(runs):
+        final = f"{mean(losses):.3f}" + f" ({span(losses, '.3f')})" * (len(losses) > 1)
+        rows.append(
+            (TASKS[task], bits, ranks, len(losses), final, f"{ddp:.3f}", f"**{steps:.2f}**")
+        )
     return table(("training", "bits", "ranks", "seeds", "loss", "DDP's loss", "steps"), rows)
 
 

@@ -16,7 +16,7 @@ from slow_links.curves import best_rate, steps_over_ddp
 
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 
-FIRST = 2  # steps that are timed with the broadcast of the model
+FIRST = 2  # steps that are timed apart
 NAMES = {
     "4 bits": "`compress_gradients`, 4 bits",
     "1 bits": "`compress_gradients`, 1 bit",
@@ -144,8 +144,8 @@ def links_texts() -> dict[str, str]:
     method = (
         f"A GPT of {runs[100]['parameters'] / 1e6:.1f} million parameters trains on two emulated "
         f"hosts, which share the {hardware(runs[100])} of one machine; the speed-up is to the same "
-        f"loss, from the steps of {len(losses.of('DDP'))} seeds and their time over TCP, start "
-        "included."
+        f"loss, from the steps of {len(losses.of('DDP'))} seeds and their time over TCP, warm-up "
+        "included. No method broadcasts the model first."
     )
     setting = (
         f"All train for {losses.steps} steps of 2,048 characters of Python code, with AdamW at "

@@ -20,7 +20,10 @@ struct TestChunk {
     chunk.held = array(m * n);
   }
 
-  float* array(std::size_t n, float value = 0) { return arrays.emplace_back(n, value).data(); }
+  float* array(std::size_t n, float value = 0) {
+    arrays.emplace_back(n, value).reserve(1);  // as in NumPy, an empty array has an address
+    return arrays.back().data();
+  }
 
   paropt::low_rank::Side side(std::size_t n, std::size_t rank) {
     float *const images = array(rank * n), *const basis = array(rank * n);
