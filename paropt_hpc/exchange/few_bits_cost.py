@@ -4,6 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from paropt_hpc.exchange.top_k.schedule import Schedule
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 __all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
@@ -41,14 +42,16 @@ class Costs(NamedTuple):
     whole_overlaps: bool = False  # whether whole gradients use the window too
     steps: Mapping[float, float] = STEPS
     top_k_passes: float | None = None  # in place of `passes` below 2 bits; None: as on a CPU
-    top_k_bits: Mapping[float, float] = {}  # really sent, where that is not the number asked for
+    schedules: Mapping[float, Schedule] = {}  # of the model below 2 bits, which may send more
 
     def nbytes(self, bits: float) -> float:
         """Return the bytes that a rank sends in a step."""
         if bits == WHOLE:
             each = self.itemsize
+        elif schedule := self.schedules.get(bits):
+            each = schedule.bits_of(schedule.code) / 8
         else:
-            each = self.top_k_bits.get(bits, bits) / 8 if bits < 2 else nbytes(ROW, int(bits)) / ROW
+            each = bits / 8 if bits < 2 else nbytes(ROW, int(bits)) / ROW
         return 2 * (self.nodes - 1) / self.nodes * self.entries * each
 
     def waiting(self, bits: float) -> float:
@@ -56,7 +59,7 @@ class Costs(NamedTuple):
         transfer = self.nbytes(bits) / self.bandwidth
         latency = self.latency * (1 if self.nodes == 2 and bits != WHOLE else 2)
         window = self.window if bits != WHOLE or self.whole_overlaps else 0.0
-        if bits < 2 and window:  # about half travels after the backward pass
+        if bits in self.schedules and self.schedules[bits].is_late:  # about half of it is late
             late = transfer - self.compute - self.work(bits)
             return latency + max(late, transfer / 2 - window, transfer / 2 / self.parts)
         return latency + max(transfer - window, transfer / self.parts)

@@ -34,7 +34,8 @@ class Peer:
 class Ranks:
     def __init__(self, size, shapes=(SHAPE,), bits=1, start=10, late=True, holds=False):
         layout, self.n = layout_of(shapes, bits), sum(map(math.prod, shapes))
-        self.schedule, self.steps = Schedule([layout], bits, start, overlaps=late), 0
+        self.schedule, self.steps = Schedule([layout], bits, start), 0
+        self.schedule.is_late = late  # also for small matrices
         shared = [None] * size, threading.Barrier(size, timeout=20)
         self.means = [
             TopKMean(Peer(rank, *shared), Operations(), layout, holds=holds) for rank in range(size)

@@ -1,8 +1,8 @@
 """What each step sends and learns, during the compression warm-up and after it; pure.
 
-The density of the warm-up falls exponentially, as in Y. Lin et al., "Deep gradient compression",
-ICLR 2018. That costs steps below one bit, and if the matrices have few directions; there the
-warm-up sends every entry.
+Where the matrices have nearly all the directions that they may have, their other entries bear more
+delay. These then travel a step late, and at one bit the density of the warm-up falls exponentially,
+as in Y. Lin et al., "Deep gradient compression", ICLR 2018. With fewer directions both cost steps.
 """
 
 from collections.abc import Iterable
@@ -12,7 +12,8 @@ from paropt_hpc.exchange.top_k.plan import DENSE, Layout, code_for
 from paropt_hpc.kernels.block_sync import Code
 
 WARM_UP_STEPS = 100
-_STAGES, _MAX_KEPT, _MIN_DIRECTIONS = 10, 1024, 28  # of a warm-up that thins out
+_MIN_DIRECTIONS = 28  # in the mean over all entries
+_STAGES, _MAX_KEPT = 10, 1024  # of a warm-up that thins out
 # The subspace follows its own coefficients in every step, since less often costs steps. Only the
 # whole mean shows new directions; after the warm-up it is searched once in so many steps.
 SEARCH_EVERY = 16
@@ -35,19 +36,19 @@ class Schedule:
     def __init__(
         self, layouts: Iterable[Layout], bits: float, warm_up: int, *, overlaps: bool = False
     ) -> None:
-        self._layouts, self._bits = list(layouts), bits
-        self._warm_up, self._overlaps = warm_up, overlaps
+        self._layouts, self._bits, self._warm_up = list(layouts), bits, warm_up
         self._entries = sum(one.entries() for one in self._layouts)
         self.code = code_for(self._layouts, bits * self._entries / 8)
         stacks = [one for layout in self._layouts for one in layout.stacks]
         directions = sum(len(one.starts) * one.entries * (one.left + one.right) for one in stacks)
-        self._thins = bits == 1 and directions >= _MIN_DIRECTIONS * self._entries
+        bears_delay = directions >= _MIN_DIRECTIONS * self._entries
+        self._thins, self.is_late = bears_delay and bits == 1, bears_delay and overlaps
 
     def step(self, number: int) -> Step:
         """Return the settings of a step; they count from 1."""
         pattern_rate = max(_PATTERN_RATE, 1 / number)
         if number > self._warm_up:
-            return Step(self.code, self._overlaps, pattern_rate, number % SEARCH_EVERY == 0)
+            return Step(self.code, self.is_late, pattern_rate, number % SEARCH_EVERY == 0)
         stage = (number - 1) * _STAGES // self._warm_up
         kept = min(round(self.code.kept * 2 ** (1 - stage / _STAGES)), _MAX_KEPT)
         return Step(DENSE._replace(kept=kept) if self._thins else DENSE, False, pattern_rate, True)

@@ -177,14 +177,14 @@ class Averager:
             self.use(WHOLE)
             return
         steps = EXACTING_STEPS if is_exacting else MUON_STEPS if self._muon.whiteners else STEPS
-        lane, real = self.lanes[0], {}
+        lane, schedules = self.lanes[0], {}
         for bits in plan.BITS if self.top_k.shapes and self._round_alike else ():
-            schedule = Schedule(self.top_k.layouts(self.chunks, bits).values(), bits, 0)
-            real[bits] = schedule.bits_of(schedule.code)
-        steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in real}
+            layouts = self.top_k.layouts(self.chunks, bits).values()
+            schedules[bits] = Schedule(layouts, bits, 0, overlaps=True)
+        steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in schedules}
         codecs = self.quantizer.codecs[lane], self.top_k.ops
         costs = timed.costs(self.ranks.agreeing(), lane, *codecs, sent)
-        costs = costs._replace(steps=steps, top_k_bits=real)
+        costs = costs._replace(steps=steps, schedules=schedules)
         # Other groups of the job may hold copies of a parameter, which stay equal only with equal
         # bits. They cannot be asked, so their timings must not decide.
         among: Sequence[float] = costs.harmless() if self.ranks.are_all else [max(4, min(steps))]

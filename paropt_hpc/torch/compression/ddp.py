@@ -75,7 +75,7 @@ def _plan_chunks(
     smallest = max(entries // _BUCKETS, _MIN_ENTRIES, _MIN_RANGE * ddp.process_group.size())
     largest, share = entries // _CHUNKS, 0.5
     if bits < 2:
-        share = 1.0  # only about half of a message travels during the backward pass
+        share = 1.0  # the messages are short, and mostly half of each travels after the step
         filled = int(8 * _MIN_MESSAGE * (nodes if nodes > 2 else 1) / bits)
         smallest, largest = max(smallest, filled, _CALL_ENTRIES), max(largest, 5 * _CALL_ENTRIES)
     largest = min(max(largest, 2 * smallest), MAX_ENTRIES)

@@ -19,7 +19,7 @@ from paropt_hpc.torch.compression.ranks import Ranks
 
 
 class LowRankTopK:
-    """Sends the low-rank component of each matrix at once, and the rest by Top-k, a step late.
+    """Sends the low-rank component of each matrix at once, and the rest by Top-k.
 
     A matrix cannot be divided among the ranks of a node, so they take turns with whole chunks.
 

@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.top_k import schedule
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch import MuonAdamW, compress_gradients
 from paropt_hpc.torch.compression import ddp, lanes
@@ -31,6 +32,7 @@ each_node_size = pytest.mark.parametrize(
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
     monkeypatch.setattr(ddp, "_MIN_MESSAGE", 1)
+    monkeypatch.setattr(schedule, "_MIN_DIRECTIONS", 0)  # late entries, as a wide model has
 
 
 def wide(n=256):

@@ -3,9 +3,11 @@
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from top_k_ranks import layout_of
 
 from paropt_hpc.exchange.few_bits_cost import WHOLE, Costs
 from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.exchange.top_k.schedule import Schedule
 
 
 def costs(mbit, nodes=4):
@@ -38,8 +40,13 @@ def test_bytes_are_those_of_a_ring():
 
 
 def test_top_k_is_priced_by_its_real_bits_and_uses_the_whole_step():
-    assert costs(1)._replace(top_k_bits={0.25: 0.5}).nbytes(0.25) == costs(1).nbytes(0.5)
-    assert costs(100).step(1) == pytest.approx(1.5, abs=0.01)
+    wide, vectors = (
+        costs(100)._replace(schedules={1: Schedule([layout_of([shape], 1)], 1, 0, overlaps=True)})
+        for shape in [(1024, 1024), (1024,)]
+    )
+    assert vectors.nbytes(1) > costs(100).nbytes(8)
+    assert wide.step(1) == pytest.approx(1.5, abs=0.01)
+    assert costs(100).step(1) == pytest.approx(1.98, abs=0.01)
 
 
 def test_periodic_sync_pays_in_steps():

@@ -132,14 +132,15 @@ def test_the_warm_up_thins_out_for_wide_matrices_at_one_bit():
         steps = [schedule.step(number) for number in range(1, 102)]
         sent = [schedule.bits_of(one.code) for one in steps]
         assert sent == sorted(sent, reverse=True)
-        assert [one.is_late for one in steps] == [False] * 100 + [True]
+        assert [one.is_late for one in steps] == [False] * 100 + [n > 96]
         assert 1.5 > sent[0] > sent[50] > sent[99] if thins else sent[0] == sent[99] > 2
 
 
 def means_of(gradients):
     layout = layout_of([SHAPE], 0.5)
     mean = TopKMean(Mirror(), Operations(), layout)
-    schedule = Schedule([layout], 0.5, 10, overlaps=True)
+    schedule = Schedule([layout], 0.5, 10)
+    schedule.is_late = True
     found = np.array(gradients, np.float32).reshape(len(gradients), -1)
     for step, one in enumerate(found, 1):
         mean.average([one], schedule.step(step))
@@ -252,7 +253,8 @@ def test_any_bytes_decode_or_are_refused(seed, changes, starts):
 
     layout = layout_of([(40, 110), (9,)], 1)
     mean = TopKMean(Hostile(), Operations(), layout)
-    schedule = Schedule([layout], 1, 3 * starts, overlaps=True)
+    schedule = Schedule([layout], 1, 3 * starts)
+    schedule.is_late = True
     with contextlib.suppress(*((MessageError, CollectiveMismatch) if changes else ())):
         for step in 1, 2, 3:
             gradient = rng.standard_normal(4409, np.float32)
