@@ -51,8 +51,11 @@ def main() -> None:
     trained_ones = [one for one in RACED if one != "float16"]  # which is credited with DDP's steps
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=trained_ones)
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
+    parser.add_argument("--forget", action="store_true", help="replace the runs of these methods")
     options = parser.parse_args()
     runs, steps = Runs(options.json, again=options.again), RACE["steps"]
+    if options.forget:
+        runs.keep_only([run for run in runs.runs if run["method"] not in options.methods])
     lr = search_rate(partial(trained, runs, "DDP", steps, TUNING_SEED), RATE)[0]["lr"]
     for method in options.methods:
         shares = (1, SHORTER) if method == "DDP" else (1,)

@@ -20,5 +20,5 @@ def test_on_any_link():
 
 def test_it_names_what_is_faster():
     assert "one machine alone would be faster; PeriodicSync would reach" in line(10)
-    assert "ms; bits=0.5 would reach" in line(10, nodes=16)
+    assert "ms; bits=0.25 would reach" in line(10, nodes=16)
     assert "would" not in line(1000)
