@@ -330,7 +330,7 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
         remark += "; in PyTorch: compress_gradients"
         return _Plain(*busy).way(_NAMES[bits], waiting, settings, remark)
 
-    for among in (8, 4), (2, 1, 0.5, 0.25):
+    for among in (8, 4), (1, 0.5, 0.25):  # 2 bits can ruin an embedding
         yield min(map(way, among), key=lambda one: one.to_loss)
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from paropt_hpc.exchange.few_bits_cost import MUON_STEPS, STEPS, WHOLE
+
 BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
 
 
@@ -98,6 +100,16 @@ def test_the_pages_show_the_stored_results(load):
     pages = report.read_pages().values()
     assert [name for name in texts if not any(f"<!-- {name} -->" in one for one in pages)] == []
     assert all(report.filled(page, texts) == page for page in pages)
+
+
+@pytest.mark.parametrize("muon", [False, True])
+def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
+    rows = load("pages.few_bits").steps_rows(load("harness.results").read("few_bits_steps")["runs"])
+    worst = {WHOLE: 1}
+    for row in (one for one in rows if ("muon" in one.task) == muon):
+        worst[row.bits] = max(row.steps, worst.get(row.bits, 1))
+    worst.setdefault(8, (1 + worst[4]) / 2)  # too close to 1 to be measured with AdamW
+    assert pytest.approx(worst, abs=0.006) == (MUON_STEPS if muon else STEPS)
 
 
 def test_every_stored_result_names_its_commit_and_processor():

@@ -17,7 +17,7 @@ def costs(mbit, nodes=4):
 
 @pytest.mark.parametrize(
     ("mbit", "bits"),
-    [(400_000, WHOLE), (20_000, 8), (1500, 4), (1000, 4), (700, 3), (300, 1), (100, 0.5)],
+    [(400_000, WHOLE), (20_000, 8), (1500, 4), (1000, 4), (700, 3), (500, 1), (100, 0.5)],
 )
 def test_fewer_bits_only_where_they_save_more_than_they_cost(mbit, bits):
     assert costs(mbit).best() == bits
