@@ -60,7 +60,7 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-finetune test-torch-versions test-gate \
-        gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda lint-workflow
+        gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -125,8 +125,8 @@ test-newest: tools  ## install as the README says, with the newest PyTorch and f
 	@$(PYTHON) tests/newest
 
 # The oldest and the newest GPU architecture; each further one takes as long to compile.
-test-cuda:  ## compile the CUDA kernels with nvcc, and run them emulated and on a GPU if there is one
-	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$(or $(PAROPT_CUDA_ARCH),75,90) $(MAKE) test-unit LEAN=1 \
+test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as PTX, and on a GPU if there is one
+	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$(or $(PAROPT_CUDA_ARCH),75,90) $(MAKE) -k test-unit test-ptx LEAN=1 \
 	  NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
 
 # What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
@@ -166,6 +166,7 @@ ifneq ($(MARKS),not slow)
     export LD_PRELOAD="$$folder/yield.so" &&
 endif
 
+OWN_TARGETS := --ignore tests/torch/ranks --ignore tests/torch/cuda
 # The long tests first, so that no process has many of them left at the end.
 UNIT ?= tests/chaos tests/cuda tests/compat tests/guide tests/unit
 test-unit: build $(VENV)/.test-tools $(NVRTC) $(OTHER_MPI)
@@ -174,7 +175,10 @@ test-unit: build $(VENV)/.test-tools $(NVRTC) $(OTHER_MPI)
 # Those of test-unit and test-torch-scripts at once, so that no core waits between them.
 test-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC) $(OTHER_MPI)
 	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch or not torch,3) \
-	  --ignore tests/torch/ranks tests/torch $(UNIT)
+	  $(OWN_TARGETS) tests/torch $(UNIT)
+
+test-ptx: build $(VENV)/.torch $(NVRTC)
+	@$(call in_workers,torch,3) tests/torch/cuda
 
 test-mpi: build $(VENV)/.test-tools
 	@$(CROWDED) $(call on_ranks,$(or $(NP),1 2 3 4),tests/mpi)
@@ -186,7 +190,7 @@ test-torch-versions:
 	@$(MAKE) test-all PARTS="test-lowest test-newest"
 
 test-torch-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC)
-	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) --ignore tests/torch/ranks tests/torch \
+	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) $(OWN_TARGETS) tests/torch \
 	  $$(grep -rl --include='test_*.py' mark.torch $(UNIT))
 
 test-torch-ranks: build $(VENV)/.torch

@@ -55,8 +55,10 @@ SOURCES = {
 # The package keeps these, for NVRTC to compile where `_cuda` is not built.
 RUN_TIME_SOURCES = [
     "cuda/few_bits.cu",
-    "cuda/warp.cuh",
-    "kernels/few_bits_format.hpp",
+    "cuda/low_rank*.cu",
+    "cuda/*.cuh",
+    "kernels/*_format.hpp",
+    "kernels/quantize_scalars.hpp",
     "base/scalars.hpp",
     "base/half.hpp",
 ]
@@ -206,10 +208,10 @@ class Build(build):
         shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
         record_commit(self.build_lib)
-        for name in RUN_TIME_SOURCES:
-            target = Path(self.build_lib, "paropt_hpc", "kernels", "csrc", name)
+        for name in expanded(RUN_TIME_SOURCES):
+            target = Path(self.build_lib, "paropt_hpc", "kernels", name)
             target.parent.mkdir(parents=True, exist_ok=True)
-            shutil.copyfile(f"csrc/{name}", target)
+            shutil.copyfile(name, target)
 
 
 class BuildExt(build_ext):

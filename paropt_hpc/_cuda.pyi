@@ -150,6 +150,9 @@ def few_bits_combine(
     stream: int,
     /,
 ) -> None: ...
+def low_rank_launch(
+    name: str, blocks: int, argument: bytes, device: int, stream: int, /
+) -> None: ...
 def few_bits_decode(
     messages: int,
     count: int,

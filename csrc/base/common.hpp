@@ -78,18 +78,6 @@ struct FormatError : std::runtime_error {
 // Length of the longest vector that a message can describe.
 constexpr std::uint64_t kMaxEntries = std::uint64_t{1} << 40;
 
-template <class U>
-PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE U load(const std::uint8_t* bytes) {
-  U value;
-  std::memcpy(&value, bytes, sizeof value);
-  return value;
-}
-
-template <class U>
-PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE void store(std::uint8_t* bytes, U value) {
-  std::memcpy(bytes, &value, sizeof value);
-}
-
 // The lane numbers of a vector of 64 bytes.
 struct ByteLanes {
   alignas(64) std::uint8_t at[64];

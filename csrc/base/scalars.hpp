@@ -66,4 +66,16 @@ PAROPT_HOST_DEVICE inline std::size_t ceil_div(std::size_t a, std::size_t b) {
   return a / b + (a % b != 0);
 }
 
+template <class U>
+PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE U load(const std::uint8_t* bytes) {
+  U value;
+  std::memcpy(&value, bytes, sizeof value);
+  return value;
+}
+
+template <class U>
+PAROPT_HOST_DEVICE PAROPT_ALWAYS_INLINE void store(std::uint8_t* bytes, U value) {
+  std::memcpy(bytes, &value, sizeof value);
+}
+
 }  // namespace paropt

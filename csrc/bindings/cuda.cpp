@@ -18,6 +18,7 @@
 #include "cuda/device.hpp"
 #include "cuda/few_bits.cuh"
 #include "cuda/index_codec.cuh"
+#include "cuda/low_rank.cuh"
 #include "cuda/message.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
@@ -124,6 +125,15 @@ void few_bits_decode(Address messages, std::size_t count, Address square, int bi
                                   at<std::uint16_t>(square), bits, {rate, surge},
                                   at<Pointee<decltype(t)>>(gradient), n, at<CUstream_st>(stream));
   });
+}
+
+void low_rank_launch(const std::string& name, unsigned blocks, const std::string& argument,
+                     int device, Address stream) {
+  const CurrentDevice on(device);
+  const paropt::cuda::NamedLaunch call = {name, blocks, argument, at<CUstream_st>(stream)};
+  if (!paropt::cuda::launch_on_matrices(call) && !paropt::cuda::launch_on_messages(call)) {
+    throw py::value_error("no kernel " + name + " takes an argument of this size");
+  }
 }
 
 std::size_t topk_workspace(char type, bool wide, std::size_t n, std::size_t k) {
@@ -456,6 +466,7 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("few_bits_encode", &few_bits_encode);
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode);
+  m.def("low_rank_launch", &low_rank_launch, unlocked);
   m.attr("SCATTER_WORKSPACE") = paropt::cuda::kScatterWorkspace;
   m.def("scatter_add", &scatter_add);
   m.def("scatter_sum", &scatter_sum);

@@ -1,4 +1,4 @@
-// Shared by the CUDA sources: errors, launches, workspaces, and sums over blocks.
+// Shared by the CUDA sources: errors, launches, workspaces and vectors.
 //
 // A launcher takes a stream and a workspace in device memory. It allocates nothing, waits for
 // nothing, and throws on errors of the CUDA runtime. Errors that only a kernel can find, such as
@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <map>
 #include <stdexcept>
 #include <string>
 
@@ -48,6 +49,16 @@ void launch(void (*kernel)(P...), unsigned grid, cudaStream_t stream, A... argum
   CUDA_CHECK(cudaLaunchKernelEx(&config, kernel, static_cast<P>(arguments)...));
 }
 
+// Run the kernel that a call names, if it is among these and takes an argument of that size.
+template <class Argument, class Call>
+bool launch_named(const std::map<std::string, void (*)(Argument)>& kernels, const Call& call) {
+  const auto found = kernels.find(call.name);
+  if (found == kernels.end() || call.argument.size() != sizeof(Argument)) return false;
+  const auto* bytes = reinterpret_cast<const std::uint8_t*>(call.argument.data());
+  launch(found->second, call.blocks, call.stream, load<Argument>(bytes));
+  return true;
+}
+
 // Copy one value from the device, after all earlier work on the stream, and wait for it.
 template <class T>
 T fetch(const T* from, cudaStream_t stream) {
@@ -79,31 +90,6 @@ class Arena {
 
 // The 64-bit integer type of CUDA's atomics.
 using Count = unsigned long long;
-
-// The sum over the threads of the block below this one; `total` is that of all. All threads must
-// call it; it synchronises them as __syncthreads does.
-template <class T>
-__device__ T block_sum_below(T x, T& total) {
-  __shared__ T sums[kWarps];
-  const T up_to = warp_sum_up_to(x);
-  if (lane_number() == kWarp - 1) sums[warp_number()] = up_to;
-  __syncthreads();
-  T before = 0;
-  total = 0;
-  for (unsigned warp = 0; warp < kWarps; ++warp) {
-    if (warp < warp_number()) before += sums[warp];
-    total += sums[warp];
-  }
-  __syncthreads();  // the sums may be written again
-  return before + up_to - x;
-}
-
-template <class T>
-__device__ T block_sum(T x) {
-  T total;
-  block_sum_below(x, total);
-  return total;
-}
 
 // 16 bytes as elements of a type.
 template <class T>

@@ -5,8 +5,7 @@
 // kernels alone at run time, and launches them: it names their parameters and the size of a block.
 #include <type_traits>
 
-#include "cuda/warp.cuh"
-#include "kernels/few_bits_format.hpp"
+#include "cuda/few_bits_rows.cuh"
 
 #ifndef __CUDACC_RTC__
 #include "cuda_common.cuh"
@@ -16,26 +15,9 @@
 namespace paropt::cuda {
 namespace few_bits_kernels {
 
-using few_bits::kRow;
-using few_bits::Layout;
 using few_bits::Messages;
 using few_bits::narrow;
 using few_bits::Update;
-using few_bits::widen;
-
-constexpr unsigned kEach = kRow / kWarp;  // entries of a lane
-
-__device__ __forceinline__ std::size_t entry_of(std::size_t row, unsigned k) {
-  return row * kRow + k * kWarp + lane_number();
-}
-
-__device__ __forceinline__ unsigned warp_largest(unsigned x) {
-  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
-    const unsigned other = __shfl_xor_sync(kAllLanes, x, by);
-    x = other > x ? other : x;
-  }
-  return x;
-}
 
 __device__ __forceinline__ float value_of(float x) { return x; }
 template <class T>
@@ -67,67 +49,6 @@ struct Sizes {
   }
 };
 
-// Word j of a plane of kWords has the entries j, j + kWords and so on, in kWidth bits each.
-template <class Word, unsigned kWidth>
-struct Plane {
-  static constexpr unsigned kWords = kRow * kWidth / (8 * sizeof(Word));
-  static constexpr unsigned kPerLane = kWords > kWarp ? kWords / kWarp : 1,
-                            kMask = (1u << kWidth) - 1;
-
-  __device__ __forceinline__ static unsigned shift(unsigned k) {
-    return (k * kWarp + lane_number()) / kWords * kWidth;
-  }
-
-  __device__ __forceinline__ static void write(const unsigned* levels, unsigned low,
-                                               std::uint8_t* bytes) {
-    unsigned words[kPerLane] = {};
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k)
-      words[k % kPerLane] |= (levels[k] >> low & kMask) << shift(k);
-    if (kWords < kWarp) words[0] |= __shfl_xor_sync(kAllLanes, words[0], kWords % kWarp);
-#pragma unroll
-    for (unsigned k = 0; k < kPerLane; ++k) {
-      const unsigned at = k * kWarp + lane_number();
-      if (at < kWords) reinterpret_cast<Word*>(bytes)[at] = static_cast<Word>(words[k]);
-    }
-  }
-
-  __device__ __forceinline__ static unsigned read(const std::uint8_t* bytes, unsigned k) {
-    return reinterpret_cast<const Word*>(bytes)[(k * kWarp + lane_number()) % kWords] >> shift(k) &
-           kMask;
-  }
-};
-
-// Raise a number below 1 to 1, with the probability of its magnitude.
-__device__ __forceinline__ float lifted(float x) {
-  const float draw =
-      static_cast<float>(key_of(x) * few_bits::kDrawFactor >> 8) * few_bits::kDrawUnit;
-  return draw < fabsf(x) ? copysignf(fmaxf(fabsf(x), 1.0f), x) : x;
-}
-
-// Write the codes of a lane's entries of a block, and return its scale.
-template <int kBits, unsigned kCount>
-__device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Peak peak, bool lifts,
-                                                    float* codes) {
-  float grid[kCount], energy = 0, dot = 0;
-#pragma unroll
-  for (unsigned k = 0; k < kCount; ++k) {
-    grid[k] = rintf((peak.usable ? x[k] : 0.0f) * peak.to_grid());
-    energy += grid[k] * grid[k];
-  }
-  energy = warp_sum(energy);
-#pragma unroll
-  for (unsigned k = 0; k < kCount; ++k) {
-    const float entry = peak.usable ? x[k] : 0.0f;
-    const float exact = entry * (Layout<kBits>::kReach / peak.value);
-    codes[k] = kBits == 2
-                   ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
-                   : rintf(lifts ? lifted(exact) : exact) + 0.0f;  // no -0
-    dot += grid[k] * codes[k];
-  }
-  return peak.scale(energy, warp_sum(dot));
-}
-
 // Add the residual to x, which is in units of the sizes, in each block in which it is not stale.
 // sum(k, error) is the k-th entry with its error.
 template <int kBits, class Sum>
@@ -157,56 +78,21 @@ __device__ __forceinline__ void add_residual(float* x, const Sizes& sizes, std::
 template <int kBits>
 __device__ __forceinline__ void quantize_row(const float* x, const Sizes& sizes, std::size_t row,
                                              std::uint16_t* residual, std::uint8_t* out) {
-  using L = Layout<kBits>;
-  constexpr unsigned kCount = L::kBlock / kWarp;
-  std::uint8_t* record = out + row * L::kBytes;
-  unsigned levels[kEach];
-#pragma unroll
-  for (unsigned first = 0; first < kEach; first += kCount) {
-    unsigned largest = 0;
-#pragma unroll
-    for (unsigned k = first; k < first + kCount; ++k) {
-      largest = key_of(x[k]) > largest ? key_of(x[k]) : largest;
-    }
-    const few_bits::Peak peak(float_of(warp_largest(largest)));
-    float codes[kCount];
-    const std::uint16_t scale =
-        code_block<kBits, kCount>(x + first, peak, residual == nullptr, codes);
-    if (lane_number() == 0) reinterpret_cast<std::uint16_t*>(record)[first / kCount] = scale;
-    const bool kept = sizes.known && few_bits::feeds_back(widen(scale));
-#pragma unroll
-    for (unsigned k = first; k < first + kCount; ++k) {
-      const float error = (x[k] - codes[k - first] * widen(scale)) * sizes.of[k];
-      if (residual != nullptr) residual[entry_of(row, k)] = kept ? narrow(error) : 0;
-      const float code = codes[k - first];
-      levels[k] = kBits == 2 ? bits_of(code) >> 30 : static_cast<int>(code) + L::kZero;
-    }
-  }
-  Plane<std::uint32_t, L::kWidth>::write(levels, 0, record + L::kLowAt);
-  if (kBits == 3) Plane<std::uint16_t, 1>::write(levels, 2, record + L::kHighAt);
+  const auto keep = [&](unsigned k, float code, float scale) {
+    const bool kept = sizes.known && few_bits::feeds_back(scale);
+    const float error = (x[k] - code * scale) * sizes.of[k];
+    if (residual != nullptr) residual[entry_of(row, k)] = kept ? narrow(error) : 0;
+  };
+  write_row<kBits, Aligned>(x, residual == nullptr, out + row * Layout<kBits>::kBytes, keep);
 }
 
 // The mean of the messages for a lane's entries, in units of the sizes.
 template <int kBits>
 __device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std::size_t rows,
                                         float* mean) {
-  using L = Layout<kBits>;
-  const float share = 1.0f / static_cast<float>(messages.count);
-#pragma unroll
-  for (unsigned k = 0; k < kEach; ++k) mean[k] = -0.0f;  // adding to it changes no bit
-  for (std::size_t message = 0; message < messages.count; ++message) {
-    const std::uint8_t* record = messages.bytes + (message * rows + row) * L::kBytes;
-#pragma unroll
-    for (unsigned k = 0; k < kEach; ++k) {
-      unsigned level = Plane<std::uint32_t, L::kWidth>::read(record + L::kLowAt, k);
-      if (kBits == 3) level |= Plane<std::uint16_t, 1>::read(record + L::kHighAt, k) << 2;
-      const float scale =
-          widen(reinterpret_cast<const std::uint16_t*>(record)[k * kWarp / L::kBlock]) * share;
-      mean[k] += (kBits == 2 ? float_of(PAROPT_TWO_BIT_CODE(level))
-                             : static_cast<float>(level) - L::kZero) *
-                 scale;
-    }
-  }
+  mean_of_rows<kBits, Aligned>(messages.count, mean, [&](std::size_t message) {
+    return messages.bytes + (message * rows + row) * Layout<kBits>::kBytes;
+  });
 }
 
 __device__ __forceinline__ std::size_t first_row() { return grid_thread() / kWarp; }

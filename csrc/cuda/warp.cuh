@@ -1,4 +1,4 @@
-// The place of a thread, and sums over its warp. NVRTC compiles it too, so it has no host code.
+// The place of a thread, and sums over its warp and block. NVRTC compiles it: it has no host code.
 #pragma once
 
 #include <cuda_runtime.h>
@@ -39,6 +39,31 @@ template <class T>
 __device__ __forceinline__ T warp_sum(T x) {
   for (unsigned by = kWarp / 2; by > 0; by /= 2) x += __shfl_xor_sync(kAllLanes, x, by);
   return x;
+}
+
+// The sum over the threads of the block below this one; `total` is that of all. All threads must
+// call it; it synchronises them as __syncthreads does.
+template <class T>
+__device__ T block_sum_below(T x, T& total) {
+  __shared__ T sums[kWarps];
+  const T up_to = warp_sum_up_to(x);
+  if (lane_number() == kWarp - 1) sums[warp_number()] = up_to;
+  __syncthreads();
+  T before = 0;
+  total = 0;
+  for (unsigned warp = 0; warp < kWarps; ++warp) {
+    if (warp < warp_number()) before += sums[warp];
+    total += sums[warp];
+  }
+  __syncthreads();  // the sums may be written again
+  return before + up_to - x;
+}
+
+template <class T>
+__device__ T block_sum(T x) {
+  T total;
+  block_sum_below(x, total);
+  return total;
 }
 
 }  // namespace paropt

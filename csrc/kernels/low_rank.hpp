@@ -16,12 +16,6 @@
 
 namespace paropt::low_rank {
 
-// The n rows or columns of a matrix. Basis and images have `rank` rows of n entries.
-struct Side {
-  std::size_t n, rank;
-  float *pattern, *unit, *change, *idle, *basis, *images;
-};
-
 struct Matrix {
   Side rows, columns;
   float *level, *usable, *holding, *low, *high, *last;  // one number each

@@ -33,6 +33,12 @@ constexpr float kMinEntry = 0x1p-80f, kMaxEntry = 0x1p40f, kMaxFloat16 = 65504;
 constexpr float kIdleSteps = 32, kFloor = 0.1f, kSudden = 4, kNarrowing = 0.97f;
 constexpr float kMaxChange = 0x1p20f, kMaxLevel = 0x1p100f;
 
+// The n rows or columns of a matrix. Basis and images have `rank` rows of n entries.
+struct Side {
+  std::size_t n, rank;
+  float *pattern, *unit, *change, *idle, *basis, *images;
+};
+
 PAROPT_HOST_DEVICE inline bool finite(float x) { return key_of(x) < FloatBits<float>::kInfinity; }
 PAROPT_HOST_DEVICE inline float lesser(float a, float b) { return b < a ? b : a; }
 PAROPT_HOST_DEVICE inline float greater(float a, float b) { return b > a ? b : a; }

@@ -48,7 +48,7 @@ constexpr unsigned kPackedBlock = 128;  // gaps that share a width
 // Values.
 constexpr unsigned kValueGroup = 256;  // values that share a scale
 
-constexpr unsigned code_bits(ValueType type) {
+PAROPT_HOST_DEVICE constexpr unsigned code_bits(ValueType type) {
   constexpr unsigned kBits[] = {0, 32, 64, 16, 16, 8, 4, 1, 2};
   return kBits[static_cast<int>(type)];
 }

@@ -4,8 +4,8 @@
 
 #include <cstdint>
 
-#include "base/common.hpp"
-#include "message_format.hpp"
+#include "base/scalars.hpp"
+#include "kernels/message_format.hpp"
 
 namespace paropt {
 

@@ -28,6 +28,8 @@ _TORCH = "a PyTorch model in model.factory"
 OLD: dict[str, str | tuple[str, str]] = {
     # PyTorch
     "torch.missing_mpi": "_mpi_import",
+    "torch.periodic_sync.device.records": "torch.block_records.records",
+    "torch.periodic_sync.device.values": "torch.block_records.values",
     "torch.periodic_sync.flight": "torch.periodic_sync.collective",
     "torch.periodic_sync.hidden_ddp": "torch.periodic_sync.guards.hidden_ddp",
     "torch.periodic_sync.link": "torch.link",

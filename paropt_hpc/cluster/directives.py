@@ -11,7 +11,7 @@ SHORT = {
     "G": "gpus", "H": "hold", "i": "input", "J": "job-name", "k": "no-kill", "L": "licenses",
     "M": "clusters", "m": "distribution", "N": "nodes", "n": "ntasks", "O": "overcommit",
     "o": "output", "p": "partition", "q": "qos", "S": "core-spec", "s": "oversubscribe",
-    "t": "time", "W": "wait", "w": "nodelist", "x": "exclude",
+    "t": "time", "W": "wait", "w": "nodelist", "x": "exclude", "K": "kill-on-bad-exit",
 }  # fmt: skip
 
 

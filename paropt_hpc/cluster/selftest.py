@@ -1,5 +1,6 @@
 """Self-test: every kernel against its reference, every collective on these ranks."""
 
+import importlib.util
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator, native, topology
 from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import sparse_allreduce
-from paropt_hpc.kernels import backend, index_codec, message, reduce, rng, topk
+from paropt_hpc.kernels import backend, cuda_driver, index_codec, message, reduce, rng, topk
 
 __all__ = ["Check", "run_selftest"]
 
@@ -51,10 +52,22 @@ def run_selftest(comm: Communicator) -> list[Check]:
         ("gather_scalars", lambda: _check_scalars(comm)),
         ("broadcast", lambda: _check_broadcast(comm)),
     ]
-    return [_run(comm, name, check) for name, check in [*checks, *collectives]]
+    return [_run(comm, name, check) for name, check in [*checks, *collectives, *_on_gpu(comm)]]
 
 
-def _run(comm: Communicator, name: str, check: Callable[[], None]) -> Check:
+def _on_gpu(comm: Communicator) -> list[tuple[str, Callable[[], object]]]:
+    """Return the check of the CUDA kernels, if PyTorch has a GPU on every rank; collective."""
+    # PyTorch takes seconds to import, so the driver is asked first.
+    possible = cuda_driver.has_gpu() and importlib.util.find_spec("torch") is not None
+    if not comm.gather_scalars(possible).all():
+        return []
+    from paropt_hpc.torch.compression import gpu
+
+    found = gpu.device_of(comm)
+    return [("CUDA: quantization, Top-k", partial(gpu.checked_kernels, found))] if found else []
+
+
+def _run(comm: Communicator, name: str, check: Callable[[], object]) -> Check:
     started = time.perf_counter()
     fault = ""
     try:

@@ -219,11 +219,9 @@ def _join(transport: Transport, nccl: Any, number: int) -> Any:
     transport.barrier("allreduce")
     gathered = transport.mpi.allgather(own)
     if not all(text.endswith("1") for text in gathered):
-        raise on_every_rank(
-            ConfigError(
-                f"algorithm 'nccl' needs NCCL; {install_hint('nvidia-nccl-cu13')}, or use 'auto'"
-            )
-        )
+        cuda = device.cupy().cuda.runtime.runtimeGetVersion() // 1000
+        remedy = install_hint(f"nvidia-nccl-cu{cuda}")
+        raise on_every_rank(ConfigError(f"algorithm 'nccl' needs NCCL; {remedy}, or use 'auto'"))
     shared = next((text for text in gathered if gathered.count(text) > 1), None)
     if shared is not None:
         ranks = [rank for rank, text in enumerate(gathered) if text == shared]

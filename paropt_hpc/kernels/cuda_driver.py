@@ -1,4 +1,4 @@
-"""Loads and launches the kernels of few bits that NVRTC has compiled, by CUDA's driver API.
+"""Loads and launches the kernels that NVRTC has compiled, by CUDA's driver API.
 
 The kernels run in the GPU's primary context, which is the one that PyTorch uses.
 """
@@ -29,13 +29,19 @@ SIGNATURES: dict[str, tuple[Any, ...]] = {
 }
 _MULTIPROCESSORS, _MAJOR, _MINOR = 16, 75, 76  # of CUdevice_attribute
 # As in csrc/cuda: a warp takes a row at a time.
-_THREADS, _WARPS, _BLOCKS_PER_MULTIPROCESSOR = 256, 8, 8
+_THREADS, WARPS, _BLOCKS_PER_MULTIPROCESSOR = 256, 8, 8
 _TYPES = {"f": "float", "e": "paropt::Float16", "E": "paropt::BFloat16"}  # by NumPy's letters
 
 
 def _template(kernel: str, *arguments: object) -> str:
     return f"paropt::cuda::few_bits_kernels::{kernel}_kernel<{', '.join(map(str, arguments))}>"
 
+
+_LOW_RANK = (
+    "place", "dense_records", "sparse_records", "measure", "rescale", "project", "add_partials",
+    "find_overlap", "remove_overlap", "deflate", "gather", "scatter", "count_idle", "write_mean",
+    "update_units", "inner", "outer", "follow",
+)  # fmt: skip
 
 KERNELS: dict[tuple[str, int, str], str] = {
     ("combine", bits, ""): _template("combine", bits) for bits in BITS
@@ -46,6 +52,7 @@ KERNELS: dict[tuple[str, int, str], str] = {
     for letter, name in _TYPES.items()
 }
 """The C++ name of each variant, by its pass, bits and type of gradient."""
+KERNELS |= {(name, 0, ""): f"paropt::cuda::low_rank_kernels::{name}_kernel" for name in _LOW_RANK}
 
 
 def has_gpu() -> bool:
@@ -65,7 +72,7 @@ class _Update(ctypes.Structure):
 
 
 class DriverKernels:
-    """The three functions of few bits that `_cuda` has, on the GPU of a number.
+    """The functions of `_cuda` that `compress_gradients` needs, on the GPU of a number.
 
     Arrays and streams are addresses, 0 for none; `type` is the letter of the gradient's dtype.
 
@@ -147,8 +154,17 @@ class DriverKernels:
         )
         self._launch(("decode", bits, type), n, stream, *arguments, c_size_t(n))
 
+    def low_rank_launch(
+        self, name: str, blocks: int, argument: bytes, device: int, stream: int
+    ) -> None:
+        """Queue a kernel of ``csrc/cuda/low_rank.cuh``; `device` is the number of this GPU."""
+        self._queue((name, 0, ""), blocks, stream, ctypes.create_string_buffer(argument))
+
     def _launch(self, key: tuple[str, int, str], n: int, stream: int, *arguments: Any) -> None:
-        grid, block = (min(-(-n // (ROW * _WARPS)), self._max_blocks), 1, 1), (_THREADS, 1, 1)
+        self._queue(key, min(-(-n // (ROW * WARPS)), self._max_blocks), stream, *arguments)
+
+    def _queue(self, key: tuple[str, int, str], blocks: int, stream: int, *arguments: Any) -> None:
+        grid, block = (blocks, 1, 1), (_THREADS, 1, 1)
         addresses = (c_void_p * len(arguments))(*map(ctypes.addressof, arguments))
         with self._in_context():
             function = self._functions[key]

@@ -1,4 +1,4 @@
-"""Compiles the CUDA kernels of few bits at run time, by NVIDIA's library NVRTC.
+"""Compiles the CUDA kernels of `compress_gradients` at run time, by NVIDIA's library NVRTC.
 
 PyTorch's wheels for CUDA bring that library, so a node needs neither nvcc nor a C++ compiler. The
 source is that of `_cuda`. `paropt_hpc.kernels.cuda_driver` loads and launches the result.
@@ -11,8 +11,11 @@ from ctypes import POINTER, byref, c_char_p, c_int, c_size_t, c_void_p
 from pathlib import Path
 from typing import Any, NamedTuple
 
-_MAIN = "cuda/few_bits.cu"
-_HEADERS = ("cuda/warp.cuh", "kernels/few_bits_format.hpp", "base/scalars.hpp", "base/half.hpp")
+_MAIN = b"""
+#include "cuda/few_bits.cu"
+#include "cuda/low_rank.cu"
+#include "cuda/low_rank_messages.cu"
+"""
 # NVRTC has no standard library, so these stand in for the little that the kernels use of it.
 _STANDARD = {
     "cuda_runtime.h": "",
@@ -108,8 +111,8 @@ class Nvrtc:
 
     def _create(self) -> c_void_p:
         headers = {name: f"#pragma once\n{text}" for name, text in _STANDARD.items()}
-        headers |= {name: _source(name) for name in _HEADERS}
-        program, main = c_void_p(), (_source(_MAIN).encode(), _MAIN.encode())
+        headers |= _sources()
+        program, main = c_void_p(), (_MAIN, b"paropt.cu")
         included = len(headers), _strings(list(headers.values())), _strings(list(headers))
         self._call("nvrtcCreateProgram", byref(program), *main, *included)
         return program
@@ -142,11 +145,12 @@ def _load(name: str) -> ctypes.CDLL:
     return ctypes.CDLL(name)
 
 
-def _source(name: str) -> str:
-    """Read a file of csrc: the copy in an installed package, else that of the checkout."""
+def _sources() -> dict[str, str]:
+    """Read the files of csrc: the copies in an installed package, else those of the checkout."""
     here = Path(__file__).parent
     folder = here / "csrc" if (here / "csrc").is_dir() else here.parents[1] / "csrc"
-    return (folder / name).read_text(encoding="utf-8")
+    files = (one for one in folder.glob("*/[!.]*") if one.suffix in (".cu", ".cuh", ".hpp"))
+    return {str(one.relative_to(folder)): one.read_text(encoding="utf-8") for one in files}
 
 
 def _strings(texts: Sequence[str]) -> "ctypes.Array[c_char_p]":

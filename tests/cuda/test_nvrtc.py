@@ -16,19 +16,19 @@ pytestmark = pytest.mark.slow
 KERNELS = list(cuda_driver.KERNELS.values())
 
 
-@pytest.fixture(scope="module")
-def nvrtc():
-    return Nvrtc(13)
+@pytest.fixture(scope="module", params=[12, 13])
+def nvrtc(request):
+    return Nvrtc(request.param)
 
 
 def test_all_variants_compile_from_sm_75_to_the_newest_without_spills(nvrtc):
-    architectures = nvrtc.architectures()
+    architectures = [one for one in nvrtc.architectures() if one >= 75]
     assert architectures[0] == 75
-    assert architectures[-1] >= 121
+    assert architectures[-1] >= (121 if nvrtc.version.startswith("13") else 90)
     for capability in architectures:
         compiled = nvrtc.compile(KERNELS, capability, "--ptxas-options=-v")
         assert compiled.image.startswith(b"\x7fELF")
-        assert len({name for name in compiled.symbols.values() if name in compiled.image}) == 28
+        assert len({name for name in compiled.symbols.values() if name in compiled.image}) == 46
         assert "warning" not in compiled.log
         usage = re.findall(r"\d+ bytes stack frame.*", compiled.log)
         assert set(usage) == {"0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads"}

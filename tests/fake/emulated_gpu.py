@@ -1,96 +1,26 @@
 """Lets tensors of the host take the way of an NVIDIA GPU through compress_gradients.
 
-NVRTC is the real one. The driver is tests/cuda/emulation/driver.cpp, and the streams are imitated:
-they run all work at once. It changes the process for good, so only a process of its own uses it.
+NVRTC is the real one. The driver is tests/cuda/emulation/driver.cpp, which interprets its PTX, and
+the streams are those of tracked_streams.py.
 """
 
-import contextlib
 import ctypes
-import itertools
-import time
-from types import SimpleNamespace
+import functools
+import weakref
 
 import torch
+import tracked_streams
+from stand_in_driver import Driver
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from paropt_hpc.kernels import cuda_driver
-from paropt_hpc.torch.compression import gpu, lanes
+from paropt_hpc.kernels.nvrtc import Nvrtc
+from paropt_hpc.torch.compression import gpu
+from paropt_hpc.torch.compression.operations import TorchOperations
 
 CUDA = 13
-FAULTS = ["none", "refuses image", "refuses launch", "computes wrongly", "breaks context"]
-
-
-class Driver:
-    """The variables of the stand-in."""
-
-    def __init__(self, path):
-        self.library = ctypes.CDLL(path)
-
-    def __getitem__(self, name):
-        kind = ctypes.c_int if name in ("fault", "is_broken") else ctypes.c_size_t
-        return kind.in_dll(self.library, f"stand_in_{name}")
-
-
-class Stream:
-    handles = itertools.count(1 << 40)  # too large for a C int
-
-    def __init__(self, device=None, priority=0):
-        self.cuda_stream, self.priority = next(self.handles), priority
-
-    def wait_stream(self, other):
-        pass
-
-    def synchronize(self):
-        Streams.waits += 1
-
-
-class Event:
-    """The clock of this GPU is that of the host, times `pace`."""
-
-    pace = 1.0
-
-    def __init__(self, enable_timing):
-        assert enable_timing
-
-    def record(self, stream):
-        self.milliseconds = 1000 * self.pace * time.perf_counter()
-
-    def synchronize(self):
-        self.is_over = True
-
-    def elapsed_time(self, later):
-        assert self.is_over
-        assert later.is_over
-        return later.milliseconds - self.milliseconds
-
-
-class Streams:
-    """What compress_gradients uses of torch.cuda."""
-
-    Stream, Event, waits = Stream, Event, 0
-
-    def __init__(self, driver):
-        self._driver, self._current = driver, Stream()
-
-    def get_device_properties(self, device):
-        return SimpleNamespace(multi_processor_count=1)
-
-    def current_stream(self, device):
-        return self._current
-
-    @contextlib.contextmanager
-    def stream(self, stream):
-        before, self._current = self._current, stream
-        try:
-            yield
-        finally:
-            self._current = before
-
-    def synchronize(self, device):
-        Streams.waits += 1
-        if self._driver["is_broken"].value:
-            raise RuntimeError("CUDA error: unspecified launch failure")
+_compile = Nvrtc.compile
 
 
 class Work(TorchDispatchMode):
@@ -105,6 +35,7 @@ class Work(TorchDispatchMode):
         name = operation.overloadpacket.__name__
         if name == "split_with_sizes_copy":
             assert args[0].numel(), "on CUDA this ends the process by SIGFPE"
+        tracked_streams.Streams.waits += name in tracked_streams.READING
         result = operation(*args, **kwargs or {})
         if not operation.is_view and "empty" not in name:
             self.launches += 1
@@ -113,11 +44,64 @@ class Work(TorchDispatchMode):
         return result
 
 
-def install(path):
+@functools.cache
+def compiled(cuda, capability):
+    return _compile(Nvrtc(cuda), list(cuda_driver.KERNELS.values()), capability)
+
+
+def damage(patch, kernel, old, new):
+    """Let NVRTC replace a text in the PTX of the first kernel with a name."""
+    right = compiled(CUDA, 76)
+    symbol = next(symbol for name, symbol in right.symbols.items() if kernel in name)
+    head, entry, rest = right.image.partition(b".entry " + symbol)
+    body, end, rest = rest.partition(b"\n}")
+    assert old.encode() in body
+    image = head + entry + body.replace(old.encode(), new.encode()) + end + rest
+    patch.setattr(Nvrtc, "compile", lambda *_: right._replace(image=image))
+    gpu.checked_kernels.cache_clear()
+
+
+def install(patch, path):
     """Return the driver and the streams."""
-    driver = Driver(path)
-    streams = Streams(driver)
-    cuda_driver.LIBRARY = path
-    lanes.is_host, lanes.streams_of = lambda device: False, lambda device: streams
-    gpu.cuda_version, gpu.cuda_module = lambda device: CUDA, lambda: None
+    driver, streams, allowed = (
+        Driver(path),
+        tracked_streams.install(patch),
+        weakref.WeakKeyDictionary(),
+    )
+    address_of, queue, empty = torch.Tensor.data_ptr, cuda_driver.DriverKernels._queue, torch.empty
+    streams.is_broken = lambda: driver["is_broken"].value
+
+    def data_ptr(tensor):
+        """Kernels may access the tensors whose address has been asked for, while these live."""
+        for address, storage in tracked_streams.storages(tensor).items():
+            if allowed.get(storage) != address:
+                allowed[storage] = address
+                driver.allow(address, storage.nbytes())
+                weakref.finalize(storage, driver.allow, address, 0)
+        return address_of(tensor)
+
+    def tracked(kernels, key, blocks, stream, *arguments):
+        assert stream == streams.current.cuda_stream
+        queue(kernels, key, blocks, stream, *arguments)
+        streams.use(driver.touched())
+
+    def garbage(*arguments, **options):
+        made = empty(*arguments, **options)
+        ctypes.memset(address_of(made), 0xFF, made.nbytes * made.is_cpu)
+        return made
+
+    def copied_from_host(ops, array):
+        if not isinstance(array, torch.Tensor):
+            streams.current.synchronize()
+            array = torch.as_tensor(array).clone()
+        return array
+
+    patch.setattr(torch.Tensor, "data_ptr", data_ptr)
+    patch.setattr(torch, "empty", garbage)
+    patch.setattr(TorchOperations, "placed", copied_from_host)
+    patch.setattr(cuda_driver.DriverKernels, "_queue", tracked)
+    patch.setattr(cuda_driver, "LIBRARY", str(path))
+    patch.setattr(Nvrtc, "compile", lambda _, kernels, capability: compiled(CUDA, capability))
+    patch.setattr(gpu, "cuda_version", lambda device: CUDA)
+    patch.setattr(gpu, "cuda_module", lambda: None)
     return driver, streams

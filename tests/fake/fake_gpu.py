@@ -284,7 +284,9 @@ def _module():
     cupy.asnumpy = lambda array: array.get() if isinstance(array, ndarray) else np.asarray(array)
     cupy.asarray = _asarray
     cupy.array = lambda given, dtype=None: _asarray(given, dtype).copy()
-    cupy.cuda = SimpleNamespace(Device=Device)
+    cupy.cuda = SimpleNamespace(
+        Device=Device, runtime=SimpleNamespace(runtimeGetVersion=lambda: 12080)
+    )
     return cupy
 
 

@@ -13,10 +13,20 @@ from paropt_hpc.exchange.top_k.schedule import Schedule
 from paropt_hpc.kernels.backend import native_module
 
 SHAPE = 96, 160
+MODELS = {
+    "odd": [(7,), (131, 67), (23, 29), (23, 29), (300,), (5, 270)],
+    "wide": [(260, 1030)],
+    "many": [(24, 32)] * 10,
+    "vectors": [(300,), (5,)],
+}
 
 
 def layout_of(shapes, bits):
     return plan.layout_of(plan.consecutive(shapes), bits)
+
+
+def on_host(array):
+    return array if isinstance(array, np.ndarray) else array.numpy()
 
 
 class Peer:
@@ -27,18 +37,23 @@ class Peer:
         self.board[self.rank] = outgoing
         self.barrier.wait()
         for sent, arriving in zip(self.board, incoming, strict=True):
-            arriving[:] = sent[self.rank]
+            on_host(arriving)[:] = on_host(sent[self.rank])
         self.barrier.wait()
 
 
 class Ranks:
-    def __init__(self, size, shapes=(SHAPE,), bits=1, start=10, late=True, holds=False):
+    def __init__(
+        self, size, shapes=(SHAPE,), bits=1, start=10, late=True, holds=False, device=None
+    ):
+        """With the operations of a `device`, rank 1 uses those."""
         layout, self.n = layout_of(shapes, bits), sum(map(math.prod, shapes))
         self.schedule, self.steps = Schedule([layout], bits, start), 0
         self.schedule.is_late = late  # also for small matrices
-        shared = [None] * size, threading.Barrier(size, timeout=20)
+        shared = [None] * size, threading.Barrier(size, timeout=120 if device else 20)
+        self.ops = [device if device and rank == 1 else Operations() for rank in range(size)]
         self.means = [
-            TopKMean(Peer(rank, *shared), Operations(), layout, holds=holds) for rank in range(size)
+            TopKMean(Peer(rank, *shared), self.ops[rank], layout, holds=holds)
+            for rank in range(size)
         ]
 
     def step(self, gradients, dtype=np.float32):
@@ -49,9 +64,33 @@ class Ranks:
         def average(rank):
             if native := native_module():
                 native.set_openmp_threads(rank + 1)
-            return self.means[rank].average([found[rank]], self.schedule.step(self.steps))
+            own, xp = found[rank], self.ops[rank].xp
+            if xp is not np:
+                own = xp.from_numpy(own.view("u1")).view(getattr(xp, own.dtype.name))
+            return self.means[rank].average([own], self.schedule.step(self.steps))
 
         with ThreadPoolExecutor(len(found)) as threads:
             self.sent = list(threads.map(average, range(len(found))))
+        if self.ops[1].xp is not np:
+            found[np.isnan(found)] = np.nan  # a GPU's has other bits
         assert len({one.tobytes() for one in found}) == 1
         return found[0].reshape(np.shape(gradients)[1:])
+
+
+def assert_same_bits(found, expected):
+    found, expected = (
+        np.nan_to_num(np.float32(on_host(one)), nan=0.12345) for one in (found, expected)
+    )
+    np.testing.assert_array_equal(found.view(np.uint32), expected.view(np.uint32))
+
+
+def training(shapes, size, dtype, late, device=None):
+    """Return the means and states of steps with zeros, an outlier, a fall and an overflow."""
+    ranks = Ranks(size, shapes, start=2, late=late, holds=late, device=device)
+    rng, found = np.random.default_rng(0), []
+    for step, scale in enumerate([1, 1, 1, 0, 0, 1, 50, 1, 1e-3, 1, 1, 1]):
+        gradients = scale * rng.standard_normal((size, ranks.n)) ** 3
+        gradients[:, 100:290] = 0
+        gradients[1, ::1000] *= {9: np.nan, 10: np.inf}.get(step, 1)
+        found.append(ranks.step(gradients, dtype))
+    return found + [one for mean in ranks.means for one in mean.state().values()]

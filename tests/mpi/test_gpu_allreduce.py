@@ -119,6 +119,13 @@ def test_nccl(comm, cupy, report_faults):
             comm.allreduce(cupy.zeros(3, np.float16), algorithm="nccl")
 
 
+def test_the_missing_nccl_is_that_of_cupys_cuda(comm, cupy, monkeypatch):
+    if comm.size > 1 and hasattr(cupy, "fake"):
+        monkeypatch.setattr("fake_gpu.Nccl.available", False)
+        with pytest.raises(ConfigError, match="nvidia-nccl-cu12"):
+            comm.allreduce(cupy.zeros(3, np.float32), algorithm="nccl")
+
+
 def test_nccl_needs_a_gpu_for_every_rank(comm, cupy):
     cupy.fake.device_uuid = 0
     if comm.size > 1:

@@ -1,6 +1,7 @@
 """The ranks of test_few_bits_on_a_gpu.py. Arguments: tests/, the driver, a check, its arguments."""
 
 import functools
+import gc
 import importlib.util
 import logging
 import os
@@ -13,14 +14,16 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-sys.path.insert(0, str(Path(sys.argv[1], "fake")))
+sys.path.extend(str(Path(sys.argv[1], one)) for one in ("fake", "cuda/emulation"))
 
 import emulated_gpu
+import tracked_streams
 from few_bits_training import WIDTH, gradient, network, sharded
+from stand_in_driver import FAULTS
 
 from paropt_hpc.errors import ConfigError, ParoptError
-from paropt_hpc.experiments.bench import compression_on_gpu, output, run
-from paropt_hpc.kernels.nvrtc import Nvrtc
+from paropt_hpc.exchange.top_k import schedule
+from paropt_hpc.experiments.bench import output, run
 from paropt_hpc.torch import compress_gradients
 from paropt_hpc.torch.compression import ddp, gpu, hsdp, lanes, trial
 from paropt_hpc.torch.connection import connect
@@ -52,8 +55,13 @@ def gradients(make, bits, *, on_host=False):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(lanes, "is_host", lambda device: on_host)
         model = make()
-        state = compress_gradients(model, bits)
-    return torch.stack([gradient(model, *one) for one in enumerate((1, 1, 0.01))]), state
+        if on_host:
+            patch.setattr(streams, "join_after_backward", lambda *_: None)
+        state = compress_gradients(model, bits, start_steps=2)
+        found, waits = [gradient(model, 0)], streams.waits
+        found += gradient(model, 1), gradient(model, 2, 0.01)
+    assert streams.waits == waits
+    return torch.stack(found), state
 
 
 def said(*words):
@@ -66,18 +74,21 @@ def said(*words):
 def results(origin="compiled by NVRTC 13"):
     """The kernels give the bits of those on the host, on the lane's stream, without a wait."""
     for bits, dtype in (4, "float32"), (2, "bfloat16"), (3, "float16"), (8, "float32"):
-        make, waits = functools.partial(in_ddp, getattr(torch, dtype)), streams.waits
+        make = functools.partial(in_ddp, getattr(torch, dtype))
         found, state = gradients(make, bits)
         said("our CUDA kernels encode", origin, "PAROPT_CUDA_KERNELS=0")
         assert torch.equal(found, gradients(make, bits, on_host=True)[0]), (bits, dtype)
-        assert streams.waits == waits
         assert min(part.entries for part in state._averager.chunks) == 256
         if "NVRTC" in origin:
             stream = state._averager.lanes[0]._stream
             assert (driver["stream"].value, stream.priority) == (stream.cuda_stream, -1)
-    found, expected = (gradients(in_ddp, 1, on_host=one)[0][0] for one in (False, True))
-    assert (found - expected).norm() < 0.01 * expected.norm()
-    assert streams.waits == waits
+    with pytest.MonkeyPatch.context() as patch, streams:
+        patch.setattr(gpu.TorchOperations, "fingerprint", lambda *_: rank)  # unlike GPUs
+        patch.setattr(schedule, "_MIN_DIRECTIONS", 0)
+        found = gradients(in_ddp, 1)[0]
+        assert torch.equal(found, gradients(in_ddp, 1, on_host=True)[0])
+        gc.collect()
+    assert not streams.faults, streams.faults[0]
     assert driver.library.stand_in_contexts() == 0
     hsdp.MAX_ENTRIES = 5000
     make = functools.partial(sharded, dist.get_world_size())
@@ -122,7 +133,7 @@ def work(per_node=1):
 
 def auto():
     """Its line has the time of the GPU's events, not of the host."""
-    emulated_gpu.Event.pace, seen, explain = 1e6, [], trial.explanation
+    tracked_streams.Event.pace, seen, explain = 1e6, [], trial.explanation
     trial.explanation = lambda costs, *rest, **more: explain(seen.append(costs) or costs, *rest)
     model = in_ddp()
     compress_gradients(model)
@@ -144,16 +155,22 @@ def faults():
     expected = gradients(in_ddp, 4, on_host=True)[0]
 
     def falls_back(*words):
-        gpu._checked_kernels.cache_clear()
+        gpu.checked_kernels.cache_clear()
         found, state = gradients(in_ddp, 4)
         said("plain PyTorch encodes", *words)
         assert not isinstance(*state._averager.quantizer.codecs.values(), gpu.KernelPasses)
+        assert not isinstance(state._averager.top_k.ops, gpu.KernelOperations)
         assert torch.equal(found, expected)
 
-    for fault, words in enumerate(("cuModuleLoadData", "cuLaunchKernel", "decode differs"), 1):
+    for fault, words in enumerate(("cuModuleLoadData", "cuLaunchKernel"), 1):
         driver["fault"].value = fault * (rank == 1)
         falls_back("on rank 1", words)
     driver["fault"].value = 0
+    for kernel, words in ("decode", "decode differs"), ("write_mean", "Top-k differs"):
+        with pytest.MonkeyPatch.context() as patch:
+            if rank == 1:
+                emulated_gpu.damage(patch, kernel, "add.rn.f32", "sub.rn.f32")
+            falls_back("on rank 1", words)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(emulated_gpu, "CUDA", 1)
         falls_back("libnvrtc.so.1")
@@ -164,11 +181,11 @@ def faults():
             gradients(in_ddp, 4)
     model = in_ddp()
     compress_gradients(model, 4)
-    driver["fault"].value = emulated_gpu.FAULTS.index("refuses launch")
+    driver["fault"].value = FAULTS.index("refuses launch")
     with pytest.raises(RuntimeError, match="PAROPT_CUDA_KERNELS=0 switches them off"):
         gradient(model, 0)
-    gpu._checked_kernels.cache_clear()
-    driver["fault"].value = emulated_gpu.FAULTS.index("breaks context") * (rank == 1)
+    gpu.checked_kernels.cache_clear()
+    driver["fault"].value = FAULTS.index("breaks context") * (rank == 1)
     with pytest.raises(ParoptError, match="start again with PAROPT_CUDA_KERNELS=0"):
         gradients(in_ddp, 4)
 
@@ -185,16 +202,16 @@ def built(path):
 def bench():
     """`paropt bench` says which path runs, and times the kernels if they are right."""
     comm = connect().comm
-    compression_on_gpu.device_of, run.LENGTHS = lambda comm: torch.device("cpu"), (3000,)
+    gpu.device_of, run.LENGTHS = lambda comm: torch.device("cpu"), (3000,)
     run.Cases.subjects, run._MAX_REPEATS = lambda self: [], 3
     run.native.library = lambda: None
     measured = run.run_bench(comm, 1)
     assert "our CUDA kernels encode the gradients" in output.text_of(measured)
     assert [(row.case, row.candidate) for row in measured.rows] == [
-        ("GPU compress_gradients, 3,072", name) for name in ("4 bits", "plain PyTorch")
+        *(("GPU compress_gradients, 3,072", name) for name in ("4 bits", "plain PyTorch")),
+        *(("GPU low-rank plus Top-k, 2,916", name) for name in ("1 bit", "plain PyTorch")),
     ]
-    gpu._checked_kernels.cache_clear()
-    driver["fault"].value = emulated_gpu.FAULTS.index("computes wrongly")
+    emulated_gpu.damage(pytest.MonkeyPatch(), "decode_kernel<8", "add.rn.f32", "sub.rn.f32")
     measured = run.run_bench(comm, 1)
     assert not measured.rows
     assert any("decode differs from plain PyTorch at 8 bits" in note for note in measured.notes)
@@ -204,9 +221,7 @@ def nodes_of_two():
     work(2)
 
 
-driver, streams = emulated_gpu.install(sys.argv[2])
-lines, compile_once = [], functools.cache(Nvrtc(emulated_gpu.CUDA).compile)
-Nvrtc.compile = lambda _, kernels, capability: compile_once(tuple(kernels), capability)
+(driver, streams), lines = emulated_gpu.install(pytest.MonkeyPatch(), sys.argv[2]), []
 logging.getLogger("paropt_hpc.torch.compression").addHandler(Listener())
 ddp._MIN_ENTRIES = ddp._MIN_RANGE = 256
 torch.set_num_threads(1)

@@ -14,7 +14,8 @@ from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import block_sync
 from paropt_hpc.kernels.block_sync import BLOCK, Code
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.torch.periodic_sync.device import crc, records
+from paropt_hpc.torch.block_records import records
+from paropt_hpc.torch.periodic_sync.device import crc
 
 HERE = Path(__file__).parent
 TYPES = [one for one in ValueType if one != ValueType.FLOAT64]

@@ -1,6 +1,7 @@
 """The state of one chunk, and the five calls of a step in array operations.
 
-This is the reference implementation of ``csrc/kernels/low_rank.hpp``, and the codec of devices.
+This is the reference implementation of ``csrc/kernels/low_rank.hpp``, and the codec of devices
+that cannot run our CUDA kernels.
 """
 
 import bisect
@@ -41,7 +42,7 @@ class Codec:
     """A gradient is a list of pieces that count as one vector; see `Matrices.mean` for `holds`."""
 
     def __init__(self, ops: Operations, layout: Layout, *, holds: bool = False) -> None:
-        self._ops, self._layout = ops, layout
+        self._ops, self.layout = ops, layout
         self.matrices = [Matrices(ops, one) for one in layout.stacks]
         small, coefficients, flags, entries = layout.lengths()
         self.small = Quantized(ops, small, SMALL_BITS, feedback=False)
@@ -49,20 +50,20 @@ class Codec:
         self.flags = Flags(ops, flags)
         self.residual = Sparse(ops, [one.entries for one in layout.stacks for _ in one.starts])
         self.streams: list[Stream] = [self.small, self.coefficients, self.flags, self.residual]
-        self._summed, self.held = ops.zeros(coefficients), ops.zeros(entries) if holds else None
+        self.summed, self.held = ops.zeros(coefficients), ops.zeros(entries) if holds else None
         self._shifts = ops.placed(np.arange(CHECKSUM_BITS))
 
     def fastest(self) -> Any:
         """Return the native kernels, with the same calls on the same state, if they can run."""
         if self._ops.xp is not np or backend.name() == "reference":
-            return self
-        stacks, small = self._layout
+            return self._ops.accelerated(self)
+        stacks, small = self.layout
         return backend.implementation().LowRankCodec(
             [one.state() for one in self.matrices],
             [one.stop - one.start for one in small],
             [at for one in stacks for at in one.starts] + [one.start for one in small],
             [one.values for one in self.streams],
-            self._summed,
+            self.summed,
             self.held,
         )
 
@@ -120,9 +121,9 @@ class Codec:
         """
         (matrices, small), is_late = self._views(out), self.residual not in now.format.starts
         self._ops.spread(self._sum(self.small, now) / ranks, small)
-        self._summed[:], flags = self._sum(self.coefficients, now), self._sum(self.flags, now)
+        self.summed[:], flags = self._sum(self.coefficients, now), self._sum(self.flags, now)
         sparse = self._sum(self.residual, late if is_late else now)
-        sums = self._by_stack(self._summed, flags, sparse)
+        sums = self._by_stack(self.summed, flags, sparse)
         held = [None] * len(sums) if self.held is None else self._cut(self.held, "entries")
         for one, views, own, kept in zip(self.matrices, matrices, sums, held, strict=True):
             one.write(one.mean(own, kept, ranks, late=is_late), views, rate)
@@ -133,7 +134,7 @@ class Codec:
     def update_subspace(self, rate: float, mean: Sequence[Array]) -> None:
         """Take a step of subspace iteration with the mean, or without it with its coefficients."""
         means = self._views(mean)[0] if mean else [[]] * len(self.matrices)
-        summed = self._cut(self._summed, "coefficients")
+        summed = self._cut(self.summed, "coefficients")
         for one, coefficients, views in zip(self.matrices, summed, means, strict=True):
             one.update_subspace(coefficients, views, rate)
 
@@ -165,10 +166,10 @@ class Codec:
             return pieces[number][at - starts[number] :][:n]
 
         small, padding = [], self._ops.zeros(ROW, str(pieces[0].dtype))
-        for one in self._layout.small:
+        for one in self.layout.small:
             n = one.stop - one.start
             small += [view(one.start, n), padding[: -n % ROW]]
-        return [[view(at, one.entries) for at in one.starts] for one in self._layout.stacks], small
+        return [[view(at, one.entries) for at in one.starts] for one in self.layout.stacks], small
 
     def _by_stack(self, *vectors: Array) -> list[tuple[Array, ...]]:
         views = map(self._cut, vectors, ("coefficients", "flags", "entries"))
@@ -176,6 +177,6 @@ class Codec:
 
     def _cut(self, vector: Array, length: str) -> list[Array]:
         """Return a view for each stack, with a row of the named length for each matrix."""
-        shapes = [(len(one.starts), getattr(one, length)) for one in self._layout.stacks]
+        shapes = [(len(one.starts), getattr(one, length)) for one in self.layout.stacks]
         views = cut(vector, [count * n for count, n in shapes])
         return [view.reshape(shape) for view, shape in zip(views, shapes, strict=True)]

@@ -19,7 +19,7 @@ _log = logging.getLogger(__name__)
 _ALL, _URGENT, _LATE = range(4), range(3), range(3, 4)  # the streams of a message
 _UNEQUAL = (  # CUDA's assertions take at most 254 characters
     "the ranks have computed unequal mean gradients; install the same version of paropt-hpc on "
-    "all, on GPUs also the same PyTorch with the same settings of TF32, or send 4 bits"
+    "all, on GPUs without our kernels also the same PyTorch and TF32 settings, or send 4 bits"
 )
 
 
@@ -111,7 +111,7 @@ class TopKMean:
         return Messages(form, data)
 
     def _buffer(self, _: int, size: int) -> Array:
-        return self._ops.zeros(size, "uint8")
+        return self._ops.empty(size, "uint8")
 
 
 def is_shared(name: str) -> bool:

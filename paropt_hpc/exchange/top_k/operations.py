@@ -22,6 +22,10 @@ class Operations:
     encode: Any = staticmethod(few_bits.encode)
     decode: Any = staticmethod(few_bits.decode)
 
+    def accelerated(self, codec: Any) -> Any:
+        """Return a device's kernels for the state of an array codec, or else that codec."""
+        return codec
+
     def placed(self, array: Array) -> Array:
         """Return an array or a tensor in this memory."""
         return np.asarray(array)
@@ -29,6 +33,10 @@ class Operations:
     def zeros(self, shape: int | tuple[int, ...], dtype: str = "float32") -> Array:
         """Return a new array; "uint16" stands for the state of `paropt_hpc.kernels.few_bits`."""
         return np.zeros(shape, dtype)
+
+    def empty(self, n: int, dtype: str = "float32") -> Array:
+        """Return a new vector with any content."""
+        return np.empty(n, dtype)
 
     def joined(self, pieces: Sequence[Array]) -> Array:
         """Return a copy of some vectors as one, in float32."""

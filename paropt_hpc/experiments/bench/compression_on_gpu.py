@@ -3,29 +3,24 @@
 Importing this module imports PyTorch.
 """
 
+import math
+from collections.abc import Callable
 from functools import partial
 
 import torch
+from torch import Tensor
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.exchange.few_bits import RATE, SURGE
+from paropt_hpc.exchange.top_k.rehearsal import rehearsal
 from paropt_hpc.experiments.bench.timing import Call, Seconds, Timer
 from paropt_hpc.kernels.few_bits import nbytes, padded
 from paropt_hpc.torch.compression import gpu
+from paropt_hpc.torch.compression.cuda.passes import KernelPasses
 from paropt_hpc.torch.compression.passes import TorchPasses
 from paropt_hpc.torch.compression.trial import BITS, Clock
 
 _OWNERS = 4
-
-
-def device_of(comm: Communicator) -> torch.device | None:
-    """Return this rank's GPU; None if PyTorch has none."""
-    if not torch.cuda.is_available():
-        return None
-    number = local_device(comm, torch.cuda.device_count())
-    torch.cuda.set_device(number)
-    return torch.device("cuda", number)
 
 
 class Compression:
@@ -42,31 +37,51 @@ class Compression:
     def __init__(self, comm: Communicator, timer: Timer, device: torch.device) -> None:
         self._timer, self._device = timer, device
         self._passes, self.line = gpu.passes_for(device, comm)
-        self.has_kernels = isinstance(self._passes, gpu.KernelPasses)
+        self.has_kernels = isinstance(self._passes, KernelPasses)
 
     def measure(self, n: int) -> None:
         """Time the work of one of four nodes on a gradient of about n entries; collective."""
-        n = _OWNERS * padded(n // _OWNERS)
-        fresh = torch.randn(n, device=self._device)
+        self._compare(
+            "compress_gradients", f"{BITS} bits", _OWNERS * padded(n // _OWNERS), _quantized
+        )
+
+    def measure_top_k(self, n: int) -> None:
+        """Time that of one of two nodes on a square matrix; collective."""
+        self._compare("low-rank plus Top-k", "1 bit", math.isqrt(n) ** 2, _top_k)
+
+    def _compare(
+        self, case: str, name: str, n: int, prepare: Callable[[TorchPasses, Tensor], Call]
+    ) -> None:
+        fresh, clock = torch.randn(n, device=self._device), Clock(self._device)
         gradient = fresh.clone()
+
+        def timed(step: Call) -> Seconds:
+            began = clock.mark()
+            step()
+            return Seconds(clock.between(began, clock.mark()))
+
         self._timer.case(
-            f"GPU compress_gradients, {n:,}",
-            {f"{BITS} bits": self._step(self._passes, gradient)},
-            {"plain PyTorch": self._step(TorchPasses(self._device), gradient)},
+            f"GPU {case}, {n:,}",
+            {name: partial(timed, prepare(self._passes, gradient))},
+            {"plain PyTorch": partial(timed, prepare(TorchPasses(self._device), gradient))},
             moved=4 * n,
             before=partial(gradient.copy_, fresh),
         )
 
-    def _step(self, passes: TorchPasses, gradient: torch.Tensor) -> Call:
-        n, clock = len(gradient), Clock(self._device)
-        square, message = passes.zeros(n), passes.buffer(0, nbytes(n, BITS))
-        combined = passes.buffer(1, len(message) // _OWNERS)
 
-        def step() -> Seconds:
-            began = clock.mark()
-            passes.encode([gradient], None, square, BITS, message)
-            passes.combine(message, None, square[: n // _OWNERS], BITS, combined)
-            passes.decode(message, square, BITS, RATE, [gradient], surge=SURGE)
-            return Seconds(clock.between(began, clock.mark()))
+def _quantized(passes: TorchPasses, gradient: Tensor) -> Call:
+    n = len(gradient)
+    square, message = passes.zeros(n), passes.buffer(0, nbytes(n, BITS))
+    combined = passes.buffer(1, len(message) // _OWNERS)
 
-        return step
+    def step() -> None:
+        passes.encode([gradient], None, square, BITS, message)
+        passes.combine(message, None, square[: n // _OWNERS], BITS, combined)
+        passes.decode(message, square, BITS, RATE, [gradient], surge=SURGE)
+
+    return step
+
+
+def _top_k(passes: TorchPasses, gradient: Tensor) -> Call:
+    side = math.isqrt(len(gradient))
+    return partial(rehearsal(gpu.operations_for(gradient.device, passes), [(side, side)]), gradient)

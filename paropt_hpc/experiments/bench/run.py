@@ -69,14 +69,15 @@ def _compression_on_gpu(
     found = None
     if comm.gather_scalars(importlib.util.find_spec("torch") is not None).all():
         from paropt_hpc.experiments.bench import compression_on_gpu
+        from paropt_hpc.torch.compression import gpu
 
-        found = compression_on_gpu.device_of(comm)
-    if not comm.gather_scalars(found is not None).all() or found is None:
+        found = gpu.device_of(comm)
+    if found is None:
         notes.append("compress_gradients is checked on the GPU if PyTorch is installed with CUDA.")
         return []
     compression = compression_on_gpu.Compression(comm, timer, found)
     notes.append(f"In compress_gradients, {compression.line}.")
-    return [compression.measure] if compression.has_kernels else []
+    return [compression.measure, compression.measure_top_k] if compression.has_kernels else []
 
 
 def _ascend(

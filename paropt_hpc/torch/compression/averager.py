@@ -1,6 +1,6 @@
 """Averages the chunks of one model's gradient: all that `ddp` and `hsdp` need of the exchange."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -15,12 +15,14 @@ from paropt_hpc.exchange.top_k.schedule import Schedule
 from paropt_hpc.torch.compression import gpu, lanes, trial
 from paropt_hpc.torch.compression.advice import Advisor
 from paropt_hpc.torch.compression.chunks import Chunk, cut
+from paropt_hpc.torch.compression.cuda.codec import KernelOperations
 from paropt_hpc.torch.compression.lanes import Job, Lane
 from paropt_hpc.torch.compression.muon_matrices import MuonMatrices
-from paropt_hpc.torch.compression.operations import TorchOperations
 from paropt_hpc.torch.compression.quantizer import Quantizer
 from paropt_hpc.torch.compression.ranks import Ranks
 from paropt_hpc.torch.compression.top_k import LowRankTopK
+from paropt_hpc.torch.compression.trial import Trial
+from paropt_hpc.torch.streams import on_autograd_thread
 
 
 class Averager:
@@ -40,20 +42,29 @@ class Averager:
 
     def __init__(self, ranks: Ranks, device: torch.device, bits: Any, start_steps: int) -> None:
         self.ranks, self.device, self._start_steps = ranks, device, start_steps
-        self.trial = trial.Trial(device) if bits == "auto" else None
+        self.trial = Trial(device) if bits == "auto" else None
         self.bits: float = trial.BITS if self.trial else bits
         self.lanes: list[Lane] = []
         self.chunks: list[Chunk] = []
         self.unpadded_chunks: list[Chunk] = []
         self.resume: Callable[[], None] | None = None
         self._itemsizes: dict[str, int] = {}  # of the chunks that have been sent
-        self._round_alike = True
+        self._round_alike, self._has_kernels = True, False
         self._make_compressors({}, Operations(), {})
 
     @property
     def compressor(self) -> Quantizer | LowRankTopK:
         """The one for the current bits."""
         return self.top_k if self.bits in plan.BITS else self.quantizer
+
+    @property
+    def timing(self) -> Trial | None:
+        """The trial, if its times decide.
+
+        Other groups of the job may hold copies of a parameter, which stay equal only with equal
+        bits. They cannot be asked, so nothing is timed then.
+        """
+        return self.trial if self.ranks.are_all else None
 
     def open(self, advisor: Advisor, matrices: Mapping[str, Tensor], why_not: str = "") -> bool:
         """Make the lanes and return True, unless gradients stay uncompressed; collective.
@@ -85,11 +96,11 @@ class Averager:
                 f"the replicas of FSDP2 need at least 2 bits, got bits={bits}: Top-k needs whole "
                 "matrices, and they exchange shards; pass bits=4, or use DistributedDataParallel"
             )
-        if bits in plan.BITS and not self._round_alike:
+        if bits in plan.BITS and not (self._round_alike or self._has_kernels):
             raise ConfigError(
-                f"bits={bits} needs devices that round matrix products alike, and those of these "
-                "ranks do not; use one model of GPU with the same PyTorch and TF32 setting on all, "
-                "or pass bits=4"
+                f"without our CUDA kernels, bits={bits} needs devices that round matrix products "
+                "alike, and those of these ranks do not; use one model of GPU with the same "
+                "PyTorch and TF32 setting on all, or pass bits=4"
             )
 
     def settle(self) -> None:
@@ -122,28 +133,33 @@ class Averager:
         if self.trial is None and self.bits not in EXACTING_STEPS:
             self._advisor.check_bits(self.bits, whitens=self._whitens())
 
+    def lane_of(self, chunk: Chunk) -> Lane:
+        """Return the lane that averages a chunk."""
+        return self.lanes[chunk.number % len(self.lanes)]
+
     def job(self, chunk: Chunk, gradients: list[Tensor]) -> Job:
-        """Return the job that replaces the gradients of a chunk by their mean."""
-        lane = self.lanes[chunk.number % len(self.lanes)]
+        """Return the job that averages a chunk; call this on the stream that will run it."""
         self._itemsizes[chunk.name] = gradients[0].itemsize
-        return self.compressor.job(chunk, lane, gradients, self.bits)
+        return self.compressor.job(chunk, self.lane_of(chunk), gradients, self.bits)
 
     def uncompressed_bytes(self, size: int) -> int:
         """Return what this rank sends to other nodes in a ring all-reduce of so many bytes."""
         return 2 * (self.ranks.nodes.count - 1) * size // self.ranks.nodes.size
 
     def _open_device(self, matrices: Mapping[str, Tensor]) -> None:
-        """Find out whether the devices can share a state, which PyTorch's products compute.
+        """Choose the kernels, and find out whether PyTorch's products agree on all devices.
 
-        That also loads their solver, which may find no memory amid a backward pass.
+        Whitening needs that, and Top-k without our kernels. It also creates the handles of cuBLAS
+        and cuSOLVER, which belong to a thread, and may find no memory amid a backward pass.
         """
         passes, line = gpu.passes_for(self.device, self.ranks.agreeing())
         self.ranks.say(line)
         self.lanes = [lanes.DeviceLane(self.ranks.group, self.ranks.nodes, self.device)]
-        ops = TorchOperations(self.device, passes)
+        ops = gpu.operations_for(self.device, passes)
+        self._has_kernels = isinstance(ops, KernelOperations)
         layouts = self.top_k.layouts(cut({name: x.numel()} for name, x in matrices.items()), 1)
         shapes = {one._replace(starts=()) for each in layouts.values() for one in each.stacks}
-        crc = ops.fingerprint(sorted(shapes))
+        crc = on_autograd_thread(self.device, lambda: ops.fingerprint(sorted(shapes)))
         self._round_alike = sum(self.ranks.largest([crc, -crc])) == 0
         self._make_compressors({self.lanes[0]: passes}, ops, matrices)
         self.check(self.bits)
@@ -167,7 +183,7 @@ class Averager:
     def _whitens(self) -> bool:
         return self._muon.is_searching or bool(self._muon.whiteners)
 
-    def _choose(self, timed: trial.Trial) -> None:
+    def _choose(self, timed: Trial) -> None:
         """End the trial; collective."""
         sizes = [(one.entries, self._itemsizes.get(one.name, 0)) for one in self.chunks]
         sent = [(entries, itemsize) for entries, itemsize in sizes if itemsize]
@@ -177,17 +193,18 @@ class Averager:
             self.use(WHOLE)
             return
         steps = EXACTING_STEPS if is_exacting else MUON_STEPS if self._muon.whiteners else STEPS
+        knows = self._advisor.knows_optimizers
+        if self.timing is None:
+            self.use(max(trial.BITS, min(steps)))
+            self.ranks.say(trial.choice(self.bits, steps[self.bits], knows_optimizers=knows))
+            return
         lane, schedules = self.lanes[0], {}
-        for bits in plan.BITS if self.top_k.shapes and self._round_alike else ():
+        # The work of Top-k follows from that of 4 bits, by a ratio that is known only for CPUs.
+        for bits in plan.BITS if self.top_k.shapes and lanes.is_host(self.device) else ():
             layouts = self.top_k.layouts(self.chunks, bits).values()
             schedules[bits] = Schedule(layouts, bits, 0, overlaps=True)
         steps = {bits: steps[bits] for bits in steps if bits >= 2 or bits in schedules}
-        codecs = self.quantizer.codecs[lane], self.top_k.ops
-        costs = timed.costs(self.ranks.agreeing(), lane, *codecs, sent)
+        costs = timed.costs(self.ranks.agreeing(), lane, self.quantizer.codecs[lane], sent)
         costs = costs._replace(steps=steps, schedules=schedules)
-        # Other groups of the job may hold copies of a parameter, which stay equal only with equal
-        # bits. They cannot be asked, so their timings must not decide.
-        among: Sequence[float] = costs.harmless() if self.ranks.are_all else [max(4, min(steps))]
-        self.use(int(self.ranks.agreeing().gather_scalars(costs.best(among))[0]))
-        knows = self._advisor.knows_optimizers
+        self.use(int(self.ranks.agreeing().gather_scalars(costs.best(costs.harmless()))[0]))
         self.ranks.say(trial.explanation(costs, self.bits, knows_optimizers=knows))

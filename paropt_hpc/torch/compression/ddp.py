@@ -26,10 +26,11 @@ from paropt_hpc.torch._private import GradBucket
 from paropt_hpc.torch.compression.advice import Advisor
 from paropt_hpc.torch.compression.buckets import Contents, Places, Run
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, cut, tapered
-from paropt_hpc.torch.compression.lanes import Job, Lane, streams_of
+from paropt_hpc.torch.compression.lanes import Job, Lane
 from paropt_hpc.torch.compression.migration import unpadded_chunks
 from paropt_hpc.torch.compression.state import GradientCompression
 from paropt_hpc.torch.hooks.plan import Plan
+from paropt_hpc.torch.streams import streams_of
 from paropt_hpc.torch.work import as_torch
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
@@ -161,10 +162,10 @@ class Reducer:
             future = self._compressed(bucket, contents)
         else:
             future = self._uncompressed(bucket)
-        if averager.trial is None:
+        if averager.timing is None:
             self._start_jobs()
         elif bucket.is_last():
-            with averager.trial.exchange(averager.lanes):
+            with averager.timing.exchange(averager.lanes):
                 self._start_jobs()
         if bucket.is_last():
             self._finish(0)
@@ -210,7 +211,8 @@ class Reducer:
             self._arrived[index] += count
             if self._arrived[index] == len(chunk.pieces):
                 gradients = [self._entries(run) for run in self._places.runs(index)]
-                self._ready.append((averager.job(chunk, gradients), self._waiting.pop(index)))
+                with averager.lane_of(chunk).on_stream():
+                    self._ready.append((averager.job(chunk, gradients), self._waiting.pop(index)))
         return bucket.future()
 
     def _entries(self, run: Run) -> Tensor:

@@ -134,9 +134,8 @@ class _Reducer:
             averager.begin_step()
         self._seen.add(module.name)
         began, replicas = time.perf_counter(), averager.ranks.group.size()
-        with (
-            averager.trial.exchange(averager.lanes) if averager.trial else contextlib.nullcontext()
-        ):
+        timing = averager.timing
+        with timing.exchange(averager.lanes) if timing else contextlib.nullcontext():
             if averager.bits == WHOLE or vector.dtype not in DTYPES or not module.chunks:
                 self._counters.bytes_sent += averager.uncompressed_bytes(vector.nbytes)
                 dist.all_reduce(vector.div_(replicas), group=averager.ranks.group)

@@ -25,8 +25,10 @@ from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting
 from paropt_hpc.torch.arrays import as_array, as_bytes
+from paropt_hpc.torch.compression.chunks import MAX_ENTRIES
 from paropt_hpc.torch.compression.passes import spread
 from paropt_hpc.torch.link import shared
+from paropt_hpc.torch.streams import streams_of as streams_of
 
 _HOST_LANES = 2  # one chunk is encoded while another travels, and their latencies overlap
 _POLL_SECONDS = 0.001
@@ -133,6 +135,10 @@ class Lane(ABC):
     def wait(self) -> None:
         """Let the host wait for all jobs."""
 
+    def on_stream(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which to allocate what jobs use: memory belongs to one stream."""
+        return contextlib.nullcontext()
+
     def hurry(self, awaited: bool) -> None:  # noqa: B027  (a device does not poll)
         """Say whether the training has nothing left to do but wait for the jobs."""
 
@@ -230,6 +236,7 @@ class DeviceLane(Lane):
         super().__init__(nodes)
         if nodes.count < nodes.size:
             self._node = connected(_subgroup(group, nodes.leaders), device)
+            _connect_algorithms(self._node.group, device)
         self.peers = connected(_subgroup(group, nodes.local_ranks), device)
         self._device, self._streams = device, streams_of(device)
         # With a high priority its short kernels need not wait for those of the backward pass.
@@ -241,7 +248,7 @@ class DeviceLane(Lane):
 
     def start(self, job: Callable[[], None]) -> None:
         """Queue the operations of a job on the stream."""
-        with self._on_stream():
+        with self.on_stream():
             job()
 
     def wait(self) -> None:
@@ -250,7 +257,8 @@ class DeviceLane(Lane):
             self._stream.synchronize()
 
     @contextlib.contextmanager
-    def _on_stream(self) -> Iterator[None]:
+    def on_stream(self) -> Iterator[None]:
+        """Make the lane's stream the current one, behind the work that is queued so far."""
         if not self._streams:
             yield
             return
@@ -262,13 +270,11 @@ class DeviceLane(Lane):
         dist.all_reduce(tensor, group=self._node.group)
 
     def _gather_in_node(self, shares: list[Tensor]) -> None:
-        self._node.swap([shares[self._node.rank]] * len(shares), shares)
-
-
-def streams_of(device: torch.device) -> Any:
-    """Return the module with the streams of a device, such as ``torch.cuda``; None without any."""
-    module = None if device.type == "cpu" else getattr(torch, device.type, None)
-    return module if hasattr(module, "stream") and hasattr(module, "Stream") else None
+        senders = [rank for rank, share in enumerate(shares) if len(share)]
+        if len(senders) == 1:
+            dist.broadcast(shares[senders[0]], group=self._node.group, group_src=senders[0])
+        else:
+            self._node.swap([shares[self._node.rank]] * len(shares), shares)
 
 
 def connected(group: dist.ProcessGroup, device: torch.device) -> GroupPeers:
@@ -280,6 +286,14 @@ def connected(group: dist.ProcessGroup, device: torch.device) -> GroupPeers:
     peers.swap(*(list(one) for one in buffers))
     dist.all_reduce(buffers, group=group)  # it has connections of its own
     return peers
+
+
+def _connect_algorithms(node: dist.ProcessGroup, device: torch.device) -> None:
+    """Run a node's collectives at all sizes of chunks, by which NCCL chooses its algorithm."""
+    buffer = torch.zeros(MAX_ENTRIES, dtype=torch.float32, device=device)
+    for shift in range(0, 16, 2):
+        dist.all_reduce(buffer[: MAX_ENTRIES >> shift], group=node)
+    dist.broadcast(buffer, group=node, group_src=0)
 
 
 def _subgroup(group: dist.ProcessGroup, labels: Sequence[int]) -> dist.ProcessGroup:

@@ -18,8 +18,10 @@ from paropt_hpc.exchange.top_k.plan import Stack
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.subspace import random_basis
 from paropt_hpc.torch._private import assert_later
+from paropt_hpc.torch.block_records import records
 from paropt_hpc.torch.compression.passes import TorchPasses, spread
-from paropt_hpc.torch.periodic_sync.device import records
+
+DAMAGED = "a message of compress_gradients is damaged; check the network"
 
 
 class TorchOperations(Operations):
@@ -51,6 +53,10 @@ class TorchOperations(Operations):
         kind = torch.bfloat16 if dtype == "uint16" else getattr(torch, dtype.rpartition(".")[2])
         return torch.zeros(shape, dtype=kind, device=self._device)
 
+    def empty(self, n: int, dtype: str = "float32") -> Tensor:
+        """Return a new vector, without a launch."""
+        return torch.empty(n, dtype=getattr(torch, dtype), device=self._device)
+
     def joined(self, pieces: Sequence[Tensor]) -> Tensor:
         """Return a copy of some vectors as one, in float32."""
         return torch.cat(list(pieces), out=pieces[0].new_empty(sum(map(len, pieces)))).float()
@@ -67,7 +73,7 @@ class TorchOperations(Operations):
     def add(self, values: Tensor, spans: list[int], code: Code, messages: Sequence[Tensor]) -> None:
         """Add the entries of some messages, in their order."""
         valid = records.add(values, torch.stack(list(messages)), _spans(spans, code), code)
-        self.require(valid, "a message of compress_gradients is damaged; check the network")
+        self.require(valid, DAMAGED)
 
     def require(self, condition: Tensor, text: str) -> None:
         """Let the device stop with this text unless a condition holds."""

@@ -13,8 +13,6 @@ import torch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits import Passes
 from paropt_hpc.exchange.few_bits_cost import STEPS, WHOLE, Costs, overhead
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.rehearsal import rehearsal
 from paropt_hpc.kernels.few_bits import ROW, nbytes, padded
 from paropt_hpc.torch.compression import lanes
 from paropt_hpc.torch.compression.lanes import Lane
@@ -78,14 +76,15 @@ class Trial:
         yield
         for lane in used:
             lane.wait()
-        self._steps[-1][1].append((began, self._clock.mark()))
+        ended = self._clock.mark()
+        self._clock.between(began, ended)  # FSDP2 runs the jobs on its own stream, not on a lane's
+        self._steps[-1][1].append((began, ended))
 
     def costs(
         self,
         comm: Communicator,
         lane: Lane,
         codec: Passes,
-        ops: Operations,
         chunks: Sequence[tuple[int, int]],
     ) -> Costs:
         """Return the costs of the slowest rank, for chunks of (entries, itemsize); collective."""
@@ -94,13 +93,8 @@ class Trial:
         latency, bandwidth = time_link(comm, lane, self._device)
         passes = count * time_passes(lane, codec, int(share / count), self._device)
         itemsize = sum(n * size for n, size in chunks) / max(1, entries)
-        top_k = math.inf  # a hint is not worth ending a run for, as by a lack of memory
-        with contextlib.suppress(RuntimeError):
-            top_k = (
-                count / lane.nodes.shares * time_top_k(lane, ops, entries // count, self._device)
-            )
-        own = *self._seconds(), passes, share, itemsize, top_k
-        compute, window, passes, share, itemsize, top_k = comm.gather_vectors(own).max(0).tolist()
+        own = *self._seconds(), passes, share, itemsize
+        compute, window, passes, share, itemsize = comm.gather_vectors(own).max(0).tolist()
         return Costs(
             compute,
             window,
@@ -112,7 +106,6 @@ class Trial:
             latency=latency,
             parts=count,
             whole_overlaps=not lanes.is_host(self._device),
-            top_k_passes=top_k,
         )
 
     def _seconds(self) -> tuple[float, float]:
@@ -166,27 +159,19 @@ def time_passes(lane: Lane, passes: Passes, entries: int, device: torch.device) 
     return min(times) * max(1, entries / n)
 
 
-def time_top_k(lane: Lane, ops: Operations, entries: int, device: torch.device) -> float:
-    """Return the seconds of the work on a chunk of so many entries below 2 bits; local."""
-    side, generator = math.isqrt(min(entries, _PASS_ENTRIES)), torch.Generator().manual_seed(0)
-    step, clock = rehearsal(ops, [(side, side)]), Clock(device)
-    values = torch.randn(side**2, generator=generator, dtype=torch.float32, device="cpu").to(device)
-    times = []
-    for _ in range(3):
-        began = clock.mark()
-        step(lane.view(values))
-        times.append(clock.between(began, clock.mark()))
-    return min(times) * entries / side**2
+def choice(bits: float, steps: float, *, knows_optimizers: bool) -> str:
+    """Return the start of the line: the bits, and their cost in steps."""
+    text = f"sending {'uncompressed gradients' if bits == WHOLE else f'{bits} bits'}"
+    if bits < 8:
+        text += f", for {overhead(steps)}"
+        text += "" if knows_optimizers else " (far more if Muon trains it: then give it 8 bits)"
+    return f"{text}; pin it with bits={bits}"
 
 
 def explanation(costs: Costs, bits: float, *, knows_optimizers: bool = True) -> str:
     """Return one line with the choice, and the best other option if that is clearly faster."""
-    text = f"sending {'uncompressed gradients' if bits == WHOLE else f'{bits} bits'}"
-    if bits < 8:
-        text += f", for {overhead(costs.steps[bits])}"
-        text += "" if knows_optimizers else " (far more if Muon trains it: then give it 8 bits)"
-    text += (
-        f"; pin it with bits={bits}. At {8e-6 * costs.bandwidth:,.0f} Mbit/s a step takes about "
+    text = choice(bits, costs.steps[bits], knows_optimizers=knows_optimizers) + (
+        f". At {8e-6 * costs.bandwidth:,.0f} Mbit/s a step takes about "
         f"{_ms(costs.step(bits))}, and computes for {_ms(costs.compute)}"
     )
     # One node needs at most this long for the batches of all, since it has one optimizer step.

@@ -460,6 +460,9 @@ inline unsigned long long atomicAdd(unsigned long long* p, unsigned long long x)
 inline unsigned atomicOr(unsigned* p, unsigned x) {
   return __atomic_fetch_or(p, x, __ATOMIC_RELAXED);
 }
+inline unsigned atomicAnd(unsigned* p, unsigned x) {
+  return __atomic_fetch_and(p, x, __ATOMIC_RELAXED);
+}
 inline unsigned atomicXor(unsigned* p, unsigned x) {
   return __atomic_fetch_xor(p, x, __ATOMIC_RELAXED);
 }

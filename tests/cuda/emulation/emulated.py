@@ -32,7 +32,9 @@ def compiler_or_skip():
 def folder_for(*what):
     """Return the build folder for these flags and the current sources."""
     digest = hashlib.sha256(repr(what).encode())
-    for path in sorted([*(ROOT / "csrc").rglob("*.*"), *EMULATION.glob("*.*")]):
+    for path in sorted(
+        [*(ROOT / "csrc").rglob("*.*"), *EMULATION.rglob("*.?pp"), *EMULATION.glob("*.h")]
+    ):
         digest.update(path.read_bytes())
     folder = ROOT / "build" / "emulated" / digest.hexdigest()[:16]
     folder.mkdir(parents=True, exist_ok=True)
@@ -68,7 +70,7 @@ def compile_all(sources, flags, target):
 def emulated_driver():
     """Build the stand-in for NVIDIA's driver, and return its path."""
     compiler_or_skip()
-    flags = [*FLAGS, "-shared", "-fPIC", "-fno-gnu-unique"]
+    flags = [*FLAGS, "-O2", "-shared", "-fPIC", "-fno-gnu-unique", "-fno-semantic-interposition"]
     return build_once(folder_for(flags) / "libcuda.so.1", [*flags, EMULATION / "driver.cpp"])
 
 

@@ -144,7 +144,7 @@ def test_other_settings_of_the_user_stay():
     independent = {"SLURM_KILL_BAD_EXIT": "0"}
     made = plan(environ=independent)
     assert "--kill-on-bad-exit=1" not in steps.commands(made, independent)[0]
-    assert made.grace == math.inf
+    assert made.grace == plan(options="-K0").grace == math.inf > plan(options="-K").grace
 
 
 @pytest.mark.parametrize(

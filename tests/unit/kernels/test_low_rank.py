@@ -5,7 +5,7 @@ import functools
 import numpy as np
 import pytest
 from few_bits_cases import DTYPES
-from top_k_ranks import Ranks, layout_of
+from top_k_ranks import MODELS, assert_same_bits, layout_of, training
 
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.codec import Codec
@@ -14,12 +14,6 @@ from paropt_hpc.kernels import backend, subspace
 
 native = backend.native_module()
 pytestmark = pytest.mark.skipif(native is None, reason="needs the native kernels")
-MODELS = {
-    "odd": [(7,), (131, 67), (23, 29), (23, 29), (300,), (5, 270)],
-    "wide": [(260, 1030)],
-    "many": [(24, 32)] * 10,
-    "vectors": [(300,), (5,)],
-}
 
 
 @pytest.fixture(autouse=True)
@@ -28,11 +22,6 @@ def _threads_for_small_arrays():
     native.set_entries_per_thread(64)
     yield
     native.set_entries_per_thread(before)
-
-
-def assert_same_bits(found, expected):
-    found, expected = (np.nan_to_num(np.float32(one), nan=0.12345) for one in (found, expected))
-    np.testing.assert_array_equal(found.view(np.uint32), expected.view(np.uint32))
 
 
 @pytest.mark.parametrize(("m", "k", "n"), [(1, 1, 1), (3, 0, 2), (13, 129, 61), (70, 300, 531)])
@@ -63,23 +52,11 @@ def test_a_basis_is_orthonormal_for_any_rows(path, shape, scale):
     np.testing.assert_allclose(np.triu(rows @ basis.T), np.diagflat(norms), atol=1e-5 * scale)
 
 
-def training(model, size, dtype, late):
-    """Return the means and states of steps with zeros, an outlier, a fall and an overflow."""
-    ranks = Ranks(size, MODELS[model], start=2, late=late, holds=late)
-    rng, found = np.random.default_rng(0), []
-    for step, scale in enumerate([1, 1, 1, 0, 0, 1, 50, 1, 1e-3, 1, 1, 1]):
-        gradients = scale * rng.standard_normal((size, ranks.n)) ** 3
-        gradients[:, 100:290] = 0
-        gradients[1, ::1000] *= {9: np.nan, 10: np.inf}.get(step, 1)
-        found.append(ranks.step(gradients, dtype))
-    return found + [one for mean in ranks.means for one in mean.state().values()]
-
-
 @functools.cache
-def by_arrays(*case):
+def by_arrays(model, *case):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Codec, "fastest", lambda self: self)
-        return training(*case)
+        return training(MODELS[model], *case)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +72,7 @@ def by_arrays(*case):
 )
 @pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
 def test_all_calls_equal_the_array_code(path, case):
-    for found, expected in zip(training(*case), by_arrays(*case), strict=True):
+    for found, expected in zip(training(MODELS[case[0]], *case[1:]), by_arrays(*case), strict=True):
         assert_same_bits(found, expected)
 
 

@@ -1,5 +1,5 @@
 """What lets `PeriodicSync` leave its tensors on a GPU, in plain PyTorch.
 
-``records`` and ``values`` encode and decode messages there, ``crc`` computes checksums there, and
-``bus`` moves the little that remains.
+`paropt_hpc.torch.block_records` encodes and decodes messages there, ``crc`` computes checksums
+there, and ``bus`` moves the little that remains.
 """

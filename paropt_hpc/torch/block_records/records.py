@@ -14,7 +14,8 @@ from torch import Tensor
 
 from paropt_hpc.kernels.block_sync import BLOCK, Code
 from paropt_hpc.kernels.reference_block_sync import Record, record_of
-from paropt_hpc.torch.periodic_sync.device import values
+from paropt_hpc.torch.block_records import values
+from paropt_hpc.torch.streams import current_stream
 
 _MAX_ROWS = 4096  # blocks at a time, which bounds the temporaries to about 300 MB
 
@@ -77,8 +78,14 @@ def add(total: Tensor, messages: Tensor, spans: tuple[Span, ...], code: Code) ->
     return valid
 
 
-@functools.lru_cache(maxsize=256)
 def _blocks(spans: tuple[Span, ...], code: Code, device: torch.device) -> list[_Blocks]:
+    return _blocks_on(current_stream(device), spans, code, device)  # streams share no tensors
+
+
+@functools.lru_cache(maxsize=256)
+def _blocks_on(
+    _: object, spans: tuple[Span, ...], code: Code, device: torch.device
+) -> list[_Blocks]:
     """Count on the device, since a copy from the host would wait for it."""
     runs: dict[int, list[Tensor]] = defaultdict(list)
     for start, size, place, seed in spans:

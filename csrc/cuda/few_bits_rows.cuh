@@ -1,0 +1,163 @@
+// A warp writes and reads the record of a quantized row; lane l has the entries l, l + 32 and so
+// on. NVRTC compiles it too, so it has no host code.
+#pragma once
+
+#include "cuda/warp.cuh"
+#include "kernels/few_bits_format.hpp"
+
+namespace paropt::cuda::few_bits_kernels {
+
+using few_bits::kRow;
+using few_bits::Layout;
+using few_bits::widen;
+
+constexpr unsigned kEach = kRow / kWarp;  // entries of a lane
+
+__device__ __forceinline__ std::size_t entry_of(std::size_t row, unsigned k) {
+  return row * kRow + k * kWarp + lane_number();
+}
+
+__device__ __forceinline__ unsigned warp_largest(unsigned x) {
+  for (unsigned by = kWarp / 2; by > 0; by /= 2) {
+    const unsigned other = __shfl_xor_sync(kAllLanes, x, by);
+    x = other > x ? other : x;
+  }
+  return x;
+}
+
+// Access to the words of a record. One that follows block records may begin at any byte.
+struct Aligned {
+  template <class Word>
+  __device__ __forceinline__ static Word get(const std::uint8_t* bytes, unsigned i) {
+    return reinterpret_cast<const Word*>(bytes)[i];
+  }
+  template <class Word>
+  __device__ __forceinline__ static void set(std::uint8_t* bytes, unsigned i, Word word) {
+    reinterpret_cast<Word*>(bytes)[i] = word;
+  }
+};
+
+struct Bytewise {
+  template <class Word>
+  __device__ __forceinline__ static Word get(const std::uint8_t* bytes, unsigned i) {
+    return load<Word>(bytes + i * sizeof(Word));
+  }
+  template <class Word>
+  __device__ __forceinline__ static void set(std::uint8_t* bytes, unsigned i, Word word) {
+    store(bytes + i * sizeof(Word), word);
+  }
+};
+
+// Word j of a plane of kWords has the entries j, j + kWords and so on, in kWidth bits each.
+template <class Word, unsigned kWidth, class Access>
+struct Plane {
+  static constexpr unsigned kWords = kRow * kWidth / (8 * sizeof(Word));
+  static constexpr unsigned kPerLane = kWords > kWarp ? kWords / kWarp : 1,
+                            kMask = (1u << kWidth) - 1;
+
+  __device__ __forceinline__ static unsigned shift(unsigned k) {
+    return (k * kWarp + lane_number()) / kWords * kWidth;
+  }
+
+  __device__ __forceinline__ static void write(const unsigned* levels, unsigned low,
+                                               std::uint8_t* bytes) {
+    unsigned words[kPerLane] = {};
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k)
+      words[k % kPerLane] |= (levels[k] >> low & kMask) << shift(k);
+    if (kWords < kWarp) words[0] |= __shfl_xor_sync(kAllLanes, words[0], kWords % kWarp);
+#pragma unroll
+    for (unsigned k = 0; k < kPerLane; ++k) {
+      const unsigned at = k * kWarp + lane_number();
+      if (at < kWords) Access::set(bytes, at, static_cast<Word>(words[k]));
+    }
+  }
+
+  __device__ __forceinline__ static unsigned read(const std::uint8_t* bytes, unsigned k) {
+    return Access::template get<Word>(bytes, (k * kWarp + lane_number()) % kWords) >> shift(k) &
+           kMask;
+  }
+};
+
+// Raise a number below 1 to 1, with the probability of its magnitude.
+__device__ __forceinline__ float lifted(float x) {
+  const float draw =
+      static_cast<float>(key_of(x) * few_bits::kDrawFactor >> 8) * few_bits::kDrawUnit;
+  return draw < fabsf(x) ? copysignf(fmaxf(fabsf(x), 1.0f), x) : x;
+}
+
+// Write the codes of a lane's entries of a block, and return its scale.
+template <int kBits, unsigned kCount>
+__device__ __forceinline__ std::uint16_t code_block(const float* x, few_bits::Peak peak, bool lifts,
+                                                    float* codes) {
+  float grid[kCount], energy = 0, dot = 0;
+#pragma unroll
+  for (unsigned k = 0; k < kCount; ++k) {
+    grid[k] = rintf((peak.usable ? x[k] : 0.0f) * peak.to_grid());
+    energy += grid[k] * grid[k];
+  }
+  energy = warp_sum(energy);
+#pragma unroll
+  for (unsigned k = 0; k < kCount; ++k) {
+    const float entry = peak.usable ? x[k] : 0.0f;
+    const float exact = entry * (Layout<kBits>::kReach / peak.value);
+    codes[k] = kBits == 2
+                   ? copysignf(grid[k] * grid[k] * 64 > energy ? few_bits::kLargeCode : 1.0f, entry)
+                   : rintf(lifts ? lifted(exact) : exact) + 0.0f;  // no -0
+    dot += grid[k] * codes[k];
+  }
+  return peak.scale(energy, warp_sum(dot));
+}
+
+// Write the record of x, and call sent(k, code, scale) for each of a lane's entries.
+template <int kBits, class Access, class Sent>
+__device__ __forceinline__ void write_row(const float* x, bool lifts, std::uint8_t* record,
+                                          Sent sent) {
+  using L = Layout<kBits>;
+  constexpr unsigned kCount = L::kBlock / kWarp;
+  unsigned levels[kEach];
+#pragma unroll
+  for (unsigned first = 0; first < kEach; first += kCount) {
+    unsigned largest = 0;
+#pragma unroll
+    for (unsigned k = first; k < first + kCount; ++k) {
+      largest = key_of(x[k]) > largest ? key_of(x[k]) : largest;
+    }
+    const few_bits::Peak peak(float_of(warp_largest(largest)));
+    float codes[kCount];
+    const std::uint16_t scale = code_block<kBits, kCount>(x + first, peak, lifts, codes);
+    if (lane_number() == 0) Access::set(record, first / kCount, scale);
+#pragma unroll
+    for (unsigned k = first; k < first + kCount; ++k) {
+      const float code = codes[k - first];
+      sent(k, code, widen(scale));
+      levels[k] = kBits == 2 ? bits_of(code) >> 30 : static_cast<int>(code) + L::kZero;
+    }
+  }
+  Plane<std::uint32_t, L::kWidth, Access>::write(levels, 0, record + L::kLowAt);
+  if (kBits == 3) Plane<std::uint16_t, 1, Access>::write(levels, 2, record + L::kHighAt);
+}
+
+// The mean of `count` records for a lane's entries.
+template <int kBits, class Access, class RecordOf>
+__device__ __forceinline__ void mean_of_rows(std::size_t count, float* mean, RecordOf record_of) {
+  using L = Layout<kBits>;
+  const float share = 1.0f / static_cast<float>(count);
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) mean[k] = -0.0f;  // adding to it changes no bit
+  for (std::size_t message = 0; message < count; ++message) {
+    const std::uint8_t* record = record_of(message);
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      unsigned level = Plane<std::uint32_t, L::kWidth, Access>::read(record + L::kLowAt, k);
+      if (kBits == 3) level |= Plane<std::uint16_t, 1, Access>::read(record + L::kHighAt, k) << 2;
+      const float scale =
+          widen(Access::template get<std::uint16_t>(record, k * kWarp / L::kBlock)) * share;
+      mean[k] += (kBits == 2 ? float_of(PAROPT_TWO_BIT_CODE(level))
+                             : static_cast<float>(level) - L::kZero) *
+                 scale;
+    }
+  }
+}
+
+}  // namespace paropt::cuda::few_bits_kernels

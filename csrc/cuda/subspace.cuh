@@ -1,0 +1,108 @@
+// Sums and orthonormal bases in the order of kernels/subspace.hpp, for a block of threads.
+//
+// A team is half a warp, with one thread for each of the lanes in which the CPU sums a row.
+#pragma once
+
+#include "cuda/warp.cuh"
+#include "kernels/low_rank_format.hpp"
+
+namespace paropt::cuda::low_rank_kernels {
+
+constexpr unsigned kTeam = subspace::kLanes, kTeams = kThreads / kTeam;
+constexpr unsigned kMaxRank = 32;  // of both sides of a matrix together
+
+__device__ __forceinline__ unsigned team_number() { return threadIdx.x / kTeam; }
+__device__ __forceinline__ unsigned team_lane() { return threadIdx.x % kTeam; }
+__device__ __forceinline__ unsigned at_most(unsigned a, unsigned b) { return a < b ? a : b; }
+
+// Combine the values of a team by halves, as subspace::fold_lanes does; all get the result.
+template <class T, class Combine>
+__device__ __forceinline__ T team_fold(T x, Combine combine) {
+  const unsigned team = 0xffffu << (lane_number() & kTeam);
+  for (unsigned by = kTeam / 2; by > 0; by /= 2) x = combine(x, __shfl_xor_sync(team, x, by));
+  return x;
+}
+
+// The sum of term(j) for j < n, by a team.
+template <class T = float, class Term>
+__device__ __forceinline__ T team_total(unsigned n, Term term) {
+  T lane = 0;
+#pragma unroll 4
+  for (unsigned j = team_lane(); j < n; j += kTeam) lane += term(j);
+  return team_fold(lane, [](T a, T b) { return a + b; });
+}
+
+// The same by a block, whose other teams only fetch terms. It begins and ends with a barrier.
+template <class Term>
+__device__ __forceinline__ float block_total(unsigned n, Term term) {
+  constexpr unsigned kBatch = 1024;
+  __shared__ float terms[kBatch], result;
+  float lane = 0;
+  for (unsigned first = 0; first < n; first += kBatch) {
+    const unsigned count = at_most(kBatch, n - first);
+    __syncthreads();
+    for (unsigned j = threadIdx.x; j < count; j += kThreads) terms[j] = term(first + j);
+    __syncthreads();
+    if (team_number() > 0) continue;
+    for (unsigned j = team_lane(); j < count; j += kTeam) lane += terms[j];
+  }
+  lane = team_fold(lane, [](float a, float b) { return a + b; });
+  if (threadIdx.x == 0) result = lane;
+  __syncthreads();
+  return result;
+}
+
+__device__ __forceinline__ float total_of(const float* x, unsigned n) {
+  return block_total(n, [=](unsigned j) { return x[j]; });
+}
+
+// By a team, in which each thread reads and writes only its own entries of x.
+__device__ __forceinline__ void reflect(double* __restrict__ x, const double* __restrict__ normal,
+                                        double weight, unsigned n) {
+  const double factor =
+      team_total<double>(n, [=](unsigned j) { return x[j] * normal[j]; }) * weight;
+#pragma unroll 4
+  for (unsigned j = team_lane(); j < n; j += kTeam) x[j] -= factor * normal[j];
+}
+
+struct Reflection {
+  double weight, sign;
+};
+
+// Turn row k into the normal of its Householder reflection, by a team.
+__device__ __forceinline__ void make_normal(double* x, unsigned k, unsigned n, Reflection& out) {
+  for (unsigned j = team_lane(); j < k; j += kTeam) x[j] = 0;
+  const double norm = sqrt(team_total<double>(n, [=](unsigned j) { return x[j] * x[j]; }));
+  if (team_lane() != k % kTeam) return;
+  out.sign = x[k] < 0 ? -1 : 1;
+  x[k] += out.sign * norm;
+  out.weight = norm > 0 ? 1 / (norm * fabs(x[k])) : 0;
+}
+
+// Row k belongs to the team k % kTeams throughout. `scratch` has 2 * rank * n entries.
+__device__ __forceinline__ void orthonormalize(const float* rows, unsigned rank, unsigned n,
+                                               double* scratch, float* basis) {
+  __shared__ Reflection reflections[kMaxRank];
+  for (unsigned k = team_number(); k < rank; k += kTeams) {
+    for (unsigned j = team_lane(); j < n; j += kTeam) scratch[k * n + j] = rows[k * n + j];
+  }
+  for (unsigned k = 0; k < rank; ++k) {
+    if (k % kTeams == team_number()) make_normal(scratch + k * n, k, n, reflections[k]);
+    __syncthreads();
+    for (unsigned later = team_number(); later < rank; later += kTeams) {
+      if (later > k) reflect(scratch + later * n, scratch + k * n, reflections[k].weight, n);
+    }
+  }
+  for (unsigned k = team_number(); k < rank; k += kTeams) {
+    double* const direction = scratch + (rank + k) * n;
+    for (unsigned j = team_lane(); j < n; j += kTeam)
+      direction[j] = j == k ? -reflections[k].sign : 0;
+    for (unsigned before = k + 1; before-- > 0;) {
+      reflect(direction, scratch + before * n, reflections[before].weight, n);
+    }
+    for (unsigned j = team_lane(); j < n; j += kTeam)
+      basis[k * n + j] = static_cast<float>(direction[j]);
+  }
+}
+
+}  // namespace paropt::cuda::low_rank_kernels

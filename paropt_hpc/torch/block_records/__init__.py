@@ -1,0 +1,1 @@
+"""Block Top-k in plain PyTorch, for `PeriodicSync` and `compress_gradients` on any device."""

@@ -1,0 +1,79 @@
+"""A rank on our CUDA kernels stays bitwise identical with ranks on CPUs."""
+
+import numpy as np
+import pytest
+import torch
+from few_bits_cases import DTYPES
+from top_k_ranks import MODELS, Ranks, assert_same_bits, layout_of, training
+
+from paropt_hpc.errors import MessageError
+from paropt_hpc.exchange.top_k.codec import Codec
+from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.top_k.plan import DENSE, Layout, Stack
+
+pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        *((MODELS["odd"], 2, dtype, True) for dtype in DTYPES),
+        (MODELS["odd"], 7, np.float32, False),
+        (MODELS["many"], 4, np.float32, True),
+        (MODELS["vectors"], 3, np.float32, True),
+        ([(260, 515)], 3, np.float32, True),
+        ([(4, 4097), (2100, 9), (128, 128), (3, 64, 65)], 2, np.float32, False),
+    ],
+)
+def test_means_and_states_of_a_training(ops, driver, case):
+    launches = driver["launches"].value
+    for found, expected in zip(training(*case, device=ops), training(*case), strict=True):
+        assert_same_bits(found, expected)
+    assert driver["launches"].value > launches
+
+
+def sparse_only(ops, n, kept):
+    """Return the residual, the codec and a format, for a row whose records are the second shard."""
+    arrays = Codec(ops, Layout([Stack((0,), 1, n, 0, 0)], []))
+    codec, bounds = arrays.fastest(), [[0, 0, 0]] * 3 + [[0, 0, -(-n // 4096)]]
+    return arrays.residual.values, codec, codec.format(bounds, DENSE._replace(kept=kept))
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_records_of_any_length_and_density_also_with_damaged_bytes(ops, seed):
+    rng = np.random.default_rng(seed)
+    n, kept = int(2 ** rng.uniform(0, 14)), min(int(2 ** rng.uniform(0, 13)), 4096)
+    kinds = rng.integers(-2, 3, n) * -1.0, rng.standard_normal(n), rng.standard_normal(n) ** 7
+    values = np.float32(kinds[seed % 3] * 10.0 ** rng.choice([-42, 0, 0, 30]))
+    flips, results = rng.integers(1 << 20, size=seed % 4), []
+    for own in ops, Operations():
+        residual, codec, form = sparse_only(own, n, kept)
+        residual[:], data = own.placed(values), own.zeros((3, form.sizes[1]), "uint8")
+        codec.pack(form, None, data[0])
+        for bit in flips.tolist():
+            data[0, bit // 8 % form.sizes[1]] ^= 1 << bit % 8
+        try:
+            codec.combine(form, 1, data[:2].reshape(-1), data[2])
+            results.append([data, residual] if getattr(codec, "_intact", True) else [])
+        except MessageError:
+            results.append([])
+    for found, expected in zip(*results, strict=True):
+        assert_same_bits(found, expected)
+
+
+def test_a_damaged_message_stops_the_device(ops):
+    arrays = Codec(ops, layout_of([(64, 64)], 1))
+    codec, bounds = arrays.fastest(), [[0, len(one.starts) - 1] for one in arrays.streams]
+    form = codec.format(bounds, DENSE._replace(kept=100))
+    with pytest.raises(RuntimeError, match="is damaged"):
+        codec.decode(
+            (form, ops.zeros(form.sizes[0], "uint8") + 255), None, 2, 1, [torch.ones(4096)]
+        )
+
+
+def test_an_unequal_state_stops_the_device(ops):
+    ranks = Ranks(2, device=ops)
+    ranks.means[1].state()["0 rows basis"][0, 0, 0] += 1e-6
+    with pytest.raises(RuntimeError, match="unequal mean gradients"):
+        ranks.step(np.ones((2, ranks.n)))
+    assert not ranks.means[1]._codec._equal
