@@ -32,6 +32,7 @@ bench-gpu: build $(VENV)/.test-tools  ## build, test and measure the CUDA kernel
 	@$(INSTALL) 'cupy-cuda13x>=13' cuda-cccl torch nvidia-nvcomp-cu13 || echo "not all baselines can be installed"
 	@$(shell command -v compute-sanitizer >/dev/null && echo compute-sanitizer --error-exitcode 9) \
 	  $(BIN)/python -m pytest -q -k gpu tests/cuda tests/unit/train/test_gpu.py
+	@$(BIN)/paropt selftest
 	@$(BIN)/python benchmarks/kernels/bench_cuda.py --json benchmarks/results/cuda.json
 
 # Optimisers of other packages, in a separate environment.

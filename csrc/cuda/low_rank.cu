@@ -27,7 +27,7 @@ __device__ __forceinline__ bool skips(const Call& call, const Work& work) {
 __global__ void measure_kernel(const Call call) {
   const Tile tile(call);
   const auto size = [&](unsigned i, unsigned j) {
-    return fabsf(call.gradient.get(tile.matrix.start + (tile.top + i) * tile.n + j));
+    return fabsf(tile.gradient.get((tile.top + i) * tile.n + j));
   };
   for (unsigned j = tile.left + threadIdx.x; j < tile.left + tile.width; j += kThreads) {
     float sum = 0;
@@ -93,7 +93,7 @@ __global__ void project_kernel(const Call call) {
   const float weight = accumulates ? tile.notes.weight : 1,
               kept = accumulates ? tile.notes.kept : 0;
   project_tile(tile, operands_of(tile, call.stage), [&](unsigned i, unsigned j) {
-    const float entry = call.gradient.get(tile.matrix.start + i * tile.n + j);
+    const float entry = tile.gradient.get(i * tile.n + j);
     const float fresh = entry * (weight / rows.unit[i]) * (1 / columns.unit[j]);
     if (!accumulates) return fresh;
     float& residual = call.residual[tile.matrix.first_entry + i * tile.n + j];
@@ -149,7 +149,7 @@ __global__ void gather_kernel(const Call call) {
     const SmallRow row = call.small_rows[blockIdx.x];
     for (unsigned i = threadIdx.x; i < few_bits::kRow; i += kThreads) {
       call.small[blockIdx.x * few_bits::kRow + i] =
-          i < row.n ? call.gradient.get(row.start + i) : 0;
+          i < row.n ? call.gradient.from(row.start).get(i) : 0;
     }
     return;
   }
@@ -170,7 +170,8 @@ __global__ void scatter_kernel(const Call call) {
   if (blockIdx.x < call.small_count) {
     const SmallRow row = call.small_rows[blockIdx.x];
     for (unsigned i = threadIdx.x; i < row.n; i += kThreads) {
-      call.gradient.set(row.start + i, call.small[blockIdx.x * few_bits::kRow + i] / call.ranks);
+      call.gradient.from(row.start).set(i,
+                                        call.small[blockIdx.x * few_bits::kRow + i] / call.ranks);
     }
   } else if (threadIdx.x < kChecksumBits) {
     const float* const flag = call.flags + call.checksum_at + threadIdx.x;
@@ -216,8 +217,7 @@ __global__ void write_mean_kernel(const Call call) {
     x *= rows.idle[i] < kIdleSteps ? rows.unit[i] / call.ranks : 0;
     x *= columns.idle[j] < kIdleSteps ? columns.unit[j] : 0;
     if (call.gradient.type == 'e') x = bounded(x, kMaxFloat16);
-    call.gradient.set(tile.matrix.start + i * tile.n + j,
-                      overflows ? few_bits::widen(few_bits::kNan) : x);
+    tile.gradient.set(i * tile.n + j, overflows ? few_bits::widen(few_bits::kNan) : x);
   });
 }
 

@@ -30,7 +30,7 @@ struct SmallRow {
 };
 
 // The type is a value, since a kernel for each would take NVRTC three times as long at each start.
-struct Gradient {
+struct Entries {
   void* entries;
   std::size_t type;  // NumPy's letter
 
@@ -47,6 +47,22 @@ struct Gradient {
       static_cast<std::uint16_t*>(entries)[i] =
           type == 'e' ? rounded<Float16>(x).bits : rounded<BFloat16>(x).bits;
     }
+  }
+};
+
+// Pieces that count as one vector. No parameter spans two, and unused ones begin beyond its end.
+struct Gradient {
+  static constexpr unsigned kMaxPieces = 16;
+  std::size_t type, starts[kMaxPieces];
+  char* pieces[kMaxPieces];
+
+  __device__ __forceinline__ Entries from(std::size_t start) const {
+    char* found = pieces[0];
+#pragma unroll
+    for (unsigned i = 0; i < kMaxPieces; ++i) {
+      if (starts[i] <= start) found = pieces[i] + (start - starts[i]) * (type == 'f' ? 4 : 2);
+    }
+    return {found, type};
   }
 };
 
@@ -71,6 +87,7 @@ struct Call {
 struct Work {
   Matrix matrix;
   unsigned m, n, down, across;  // entries and tiles along both sides
+  Entries gradient;
   Notes& notes;
   float *flags, *magnitudes, *fresh, *images, *partials;
 
@@ -80,6 +97,7 @@ struct Work {
         n(matrix.columns.n),
         down(ceil_div(m, kTile)),
         across(ceil_div(n, kTile)),
+        gradient(call.gradient.from(matrix.start)),
         notes(*reinterpret_cast<Notes*>(call.workspace + matrix.notes)),
         flags(call.flags + matrix.first_flag),
         magnitudes(call.workspace + matrix.magnitudes),

@@ -22,7 +22,7 @@ EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
 """The same for an optimizer that fewer bits mislead: L-BFGS, or Muon without whitening."""
 
 _MAX_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
-_TOP_K_WORK = 5.0  # over that of 4 bits, on a CPU
+_TOP_K_WORK = 4.0  # over that of 4 bits, on a CPU
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
 
 

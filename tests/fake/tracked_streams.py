@@ -113,14 +113,16 @@ class Streams(TorchDispatchMode):
 
     def __torch_dispatch__(self, operation, types, args=(), kwargs=None):
         given, result = storages((args, kwargs)), operation(*args, **kwargs or {})
+        name = operation.overloadpacket.__name__
+        leaves = name == "_to_copy" and "device" in kwargs  # stands for a copy to the host
         if not operation.is_view:
             number = self.use(given)
             for address, storage in storages(result).items():
-                if address not in given:
+                if address not in given and not leaves:
                     block = SimpleNamespace(owner=self.current, born=number, uses={})
                     self._blocks[address] = block
                     weakref.finalize(storage, self._free, address, block)
-        if operation.overloadpacket.__name__ in READING:
+        if name in READING or leaves:
             HOST.wait_stream(self.current)
         return result
 

@@ -25,7 +25,7 @@ from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting
 from paropt_hpc.torch.arrays import as_array, as_bytes
-from paropt_hpc.torch.compression.chunks import MAX_ENTRIES
+from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, MAX_PIECES
 from paropt_hpc.torch.compression.passes import spread
 from paropt_hpc.torch.link import shared
 from paropt_hpc.torch.streams import streams_of as streams_of
@@ -96,7 +96,10 @@ class Lane(ABC):
         pieces = job.gradients
         if (padding := self._paddings.get(pieces[0].dtype)) is None:
             padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
-        vector = pieces[0] if len(pieces) == 1 else torch.cat(_padded(pieces, padding[_ZEROS]))
+        padded, is_alone = _padded(pieces, padding[_ZEROS]), self.nodes.count == self.nodes.size
+        if isinstance(job.mean, TopKMean) and is_alone and len(padded) <= MAX_PIECES:
+            return job.mean.average(padded, job.setting)
+        vector = pieces[0] if len(pieces) == 1 else torch.cat(padded)
         sent = self._average_vector(job, vector)
         if len(pieces) > 1:
             spread(vector, _padded(pieces, padding[_DISCARDED]))

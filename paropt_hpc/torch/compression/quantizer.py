@@ -91,4 +91,4 @@ def _restore(mean: FewBitMean, saved: Mapping[str, Any], bits: int) -> None:
     for name in VECTORS:
         # With other bits, only one side may have residuals.
         if len(own := getattr(mean, name)) and len(saved[name]):
-            _as_tensor(own).copy_(saved[name])
+            _as_tensor(own).copy_(saved[name].cpu())  # on a GPU it belongs to another stream

@@ -70,7 +70,7 @@ def compile_all(sources, flags, target):
 def emulated_driver():
     """Build the stand-in for NVIDIA's driver, and return its path."""
     compiler_or_skip()
-    flags = [*FLAGS, "-O2", "-shared", "-fPIC", "-fno-gnu-unique", "-fno-semantic-interposition"]
+    flags = [*FLAGS, "-O3", "-shared", "-fPIC", "-fno-gnu-unique", "-fno-semantic-interposition"]
     return build_once(folder_for(flags) / "libcuda.so.1", [*flags, EMULATION / "driver.cpp"])
 
 

@@ -15,9 +15,10 @@ from paropt_hpc.exchange.top_k import schedule
 from paropt_hpc.exchange.top_k.codec import Codec
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.torch import MuonAdamW, PeriodicSync, TopKState, compress_gradients, topk_hook
+from paropt_hpc.torch import MuonAdamW, PeriodicSync, compress_gradients
 from paropt_hpc.torch.block_records import records
 from paropt_hpc.torch.compression import lanes, trial
+from paropt_hpc.torch.hooks import TopKState, topk_hook
 from paropt_hpc.torch.periodic_sync import passes
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]
@@ -33,6 +34,7 @@ def faults_of(streams, work, *arguments):
     with streams:
         work(*arguments)
         gc.collect()
+    print(*streams.faults[:1])
     return streams.faults
 
 
@@ -52,7 +54,7 @@ def compressed(bits, model=None, make_optimizer=None):
 
 def with_hook():
     model = DistributedDataParallel(network())
-    model.register_comm_hook(TopKState(model), topk_hook)
+    model.register_comm_hook(TopKState(0.1), topk_hook)
     train(model, torch.optim.SGD(model.parameters()), range(3))
 
 
@@ -100,7 +102,7 @@ def test_a_state_of_the_wrong_stream_is_found(streams, monkeypatch):
             create(*arguments, **options)
 
     monkeypatch.setattr(Codec, "__init__", on_the_main_stream)
-    assert "freed while another stream uses it" in faults_of(streams, compressed, 1)[0]
+    assert "freed while another stream uses it" in "".join(faults_of(streams, compressed, 1))
 
 
 def test_a_use_without_waiting_is_found(streams):

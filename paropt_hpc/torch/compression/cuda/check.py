@@ -107,8 +107,8 @@ def _top_k_results(ops: Operations) -> Iterator[tuple[str, Array]]:
     arrays = Codec(ops, _LAYOUT, holds=True)
     codec = arrays.fastest()
     for step, (dtype, kept, messages) in enumerate(_STEPS):
-        values = _hard_matrices(step).to(dtype)
-        gradient = [as_array(values) if ops.xp is np else ops.placed(values)]
+        pieces = _hard_matrices(step).to(dtype).tensor_split((674, 1991, 2291)[:step])
+        gradient = [as_array(one) if ops.xp is np else ops.placed(one).clone() for one in pieces]
         codec.project(gradient)
         yield from (("the projection", one.values) for one in arrays.streams)
         now, *late = (_exchanged(ops, codec, arrays, one, kept) for one in messages)

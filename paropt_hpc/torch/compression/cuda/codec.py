@@ -15,7 +15,7 @@ from paropt_hpc.exchange.top_k.plan import CHECKSUM_BITS
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.cuda_driver import WARPS
 from paropt_hpc.torch.compression.cuda import tables
-from paropt_hpc.torch.compression.cuda.passes import KernelPasses, address, described
+from paropt_hpc.torch.compression.cuda.passes import KernelPasses, address
 from paropt_hpc.torch.compression.cuda.tables import Call, Stream, Transfer
 from paropt_hpc.torch.compression.operations import DAMAGED, TorchOperations
 
@@ -45,7 +45,7 @@ _Messages = tuple[_Format, Tensor]
 
 
 class CudaCodec:
-    """Has the calls of `Codec`, and works on the state of one; a gradient is a single piece."""
+    """Has the calls of `Codec`, and works on the state of one."""
 
     def __init__(self, ops: KernelOperations, arrays: Codec) -> None:
         self._ops, self._arrays = ops, arrays
@@ -135,13 +135,11 @@ class CudaCodec:
     def _call(
         self, workspace: Tensor, gradient: Sequence[Tensor], streams: Sequence[Tensor | None]
     ) -> Call:
-        letter, entries, _ = described(gradient) if gradient else ("f", 0, 0)
+        pieces = tables.gradient_of(gradient)
         listed = self._matrices, self._small_rows
         checksum_at = len(self._arrays.flags.values) - 2 * CHECKSUM_BITS
         arrays = map(address, (*streams, self._arrays.held, workspace, self._equal))
-        return Call(
-            *map(address, listed), *map(len, listed), checksum_at, *arrays, entries, ord(letter)
-        )
+        return Call(*map(address, listed), *map(len, listed), checksum_at, *arrays, pieces)
 
     def _sum(self, form: _Format, data: Tensor, sums: Sequence[Tensor | None]) -> None:
         transfer = Transfer.from_buffer_copy(form.transfer)

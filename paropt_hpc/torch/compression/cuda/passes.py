@@ -28,7 +28,7 @@ class KernelPasses(TorchPasses):
     ) -> None:
         """Write the message of a gradient, and update the residual."""
         state = address(residual), square.data_ptr()
-        self._launch("few_bits_encode", *described(gradient), *state, bits, out.data_ptr())
+        self._launch("few_bits_encode", *_described(gradient), *state, bits, out.data_ptr())
 
     def combine(
         self, messages: Tensor, residual: Tensor | None, square: Tensor, bits: int, out: Tensor
@@ -52,7 +52,7 @@ class KernelPasses(TorchPasses):
         """Overwrite `gradient` with the mean of the messages, and update the square."""
         arrived = messages.data_ptr(), len(messages) // nbytes(len(square), bits)
         self._launch(
-            "few_bits_decode", *arrived, square.data_ptr(), bits, rate, surge, *described(gradient)
+            "few_bits_decode", *arrived, square.data_ptr(), bits, rate, surge, *_described(gradient)
         )
 
     def launch(self, argument: ctypes.Structure, blocks: int, *names: str) -> None:
@@ -68,7 +68,7 @@ class KernelPasses(TorchPasses):
             raise RuntimeError(f"our CUDA kernels have failed ({error}); {SWITCH_OFF}") from error
 
 
-def described(gradient: Sequence[Tensor]) -> tuple[str, int, int]:
+def _described(gradient: Sequence[Tensor]) -> tuple[str, int, int]:
     """Return the type, the address and the length of a gradient in one piece."""
     (vector,) = gradient
     return LETTERS[vector.dtype], vector.data_ptr(), len(vector)

@@ -7,17 +7,27 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
 from paropt_hpc.exchange.top_k.matrices import Matrices
 from paropt_hpc.exchange.top_k.plan import Stack
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.subspace import SEGMENT
+from paropt_hpc.torch.compression.chunks import MAX_PIECES
+from paropt_hpc.torch.compression.cuda.passes import LETTERS, address
 
 _NOTES, _ALIGNMENT = 6, 32  # in float32 entries
+_PerPiece = c_uint64 * MAX_PIECES
 
 
 def _words(names: str) -> list[tuple[str, Any]]:
     return [(name, c_uint64) for name in names.split()]
+
+
+class Gradient(Structure):
+    """Pieces that count as one vector."""
+
+    _fields_ = ("type", c_uint64), ("starts", _PerPiece), ("pieces", _PerPiece)
 
 
 class Call(Structure):
@@ -26,7 +36,8 @@ class Call(Structure):
     _fields_ = (
         *_words("matrices small_rows matrix_count small_count checksum_at"),
         *_words("small coefficients flags residual held workspace equal"),
-        *_words("gradient type stage is_late"),
+        ("gradient", Gradient),
+        *_words("stage is_late"),
         ("ranks", c_float),
         ("rate", c_float),
     )
@@ -67,6 +78,15 @@ def matrix_table(stacks: Sequence[Matrices]) -> MatrixTable:
             rows.append([*_state(matrices, number), start, *firsts, *places])
             firsts += stack.entries, stack.coefficients, stack.flags, down * across
     return MatrixTable(np.array(rows, np.int64), int(firsts[-1]), end)
+
+
+def gradient_of(pieces: Sequence[Tensor]) -> Gradient:
+    """Describe up to `MAX_PIECES` vectors of one type."""
+    if not pieces:
+        return Gradient()
+    *starts, end = accumulate(map(len, pieces), initial=0)
+    starts += [end] * (MAX_PIECES - len(pieces))
+    return Gradient(ord(LETTERS[pieces[0].dtype]), tuple(starts), tuple(map(address, pieces)))
 
 
 def small_rows(small: Sequence[slice]) -> NDArray[np.int64]:
