@@ -65,6 +65,7 @@ RUN_TIME_SOURCES = [
 CXX = shlex.split(os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c++")
 # Fused multiply-adds would round differently from the reference implementations.
 CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidden", "-Icsrc"]
+CXX_FLAGS += ["-fno-math-errno"]  # loops with square roots vectorize
 EXTRA_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_FLAGS", ""))
 CXX_FLAGS += ["-Wall", "-Wextra", *EXTRA_FLAGS]
 BINDING_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_BINDING_FLAGS", ""))

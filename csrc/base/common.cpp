@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <atomic>
+#include <cstdio>
 #include <string>
 
 #ifdef _OPENMP
 #include <omp.h>
+#include <pthread.h>
 #endif
 
 namespace paropt {
@@ -45,6 +47,25 @@ std::atomic<std::size_t>& grain() {
   return entries;
 }
 
+#ifdef _OPENMP
+// GNU OpenMP waits for ever for the threads that a process had before a fork. Another library may
+// have started them, and this module may be loaded only in the child, so Linux is asked too.
+bool was_forked() {
+  constexpr unsigned kForkedWithoutExec = 0x40;  // PF_FORKNOEXEC, in the ninth field
+  char line[256] = {};
+  if (std::FILE* file = std::fopen("/proc/self/stat", "re")) {
+    line[std::fread(line, 1, sizeof line - 1, file)] = 0;
+    std::fclose(file);
+  }
+  const char* name_end = std::strrchr(line, ')');
+  unsigned flags = 0;
+  if (name_end != nullptr) std::sscanf(name_end, ") %*c %*d %*d %*d %*d %*d %u", &flags);
+  return (flags & kForkedWithoutExec) != 0;
+}
+
+bool forked = (pthread_atfork(nullptr, nullptr, [] { forked = true; }), was_forked());
+#endif
+
 }  // namespace
 
 const char* isa_name(Isa isa) {
@@ -67,7 +88,7 @@ void set_isa(Isa isa) {
 }
 
 #ifdef _OPENMP
-int openmp_max_threads() { return omp_get_max_threads(); }
+int openmp_max_threads() { return forked ? 1 : omp_get_max_threads(); }
 void set_openmp_threads(int threads) { omp_set_num_threads(threads); }
 int thread_number() { return omp_get_thread_num(); }
 bool in_parallel() { return omp_in_parallel() != 0; }

@@ -48,7 +48,7 @@ int threads_for(std::size_t items, std::size_t grain);
 int threads_for_entries(std::size_t n);
 std::size_t entries_per_thread();
 void set_entries_per_thread(std::size_t entries);
-int openmp_max_threads();
+int openmp_max_threads();              // 1 in a forked process
 void set_openmp_threads(int threads);  // for kernels called from this thread
 int thread_number();
 bool in_parallel();  // inside a parallel region of several threads

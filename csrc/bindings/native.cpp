@@ -13,6 +13,7 @@
 #include "base/common.hpp"
 #include "block_sync.hpp"
 #include "few_bits.hpp"
+#include "kernels/adam.hpp"
 #include "kernels/index_codec.hpp"
 #include "kernels/message.hpp"
 #include "kernels/quantize.hpp"
@@ -160,7 +161,7 @@ py::tuple reach_as(const T* gradient, T* residual, std::size_t n, paropt::KeyOf<
   I* i = indices.mutable_data();
   T* v = static_cast<T*>(values.mutable_data());
   const T* acc = residual == nullptr ? gradient : residual;
-  unlocked([=] { paropt::take_at_least(acc, residual, n, bound, i, v); });
+  unlocked([&] { paropt::take_at_least(acc, residual, n, bound, reach, i, v); });
   return py::make_tuple(indices, values, reach.nonfinite);
 }
 
@@ -384,6 +385,26 @@ py::object try_quantize(const py::array& values, int type, py::array& out) {
   return py::make_tuple(paropt::value_bytes(t, a->count), counts.saturated, counts.nonfinite);
 }
 
+template <class T>
+bool try_adam_as(py::array& params, const py::array& gradient, py::array& first, py::array& second,
+                 const paropt::AdamStep& step) {
+  using Arrays = Pair<T, T>;
+  const auto p = Arrays::of(gradient, params), m = Arrays::of(gradient, first),
+             v = Arrays::of(gradient, second);
+  if (!p || !m || !v || p->room != p->count || m->room != p->count || v->room != p->count)
+    return false;
+  unlocked([&] { paropt::adam_step(p->out, p->in, m->out, v->out, p->count, step); });
+  return true;
+}
+
+bool try_adam_step(py::array& params, const py::array& gradient, py::array& first,
+                   py::array& second, double rate, double beta1, double beta2, double correction1,
+                   double correction2, double eps, double decay, bool decoupled) {
+  const paropt::AdamStep step{rate, beta1, beta2, correction1, correction2, eps, decay, decoupled};
+  return try_adam_as<float>(params, gradient, first, second, step) ||
+         try_adam_as<double>(params, gradient, first, second, step);
+}
+
 py::tuple read_header(const Bytes& data) {
   const paropt::MessageHeader h = paropt::read_header(input(data), length(data));
   return py::make_tuple(h.version, static_cast<int>(h.codec), static_cast<int>(h.value_type), h.n,
@@ -554,6 +575,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
         py::arg("out").noconvert());
   m.def("try_encode_indices", &try_encode_indices);
   m.def("try_decode_indices", &try_decode_indices);
+  m.def("try_adam_step", &try_adam_step);
   m.def("try_quantize", &try_quantize);
   m.def("max_chosen_bytes", &max_chosen_bytes, py::arg("n"), py::arg("k"));
   m.def("max_encoded_bytes", &max_encoded_bytes, py::arg("n"), py::arg("k"), py::arg("codec"));

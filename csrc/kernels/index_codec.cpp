@@ -4,8 +4,10 @@
 #include <string>
 
 #include "base/common.hpp"
+#include "base/scratch.hpp"
 #include "base/workspace.hpp"
 #include "bit_packing.hpp"
+#include "index_ranges.hpp"
 #include "packed_codec.hpp"
 #include "quantize.hpp"
 
@@ -76,11 +78,14 @@ Block plan_elias_fano(std::uint64_t last, std::size_t count) {
 template <class I>
 void check_indices(const I* indices, std::size_t k, std::uint64_t n) {
   if (k == 0) return;
-  if (!PAROPT_DISPATCH(ascending(indices, k))) {
-    const I* bad = std::adjacent_find(indices, indices + k, [](I a, I b) { return a >= b; });
+  parallel_ranges(k, kBlock, k, [=](std::size_t first, std::size_t end) {
+    first -= first > 0;
+    if (PAROPT_DISPATCH(ascending(indices + first, end - first))) return;
+    const I* bad =
+        std::adjacent_find(indices + first, indices + end, [](I a, I b) { return a >= b; });
     throw std::invalid_argument("indices must be strictly ascending, got " +
                                 std::to_string(bad[0]) + " before " + std::to_string(bad[1]));
-  }
+  });
   if (indices[k - 1] >= n) {
     throw std::invalid_argument("indices must be below n = " + std::to_string(n) + ", got " +
                                 std::to_string(indices[k - 1]));
@@ -93,13 +98,15 @@ Block plan(const I* indices, std::size_t count, std::uint64_t start) {
   return plan_elias_fano(indices[count - 1] - start, count);
 }
 
-// Each block is checked before it is written, which saves a pass over all indices.
+// Encode the blocks of the indices [first, stop) into `out`, and return their bytes. Each block is
+// checked before it is written, which saves a pass over all indices.
 template <bool kGaps, class I>
-std::size_t encode_split(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out) {
-  std::uint8_t* entry = out;
-  std::uint8_t* end = out + ceil_div(k, kBlock) * kEntry;
-  std::uint64_t start = 0;
-  for (std::size_t i = 0; i < k; i += kBlock) {
+std::size_t encode_blocks(const I* indices, std::size_t k, std::uint64_t n, std::size_t first,
+                          std::size_t stop, std::uint8_t* directory, std::uint8_t* out) {
+  std::uint8_t* entry = directory + first / kBlock * kEntry;
+  std::uint8_t* end = out;
+  std::uint64_t start = start_of(indices, first);
+  for (std::size_t i = first; i < stop; i += kBlock) {
     const std::size_t count = std::min(kBlock, k - i);
     const std::uint64_t last = indices[i + count - 1];
     if (indices[i] < start || last >= n || last + 1 < start + count) check_indices(indices, k, n);
@@ -120,15 +127,31 @@ std::size_t encode_split(const I* indices, std::size_t k, std::uint64_t n, std::
   return static_cast<std::size_t>(end - out);
 }
 
+template <bool kGaps, class I>
+std::size_t encode_split(const I* indices, std::size_t k, std::uint64_t n, std::uint8_t* out) {
+  const std::size_t head = ceil_div(k, kBlock) * kEntry;
+  const auto range = [=](std::size_t first, std::size_t end, auto& sum_before) {
+    const Scratch<std::uint8_t> own(ceil_div(end - first, kBlock) *
+                                    (kMaxLowBytes + kMaxUnaryBytes));
+    const std::size_t bytes = encode_blocks<kGaps>(indices, k, n, first, end, out, own);
+    std::memcpy(out + head + sum_before(bytes), own, bytes);
+  };
+  const auto bytes = try_parallel_scan(k, kBlock, kCodingWork * k, range);
+  return head + (bytes ? *bytes : encode_blocks<kGaps>(indices, k, n, 0, k, out, out + head));
+}
+
 // Number of bytes that encode_split<true> would write.
 template <class I>
 std::uint64_t rice_bytes(const I* indices, std::size_t k) {
-  std::uint64_t bytes = ceil_div(k, kBlock) * kEntry, start = 0;
-  for (std::size_t i = 0; i < k; i += kBlock) {
-    const Block block = plan_rice(indices + i, std::min(kBlock, k - i), start);
-    bytes += block.low_bytes + block.unary_bytes;
-    start = std::uint64_t{indices[i + block.count - 1]} + 1;
-  }
+  std::atomic<std::uint64_t> bytes{ceil_div(k, kBlock) * kEntry};
+  parallel_ranges(k, kBlock, k, [&](std::size_t first, std::size_t end) {
+    std::uint64_t own = 0;
+    for (std::size_t i = first; i < end; i += kBlock) {
+      const Block block = plan_rice(indices + i, std::min(kBlock, k - i), start_of(indices, i));
+      own += block.low_bytes + block.unary_bytes;
+    }
+    bytes += own;
+  });
   return bytes;
 }
 
@@ -181,18 +204,13 @@ bool in_order(const I* decoded, const std::uint8_t* lows, const Block& block, st
   return PAROPT_DISPATCH(ascending(whole, block.count));
 }
 
-// Decode block by block. All walks only validate if `out` is null.
+// Decode the indices [first, k) from byte `at` on, as if none preceded them. Returns the position
+// after the last one. All walks only validate if `out` is null.
 template <bool kGaps, class I>
-void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-                I* out) {
-  const std::size_t blocks = ceil_div(k, kBlock);
-  if (size / kEntry < blocks) {
-    throw FormatError("index stream is truncated: the directory takes " +
-                      std::to_string(blocks * kEntry) + " bytes, got " + std::to_string(size));
-  }
-  std::size_t at = blocks * kEntry;
+std::uint64_t walk_blocks(const std::uint8_t* data, std::size_t size, std::size_t at,
+                          std::uint64_t n, std::size_t first, std::size_t k, I* out) {
   std::uint64_t start = 0;
-  for (std::size_t b = 0; b < blocks; ++b) {
+  for (std::size_t b = first / kBlock; b * kBlock < k; ++b) {
     const Block block = read_entry(data, b, k);
     const std::size_t bytes = block.low_bytes + block.unary_bytes;
     if (size - at < bytes) {
@@ -222,7 +240,31 @@ void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std
     if (out != nullptr && !direct) std::copy_n(spare, block.count, out + b * kBlock);
     at += bytes;
   }
-  if (at != size) {
+  return start;
+}
+
+template <bool kGaps, class I>
+void walk_split(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
+                I* out) {
+  const std::size_t head = ceil_div(k, kBlock) * kEntry;
+  if (size < head) {
+    throw FormatError("index stream is truncated: the directory takes " + std::to_string(head) +
+                      " bytes, got " + std::to_string(size));
+  }
+  const auto bytes_of = [=](std::size_t first, std::size_t end) {
+    std::size_t bytes = 0;
+    for (std::size_t b = first / kBlock; b * kBlock < end; ++b) {
+      const Block block = read_entry(data, b, k);
+      bytes += block.low_bytes + block.unary_bytes;
+    }
+    return bytes;
+  };
+  const auto decode = [=](std::size_t first, std::size_t end, std::size_t offset) {
+    return walk_blocks<kGaps>(data, size, head + offset, n, first, end, out);
+  };
+  if (try_parallel_decode(size - head, n, k, kBlock, out, bytes_of, decode)) return;
+  decode(0, k, 0);
+  if (const std::size_t at = head + bytes_of(0, k); at != size) {
     throw FormatError("index stream has " + std::to_string(size - at) + " trailing bytes");
   }
 }
@@ -242,12 +284,10 @@ void check_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, s
   }
 }
 
+// List the ones in the bytes [first, size) of a bitmap.
 template <class I>
-void walk_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
-                 I* out) {
-  check_bitmap(data, size, n, k);
-  std::size_t found = 0;
-  for (std::size_t at = 0; at < size; at += kBitmapPiece) {
+void list_bitmap(const std::uint8_t* data, std::size_t first, std::size_t size, I* out) {
+  for (std::size_t at = first; at < size; at += kBitmapPiece) {
     I indices[kBlock + kSlack];
     const std::size_t bytes = std::min(kBitmapPiece, size - at);
     std::uint8_t padded[kBitmapPiece + kSlack];
@@ -258,19 +298,48 @@ void walk_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, st
     }
     const std::size_t count =
         PAROPT_DISPATCH(list_ones(piece, bytes, std::uint64_t{at} * 8, indices));
-    if (out != nullptr) std::copy_n(indices, count, out + found);
-    found += count;
+    out = std::copy_n(indices, count, out);
   }
 }
 
+template <class I>
+void walk_bitmap(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
+                 I* out) {
+  check_bitmap(data, size, n, k);
+  if (out == nullptr) return;
+  const auto range = [=](std::size_t first, std::size_t end, auto& sum_before) {
+    const std::size_t ones = PAROPT_DISPATCH(count_ones(data + first, end - first));
+    list_bitmap(data, first, end, out + sum_before(ones));
+  };
+  if (!try_parallel_scan(size, kBitmapPiece, 2 * size + k, range)) list_bitmap(data, 0, size, out);
+}
+
+template <class I>
+void write_bitmap(const I* indices, std::size_t k, std::size_t size, std::uint8_t* out) {
+  parallel_ranges(size, 64, size / 4 + kCodingWork * k, [=](std::size_t first, std::size_t end) {
+    const I* from = std::lower_bound(indices, indices + k, 8 * first);
+    const I* to = std::lower_bound(from, indices + k, 8 * end);
+    std::memset(out + first, 0, end - first);
+    PAROPT_DISPATCH(set_ones(from, static_cast<std::size_t>(to - from), out));
+  });
+}
+
 template <class U, class I>
-void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k, I* out) {
-  if (size != k * sizeof(U)) {
-    throw FormatError("raw indices must take " + std::to_string(k * sizeof(U)) + " bytes, got " +
-                      std::to_string(size));
-  }
-  std::uint64_t start = 0;
-  for (std::size_t first = 0; first < k; first += kBlock) {
+std::size_t write_raw(const I* indices, std::size_t k, std::uint8_t* out) {
+  parallel_ranges(k, kBlock, k, [&](std::size_t first, std::size_t end) {
+    std::uint8_t* to = out + first * sizeof(U);
+    for (const I *at = indices + first, *stop = indices + end; at < stop; ++at, to += sizeof(U)) {
+      store(to, static_cast<U>(*at));
+    }
+  });
+  return k * sizeof(U);
+}
+
+template <class U, class I>
+void walk_words(const std::uint8_t* data, std::uint64_t n, std::size_t first, std::size_t k,
+                I* out) {
+  std::uint64_t start = first == 0 ? 0 : std::uint64_t{load<U>(data + (first - 1) * sizeof(U))} + 1;
+  for (; first < k; first += kBlock) {
     const std::size_t count = std::min(kBlock, k - first);
     U words[kBlock];
     std::memcpy(words, data + first * sizeof(U), count * sizeof(U));
@@ -286,6 +355,17 @@ void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::
   }
 }
 
+template <class U, class I>
+void walk_raw(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k, I* out) {
+  if (size != k * sizeof(U)) {
+    throw FormatError("raw indices must take " + std::to_string(k * sizeof(U)) + " bytes, got " +
+                      std::to_string(size));
+  }
+  parallel_ranges(k, kBlock, 2 * k, [=](std::size_t first, std::size_t end) {
+    walk_words<U>(data, n, first, end, out);
+  });
+}
+
 void check_full(std::size_t size, std::uint64_t n, std::size_t k) {
   if (size != 0 || k != n) {
     throw FormatError("full indices must take 0 bytes for all " + std::to_string(n) +
@@ -296,7 +376,10 @@ void check_full(std::size_t size, std::uint64_t n, std::size_t k) {
 template <class I>
 void walk_full(std::size_t size, std::uint64_t n, std::size_t k, I* out) {
   check_full(size, n, k);
-  for (std::size_t i = 0; out != nullptr && i < k; ++i) out[i] = static_cast<I>(i);
+  if (out == nullptr) return;
+  parallel_ranges(k, kBlock, k, [=](std::size_t first, std::size_t end) {
+    for (std::size_t i = first; i < end; ++i) out[i] = static_cast<I>(i);
+  });
 }
 
 template <class I>
@@ -375,19 +458,11 @@ std::size_t encode_indices(const I* indices, std::size_t k, std::uint64_t n, Cod
   if (indices != nullptr) check_indices(indices, k, n);
   if (codec == Codec::full) return 0;
   if (codec == Codec::raw) {
-    const bool narrow = n <= std::uint64_t{1} << 32;
-    for (std::size_t i = 0; i < k; ++i) {
-      if (narrow) {
-        store(out + 4 * i, static_cast<std::uint32_t>(indices[i]));
-      } else {
-        store(out + 8 * i, std::uint64_t{indices[i]});
-      }
-    }
-    return raw_bytes(n, k);
+    return n <= std::uint64_t{1} << 32 ? write_raw<std::uint32_t>(indices, k, out)
+                                       : write_raw<std::uint64_t>(indices, k, out);
   }
   const std::size_t size = (n + 7) / 8;
-  if (size > 0) std::memset(out, 0, size);
-  PAROPT_DISPATCH(set_ones(indices, k, out));
+  write_bitmap(indices, k, size, out);
   return size;
 }
 
@@ -409,17 +484,20 @@ namespace {
 
 // Decode the values block by block and pass them to add(values, first, count).
 template <class T, class Add>
-void for_each_block(ValueType type, const std::uint8_t* values, std::size_t k, Add add) {
-  for (std::size_t first = 0; first < k; first += kBlock) {
-    T decoded[kBlock];
-    const std::size_t count = std::min(kBlock, k - first);
-    if constexpr (sizeof(T) == 8) {
-      std::memcpy(decoded, values + first * sizeof(T), count * sizeof(T));
-    } else {
-      dequantize(type, values, k, first, count, decoded);
+void for_each_block(ValueType type, const std::uint8_t* values, std::size_t k, std::size_t work,
+                    Add add) {
+  parallel_ranges(k, kBlock, work, [&](std::size_t first, std::size_t end) {
+    for (; first < end; first += kBlock) {
+      T decoded[kBlock];
+      const std::size_t count = std::min(kBlock, k - first);
+      if constexpr (sizeof(T) == 8) {
+        std::memcpy(decoded, values + first * sizeof(T), count * sizeof(T));
+      } else {
+        dequantize(type, values, k, first, count, decoded);
+      }
+      add(decoded, first, count);
     }
-    add(decoded, first, count);
-  }
+  });
 }
 
 template <class I, class T>
@@ -428,9 +506,11 @@ void scatter_decoded(const std::uint8_t* data, std::size_t size, std::uint64_t n
   thread_local Workspace workspace;
   I* indices = reinterpret_cast<I*>(workspace.room(k * sizeof(I)));
   decode_indices(data, size, n, k, codec, indices);
-  for_each_block<T>(type, values, k, [=](const T* decoded, std::size_t first, std::size_t count) {
-    PAROPT_DISPATCH(scatter_block(dense, indices + first, decoded, count, k - first, scale));
-  });
+  for_each_block<T>(
+      type, values, k, std::min(n, kScatterWork * k),
+      [=](const T* decoded, std::size_t first, std::size_t count) {
+        PAROPT_DISPATCH(scatter_block(dense, indices + first, decoded, count, k - first, scale));
+      });
 }
 
 }  // namespace
@@ -441,9 +521,10 @@ void decode_scatter_add(const std::uint8_t* data, std::size_t size, std::uint64_
                         T* dense) {
   if (codec == Codec::full) {
     check_full(size, n, k);
-    for_each_block<T>(type, values, k, [=](const T* decoded, std::size_t first, std::size_t count) {
-      PAROPT_DISPATCH(add_block(dense + first, decoded, count, scale));
-    });
+    for_each_block<T>(type, values, k, k,
+                      [=](const T* decoded, std::size_t first, std::size_t count) {
+                        PAROPT_DISPATCH(add_block(dense + first, decoded, count, scale));
+                      });
   } else if (n <= std::uint64_t{1} << 32) {
     scatter_decoded<std::uint32_t>(data, size, n, k, codec, type, values, scale, dense);
   } else {

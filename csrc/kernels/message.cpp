@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "base/common.hpp"
+#include "base/ranges.hpp"
 #include "quantize.hpp"
 #include "reduce.hpp"
 
@@ -67,6 +67,21 @@ namespace {
 
 constexpr std::uint8_t kMagic[4] = {'P', 'R', 'P', 'T'};
 constexpr std::size_t kChecksumAt = 32;
+
+// The product of two polynomials modulo that of the CRC.
+std::uint32_t crc_product(std::uint32_t a, std::uint32_t b) {
+  std::uint32_t product = 0;
+  for (; a != 0; a <<= 1, b = b >> 1 ^ (b & 1) * kCrcPolynomial) product ^= (a >> 31) * b;
+  return product;
+}
+
+// A CRC register after so many zero bytes.
+std::uint32_t crc_shifted(std::uint32_t crc, std::size_t bytes) {
+  for (std::uint32_t x8 = 0x00800000; bytes != 0; bytes >>= 1, x8 = crc_product(x8, x8)) {
+    if ((bytes & 1) != 0) crc = crc_product(crc, x8);
+  }
+  return crc;
+}
 
 std::string hex(std::uint32_t x) {
   char text[9];
@@ -132,7 +147,15 @@ void check_kind(const std::uint8_t* data, std::size_t size) {
 }  // namespace
 
 std::uint32_t crc32(const std::uint8_t* data, std::size_t size, std::uint32_t before) {
-  return ~PAROPT_DISPATCH(crc_update(data, size, ~before));
+  if (threads_for_ranges(size, 1024, size / 4) == 1) {
+    return ~PAROPT_DISPATCH(crc_update(data, size, ~before));
+  }
+  // A CRC is linear in the bytes.
+  std::atomic<std::uint32_t> crc{crc_shifted(~before, size)};
+  parallel_ranges(size, 1024, size / 4, [&](std::size_t first, std::size_t end) {
+    crc ^= crc_shifted(PAROPT_DISPATCH(crc_update(data + first, end - first, 0)), size - end);
+  });
+  return ~crc;
 }
 
 std::uint64_t max_message_bytes(std::uint64_t n, std::uint64_t k, Codec codec, ValueType type) {
@@ -156,7 +179,7 @@ std::size_t encode_message(const I* indices, const void* values, std::size_t k, 
   std::memset(payload + index_bytes, 0, value_at - index_bytes);
   const std::size_t bytes = value_bytes(type, k);
   // The values of a whole vector may already be in `out`.
-  if (bytes > 0 && values != payload + value_at) std::memcpy(payload + value_at, values, bytes);
+  if (values != payload + value_at) parallel_copy(payload + value_at, values, bytes);
   const std::size_t size = kHeaderBytes + value_at + bytes;
   write_header(out, codec, type, n, k, index_bytes);
   store(out + kChecksumAt, message_checksum(out, size));
@@ -210,7 +233,7 @@ void decode_message(const std::uint8_t* data, const MessageHeader& header, I* in
   decode_indices(payload, header.index_bytes, header.n, header.k, header.codec, indices);
   const std::uint8_t* encoded = payload + padded(header.index_bytes);
   if constexpr (sizeof(T) == 8) {
-    if (header.k > 0) std::memcpy(values, encoded, header.k * sizeof(T));
+    parallel_copy(values, encoded, header.k * sizeof(T));
   } else {
     dequantize(header.value_type, encoded, header.k, 0, header.k, values);
   }

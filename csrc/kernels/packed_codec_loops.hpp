@@ -48,22 +48,23 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE unsigned pack_block(const I* indices, std::si
   return pack_any(indices, count, start, to);
 }
 
+// Pack the indices [first, k) into `out` and return their bytes, 0 unless they are valid.
 template <class I>
-PAROPT_TARGET std::size_t pack_blocks(const I* indices, std::size_t k, std::uint64_t n,
-                                      std::uint8_t* out) {
-  std::uint8_t* end = out + ceil_div(k, kPackedBlock);
+PAROPT_TARGET std::size_t pack_blocks(const I* indices, std::size_t first, std::size_t k,
+                                      std::uint64_t n, std::uint8_t* directory, std::uint8_t* out) {
+  std::uint8_t* end = out;
   std::uint8_t padded[kMaxPackedBytes + kPackSlack];
-  for (std::size_t i = 0; i < k; i += kPackedBlock) {
+  for (std::size_t i = first; i < k; i += kPackedBlock) {
     const std::size_t count = std::min<std::size_t>(kPackedBlock, k - i);
     const bool direct = k - i - count >= 8 * kPackSlack;  // later gaps overwrite the slack
-    const std::uint64_t start = i == 0 ? 0 : std::uint64_t{indices[i - 1]} + 1;
+    const std::uint64_t start = start_of(indices, i);
     if (const I last = indices[i + count - 1]; last < start || last >= n) return 0;
     const unsigned width =
         pack_block(indices + i, count, static_cast<I>(start), direct ? end : padded);
     if (width == 0) return 0;
     const std::size_t bytes = (count * width + 7) / 8;
     if (!direct) std::memcpy(end, padded, bytes);
-    out[i / kPackedBlock] = static_cast<std::uint8_t>(width);
+    directory[i / kPackedBlock] = static_cast<std::uint8_t>(width);
     end += bytes;
   }
   return static_cast<std::size_t>(end - out);
@@ -95,16 +96,17 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t unpack_block(const std::uint8_t
   return start;
 }
 
-// Decode a stream whose directory fits its size, up to the first block that passes n. Returns the
-// position after the last decoded index. `out` may be null.
+// Decode the indices [first, k) from byte `at` on, as if none preceded them, up to the first block
+// that passes n. The directory fits the size. Returns the position after the last decoded index.
+// `out` may be null.
 template <class I>
 PAROPT_TARGET std::uint64_t unpack_blocks(const std::uint8_t* data, std::size_t size,
-                                          std::uint64_t n, std::size_t k, I* out) {
-  std::size_t at = ceil_div(k, kPackedBlock);
+                                          std::size_t at, std::uint64_t n, std::size_t first,
+                                          std::size_t k, I* out) {
   std::uint64_t start = 0;
   std::uint8_t padded[kMaxPackedBytes + kPackSlack];
   I unused[kPackedBlock];
-  for (std::size_t i = 0; i < k && start <= n; i += kPackedBlock) {
+  for (std::size_t i = first; i < k && start <= n; i += kPackedBlock) {
     const unsigned width = data[i / kPackedBlock];
     const std::size_t count = std::min<std::size_t>(kPackedBlock, k - i);
     const std::size_t bytes = (count * width + 7) / 8;

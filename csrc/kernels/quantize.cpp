@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <type_traits>
 
-#include "base/common.hpp"
+#include "base/ranges.hpp"
 #include "quantize_scalars.hpp"
 
 namespace paropt {
@@ -132,9 +132,8 @@ QuantizeCounts quantize(ValueType type, const float* values, float* residual, st
   return {saturated, nonfinite};
 }
 
-void dequantize(ValueType type, const std::uint8_t* data, std::size_t total, std::size_t first,
-                std::size_t count, float* out) {
-  if (count == 0) return;
+static void dequantize_range(ValueType type, const std::uint8_t* data, std::size_t total,
+                             std::size_t first, std::size_t count, float* out) {
   if (type == ValueType::float32) {
     std::memcpy(out, data + first * sizeof(float), count * sizeof(float));
     return;
@@ -164,6 +163,13 @@ void dequantize(ValueType type, const std::uint8_t* data, std::size_t total, std
     out += part;
     count -= part;
   }
+}
+
+void dequantize(ValueType type, const std::uint8_t* data, std::size_t total, std::size_t first,
+                std::size_t count, float* out) {
+  parallel_ranges(count, kBatch, count, [=](std::size_t from, std::size_t end) {
+    dequantize_range(type, data, total, first + from, end - from, out + from);
+  });
 }
 
 void validate_values(ValueType type, const std::uint8_t* data, std::size_t total) {

@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <cstring>
+#include <numeric>
 #include <string>
 #include <vector>
 
-#include "base/common.hpp"
+#include "base/scratch.hpp"
+#include "index_ranges.hpp"
 
 namespace paropt {
 
@@ -41,10 +43,28 @@ void add(T* out, const T* in, std::size_t n) {
   }
 }
 
+template <class I>
+static bool are_rising(const I* indices, std::size_t k, std::size_t n) {
+  std::atomic<bool> all{true};
+  parallel_ranges(k, 1, k, [&](std::size_t first, std::size_t end) {
+    first -= first > 0;
+    if (all && !PAROPT_DISPATCH(rising(indices + first, end - first, n))) all = false;
+  });
+  return all;
+}
+
 template <class T, class I>
 void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std::size_t k,
                  T scale) {
   if (k == 0) return;
+  // Threads must not meet in an entry, and only ascending indices show that cheaply.
+  const std::size_t work = std::min(n, kScatterWork * k);
+  if (threads_for_ranges(k, 1, work) > 1 && are_rising(indices, k, n)) {
+    return parallel_ranges(k, 1, work, [=](std::size_t first, std::size_t end) {
+      const std::size_t count = end - first;
+      PAROPT_DISPATCH(scatter_block(dense, indices + first, values + first, count, count, scale));
+    });
+  }
   const I most = PAROPT_DISPATCH(largest(indices, k));
   if (most >= n) {
     throw std::invalid_argument("indices must be below the length of dense, " + std::to_string(n) +
@@ -70,43 +90,60 @@ void write_block(void* to, const void* block, std::size_t bytes, bool stream) {
 template <class T, class I>
 void check_rising(const Sparse<T, I>* vectors, std::size_t count, std::size_t n) {
   for (std::size_t v = 0; v < count; ++v) {
-    if (PAROPT_DISPATCH(rising(vectors[v].indices, vectors[v].k, n))) continue;
+    if (are_rising(vectors[v].indices, vectors[v].k, n)) continue;
     throw std::invalid_argument("indices must be strictly ascending and below the length of dense");
   }
 }
 
-}  // namespace
+// For each vector, the number of its entries below an index.
+template <class T, class I>
+std::vector<std::size_t> counts_below(const Sparse<T, I>* vectors, std::size_t count,
+                                      std::size_t index) {
+  std::vector<std::size_t> counts(count);
+  for (std::size_t v = 0; index > 0 && v < count; ++v) {
+    const I* indices = vectors[v].indices;
+    counts[v] = static_cast<std::size_t>(std::lower_bound(indices, indices + vectors[v].k, index) -
+                                         indices);
+  }
+  return counts;
+}
 
 template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale) {
-  check_rising(vectors, count, n);
+std::size_t entries_below(const Sparse<T, I>* vectors, std::size_t count, std::size_t index) {
+  const auto counts = counts_below(vectors, count, index);
+  return std::accumulate(counts.begin(), counts.end(), std::size_t{0});
+}
+
+// scatter_sum for the indices [first, n).
+template <class T, class I>
+void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* vectors,
+               std::size_t count, T scale, bool stream) {
   alignas(kLine) T block[kBlock / sizeof(T)];
-  std::vector<std::size_t> next(count, 0);
-  const bool stream = n * sizeof(T) >= kStreamBytes;
+  auto next = counts_below(vectors, count, first);
   // The first block ends at a cache line, so that all others begin at one.
-  const std::size_t odd = reinterpret_cast<std::uintptr_t>(dense) % kLine / sizeof(T);
+  const std::size_t odd = reinterpret_cast<std::uintptr_t>(dense + first) % kLine / sizeof(T);
   std::size_t end = 0;
-  for (std::size_t begin = 0; begin < n; begin = end) {
-    end = std::min(n, begin + kBlock / sizeof(T) - (begin == 0 ? odd : 0));
+  for (std::size_t begin = first; begin < n; begin = end) {
+    end = std::min(n, begin + kBlock / sizeof(T) - (begin == first ? odd : 0));
     const std::size_t bytes = (end - begin) * sizeof(T);
     std::memset(block, 0, bytes);
     for (std::size_t v = 0; v < count; ++v) {
       const auto& [indices, values, k] = vectors[v];
       next[v] = PAROPT_DISPATCH(add_below(block, begin, end, indices, values, next[v], k, scale));
     }
-    write_block(dense + begin, block, bytes, stream && (begin > 0 || odd == 0));
+    write_block(dense + begin, block, bytes, stream && (begin > first || odd == 0));
   }
 #if PAROPT_X86
   _mm_sfence();
 #endif
 }
 
+// merge_sum for the indices [first, n).
 template <class T, class I>
-std::size_t merge_sum(std::size_t n, const Sparse<T, I>* vectors, std::size_t count, I* indices,
-                      T* values) {
-  check_rising(vectors, count, n);
+std::size_t merge_range(std::size_t first, std::size_t n, const Sparse<T, I>* vectors,
+                        std::size_t count, I* indices, T* values) {
   alignas(kLine) T block[kBlock / sizeof(T)];
-  std::vector<std::size_t> next(count, 0);
+  auto next = counts_below(vectors, count, first);
   std::size_t found = 0;
   for (;;) {
     // The next block begins at the lowest index that is left.
@@ -125,6 +162,36 @@ std::size_t merge_sum(std::size_t n, const Sparse<T, I>* vectors, std::size_t co
     found += PAROPT_DISPATCH(
         take_nonzeros(block, width, static_cast<I>(begin), indices + found, values + found));
   }
+}
+
+}  // namespace
+
+template <class T, class I>
+void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale) {
+  check_rising(vectors, count, n);
+  parallel_ranges(n, kBlock / sizeof(T), n, [=](std::size_t first, std::size_t end) {
+    sum_range(dense, first, end, vectors, count, scale, n * sizeof(T) >= kStreamBytes);
+  });
+}
+
+template <class T, class I>
+std::size_t merge_sum(std::size_t n, const Sparse<T, I>* vectors, std::size_t count, I* indices,
+                      T* values) {
+  check_rising(vectors, count, n);
+  const auto range = [=](std::size_t first, std::size_t end, auto& sum_before) {
+    const std::size_t room =
+        entries_below(vectors, count, end) - entries_below(vectors, count, first);
+    const Scratch<I> own_indices(room);
+    const Scratch<T> own_values(room);
+    const std::size_t found =
+        merge_range<T, I>(first, end, vectors, count, own_indices, own_values);
+    const std::size_t at = sum_before(found);
+    std::copy_n(own_indices.data(), found, indices + at);
+    std::copy_n(own_values.data(), found, values + at);
+  };
+  const std::size_t work = kCodingWork * entries_below(vectors, count, n);
+  const auto found = try_parallel_scan(n, kBlock / sizeof(T), work, range);
+  return found ? *found : merge_range(0, n, vectors, count, indices, values);
 }
 
 float read_all(const float* in, std::size_t n) {

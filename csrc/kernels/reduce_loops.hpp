@@ -15,7 +15,7 @@ PAROPT_TARGET I largest(const I* indices, std::size_t k) {
 // Whether the indices ascend strictly and the last one is below n.
 template <class I>
 PAROPT_TARGET bool rising(const I* indices, std::size_t k, std::size_t n) {
-  bool falls = k > 0 && indices[k - 1] >= n;
+  I falls = k > 0 && indices[k - 1] >= n;  // as wide as an index, so that the loop vectorizes
   for (std::size_t i = 1; i < k; ++i) falls |= indices[i] <= indices[i - 1];
   return !falls;
 }

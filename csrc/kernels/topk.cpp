@@ -26,6 +26,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "base/ranges.hpp"
 #include "base/workspace.hpp"
 
 namespace paropt {
@@ -406,35 +407,43 @@ std::size_t topk(const T* gradient, T* residual, std::size_t n, std::size_t k, I
 
 template <class T>
 Reach count_at_least(const T* gradient, T* residual, std::size_t n, KeyOf<T> bound) {
-  Reach reach = {0, 0};
-  for (std::size_t first = 0; first < n; first += kBlock) {
-    const std::size_t count = std::min(kBlock, n - first);
-    T* sums = residual == nullptr ? nullptr : residual + first;
-    reach.found += PAROPT_DISPATCH(count_reaching(gradient + first, sums, count, bound));
-    const T* acc = residual == nullptr ? gradient + first : sums;
-    reach.nonfinite += PAROPT_DISPATCH(count_nonfinite(acc, count));
-  }
-  return reach;
+  std::vector<std::size_t> before(ceil_div(n, kBlock) + 1);
+  std::atomic<std::size_t> nonfinite{0};
+  parallel_ranges(n, kBlock, n, [&](std::size_t first, std::size_t end) {
+    for (; first < end; first += kBlock) {
+      const std::size_t count = std::min(kBlock, n - first);
+      T* sums = residual == nullptr ? nullptr : residual + first;
+      before[first / kBlock + 1] =
+          PAROPT_DISPATCH(count_reaching(gradient + first, sums, count, bound));
+      const T* acc = residual == nullptr ? gradient + first : sums;
+      if (const std::size_t bad = PAROPT_DISPATCH(count_nonfinite(acc, count))) nonfinite += bad;
+    }
+  });
+  for (std::size_t b = 1; b < before.size(); ++b) before[b] += before[b - 1];
+  return {before.back(), nonfinite, std::move(before)};
 }
 
 template <class T, class I>
-void take_at_least(const T* acc, T* clear, std::size_t n, KeyOf<T> bound, I* indices, T* values) {
-  for (std::size_t first = 0; first < n; first += kBlock) {
-    const std::size_t count = std::min(kBlock, n - first);
-    T* residual = clear == nullptr ? nullptr : clear + first;
-    const std::size_t found = PAROPT_DISPATCH(collect(
-        acc + first, residual, false, count, static_cast<I>(first), bound, bound, indices, values));
-    indices += found;
-    values += found;
-  }
+void take_at_least(const T* acc, T* clear, std::size_t n, KeyOf<T> bound, const Reach& reach,
+                   I* indices, T* values) {
+  parallel_ranges(n, kBlock, n, [&](std::size_t first, std::size_t end) {
+    for (; first < end; first += kBlock) {
+      const std::size_t count = std::min(kBlock, n - first), at = reach.before[first / kBlock];
+      T* residual = clear == nullptr ? nullptr : clear + first;
+      PAROPT_DISPATCH(collect(acc + first, residual, false, count, static_cast<I>(first), bound,
+                              bound, indices + at, values + at));
+    }
+  });
 }
 
-#define PAROPT_TOPK(T)                                                                          \
-  template std::size_t topk(const T*, T*, std::size_t, std::size_t, std::uint32_t*, T*, Hint*); \
-  template std::size_t topk(const T*, T*, std::size_t, std::size_t, std::uint64_t*, T*, Hint*); \
-  template Reach count_at_least(const T*, T*, std::size_t, KeyOf<T>);                           \
-  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, std::uint32_t*, T*);         \
-  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, std::uint64_t*, T*);
+#define PAROPT_TOPK(T)                                                                           \
+  template std::size_t topk(const T*, T*, std::size_t, std::size_t, std::uint32_t*, T*, Hint*);  \
+  template std::size_t topk(const T*, T*, std::size_t, std::size_t, std::uint64_t*, T*, Hint*);  \
+  template Reach count_at_least(const T*, T*, std::size_t, KeyOf<T>);                            \
+  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, const Reach&, std::uint32_t*, \
+                              T*);                                                               \
+  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, const Reach&, std::uint64_t*, \
+                              T*);
 PAROPT_TOPK(float)
 PAROPT_TOPK(double)
 PAROPT_TOPK(Float16)

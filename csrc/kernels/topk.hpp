@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <vector>
 
 #include "base/common.hpp"
 
@@ -34,6 +35,7 @@ std::size_t topk(const T* gradient, T* residual, std::size_t n, std::size_t k, I
 // Entries whose key reaches a bound, and those that are infinite or NaN.
 struct Reach {
   std::size_t found, nonfinite;
+  std::vector<std::size_t> before;  // found before each block: where a thread starts to write
 };
 
 // Count them in acc, defined as for topk. A residual is left as acc.
@@ -42,6 +44,7 @@ Reach count_at_least(const T* gradient, T* residual, std::size_t n, KeyOf<T> bou
 
 // List those of acc that reach the bound, ascending. `clear` is null, or acc to set them to 0.
 template <class T, class I>
-void take_at_least(const T* acc, T* clear, std::size_t n, KeyOf<T> bound, I* indices, T* values);
+void take_at_least(const T* acc, T* clear, std::size_t n, KeyOf<T> bound, const Reach& reach,
+                   I* indices, T* values);
 
 }  // namespace paropt

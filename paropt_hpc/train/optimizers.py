@@ -15,6 +15,7 @@ from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import sgd
 from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, blocks, namespace, norm
+from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.settings import Choice, NotNegative, PositiveFloat
 
 __all__ = ["LAMB", "LARS", "SGD", "Adam", "AdamW", "NoOptimizer", "Optimizer", "OptimizerConfig"]
@@ -283,10 +284,23 @@ class Adam(Optimizer):
 
     def apply(self, params: Array, gradient: Array) -> None:
         """Change `params` by one step; see `Optimizer`."""
+        if self._try_kernel(params, gradient, decoupled=False):
+            return
         self._add_decay(params, gradient)
         self._direction(gradient)
         gradient *= self.lr
         params -= gradient
+
+    def _try_kernel(self, params: Array, gradient: Array, decoupled: bool) -> bool:
+        """Make the step in one native pass, where that is bitwise identical to NumPy's."""
+        native, (beta1, beta2), step = fast_path(params, gradient), self.betas, self.steps + 1
+        corrections = 1 - beta1**step, (1 - beta2**step) ** 0.5
+        numbers = self.lr, beta1, beta2, *corrections, self.eps, self.weight_decay
+        # With a scalar of its own NumPy computes in the precision of that scalar.
+        if native is None or not {int, float}.issuperset(map(type, numbers)):
+            return False
+        moments = self.buffer("first", gradient), self.buffer("second", gradient)
+        return bool(native.try_adam_step(params, gradient, *moments, *numbers, decoupled))
 
     def _direction(self, gradient: Array) -> None:
         """Replace the gradient by the bias-corrected ratio of its moments."""
@@ -335,6 +349,8 @@ class AdamW(Adam):
 
     def apply(self, params: Array, gradient: Array) -> None:
         """Change `params` by one step; see `Optimizer`."""
+        if self._try_kernel(params, gradient, decoupled=True):
+            return
         self._direction(gradient)
         self._add_decay(params, gradient)
         gradient *= self.lr

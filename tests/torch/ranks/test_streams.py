@@ -64,7 +64,7 @@ def periodic():
     for step in range(3):
         train(model, optimizer, [step])
         sync.step()
-    sync.finish()
+    sync.synchronize()
 
 
 @pytest.mark.parametrize(
