@@ -47,6 +47,9 @@ class Lane:
     def gather(self, own: NDArray[Any], out: NDArray[Any]) -> None: ...
     def share(self, own: NDArray[np.uint8]) -> list[NDArray[np.uint8]]: ...
     def reduce_scatter(self, buffer: NDArray[Any], out: NDArray[Any], op: str) -> None: ...
+    def mix(
+        self, buffer: NDArray[Any], out: NDArray[Any], neighbors: Neighborhood, timeout: float, /
+    ) -> None: ...
     def fast_paths(self) -> tuple[Callable[..., bool], ...]: ...
     short_bytes: int
     def set_timeout(self, seconds: float) -> None: ...
@@ -69,16 +72,14 @@ class ProgressThread:
     ) -> Job: ...
     def stop(self) -> None: ...
 
-def neighbor_exchange(
-    comm_handle: int,
-    in_: NDArray[Any],
-    out: NDArray[Any],
-    targets: Sequence[int],
-    sources: Sequence[int],
-    own_weight: float,
-    weights: Sequence[float],
-    segment: int,
-    workspace: NDArray[Any],
-    timeout: float,
-    look: Callable[[], None],
-) -> float: ...
+class Neighborhood:
+    def __init__(
+        self,
+        targets: Sequence[int],
+        sources: Sequence[int],
+        own_weight: float,
+        weights: Sequence[float],
+        segment_bytes: int,
+        shared: bool,
+        /,
+    ) -> None: ...

@@ -55,11 +55,15 @@ def quantize(
 ) -> tuple[int, int]: ...
 def try_encode_indices(indices: _I, n: int, codec: int, out: _Bytes, /) -> int | None: ...
 def try_decode_indices(data: _Bytes, n: int, codec: int, out: _I, /) -> bool: ...
+def gossip_publish(params: _T, copy: _T, bits: int, message: _Bytes, /) -> None: ...
+def gossip_pull(
+    params: _T, own: _T, bits: int, neighbors: list[tuple[_T, _Bytes | None, float]], /
+) -> None: ...
 def try_adam_step(
-    params: NDArray[Any],
-    gradient: NDArray[Any],
-    first: NDArray[Any],
-    second: NDArray[Any],
+    params: _T,
+    gradient: _T,
+    first: _T,
+    second: _T,
     /,
     *step: float,
 ) -> bool: ...

@@ -11,6 +11,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.emulated_link import sleep_until
+from paropt_hpc.exchange import FewBits
 from paropt_hpc.train.allreduce import AllReduce
 from paropt_hpc.train.async_gossip import AsyncGossip
 from paropt_hpc.train.asynchronous import Asynchronous
@@ -26,6 +27,7 @@ GRAPHS = {
     "gossip on a mesh": "torus",
     "gossip with one peer": "one-peer-exponential",
 }
+OVERLAPPED = ", 4 bits with overlap"  # after the name of a gossip
 
 Gradient = Callable[[int, int], np.ndarray]  # of a batch and a part of it
 Pace = Callable[[], float]  # the least seconds that the next gradient takes
@@ -35,12 +37,16 @@ def strategy_of(method: str, comm: Communicator, optimizer: Optimizer, steps: in
     """Return a strategy. The server is the last rank, and is the only one that cannot clip."""
     if method == "all-reduce":
         return AllReduce(comm, optimizer, clip_norm=1.0)
+    if method == "4 bits":
+        return AllReduce(comm, optimizer, FewBits(comm, 4), clip_norm=1.0)
     if method == SERVER:
         workers = comm.size - 1
         bound = default_bound(steps, workers, workers)
         return ParameterServer(comm, optimizer, bound, policy="wait", group=workers)
     kind = AsyncGossip if method == ASYNCHRONOUS else Gossip
-    gossip = kind(comm, optimizer, topology.make(GRAPHS.get(method, "exponential"), comm.size))
+    options = {"bits": 4, "overlap": True} if method.endswith(OVERLAPPED) else {}
+    graph = topology.make(GRAPHS.get(method.removesuffix(OVERLAPPED), "exponential"), comm.size)
+    gossip = kind(comm, optimizer, graph, **options)
     gossip.clip_norm = 1.0
     return gossip
 

@@ -6,6 +6,7 @@
 
 #include "arrays.hpp"
 #include "kernels/few_bits.hpp"
+#include "kernels/gossip.hpp"
 
 namespace py = pybind11;
 namespace few_bits = paropt::few_bits;
@@ -78,10 +79,48 @@ void decode(py::array arrived, py::array square, int bits, float rate, const Arr
   });
 }
 
+std::size_t message_bytes(std::size_t n, int bits) {
+  return paropt::ceil_div(n, few_bits::kRow) * few_bits::record_bytes(bits);
+}
+
+template <class T>
+void gossip_publish(py::array_t<T> params, py::array copy, int bits, py::array message) {
+  const std::size_t n = params.size();
+  const T* from = entries<const T>(params, n);
+  T* known = entries<T>(copy, n);
+  auto* bytes = entries<std::uint8_t>(message, message_bytes(n, bits));
+  const py::gil_scoped_release release;
+  paropt::gossip::publish(from, known, n, bits, bytes);
+}
+
+template <class T>
+void gossip_pull(py::array_t<T> params, py::array own, int bits,
+                 const std::vector<std::tuple<py::array, std::optional<py::array>, T>>& given) {
+  const std::size_t n = params.size();
+  std::vector<paropt::gossip::Neighbor<T>> neighbors;
+  for (const auto& [copy, message, weight] : given) {
+    const auto* bytes = entries<const std::uint8_t>(message, message ? message_bytes(n, bits) : 0);
+    neighbors.push_back({entries<T>(copy, n), bytes, weight});
+  }
+  T* to = entries<T>(params, n);
+  const T* known = entries<const T>(own, n);
+  const py::gil_scoped_release release;
+  paropt::gossip::pull(to, known, n, bits, neighbors);
+}
+
+template <class T>
+void define_gossip(py::module_& m) {
+  m.def("gossip_publish", &gossip_publish<T>, py::arg().noconvert(), py::arg(), py::arg(),
+        py::arg());
+  m.def("gossip_pull", &gossip_pull<T>, py::arg().noconvert(), py::arg(), py::arg(), py::arg());
+}
+
 }  // namespace
 
 void define_few_bits(py::module_& m) {
   m.def("few_bits_encode", &encode);
   m.def("few_bits_combine", &combine);
   m.def("few_bits_decode", &decode);
+  define_gossip<float>(m);
+  define_gossip<double>(m);
 }

@@ -205,8 +205,8 @@ void raise_as(const char* name, const char* text, bool on_every_rank) {
 
 // ---- fast paths ------------------------------------------------------------------------------
 //
-// Short collectives through shared memory take less time than Python needs to check their arguments
-// and to count their traffic. So three of them have a function that does both here, called without
+// Short collectives take less time than Python needs to check their arguments
+// and to count their traffic. So four of them have a function that does both here, called without
 // pybind11's dispatcher. For any unusual argument it does nothing and returns false; the caller
 // then takes the general path, which also reports invalid arguments.
 
@@ -219,7 +219,7 @@ template <class Run>
 void counted(paropt::Lane& lane, paropt::FastPath path, Volume volume, Run run) {
   paropt::SharedGroup& group = *lane.group();
   const auto start = paropt::Clock::now();
-  const double waited = group.waiting.seconds;
+  const double waited = lane.waited();
   group.enter(static_cast<int>(path));
   run();
   group.leave();
@@ -228,19 +228,21 @@ void counted(paropt::Lane& lane, paropt::FastPath path, Volume volume, Run run) 
   calls.sent += volume.sent;
   calls.received += volume.received;
   calls.seconds += paropt::seconds_since(start);
-  calls.waited += group.waiting.seconds - waited;
+  calls.waited += lane.waited() - waited;
 }
 
 // Bytes that this rank sends and receives in a ring all-reduce: twice the buffer less two chunks.
 Volume ring_volume(const paropt::Lane& lane, std::size_t n, std::size_t item_bytes) {
-  const int rank = lane.group()->rank();
-  const int size = lane.group()->size();
+  const int rank = lane.rank();
+  const int size = lane.size();
   const auto chunk = [&](int owner) {
     return n / size + (owner % size < static_cast<int>(n % size));
   };
   return {(2 * n - chunk(rank) - chunk(rank + 1)) * item_bytes,
           (2 * n - chunk(rank) - chunk(rank + size - 1)) * item_bytes};
 }
+
+bool on_one_node(const paropt::Lane& lane) { return lane.group()->size() == lane.size(); }
 
 bool is_array(PyObject* object) { return py::isinstance<py::array>(object); }
 
@@ -275,16 +277,20 @@ bool fast_allreduce(paropt::Lane& lane, PyObject* const* arguments) {
   if (!find_kernel(buffer, arguments[1], &dtype, &op) || !is_plain(buffer, true)) return false;
   const auto n = static_cast<std::size_t>(buffer.size());
   const std::size_t item_bytes = paropt::item_bytes(dtype);
-  if (n * item_bytes > lane.short_bytes) return false;
+  const bool ring = arguments[2] == Py_True;
+  if (ring ? item_bytes == 2 || lane.group()->failed()
+           : !on_one_node(lane) || n * item_bytes > lane.short_bytes)
+    return false;
+  const auto algorithm = ring ? paropt::Algorithm::ring : paropt::Algorithm::shared;
   void* const data = buffer.mutable_data();
   py::gil_scoped_release release;
   counted(lane, paropt::FastPath::allreduce, ring_volume(lane, n, item_bytes),
-          [&] { lane.allreduce(paropt::Algorithm::shared, data, data, n, dtype, op); });
+          [&] { lane.allreduce(algorithm, data, data, n, dtype, op); });
   return true;
 }
 
 bool fast_allgather(paropt::Lane& lane, PyObject* const* arguments) {
-  if (!is_array(arguments[0]) || !is_array(arguments[1])) return false;
+  if (!on_one_node(lane) || !is_array(arguments[0]) || !is_array(arguments[1])) return false;
   const py::array own = py::reinterpret_borrow<py::array>(arguments[0]);
   py::array out = py::reinterpret_borrow<py::array>(arguments[1]);
   const bool numbers = std::strchr("biufc", own.dtype().kind()) || dtype_code(own) >= 0;
@@ -301,7 +307,7 @@ bool fast_allgather(paropt::Lane& lane, PyObject* const* arguments) {
 }
 
 bool fast_reduce_scatter(paropt::Lane& lane, PyObject* const* arguments) {
-  if (!is_array(arguments[0]) || !is_array(arguments[1])) return false;
+  if (!on_one_node(lane) || !is_array(arguments[0]) || !is_array(arguments[1])) return false;
   const py::array buffer = py::reinterpret_borrow<py::array>(arguments[0]);
   py::array out = py::reinterpret_borrow<py::array>(arguments[1]);
   paropt::Dtype dtype;
@@ -319,6 +325,41 @@ bool fast_reduce_scatter(paropt::Lane& lane, PyObject* const* arguments) {
   py::gil_scoped_release release;
   counted(lane, paropt::FastPath::reduce_scatter, {others, others},
           [&] { lane.reduce_scatter(from, to, n, dtype, op); });
+  return true;
+}
+
+bool can_mix(const py::array& in, const py::array& out) {
+  const int code = dtype_code(in);
+  if (code < 0 || code > static_cast<int>(paropt::Dtype::float64) || dtype_code(out) != code)
+    return false;
+  const auto distance = std::abs(reinterpret_cast<std::intptr_t>(in.data()) -
+                                 reinterpret_cast<std::intptr_t>(out.data()));
+  return is_plain(in, false) && is_plain(out, true) && in.size() == out.size() &&
+         (distance == 0 || distance >= in.nbytes());
+}
+
+void lane_mix(paropt::Lane& lane, const py::array& in, py::array out,
+              const paropt::Neighborhood& neighborhood, double timeout) {
+  if (!can_mix(in, out)) throw py::value_error("buffer and out must be matching vectors of floats");
+  const void* const from = in.data();
+  void* const to = out.mutable_data();
+  const auto n = static_cast<std::size_t>(in.size());
+  const auto dtype = static_cast<paropt::Dtype>(dtype_code(in));
+  py::gil_scoped_release release;
+  lane.mix(from, to, n, dtype, neighborhood, timeout);
+}
+
+bool fast_mix(paropt::Lane& lane, PyObject* const* arguments) {
+  if (!is_array(arguments[0]) || !is_array(arguments[1]) || lane.group()->failed()) return false;
+  const auto in = py::reinterpret_borrow<py::array>(arguments[0]);
+  const auto out = py::reinterpret_borrow<py::array>(arguments[1]);
+  if (!can_mix(in, out)) return false;
+  const auto& neighbors = py::handle(arguments[2]).cast<const paropt::Neighborhood&>();
+  const auto timeout = py::handle(arguments[3]).cast<double>();
+  const Volume volume{neighbors.targets.size() * in.nbytes(),
+                      neighbors.sources.size() * in.nbytes()};
+  counted(lane, paropt::FastPath::neighbor_exchange, volume,
+          [&] { lane_mix(lane, in, out, neighbors, timeout); });
   return true;
 }
 
@@ -351,9 +392,10 @@ PyMethodDef fast_method(const char* name, const char* text) {
 
 // In the order of FastPath.
 PyMethodDef fast_methods[paropt::kFastPaths] = {
-    fast_method<fast_allreduce, 2>("allreduce", "(buffer, op): reduce in place."),
+    fast_method<fast_allreduce, 3>("allreduce", "(buffer, op, ring): reduce in place."),
     fast_method<fast_allgather, 2>("allgather", "(buffer, out): gather from all ranks."),
     fast_method<fast_reduce_scatter, 3>("reduce_scatter", "(buffer, out, op): reduce own part."),
+    fast_method<fast_mix, 4>("neighbor_exchange", "(buffer, out, neighborhood, timeout): mix."),
 };
 
 // The fast functions, bound to a lane that they keep alive.
@@ -472,6 +514,16 @@ std::shared_ptr<paropt::Lane> make_lane(const py::int_& comm, const py::object& 
                           background, looking(look)});
 }
 
+void bind_neighborhood(py::module_& m) {
+  using Ranks = std::vector<int>;
+  const auto make = [](Ranks targets, Ranks sources, double own_weight, std::vector<double> weights,
+                       std::size_t segment_bytes, bool shared) {
+    if (weights.size() != sources.size()) throw py::value_error("each source must have a weight");
+    return paropt::Neighborhood{targets, sources, weights, own_weight, segment_bytes, shared};
+  };
+  py::class_<paropt::Neighborhood>(m, "Neighborhood").def(py::init(make));
+}
+
 void bind_groups(py::module_& m) {
   using paropt::SharedGroup;
   py::class_<SharedGroup, std::shared_ptr<SharedGroup>>(m, "SharedGroup")
@@ -506,8 +558,9 @@ void bind_lanes(py::module_& m) {
            "Return the bytes of every rank, read-only, in memory that the next call overwrites.")
       .def("reduce_scatter", &lane_reduce_scatter, py::arg("buffer"), py::arg("out"), py::arg("op"),
            "Reduce `buffer`, and write this rank's part to `out`.")
+      .def("mix", &lane_mix, "Mix a buffer with those of the sources.")
       .def("fast_paths", &lane_fast_paths,
-           "Functions for allreduce, allgather and reduce_scatter through shared memory; each "
+           "Functions for allreduce, allgather, reduce_scatter and neighbor_exchange; each "
            "returns False, with nothing done, for arguments that need the general path.")
       .def_readwrite("short_bytes", &Lane::short_bytes)
       .def("set_timeout", &Lane::set_timeout, py::arg("seconds"))
@@ -532,52 +585,6 @@ void bind_lanes(py::module_& m) {
       .def("stop", &ProgressThread::stop, py::call_guard<py::gil_scoped_release>());
 }
 
-// ---- neighbour exchange -----------------------------------------------------------------------
-
-template <class T>
-using Array = py::array_t<T, py::array::c_style>;
-
-template <class T>
-double neighbor_exchange(const py::int_& comm_handle, const Array<T>& in, Array<T> out,
-                         const std::vector<int>& targets, const std::vector<int>& sources,
-                         double own_weight, const std::vector<double>& weights, std::size_t segment,
-                         Array<T> workspace, double timeout, const py::object& look) {
-  const MPI_Comm comm = communicator(comm_handle);
-  if (out.size() != in.size()) throw py::value_error("out must have as many elements as in");
-  if (!out.writeable()) throw py::value_error("out must be writable");
-  if (!workspace.writeable()) throw py::value_error("workspace must be writable");
-  if (weights.size() != sources.size()) throw py::value_error("each source must have a weight");
-  if (segment < 1 || segment > INT_MAX) {
-    throw py::value_error("segment must be in [1, " + std::to_string(INT_MAX) + "], got " +
-                          std::to_string(segment));
-  }
-  const std::size_t n = static_cast<std::size_t>(in.size());
-  const std::size_t needed = paropt::neighbor_exchange_workspace(n, sources.size(), segment);
-  if (static_cast<std::size_t>(workspace.size()) < needed) {
-    throw py::value_error("workspace must have at least " + std::to_string(needed) +
-                          " elements, got " + std::to_string(workspace.size()));
-  }
-  const T* const from = in.data();
-  T* const to = out.mutable_data();
-  T* const scratch = workspace.mutable_data();
-  paropt::Waiting waiting;
-  waiting.timeout = timeout;
-  waiting.look = looking(look);
-  py::gil_scoped_release release;
-  paropt::neighbor_exchange(comm, from, to, n, {targets, sources, weights, own_weight}, segment,
-                            scratch, &waiting);
-  return waiting.seconds;
-}
-
-template <class T>
-void bind_neighbor_exchange(py::module_& m) {
-  m.def("neighbor_exchange", &neighbor_exchange<T>, py::arg("comm_handle"),
-        py::arg("in_").noconvert(), py::arg("out").noconvert(), py::arg("targets"),
-        py::arg("sources"), py::arg("own_weight"), py::arg("weights"), py::arg("segment"),
-        py::arg("workspace").noconvert(), py::arg("timeout"), py::arg("look"),
-        "Mix a float32 or float64 buffer with those of the sources; return the seconds waited.");
-}
-
 }  // namespace
 
 PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
@@ -595,6 +602,5 @@ PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
   bind_groups(m);
   bind_lanes(m);
   bind_link_wait(m);
-  bind_neighbor_exchange<float>(m);
-  bind_neighbor_exchange<double>(m);
+  bind_neighborhood(m);
 }

@@ -90,6 +90,14 @@ void reduce(Op op, const void* const* in, int inputs, void* const* out, int outp
   }
 }
 
+template <class T>
+void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n) {
+  PAROPT_DISPATCH(weigh_all(out, a, x, b, y, n));
+}
+
+template void weighted_sum(float*, float, const float*, float, const float*, std::size_t);
+template void weighted_sum(double*, double, const double*, double, const double*, std::size_t);
+
 void copy_between(void* out, const void* in, std::size_t bytes) {
   PAROPT_DISPATCH(copy_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }

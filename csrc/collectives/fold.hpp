@@ -85,6 +85,10 @@ template <class T>
 void reduce(Op op, const void* const* in, int inputs, void* const* out, int outputs, std::size_t n,
             int divisor);
 
+// out[i] = a * x[i] + b * y[i], with rounded products; T is float or double. `out` may be x.
+template <class T>
+void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n);
+
 // memcpy by cache lines, at two places in turns; see reduce(). The C library copies long buffers in
 // another way, which takes up to twice as long where another core has touched `out` last.
 void copy_between(void* out, const void* in, std::size_t bytes);

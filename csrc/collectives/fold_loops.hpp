@@ -42,6 +42,12 @@ PAROPT_TARGET void fold_all(A* own, const T* received, std::size_t n) {
 }
 
 template <class T>
+PAROPT_TARGET void weigh_all(T* out, T a, const T* x, T b, const T* y, std::size_t n) {
+#pragma GCC ivdep
+  for (std::size_t i = 0; i < n; ++i) out[i] = a * x[i] + b * y[i];
+}
+
+template <class T>
 PAROPT_TARGET void divide_all(T* data, std::size_t n, T divisor) {
   for (std::size_t i = 0; i < n; ++i) data[i] /= divisor;
 }

@@ -8,11 +8,13 @@
 #include "mpi_common.hpp"
 #include "recursive_doubling.hpp"
 #include "ring_allreduce.hpp"
+#include "shared_gossip.hpp"
 
 namespace paropt {
 
 Lane::Lane(MPI_Comm comm, MPI_Comm across, std::shared_ptr<SharedGroup> group, LaneOptions options)
     : comm_(comm), across_(across), group_(std::move(group)), options_(std::move(options)) {
+  MPI_CHECK(MPI_Comm_rank(comm, &rank_));
   MPI_CHECK(MPI_Comm_size(comm, &size_));
   if (group_) shared_ = std::make_unique<SharedAllreduce>(*group_);
   // Polling MPI costs more than polling memory.
@@ -128,6 +130,13 @@ std::size_t Lane::run(Algorithm algorithm, const T* in, T* out, std::size_t n, O
     return run_hierarchical(in, out, n, op);
   }
   if (in != out) std::copy(in, in + n, out);
+  const bool one_message =
+      n * sizeof(T) <= std::min(kShort, options_.segment_bytes) && n <= options_.max_count;
+  // A lane without a group may meet the Python reference on the other rank.
+  if (algorithm == Algorithm::ring && size_ == 2 && group_ && one_message) {
+    T* const scratch = static_cast<T*>(workspace(n * sizeof(T), Work::scratch));
+    return ring_of_two(comm_, rank_, out, n, op, scratch, &own_);
+  }
   return run_messages(algorithm, comm_, out, n, op, Work::scratch);
 }
 
@@ -180,6 +189,35 @@ std::size_t Lane::allreduce(Algorithm algorithm, const void* in, void* out, std:
 
 void Lane::reduce_scatter(const void* in, void* out, std::size_t n, Dtype dtype, Op op) {
   explained("the reduce-scatter", [&] { shared_by_all().reduce_scatter(in, out, n, dtype, op); });
+}
+
+template <class T>
+void Lane::run_mix(const T* in, T* out, std::size_t n, const Neighborhood& neighborhood) {
+  if (neighborhood.shared) {
+    shared_by_all();
+    return shared_gossip(*group_, ++shared_mixes_, in, out, n, neighborhood);
+  }
+  const std::size_t segment =
+      ring_segment(sizeof(T), neighborhood.segment_bytes, options_.max_count);
+  const std::size_t length = neighbor_exchange_workspace(n, neighborhood.sources.size(), segment);
+  T* const scratch = static_cast<T*>(workspace(length * sizeof(T), Work::scratch));
+  neighbor_exchange(comm_, in, out, n, neighborhood, segment, scratch, &own_);
+}
+
+void Lane::mix(const void* in, void* out, std::size_t n, Dtype dtype,
+               const Neighborhood& neighborhood, double timeout) {
+  const struct Restore {
+    Lane& lane;
+    double timeout;
+    ~Restore() { lane.set_timeout(timeout); }
+  } restore{*this, own_.timeout};
+  set_timeout(timeout);
+  explained("neighbor_exchange", [&] {
+    if (dtype == Dtype::float32) {
+      return run_mix(static_cast<const float*>(in), static_cast<float*>(out), n, neighborhood);
+    }
+    run_mix(static_cast<const double*>(in), static_cast<double*>(out), n, neighborhood);
+  });
 }
 
 void Lane::gather(const void* own, std::size_t bytes, void* out) {

@@ -22,6 +22,7 @@
 #include <vector>
 
 #include "fold.hpp"
+#include "neighbor_exchange.hpp"
 #include "shared_allreduce.hpp"
 #include "shared_group.hpp"
 #include "waiting.hpp"
@@ -42,8 +43,8 @@ struct LaneOptions {
 
 // The operations that have a fast path in the bindings, with the numbers that SharedGroup::enter
 // takes, and the traffic of these paths.
-enum class FastPath { allreduce, allgather, reduce_scatter };
-constexpr int kFastPaths = 3;
+enum class FastPath { allreduce, allgather, reduce_scatter, neighbor_exchange };
+constexpr int kFastPaths = 4;
 
 struct FastCalls {
   std::uint64_t calls = 0;
@@ -69,10 +70,16 @@ class Lane {
   // Collective, all ranks on one node: as SharedAllreduce::reduce_scatter.
   void reduce_scatter(const void* in, void* out, std::size_t n, Dtype dtype, Op op);
 
+  // As in neighbor_exchange.hpp, for float32 and float64, with a timeout of its own.
+  void mix(const void* in, void* out, std::size_t n, Dtype dtype, const Neighborhood& neighborhood,
+           double timeout);
+
   // Collective inside the node, see SharedGroup.
   void gather(const void* own, std::size_t bytes, void* out);
   std::vector<Shared> share(const void* own, std::size_t bytes);
 
+  int rank() const { return rank_; }
+  int size() const { return size_; }
   SharedGroup* group() const { return group_.get(); }
   // Throws std::invalid_argument where the node cannot share memory.
   SharedAllreduce& shared() const;
@@ -109,6 +116,8 @@ class Lane {
   std::size_t run_hierarchical(const T* in, T* out, std::size_t n, Op op);
   template <class T>
   std::size_t run_hierarchical_narrow(float* data, T* halves, std::size_t n, Op op);
+  template <class T>
+  void run_mix(const T* in, T* out, std::size_t n, const Neighborhood& neighborhood);
   template <class F>
   decltype(auto) explained(const char* what, F run);
   SharedAllreduce& shared_by_all() const;
@@ -120,7 +129,9 @@ class Lane {
   std::unique_ptr<SharedAllreduce> shared_;
   LaneOptions options_;
   Waiting own_;
+  int rank_ = 0;
   int size_ = 1;
+  std::uint64_t shared_mixes_ = 0;
   std::vector<char> workspace_;
   std::vector<float> wide_;
 };

@@ -42,19 +42,6 @@ class Slot {
   std::vector<Transfer> receives_;
 };
 
-// No __restrict on `out`: it may be `in`.
-template <class T>
-void mix(const Neighborhood& neighborhood, const T* in, T* out, std::size_t count, const T* scratch,
-         std::size_t stride) {
-  const T own = static_cast<T>(neighborhood.own_weight);
-  for (std::size_t i = 0; i < count; ++i) out[i] = own * in[i];
-  for (std::size_t j = 0; j < neighborhood.sources.size(); ++j) {
-    const T weight = static_cast<T>(neighborhood.weights[j]);
-    const T* received = scratch + j * stride;
-    for (std::size_t i = 0; i < count; ++i) out[i] += weight * received[i];
-  }
-}
-
 }  // namespace
 
 std::size_t neighbor_exchange_workspace(std::size_t n, std::size_t sources, std::size_t segment) {
@@ -81,8 +68,8 @@ std::size_t neighbor_exchange(MPI_Comm comm, const T* in, T* out, std::size_t n,
   for (std::size_t item = 0; item < items; ++item) {
     start(item + 1);
     slots[item % 2].wait(waiting);
-    mix(neighborhood, in + item * segment, out + item * segment, length(item), scratch(item),
-        stride);
+    mix(neighborhood, in + item * segment, out + item * segment, length(item),
+        [&](std::size_t j) { return scratch(item) + j * stride; });
   }
   return neighborhood.targets.size() * n * sizeof(T);
 }

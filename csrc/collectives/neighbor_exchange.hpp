@@ -12,6 +12,7 @@
 #include <cstddef>
 #include <vector>
 
+#include "fold.hpp"
 #include "waiting.hpp"
 
 namespace paropt {
@@ -22,7 +23,23 @@ struct Neighborhood {
   std::vector<int> sources;  // in the order in which their buffers are added
   std::vector<double> weights;
   double own_weight;
+  // The same on all ranks: the bytes of a message at most, and whether to use shared memory.
+  std::size_t segment_bytes = 0;
+  bool shared = false;
 };
+
+// The arithmetic for one segment; of_source(j) is that of the j-th source.
+template <class T, class Source>
+void mix(const Neighborhood& neighborhood, const T* in, T* out, std::size_t count,
+         const Source& of_source) {
+  const T own = static_cast<T>(neighborhood.own_weight);
+  if (neighborhood.sources.empty())
+    std::transform(in, in + count, out, [=](T x) { return own * x; });
+  for (std::size_t j = 0; j < neighborhood.sources.size(); ++j) {
+    const T weight = static_cast<T>(neighborhood.weights[j]);
+    weighted_sum<T>(out, j == 0 ? own : 1, j == 0 ? in : out, weight, of_source(j), count);
+  }
+}
 
 // Elements of workspace: two segments for every source, never more than two buffers.
 std::size_t neighbor_exchange_workspace(std::size_t n, std::size_t sources, std::size_t segment);

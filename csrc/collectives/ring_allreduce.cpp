@@ -189,6 +189,30 @@ std::size_t ring_allreduce(MPI_Comm comm, T* data, std::size_t n, Op op, std::si
   }
 }
 
+template <class T>
+std::size_t ring_of_two(MPI_Comm comm, int rank, T* data, std::size_t n, Op op, T* workspace,
+                        Waiting* waiting) {
+  Transfer send, receive;
+  send.send(comm, 1 - rank, kTag, data, n);
+  receive.receive(comm, 1 - rank, kTag, workspace, n);
+  receive.wait(waiting);
+  send.wait(waiting);
+  const Piece chunks[] = {{0, n - n / 2}, {n - n / 2, n / 2}};
+  const Piece own = chunks[rank], other = chunks[1 - rank];
+  fold(op, data + own.begin, workspace + own.begin, own.count);
+  fold(op, workspace + other.begin, data + other.begin, other.count);
+  std::copy_n(workspace + other.begin, other.count, data + other.begin);
+  if (op == Op::mean) divide(data, n, 2);
+  return n * sizeof(T);
+}
+
+#define PAROPT_RING_OF_TWO(T) \
+  template std::size_t ring_of_two(MPI_Comm, int, T*, std::size_t, Op, T*, Waiting*)
+PAROPT_RING_OF_TWO(float);
+PAROPT_RING_OF_TWO(double);
+PAROPT_RING_OF_TWO(std::int32_t);
+PAROPT_RING_OF_TWO(std::int64_t);
+
 #define PAROPT_INSTANTIATE(T)                                                 \
   template std::size_t ring_workspace<T>(MPI_Comm, std::size_t, std::size_t); \
   template std::size_t ring_allreduce(MPI_Comm, T*, std::size_t, Op, std::size_t, void*, Waiting*)

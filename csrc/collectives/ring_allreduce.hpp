@@ -56,4 +56,10 @@ template <class T>
 std::size_t ring_allreduce(MPI_Comm comm, T* data, std::size_t n, Op op, std::size_t segment,
                            void* workspace, Waiting* waiting = nullptr);
 
+// The same bits and bytes for two ranks in one message each, which saves a latency: both fold both
+// chunks. T has at least 32 bits, `workspace` has n elements, and `comm` returns its errors.
+template <class T>
+std::size_t ring_of_two(MPI_Comm comm, int rank, T* data, std::size_t n, Op op, T* workspace,
+                        Waiting* waiting);
+
 }  // namespace paropt

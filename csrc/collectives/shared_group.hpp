@@ -43,8 +43,8 @@ struct BufferPlaces {
 };
 
 // Flags with which a rank tells the others its progress.
-enum class Flag { staged, reduced, read, shared };
-constexpr int kFlags = 4;
+enum class Flag { staged, reduced, read, shared, offered, mixed };
+constexpr int kFlags = 6;
 
 // Bytes of one rank that all ranks can read; `data` keeps the memory alive.
 struct Shared {
@@ -94,6 +94,7 @@ class SharedGroup {
 
   // Local: refuse all later calls, after a collective outside this group has failed.
   void fail() { broken_ = true; }
+  bool failed() const { return broken_; }
 
   // The ranks that have not arrived at this rank's operation, and where they were last seen.
   std::string missing() const;

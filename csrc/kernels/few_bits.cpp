@@ -30,7 +30,8 @@ constexpr std::size_t kWorkPerEntry = 8;
 template <class Visit>
 void share_rows(std::size_t rows, const Visit& visit) {
   const int threads = threads_for_entries(rows * kRow * kWorkPerEntry);
-#pragma omp parallel for num_threads(threads) if (threads > 1) schedule(static)
+  if (threads == 1) return visit(0, rows);
+#pragma omp parallel for num_threads(threads) schedule(static)
   for (int thread = 0; thread < threads; ++thread) {
     visit(rows * thread / threads, rows * (thread + 1) / threads);
   }

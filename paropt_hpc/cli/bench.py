@@ -23,11 +23,12 @@ def bench_command(
     ] = None,
     seconds: Annotated[float, typer.Option(help="About how long it may take.")] = 60,
 ) -> None:
-    """Time our all-reduce and kernels beside this machine's MPI and NumPy.
+    """Time our collectives and kernels beside this machine's MPI and NumPy.
 
-    The kernels are Top-k, index coding, quantisation, few bits and that of PeriodicSync. If every
-    rank has a GPU, all-reduce, Top-k and index coding are timed there too, and the kernels of
-    compress_gradients are checked and timed beside plain PyTorch. Writes a table, a chart and JSON.
+    All-reduce, gossip and the sparse sum are swept from 8 bytes to 64 MB. Each kernel is timed with
+    one thread and with all of the rank's, beside a copy of memory. If every rank has a GPU,
+    all-reduce, Top-k and index coding are timed there too, and the kernels of compress_gradients
+    are checked and timed beside plain PyTorch. Writes tables, a chart and JSON.
     """
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
     with world() as comm:

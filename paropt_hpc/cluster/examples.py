@@ -29,6 +29,9 @@ def examples() -> dict[str, str]:
         _example(
             "gossip",
             "run.toml [--set KEY=VALUE ...]",
+            "On a slow link, send quantized differences that travel during the next step:",
+            "  --set strategy.bits=4 --set strategy.overlap=true",
+            "With --set strategy.topology=torus the ranks form a mesh, whatever their number.",
             words=Words(subject='--set strategy.name=gossip "$@"'),
             ntasks_per_node=2,
         ),

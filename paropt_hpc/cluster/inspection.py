@@ -16,6 +16,7 @@ from paropt_hpc import CORES, __version__
 from paropt_hpc._commit import commit
 from paropt_hpc.cluster.environment import Fact
 from paropt_hpc.comm import Communicator, native
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.launcher import launched_size, local_device, srun_plugin
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs.versions import commits_differ
@@ -33,7 +34,7 @@ def in_job() -> bool:
     return RANKS in os.environ or "SLURM_JOB_ID" in os.environ
 
 
-def preflight(comm: Communicator, folder: Path | None = None) -> None:
+def preflight(comm: AnyCommunicator, folder: Path | None = None) -> None:
     """Raise unless the ranks are what the job has requested; collective.
 
     Parameters
@@ -48,13 +49,15 @@ def preflight(comm: Communicator, folder: Path | None = None) -> None:
     ConfigError
         On every rank, with the first fault and its remedy.
     """
+    comm = as_communicator(comm)
     for fact in inspect(comm, folder):
         if not fact.ok:
             raise on_every_rank(ConfigError(f"{fact.name}: {fact.value}; {fact.remedy}"))
 
 
-def inspect(comm: Communicator, folder: Path | None = None) -> list[Fact]:
+def inspect(comm: AnyCommunicator, folder: Path | None = None) -> list[Fact]:
     """Return the results of all checks of :func:`preflight`; collective, the same on every rank."""
+    comm = as_communicator(comm)
     devices = visible_devices(os.environ)
     own = {
         "host": platform.node(),

@@ -4,12 +4,15 @@ Nothing here copies. An array that cannot be used directly is an error, because 
 a silent copy would never reach the caller.
 """
 
+import sys
+from contextlib import suppress
 from typing import Any
 
 import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._spelling import no_array
 from paropt_hpc.kernels import device
 
 __all__ = [
@@ -146,9 +149,32 @@ def _check_dtype(dtype: np.dtype[Any], name: str, dtypes: tuple[np.dtype[Any], .
         raise TypeError(f"{name} must be {known}, got {dtype}; convert it with astype")
 
 
-def _as_array(buffer: object, name: str) -> NDArray[Any]:
-    if not isinstance(buffer, np.ndarray):
-        raise TypeError(f"{name} must be a numpy.ndarray, got {type(buffer).__name__}")
+def host_array(given: Any, name: str) -> NDArray[Any]:
+    """View a tensor on the CPU, or an object with DLPack or the buffer protocol, as an array."""
+    if isinstance(given, np.ndarray):
+        return given
+    try:
+        if hasattr(given, "detach"):  # a tensor of PyTorch; NumPy has no bfloat16 of its own
+            if str(given.dtype) != "torch.bfloat16":
+                return np.asarray(given.detach().numpy())
+            halves = given.detach().view(sys.modules["torch"].int16)
+            return np.asarray(halves.numpy()).view(ml_dtypes.bfloat16)
+        if hasattr(given, "__dlpack__"):
+            return np.from_dlpack(given)
+    except (BufferError, RuntimeError, TypeError) as error:
+        raise TypeError(
+            f"{name} must be a numpy.ndarray or in the host's memory: {error}"
+        ) from None
+    if not isinstance(given, np.generic | int):
+        with suppress(TypeError):
+            return np.asarray(memoryview(given))
+    raise no_array(name, given)
+
+
+def _as_array(given: object, name: str) -> NDArray[Any]:
+    buffer = host_array(given, name)
+    if buffer.flags.fnc:
+        buffer = buffer.T
     if not buffer.flags.c_contiguous:
         raise ValueError(
             f"{name} must be contiguous, got strides {buffer.strides} for shape {buffer.shape}; "

@@ -9,20 +9,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import data_movement, gpu_collectives, neighbor_exchange
+from paropt_hpc.comm._spelling import op_name
 from paropt_hpc.comm.buffers import DTYPES
 from paropt_hpc.comm.cost_model import Choice, Shape
 from paropt_hpc.comm.dense_reducer import DenseReducer
 from paropt_hpc.comm.messages import Messages
 from paropt_hpc.comm.request import Request
 from paropt_hpc.comm.topology import PushTopology, Topology
-from paropt_hpc.comm.transport import GIVEN_UP, Transport
+from paropt_hpc.comm.transport import Transport
 from paropt_hpc.kernels import device
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 __all__ = ["Collectives"]
 
@@ -30,15 +34,21 @@ __all__ = ["Collectives"]
 class FastPaths(NamedTuple):
     """Native functions for the common cases; for all others they do nothing and return False."""
 
-    allreduce: Callable[[object, object], bool]
+    allreduce: Callable[[object, object, bool], bool]
     allgather: Callable[[object, object], bool]
     reduce_scatter: Callable[[object, object, object], bool]
+    neighbor_exchange: Callable[[object, object, object, float], bool]
 
 
 class Collectives(Messages):
     """The collectives of a :class:`~paropt_hpc.comm.Communicator` on arrays.
 
     All methods are collective: every rank calls them in the same order with matching arguments.
+
+    An array may also be a tensor on the CPU, or any object with DLPack or the buffer protocol. For
+    one in Fortran order, `allreduce`, `broadcast` and `neighbor_exchange` work on a copy, so that
+    the order may differ between ranks; pass ``array.T`` on all ranks to save it. The other methods
+    take the elements as they lie in memory, as mpi4py does.
     """
 
     node_rank: int
@@ -54,30 +64,23 @@ class Collectives(Messages):
         self.shape = transport.shape
         self.choice = choice
         self._dense = DenseReducer(transport, choice)
+        self._neighborhoods = transport.cached(neighbor_exchange.Neighborhoods)
         self._fast = self._fast_paths()
 
     def _fast_paths(self) -> FastPaths | None:
-        """Return the fast paths: on one node with shared memory, except in checking mode."""
+        """Return the fast paths: except in checking mode and over an emulated link."""
         transport = self._transport
-        if transport.group is None or transport.checks or self.shape.nodes > 1:
+        if transport.group is None or transport.checks or transport.options.link is not None:
             return None
         assert transport.lane is not None
         lane = transport.lane.native
-        lane.short_bytes = self.choice.shared_reach()
+        lane.short_bytes = self.choice.shared_reach() if self.shape.nodes == 1 else 0
         return FastPaths(*lane.fast_paths())
-
-    def _try_fast_path(self, path: Callable[..., bool], *arguments: Any) -> bool:
-        """Call a fast path; return whether it has done the collective."""
-        try:
-            return path(*arguments)
-        except GIVEN_UP:
-            self._transport.fail()
-            raise
 
     def allreduce(
         self,
         buffer: NDArray[Any],
-        op: str = "sum",
+        op: str | MPI.Op = "sum",
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
     ) -> None:
@@ -90,11 +93,11 @@ class Collectives(Messages):
         Parameters
         ----------
         buffer : ndarray, any shape, contiguous, aligned, writable unless `out` is given
-            float32, float64, float16, bfloat16, int8, uint8, int16, int32, int64 or bool; the same
+            Floats of 16 to 64 bits, complex numbers, signed or unsigned integers, or bool; the same
             size and dtype on all ranks. Overwritten with the result unless `out` is given. Or an
             array on a GPU, on all ranks: it is sent by a GPU-aware MPI or else in segments through
             pinned memory of the host; see :mod:`paropt_hpc.comm.gpu_mpi`.
-        op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"}
+        op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"} or MPI.Op
             A mean needs floats. For the first four a NaN on any rank gives NaN. The last three are
             bitwise and need integers or bool. For bool, "sum" and "max" are "or", "prod" and "min"
             are "and". The MPI library computes products, bitwise operations, and everything for
@@ -129,26 +132,22 @@ class Collectives(Messages):
         RuntimeError
             MPI failed, or a neighbour passed another size; the result is then undefined.
         """
+        name = op if type(op) is str else op_name(op, buffer)
         # For a few bytes the overhead of Python would dominate.
-        fast = self._fast if out is None and algorithm == "auto" else None
-        if fast is not None and self._try_fast_path(fast.allreduce, buffer, op):
+        ring = algorithm == "ring"
+        fast = self._fast if out is None and (ring or algorithm == "auto") else None
+        if fast is not None and self._transport.natively(fast.allreduce, buffer, name, ring):
             return
         if device.is_device(buffer):
-            gpu_collectives.allreduce(
-                self._transport,
-                buffer,
-                op,
-                algorithm,
-                out,
-                lambda part: self._dense.run(part, op, algorithm),
-            )
+            on_host = partial(self._dense.run, op=name, algorithm=algorithm)
+            gpu_collectives.allreduce(self._transport, buffer, name, algorithm, out, on_host)
         else:
-            self._dense.run(buffer, op, algorithm, out)
+            self._dense.run(buffer, name, algorithm, out)
 
     def iallreduce(
         self,
         buffer: NDArray[Any],
-        op: str = "sum",
+        op: str | MPI.Op = "sum",
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
     ) -> Request:
@@ -179,9 +178,11 @@ class Collectives(Messages):
         if device.is_device(buffer):
             self.allreduce(buffer, op, algorithm, out)
             return Request()
-        return self._dense.start(buffer, op, algorithm, out)
+        return self._dense.start(buffer, op_name(op, buffer), algorithm, out)
 
-    def reduce_scatter(self, buffer: NDArray[Any], out: NDArray[Any], op: str = "sum") -> None:
+    def reduce_scatter(
+        self, buffer: NDArray[Any], out: NDArray[Any], op: str | MPI.Op = "sum"
+    ) -> None:
         """Reduce a buffer over all ranks and give each rank its part of the result.
 
         The result equals the matching part of what :meth:`allreduce` gives, in every bit.
@@ -205,9 +206,9 @@ class Collectives(Messages):
         CollectiveMismatch, CollectiveTimeout, RuntimeError
             As :meth:`allreduce`.
         """
-        fast = self._fast
-        if fast is None or not self._try_fast_path(fast.reduce_scatter, buffer, out, op):
-            self._dense.reduce_scatter(buffer, out, op)
+        fast, name = self._fast, op if type(op) is str else op_name(op, buffer)
+        if fast is None or not self._transport.natively(fast.reduce_scatter, buffer, out, name):
+            self._dense.reduce_scatter(buffer, out, name)
 
     def empty(self, n: int, dtype: Any = np.float32) -> NDArray[Any]:
         """Return a vector of zeros in shared memory, which is reduced inside a node without a copy.
@@ -263,7 +264,7 @@ class Collectives(Messages):
             A rank did not arrive.
         """
         fast = self._fast
-        if fast is None or not self._try_fast_path(fast.allgather, buffer, out):
+        if fast is None or not self._transport.natively(fast.allgather, buffer, out):
             data_movement.allgather(self._transport, buffer, out)
 
     def gather_scalars(self, value: float) -> NDArray[np.float64]:
@@ -367,8 +368,8 @@ class Collectives(Messages):
 
         Parameters
         ----------
-        buffer : ndarray, any shape and numeric dtype, contiguous, aligned, writable
-            The same size and dtype on all ranks.
+        buffer : ndarray, any shape and numeric dtype, contiguous, aligned
+            The same size and dtype on all ranks; writable except on `root`.
         root : int
             A rank in [0, size).
 
@@ -408,8 +409,8 @@ class Collectives(Messages):
 
         Parameters
         ----------
-        buffer : ndarray, any shape, float32 or float64, contiguous, aligned, writable
-            Or an array on a GPU, on all ranks.
+        buffer : ndarray, any shape, float32, float64 or complex, contiguous, aligned
+            Writable unless `out` is given. Or an array on a GPU, on all ranks.
         topology : Topology or PushTopology
             The neighbours of each rank and their weights, for as many ranks as there are here.
         step : int
@@ -437,8 +438,14 @@ class Collectives(Messages):
         As in D-PSGD: X. Lian et al., "Can decentralized algorithms outperform centralized
         algorithms?", NeurIPS 2017.
         """
+        transport, fast, result = self._transport, self._fast, buffer if out is None else out
+        if fast is not None and step >= 0 and neighbor_exchange.is_periodic(topology):
+            known = self._neighborhoods.get((topology, step % topology.period))
+            arguments = buffer, result, known, transport.options.timeout
+            if known is not None and transport.natively(fast.neighbor_exchange, *arguments):
+                return result
         on_host = partial(neighbor_exchange.mix, self._transport, topology=topology, step=step)
         if device.is_device(buffer):
             gpu_collectives.neighbor_exchange(self._transport, buffer, out, on_host)
-            return buffer if out is None else out
+            return result
         return on_host(buffer, out=out)

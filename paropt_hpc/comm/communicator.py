@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, NoReturn, Self, cast
 
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.comm import native
+from paropt_hpc.comm._neighbor_transfer import settle
+from paropt_hpc.comm._spelling import no_attribute
 from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.cost_model import Choice, agreed_table
 from paropt_hpc.comm.emulated_link import agreed_link
@@ -284,6 +286,7 @@ class Communicator(Collectives):
         :class:`CollectiveTimeout`, or :meth:`interrupt` on any rank, it is local and does not wait
         for other ranks; MPI then keeps its communicator until the process ends.
         """
+        settle(self._transport)
         self._transport.barrier_before_free()
         self._free()
 
@@ -293,6 +296,7 @@ class Communicator(Collectives):
         Unlike :meth:`abandon` it returns the communicators to MPI, which has a limited number,
         unless a message is unfinished or a collective has failed.
         """
+        settle(self._transport)
         if unfinished(self._transport):
             self._transport.fail()
         self._free()
@@ -324,6 +328,11 @@ class Communicator(Collectives):
         # `free` is collective. After an exception the other ranks may never call it.
         if error is None:
             self.free()
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> None:
+            raise no_attribute(self, name)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} rank {self.rank} of {self.size}>"

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm._array_order import in_c_order, in_memory_order
+from paropt_hpc.comm.buffers import as_bytes, host_array
 from paropt_hpc.comm.point_to_point import bytes_of, post_receive, post_send
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank
@@ -33,6 +34,7 @@ def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> 
     from mpi4py import MPI
 
     began = transport.begin()
+    buffer, out = in_memory_order(buffer, out)
     own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
     place = check_parts(transport, ("buffer", buffer), ("out", out))
     transport.check_same_call("allgather", f"{buffer.size} {buffer.dtype} of each rank")
@@ -53,11 +55,18 @@ def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> 
 def broadcast(transport: Transport, buffer: NDArray[Any], root: int = 0) -> None:
     """Carry out :meth:`.Communicator.broadcast`."""
     began = transport.begin()
-    flat = as_bytes(buffer)
+    buffer, store = host_array(buffer, "buffer"), None
+    if transport.rank != root:
+        buffer, _, store = in_c_order(buffer, None)
+    elif buffer.flags.fnc:
+        buffer = np.ascontiguousarray(buffer)
+    flat = as_bytes(buffer, writable=transport.rank != root)
     check_root(transport, root)
     transport.check_same_call("broadcast", f"{flat.size} bytes from {root}")
     if transport.size > 1:
         transport.broadcast(flat, root, "broadcast")
+    if store is not None:
+        store()
     volume = (flat.size * (transport.size - 1), 0) if transport.rank == root else (0, flat.size)
     transport.finish("broadcast", began, *volume)
 
@@ -70,8 +79,10 @@ def gather(
 
     began = transport.begin()
     check_root(transport, root)
+    buffer = host_array(buffer, "buffer")
     own, result, sent, received = as_bytes(buffer, writable=False), None, buffer.nbytes, 0
     if transport.rank == root:
+        buffer, out = in_memory_order(buffer, out)
         result = as_bytes(out, "out")
         place = check_parts(transport, ("buffer", buffer), ("out", out))
         sent, received = 0, result.size - own.size
@@ -96,8 +107,10 @@ def scatter(
 
     began = transport.begin()
     check_root(transport, root)
+    out = host_array(out, "out")
     result, whole, sent, received = as_bytes(out, "out"), None, 0, out.nbytes
     if transport.rank == root:
+        buffer, out = in_memory_order(buffer, out)
         whole = as_bytes(buffer, writable=False)
         place = check_parts(transport, ("out", out), ("buffer", buffer))
         sent, received = whole.size - result.size, 0
@@ -123,6 +136,7 @@ def alltoall(
 ) -> None:
     """Carry out :meth:`.Communicator.alltoall`."""
     began = transport.begin()
+    buffer, out = in_memory_order(buffer, out)
     _check_dtypes(("buffer", buffer), ("out", out))
     outgoing = _cut(as_bytes(buffer, writable=False), buffer, "buffer", send_counts, transport.size)
     incoming = _cut(as_bytes(out, "out"), out, "out", recv_counts, transport.size)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._array_order import in_c_order, in_memory_order
 from paropt_hpc.comm.buffers import as_numbers, grown
 from paropt_hpc.comm.cost_model import Choice
 from paropt_hpc.comm.data_movement import check_parts
@@ -17,6 +18,7 @@ from paropt_hpc.comm.library_reduce import (
     ALL_DTYPES,
     LibraryReducer,
     check_reduction,
+    for_kernel,
     has_kernel,
 )
 from paropt_hpc.comm.pacing import PacedThread
@@ -58,19 +60,23 @@ class DenseReducer:
         self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None = None
     ) -> None:
         """Reduce a buffer, in place or into `out`."""
+        buffer, out, store = in_c_order(buffer, out)
         reduction = self._begin("allreduce", buffer, op, algorithm, out)
         sent = self._reduce(reduction)
         self._finish("allreduce", reduction, *self._volume(reduction, sent))
+        store()
 
     def start(
         self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None = None
     ) -> Request:
         """Begin to reduce a buffer; see :meth:`Communicator.iallreduce`."""
         transport = self._transport
+        buffer, out, store = in_c_order(buffer, out)
         reduction = self._begin("iallreduce", buffer, op, algorithm, out)
         if not self._runs_in_background(reduction.algorithm):
             sent = self._reduce(reduction)
             self._finish("iallreduce", reduction, *self._volume(reduction, sent))
+            store()
             return Request()
         job = self._background().start(reduction.algorithm, reduction.source, reduction.target, op)
         transport.leave()
@@ -83,6 +89,7 @@ class DenseReducer:
             waited = time.perf_counter() - began
             volume = self._volume(reduction, sent)
             transport.traffic.record("iallreduce", *volume, waited, waited, calls=0)
+            store()
 
         return Request(job.done, wait)
 
@@ -90,22 +97,24 @@ class DenseReducer:
         """Reduce a buffer and keep one part; see :meth:`Communicator.reduce_scatter`."""
         transport = self._transport
         began = transport.begin()
+        buffer, out = in_memory_order(buffer, out)
         source = as_numbers(buffer, writable=False, dtypes=ALL_DTYPES)
         as_numbers(out, "out", dtypes=ALL_DTYPES)
         check_reduction(op, source.dtype)
         place = check_parts(transport, ("out", out), ("buffer", buffer))
+        source, out = for_kernel(source, op), for_kernel(out.reshape(-1), op)
         algorithm = self._chosen("auto", op, source)
         transport.check_same_call("reduce_scatter", f"{op} of {source.size} {source.dtype}")
         reduction = _Reduction(began, source, source, op, algorithm)
         if algorithm == "shared" and transport.size > 1:
             assert transport.lane is not None
-            transport.natively(transport.lane.native.reduce_scatter, buffer, out, op)
+            transport.natively(transport.lane.native.reduce_scatter, source, out, op)
         else:
             self._whole = grown(self._whole, source.nbytes)
             whole = self._whole[: source.nbytes].view(source.dtype)
             self._reduce(reduction._replace(target=whole))
             begin = transport.rank * out.size
-            out.reshape(-1)[:] = whole[begin : begin + out.size]
+            out[:] = whole[begin : begin + out.size]
         self._finish("reduce_scatter", reduction, *2 * (source.nbytes - place.size,))
 
     @property
@@ -234,6 +243,7 @@ def _reducible(
     flat = as_numbers(buffer, writable=out is None, dtypes=ALL_DTYPES)
     check_reduction(op, flat.dtype)
     if out is None:
+        flat = for_kernel(flat, op)
         return flat, flat
     result = as_numbers(out, "out", dtypes=ALL_DTYPES)
     if result.dtype != flat.dtype or out.shape != buffer.shape:
@@ -242,4 +252,4 @@ def _reducible(
         )
     if np.may_share_memory(flat, result) and flat.ctypes.data != result.ctypes.data:
         raise ValueError("out must be buffer itself or not overlap it; pass a copy")
-    return flat, result
+    return for_kernel(flat, op), for_kernel(result, op)

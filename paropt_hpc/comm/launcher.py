@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from paropt_hpc.comm import native
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
 from paropt_hpc.errors import (
     ConfigError,
@@ -110,13 +111,14 @@ def launched_rank(environ: Mapping[str, str]) -> int:
     return number(environ, (launcher.rank for launcher in LAUNCHERS)) or 0
 
 
-def local_device(comm: Communicator, count: int) -> int:
+def local_device(comm: AnyCommunicator, count: int) -> int:
     """Return the number of the GPU that this rank uses, of `count` visible ones; local.
 
     It follows from `Communicator.node_rank`: under an ``mpiexec`` inside a Slurm job
     ``SLURM_LOCALID`` is 0 for every rank. That variable is only used if MPI reports a single rank
     on the node, as Open MPI does with some of Slurm's PMIx plugins.
     """
+    comm = as_communicator(comm)
     place = comm.node_rank
     if comm.node_size == 1 and os.environ.get("SLURM_LOCALID", "").isdecimal():
         place = int(os.environ["SLURM_LOCALID"])

@@ -16,7 +16,7 @@ __all__ = ["ALL_DTYPES", "ALL_OPS", "LibraryReducer", "check_reduction", "has_ke
 ALL_OPS = (*OPS, "prod", "and", "or", "xor")
 """All reductions; the last three are bitwise, or logical for bool."""
 
-ALL_DTYPES = (*DTYPES, *map(np.dtype, (np.int8, np.uint8, np.int16, np.bool_)))
+ALL_DTYPES = (*DTYPES, *map(np.dtype, ("i1", "u1", "i2", "u2", "u4", "u8", "c8", "c16", "?")))
 """All dtypes that can be reduced, by our kernels or by the MPI library."""
 
 _OF_TRUTH = {"sum": "or", "max": "or", "prod": "and", "min": "and"}
@@ -28,6 +28,13 @@ def has_kernel(op: str, dtype: np.dtype[Any]) -> bool:
     return op in OPS and dtype in DTYPES
 
 
+def for_kernel(flat: NDArray[Any], op: str) -> NDArray[Any]:
+    """View complex numbers as reals, and unsigned as signed ones, if the result is the same."""
+    if flat.dtype.kind == "c" and op != "prod":
+        return flat.view(f"f{flat.itemsize // 2}")
+    return flat.view(f"i{flat.itemsize}") if flat.dtype.kind == "u" and op == "sum" else flat
+
+
 def check_reduction(op: str, dtype: np.dtype[Any]) -> None:
     """Raise ValueError unless `op` is in ALL_OPS, TypeError if it does not support the dtype."""
     if op not in ALL_OPS:
@@ -37,6 +44,8 @@ def check_reduction(op: str, dtype: np.dtype[Any]) -> None:
         raise TypeError(
             f"op 'mean' needs floats, got {dtype}; take the sum, or convert with astype"
         )
+    if op in ("min", "max") and dtype.kind == "c":
+        raise TypeError(f"op {op!r} needs real numbers, got {dtype}; reduce abs(buffer)")
     if op in ("and", "or", "xor") and not whole:
         raise TypeError(f"op {op!r} needs integers or bool, got {dtype}")
 
@@ -61,6 +70,12 @@ class LibraryReducer:
         """Reduce a vector in place."""
         if flat.dtype == np.bool_:
             flat, op = flat.view(np.uint8), _OF_TRUTH.get(op, op)
+        if flat.dtype.kind == "u" and op in ("min", "max"):
+            # Some libraries compare them as signed numbers. Flipping the top bit keeps the order.
+            flat ^= (top := flat.dtype.type(1 << 8 * flat.itemsize - 1))
+            self.reduce(flat.view(f"i{flat.itemsize}"), op)
+            flat ^= top
+            return
         # MPI has no 16-bit floats, and their sum could overflow. Sums of short integers must wrap
         # around, but Open MPI saturates them on some processors.
         whole = flat.dtype.kind in "iu"

@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import agreement, gpu_collectives, neighbor_exchange, point_to_point
-from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm.buffers import as_bytes, host_array
 from paropt_hpc.comm.neighbor_exchange import NeighborMessage
 from paropt_hpc.comm.point_to_point import ReceiveRequest
 from paropt_hpc.comm.request import Request
@@ -325,6 +325,7 @@ class Messages:
 
 def _message(name: str, payload: NDArray[np.uint8]) -> NDArray[np.uint8]:
     """Return a message; raise TypeError or ValueError unless it is a vector of bytes."""
+    payload = host_array(payload, name)
     flat = as_bytes(payload, name, writable=False)
     if payload.dtype != np.uint8 or payload.ndim != 1:
         raise TypeError(f"{name} must be a vector of uint8, got {payload.ndim}-d {payload.dtype}")

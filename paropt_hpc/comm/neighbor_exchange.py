@@ -16,11 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import CallableModule
-from paropt_hpc.comm.buffers import as_bytes, as_floats, grown
+from paropt_hpc.comm._array_order import in_c_order
+from paropt_hpc.comm.buffers import FLOATS, as_bytes, as_numbers, grown, host_array
 from paropt_hpc.comm.lanes import LaneOptions
+from paropt_hpc.comm.ring_allreduce import segment_length
 from paropt_hpc.comm.topology import Neighbors, PushTopology, Topology
 from paropt_hpc.comm.transport import Transport
-from paropt_hpc.errors import CollectiveTimeout
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -30,6 +31,8 @@ __all__ = ["NeighborMessage", "mix", "swap"]
 _TAG = 7305
 _BYTES_TAG = 7303
 _MAX_WORKSPACE_BYTES = 8 * 1024 * 1024
+_MAX_KEPT = 64  # neighborhoods; a program may draw a new topology in every step
+_DTYPES = (*FLOATS, np.dtype(np.complex64), np.dtype(np.complex128))
 
 
 class NeighborMessage(NamedTuple):
@@ -51,6 +54,10 @@ class _Workspace:
     payloads: list[NDArray[np.uint8]] = field(default_factory=list)  # one per source
 
 
+class Neighborhoods(dict[tuple[object, int], Any]):
+    """The native neighborhoods of this rank by topology and step of its period."""
+
+
 def mix(
     transport: Transport,
     buffer: NDArray[Any],
@@ -60,17 +67,25 @@ def mix(
 ) -> NDArray[Any]:
     """Carry out :meth:`.Communicator.neighbor_exchange`."""
     start = transport.begin()
-    source = as_floats(buffer)
-    target = source if out is None else _checked_out(source, out)
+    given, result, store = in_c_order(buffer, out)
+    source = as_numbers(given, writable=out is None, dtypes=_DTYPES)
+    target = source if out is None else _checked_out(source, result)
+    if source.dtype.kind == "c":
+        source, target = (one.view(source.real.dtype) for one in (source, target))
     neighbors = _checked_neighbors(transport, topology, step)
     detail = f"{source.size} {source.dtype}, {topology.name}, step {step}"
     transport.check_same_call("neighbor_exchange", detail)
-    degree = topology.max_degree(step)
     if not neighbors.sources and not neighbors.targets:
         if target is not source:
             target[:] = source
+    elif transport.lane is None:
+        _mix_in_python(transport, source, target, neighbors, topology.max_degree(step))
     else:
-        _mix(transport, source, target, neighbors, degree)
+        native = _neighborhood(transport, topology, step)
+        transport.natively(
+            transport.lane.native.mix, source, target, native, transport.options.timeout
+        )
+    store()
     sent, received = (
         source.nbytes * len(ranks) for ranks in (neighbors.targets, neighbors.sources)
     )
@@ -86,6 +101,7 @@ def swap(
 ) -> list[NeighborMessage]:
     """Carry out :meth:`.Communicator.neighbor_exchange_bytes`."""
     start = transport.begin()
+    payload = host_array(payload, "payload")
     own = as_bytes(payload, "payload", writable=False)
     if payload.dtype != np.uint8 or payload.ndim != 1:
         raise TypeError(f"payload must be a vector of uint8, got {payload.ndim}-d {payload.dtype}")
@@ -108,7 +124,7 @@ def swap(
 
 
 def _checked_out(flat: NDArray[Any], out: NDArray[Any]) -> NDArray[Any]:
-    target = as_floats(out)
+    target = as_numbers(out, "out", dtypes=_DTYPES)
     if target.dtype != flat.dtype or target.size != flat.size:
         raise ValueError(
             f"out must have {flat.size} elements of {flat.dtype} like buffer, "
@@ -117,7 +133,7 @@ def _checked_out(flat: NDArray[Any], out: NDArray[Any]) -> NDArray[Any]:
     same = target.ctypes.data == flat.ctypes.data
     if not same and np.may_share_memory(target, flat):
         raise ValueError("out must be buffer itself or not overlap it; pass a copy")
-    return flat if same else target
+    return target
 
 
 def _checked_neighbors(
@@ -131,44 +147,55 @@ def _checked_neighbors(
     return topology.neighbors(transport.rank, step)
 
 
-def _segment(options: LaneOptions, flat: NDArray[Any], degree: int) -> int:
-    """Return the elements per message, the same on all ranks; `degree` is the largest of all."""
-    nbytes = min(options.segment_bytes, _MAX_WORKSPACE_BYTES // (2 * degree))
-    return max(1, min(nbytes // flat.itemsize, options.max_count))
+def _segment_bytes(options: LaneOptions, degree: int) -> int:
+    """Return the bytes per message, the same on all ranks; `degree` is the largest of all."""
+    return min(options.segment_bytes, _MAX_WORKSPACE_BYTES // (2 * degree))
 
 
-def _mix(
+def _neighborhood(transport: Transport, topology: Topology | PushTopology, step: int) -> Any:
+    assert transport.module is not None
+    kept = transport.cached(Neighborhoods)
+    # A subclass may choose its neighbors anew in each step.
+    key = (topology, step % topology.period) if is_periodic(topology) else None
+    if key in kept:
+        return kept[key]
+    # Ranks count their exchanges through shared memory, so all must take part in each.
+    everyone = (topology.neighbors(rank, step) for rank in range(transport.size))
+    shared = (
+        transport.in_memory
+        and key is not None
+        and all(one.sources or one.targets for one in everyone)
+    )
+    nbytes = _segment_bytes(transport.options, topology.max_degree(step))
+    native = transport.module.Neighborhood(
+        *topology.neighbors(transport.rank, step), nbytes, shared
+    )
+    if len(kept) == _MAX_KEPT:
+        kept.clear()
+    if key is not None:
+        kept[key] = native
+    return native
+
+
+def is_periodic(topology: Topology | PushTopology) -> bool:
+    """Return whether a topology is of our own classes, whose steps repeat."""
+    return type(topology.topology if type(topology) is PushTopology else topology) is Topology
+
+
+def _mix_in_python(
     transport: Transport,
     flat: NDArray[Any],
     target: NDArray[Any],
     neighbors: Neighbors,
     degree: int,
 ) -> None:
-    segment = _segment(transport.options, flat, degree)
+    options = transport.options
+    segment = segment_length(flat.itemsize, _segment_bytes(options, degree), options.max_count)
     workspace = transport.cached(_Workspace)
     nbytes = 2 * len(neighbors.sources) * min(segment, flat.size) * flat.itemsize
     workspace.segments = grown(workspace.segments, nbytes)
     scratch = workspace.segments[:nbytes].view(flat.dtype)
-    if transport.module is None:
-        _reference(transport, flat, target, neighbors, segment, scratch)
-        return
-    try:
-        transport.waited += transport.natively(
-            transport.module.neighbor_exchange,
-            transport.mpi.handle,
-            flat,
-            target,
-            neighbors.targets,
-            neighbors.sources,
-            neighbors.own_weight,
-            neighbors.weights,
-            segment,
-            scratch,
-            transport.options.timeout,
-            transport.look,
-        )
-    except CollectiveTimeout as error:
-        raise CollectiveTimeout(transport.explain("neighbor_exchange did not end")) from error
+    _reference(transport, flat, target, neighbors, segment, scratch)
 
 
 def _reference(

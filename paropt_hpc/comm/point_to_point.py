@@ -115,6 +115,16 @@ class Message:
             elif module and request:
                 module.wait_in_foreground(request.handle, waited, _REST_SECONDS)
 
+    def poll_in_background(self, idle: Callable[[], bool]) -> None:
+        """Poll until the end, or until `idle` says that the training waits."""
+        if isinstance(idle, Background) and idle.bell:
+            while not (self.Test() or idle.awaited.is_set()):
+                idle.resting.set()
+                self.sleep(idle=idle)
+        else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
+            while not any(self.Test() for _ in range(_POLLS)) and idle():
+                pass
+
     def Test(self) -> bool:
         """Return whether the message has been sent or received; raise if it has failed."""
         if self.ended() and self._error is not None:
@@ -201,13 +211,8 @@ def swap(
     sent, received = (sum(each[rank].size for rank in others) for each in (outgoing, incoming))
     transport.traffic.record(operation, sent, received, time.perf_counter() - began, begun=began)
     for message in messages:
-        if isinstance(idle, Background) and idle.bell:
-            while not (message.Test() or idle.awaited.is_set()):
-                idle.resting.set()
-                message.sleep(idle=idle)
-        else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
-            while idle is not None and not any(message.Test() for _ in range(_POLLS)) and idle():
-                pass
+        if idle is not None:
+            message.poll_in_background(idle)
         if not message.Test():
             message.sleeps = transport.module is not None
             message.wait(operation)
@@ -319,5 +324,5 @@ def _check_partner(transport: Transport, name: str, rank: int | None) -> None:
     if rank is None or not 0 <= rank < transport.size or rank == transport.rank:
         raise ValueError(
             f"{name} must be a rank in [0, {transport.size}) other than this one, "
-            f"{transport.rank}, got {rank}"
+            f"{transport.rank}, got {rank}" + "; for any rank pass source=None" * (name == "source")
         )

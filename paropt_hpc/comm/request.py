@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 __all__ = ["Request"]
 
@@ -23,6 +24,11 @@ class Request:
     ) -> None:
         self._done = done
         self._wait = wait
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> None:
+            raise AttributeError(f"a request has wait() and done(), but no attribute {name!r}")
 
     def done(self) -> bool:
         """Return whether `wait` would return at once; local."""

@@ -25,6 +25,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import native
+from paropt_hpc.comm._array_order import in_c_order
+from paropt_hpc.comm._spelling import op_name
 from paropt_hpc.comm.buffers import as_numbers
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.reduce import add
@@ -66,7 +68,8 @@ def ring_allreduce(
     Parameters
     ----------
     comm : mpi4py.MPI.Intracomm
-        Messages on it have the tag 7301.
+        Messages on it have the tag 7301, so no receive of any tag may be pending.
+        `Communicator.allreduce` with ``algorithm="ring"`` has no such limit.
     buffer : ndarray, any shape, contiguous, aligned, writable
         Overwritten with the result; may be empty or shorter than the number of ranks. The
         dtypes are those of :func:`paropt_hpc.comm.buffers.as_numbers`.
@@ -93,6 +96,7 @@ def ring_allreduce(
     RuntimeError
         MPI failed, or a neighbour passed another size; `buffer` is then undefined.
     """
+    op, (buffer, _, store) = op_name(op, buffer), in_c_order(buffer, None)
     flat = as_numbers(buffer)
     check_op(op, flat.dtype)
     segment_length(flat.itemsize, segment_bytes, max_count)
@@ -102,8 +106,11 @@ def ring_allreduce(
         lane = module.Lane(
             comm.handle, None, None, segment_bytes, max_count, 0.0, 1, "", False, None
         )
-        return int(lane.allreduce("ring", flat, flat, op))
-    return run_reference(comm, flat, op, segment_bytes, max_count)
+        sent = int(lane.allreduce("ring", flat, flat, op))
+    else:
+        sent = run_reference(comm, flat, op, segment_bytes, max_count)
+    store()
+    return sent
 
 
 def wait_for_ever(

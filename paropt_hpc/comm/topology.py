@@ -31,6 +31,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._mixing_matrices import checked_matrices
 from paropt_hpc.errors import ConfigError
 
 __all__ = [
@@ -41,6 +42,7 @@ __all__ = [
     "complete",
     "exponential",
     "from_edges",
+    "from_matrices",
     "hypercube",
     "is_connected",
     "is_doubly_stochastic",
@@ -81,7 +83,8 @@ class Topology:
     size : int
         Number of ranks, at least 1.
     steps : iterable of iterables of (source, target)
-        The edges of each step of the period. Duplicates count once.
+        The directed edges of each step of the period: list both directions for a pair of ranks
+        that average. Duplicates count once.
 
     Raises
     ------
@@ -90,11 +93,13 @@ class Topology:
         strongly connected.
     """
 
+    _weights: list[list[tuple[float, ...]]] | None = None  # by step and rank, if they were given
+
     def __init__(self, name: str, size: int, steps: Iterable[Iterable[tuple[int, int]]]) -> None:
         _check_size(size)
         self.name = name
         self.size = size
-        edges = [frozenset(step) for step in steps]
+        edges = [frozenset((source, target) for source, target in step) for step in steps]
         union = list(frozenset[tuple[int, int]]().union(*edges))
         for source, target in union:
             _check_edge(source, target, size)
@@ -134,7 +139,9 @@ class Topology:
         at = step % self.period
         sources, targets = self._sources[at][rank], self._targets[at][rank]
         uniform = self._uniform[at]
-        if uniform is not None:
+        if self._weights is not None:
+            weights = self._weights[at][rank]
+        elif uniform is not None:
             weights = (uniform,) * len(sources)
         elif self._is_undirected(at):
             degrees = (len(self._sources[at][source]) for source in sources)
@@ -168,7 +175,7 @@ def torus(size: int, shape: tuple[int, int] | None = None) -> Topology:
         Number of ranks.
     shape : (rows, columns), optional
         Their product must be `size`; rank r is in row ``r // columns``. Default: as square as
-        possible. A prime `size` has no default and needs ``(1, size)``.
+        possible. For a prime `size` that is one row, a ring.
     """
     _check_size(size)
     rows, columns = _torus_shape(size) if shape is None else shape
@@ -252,6 +259,37 @@ def from_edges(size: int, edges: Iterable[tuple[int, int]], *, directed: bool = 
     if not directed:
         listed += [(target, source) for source, target in listed]
     return Topology("edge list", size, [listed])
+
+
+def from_matrices(matrices: Any) -> Topology:
+    """Make a topology with weights of your own.
+
+    Parameters
+    ----------
+    matrices : matrix, or iterable of matrices for the steps of a period
+        Arrays, nested lists or sparse matrices of SciPy, of shape (size, size). Row i has the
+        weights with which rank i averages all ranks. They are not negative, and every row and
+        column sums to one.
+
+    Raises
+    ------
+    ConfigError
+        A matrix is not as above, or gossip with them would never reach the mean.
+    """
+    steps = checked_matrices(matrices)
+    edges = [[(j, i) for i, j in np.argwhere(step > 0).tolist() if i != j] for step in steps]
+    made = Topology("mixing matrices", len(steps[0]), edges)
+    made._weights = [
+        [tuple(row[list(ranks)].tolist()) for row, ranks in zip(step, sources, strict=True)]
+        for step, sources in zip(steps, made._sources, strict=True)
+    ]
+    # Connected ranks that all keep a share converge. Others may pass their values round for ever.
+    if np.diagonal(steps, 0, 1, 2).min() < 1e-6 and spectral_gap(period_matrix(made)) < 1e-6:
+        raise ConfigError(
+            "mixing matrices must converge to the mean, got periodic ones, with which ranks only "
+            "swap values; give each rank a weight of its own, as (W + I) / 2 does"
+        )
+    return made
 
 
 TOPOLOGIES: dict[str, Callable[[int], Topology]] = {
@@ -429,14 +467,6 @@ def _check_edge(source: int, target: int, size: int) -> None:
 
 def _torus_shape(size: int) -> tuple[int, int]:
     rows = max(d for d in divisors(size) if d * d <= size)
-    if rows == 1 and size > 1:
-        below = next((s for s in range(size - 1, 3, -1) if len(divisors(s)) > 2), None)
-        above = next(s for s in range(size + 1, 2 * size + 4) if len(divisors(s)) > 2)
-        nearest = f"{below} and {above}" if below else f"{above}"
-        raise ConfigError(
-            f"size of a torus must be a product of two numbers above 1, got {size}; the nearest "
-            f"are {nearest}, or pass shape=(1, {size})"
-        )
     return rows, size // rows
 
 

@@ -88,7 +88,7 @@ class Transport:
     failed : bool
         Whether a collective has failed: its buffers are not freed, and no other may begin.
     waited : float
-        Seconds spent waiting in collectives of the MPI library and in neighbour exchanges.
+        Seconds spent waiting in collectives of the MPI library.
     """
 
     def __init__(
@@ -150,6 +150,11 @@ class Transport:
         """The private duplicate; only if `has_mpi`."""
         assert self._comm is not None
         return self._comm
+
+    @property
+    def freed(self) -> bool:
+        """Whether `free` has been called."""
+        return self._freed
 
     @property
     def has_mpi(self) -> bool:

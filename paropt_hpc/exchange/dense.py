@@ -14,6 +14,7 @@ from pydantic import Field
 
 from paropt_hpc import CORES
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm.request import Request
 from paropt_hpc.compress import Compressor
 from paropt_hpc.errors import ConfigError
@@ -54,7 +55,7 @@ class Dense(Exchange):
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         dtype: str | None = None,
         *,
         algorithm: str = "auto",

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.settings import Choice
@@ -56,7 +57,8 @@ class Exchange(ABC):
     density = 1.0
     shapes: Sequence[tuple[int, ...]] = ()
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: AnyCommunicator) -> None:
+        comm = as_communicator(comm)
         self.comm = comm
         self.buckets: tuple[slice, ...] = ()
         self.span: Span = unmeasured

@@ -12,10 +12,12 @@ import numpy as np
 from pydantic import Field
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
+from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.exchange import DirectionsAndTopK
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.kernels import few_bits
@@ -114,7 +116,10 @@ def _if_any(residual: Array) -> Array | None:
 
 
 class FewBits(Exchange):
-    """Averages gradients that travel in 2, 3, 4 or 8 bits.
+    """Averages gradients that travel in 0.25 to 8 bits per entry.
+
+    From 2 bits on they are quantized. Below that, they are sent as a low-rank part plus Top-k,
+    which needs the `shapes` of the parameters; `paropt_hpc.train.Replica` sets them.
 
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
     are sent whole. The state has 2 bytes for each entry, and 4 with the error feedback of 2 and 3
@@ -124,15 +129,22 @@ class FewBits(Exchange):
     ----------
     comm : Communicator
         The ranks that train together.
-    bits : {2, 3, 4, 8}
-        Bits for each entry. Scales add an eighth of a bit, or a quarter at 2 bits.
+    bits : {0.25, 0.5, 1, 2, 3, 4, 8}
+        Bits for each entry. Scales add a quarter of a bit at 2 bits, and an eighth above.
+    start_steps : int
+        Below 2 bits, the steps of the compression warm-up, which send more.
     """
 
-    def __init__(self, comm: Communicator, bits: int = 4) -> None:
+    def __init__(
+        self, comm: AnyCommunicator, bits: float = 4, *, start_steps: int = WARM_UP_STEPS
+    ) -> None:
         super().__init__(comm)
-        if bits not in BITS:
-            raise ConfigError(f"bits must be 2, 3, 4 or 8, got {bits!r}")
-        self.bits = bits
+        if bits not in (*plan.BITS, *BITS):
+            raise ConfigError(f"bits must be 0.25, 0.5, 1, 2, 3, 4 or 8, got {bits!r}")
+        if start_steps < 0:
+            raise ConfigError(f"start_steps must be at least 0, got {start_steps}")
+        self.bits: Any = int(bits) if bits >= 1 else float(bits)
+        self._top_k = DirectionsAndTopK(self.comm, self.bits, start_steps) if bits < 2 else None
         self._mean: FewBitMean | None = None
         self._narrow: Array | None = None
 
@@ -140,6 +152,10 @@ class FewBits(Exchange):
         """Allocate the state for gradients of `n` entries."""
         super().start(n, dtype, xp)
         self.sent_whole = why_whole(n, self.comm.size)
+        if self._top_k is not None:
+            self._top_k.shapes = self.shapes
+            self._top_k.start(n, dtype, xp)
+            return
         self._mean = None if self.sent_whole else FewBitMean(self.comm, Passes(xp), n)
         if self._mean is not None:
             self._mean.prepare(self.bits)
@@ -150,6 +166,8 @@ class FewBits(Exchange):
 
         A NaN on one rank reaches all, and leaves no trace in the state.
         """
+        if self._top_k is not None:
+            return self._top_k.finish(gradient, check=check)
         if self._mean is None:
             self.comm.allreduce(gradient, "mean")
         elif self._narrow is None:
@@ -164,12 +182,14 @@ class FewBits(Exchange):
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""
         if self._mean is None:
-            return {}
+            return {} if self._top_k is None else self._top_k.state_dict()
         vectors = {name: getattr(self._mean, name) for name in VECTORS}
         return {"few_bits": vectors | {"ranks": self.comm.size, "steps": self._mean.steps}}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state of this rank if it is that of as many ranks; local."""
+        if self._top_k is not None:
+            self._top_k.load_state_dict(state)
         saved = state.get("few_bits")
         if self._mean is not None and saved and int(saved["ranks"]) == self.comm.size:
             self._mean.steps = int(saved["steps"])
@@ -197,6 +217,4 @@ class FewBitsConfig(ExchangeConfig):
 
     def build(self, comm: Communicator, compressor: Compressor | None) -> Exchange:
         """Return the exchange."""
-        if self.bits < 2:
-            return DirectionsAndTopK(comm, self.bits, self.start_steps)
-        return FewBits(comm, self.bits)
+        return FewBits(comm, self.bits, start_steps=self.start_steps)

@@ -7,6 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.compress import Compressor, Quantize, RandomK, Whole, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import sparse_ranges, sparse_schemes
@@ -51,12 +52,13 @@ class Sparse(Exchange):
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         compressor: Compressor,
         scheme: str = "auto",
         *,
         clip_norm: float | None = None,
     ) -> None:
+        comm = as_communicator(comm)
         super().__init__(comm)
         if clip_norm is not None and not clip_norm > 0:
             raise ConfigError(f"clip_norm must be above 0, got {clip_norm}")
@@ -148,7 +150,7 @@ class SparseConfig(ExchangeConfig):
 
 
 def sparse_allreduce(
-    comm: Communicator,
+    comm: AnyCommunicator,
     message: NDArray[np.uint8],
     dense_out: NDArray[Any],
     scheme: str = "auto",
@@ -202,6 +204,7 @@ def sparse_allreduce(
     MessageError
         A message is damaged; every rank raises. `dense_out` is then undefined.
     """
+    comm = as_communicator(comm)
     if scheme not in SCHEMES:
         raise ValueError(f"scheme must be one of {', '.join(SCHEMES)}, got {scheme!r}")
     if op not in ("sum", "mean"):

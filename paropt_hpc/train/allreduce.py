@@ -6,7 +6,7 @@ from typing import Any, Literal
 import numpy as np
 
 from paropt_hpc._deprecation import compat, old_arguments
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.exchange import Dense, Exchange, ExchangeConfig, Sparse
@@ -14,7 +14,7 @@ from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, clip, namespac
 from paropt_hpc.runs.checkpoint import merge, only
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
-from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, combine
+from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, combine, optimizer_or_idle
 
 __all__ = ["AllReduce", "AllReduceConfig"]
 
@@ -65,7 +65,7 @@ class AllReduce(Strategy):
     @old_arguments(*_OLD_ARGUMENTS.split(), when=lambda *args: len(args) > 4)
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         optimizer: Optimizer | None = None,
         exchange: Exchange | Compressor | None = None,
         *,
@@ -74,7 +74,7 @@ class AllReduce(Strategy):
         weight_decay: float = 0.0,
         skip_nonfinite: bool | None = None,
     ) -> None:
-        super().__init__(comm, optimizer or NoOptimizer())
+        super().__init__(comm, optimizer_or_idle(optimizer))
         if accumulate < 1:
             raise ConfigError(f"accumulate must be at least 1, got {accumulate}")
         if clip_norm is not None and not clip_norm > 0:
@@ -82,6 +82,7 @@ class AllReduce(Strategy):
         if isinstance(exchange, Compressor):
             exchange = Sparse(comm, exchange)
         self.exchange = exchange or Dense(comm)
+        self._shaped = self.exchange
         self.compressor = getattr(exchange, "compressor", None)
         self.accumulate = accumulate
         self.clip_norm = clip_norm

@@ -30,7 +30,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import Communicator, Topology
+from paropt_hpc.comm import Topology
+from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm.mailbox import AsyncAllgather, Mailbox
 from paropt_hpc.comm.polling import Testable, wait_until
 from paropt_hpc.errors import ConfigError
@@ -75,8 +76,8 @@ class AsyncGossip(Mixing, Asynchronous):
     ----------
     comm : Communicator
         The ranks that train together; all compute gradients.
-    optimizer : Optimizer
-        Each rank's own; its state is not averaged.
+    optimizer : Optimizer or None
+        Each rank's own; its state is not averaged. With None your loop updates the parameters.
     topology : Topology
         After each step a rank asks one of its targets, drawn at random.
     lead : int
@@ -92,8 +93,8 @@ class AsyncGossip(Mixing, Asynchronous):
 
     def __init__(
         self,
-        comm: Communicator,
-        optimizer: Optimizer,
+        comm: AnyCommunicator,
+        optimizer: Optimizer | None,
         topology: Topology,
         lead: int = 16,
         seed: int = 0,
@@ -129,6 +130,8 @@ class AsyncGossip(Mixing, Asynchronous):
         begun, moved = time.perf_counter(), self._moved
         self._post_receives()
         self._progress(params)
+        if self._asked:  # no step waits, so none would notice a failed rank otherwise
+            self.comm._transport._look_for_failures()
         self._ask(params)
         nbytes, seconds = self._moved - moved, time.perf_counter() - begun
         self.comm.traffic.record("pair_exchange", nbytes, nbytes, seconds)

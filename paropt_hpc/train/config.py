@@ -284,6 +284,7 @@ def identity(config: Config) -> dict[str, Any]:
     tables = {"data", "model", "train", "strategy", "exchange", "compress"}
     values = config.model_dump(include=tables)
     del values["train"]["epochs"], values["train"]["device"]
+    values["strategy"].pop("overlap", None)  # earlier releases took it for gossip, without effect
     return values | {"seed": config.run.seed}
 
 

@@ -10,6 +10,7 @@ import math
 
 from paropt_hpc.compress import why_whole
 from paropt_hpc.train.config import Config
+from paropt_hpc.train.gossip import max_gamma
 
 __all__ = [
     "ample_density",
@@ -76,8 +77,8 @@ def stable_rate(config: Config) -> float:
 def stable_gamma(config: Config) -> float:
     """Return how far CHOCO may move towards copies that are about 1 / density steps old; local."""
     compress = config.compress
-    gamma: float = compress.get("density", 1.0) * (0.5 if compress.method == "randomk" else 2)
-    return min(gamma, 0.2 if compress.get("values") == "sign" else 1.0)
+    random, signs = compress.method == "randomk", compress.get("values") == "sign"
+    return max_gamma(compress.get("density", 1.0), random, signs)
 
 
 def _stable_settings(config: Config, steps: int) -> str:

@@ -13,6 +13,7 @@ CHOCO                adapt, then mix public copies, which compressed messages up
 "lr g" stands for the step of any optimizer.
 """
 
+import logging
 from typing import Annotated, Any, Literal
 
 import numpy as np
@@ -24,18 +25,37 @@ from paropt_hpc.comm import (
     PushTopology,
     Topology,
 )
+from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm.topology import make
-from paropt_hpc.compress import CompressConfig, Compressor
+from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.kernels.arrays import Array, clip, namespace, norm
+from paropt_hpc.kernels.few_bits import BITS
+from paropt_hpc.kernels.quantize import ValueType
+from paropt_hpc.train._public_copies import PublicCopies
 from paropt_hpc.train.optimisation import TrainConfig
-from paropt_hpc.train.optimizers import Optimizer
-from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig
+from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
+from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
 
 ORDERS = ("adapt-then-combine", "combine-then-adapt")
+_GAMMA = 0.4
+_NO_TRACKING = "tracking needs exact messages of the same step; leave it out, or bits and overlap"
+
+
+def max_gamma(density: float, random: bool, signs: bool) -> float:
+    """Return how far CHOCO may move towards copies that are about 1 / density steps old."""
+    return min(density * (0.5 if random else 2), 0.2 if signs else 1.0)
+
+
+def _check_fixed(topology: Topology) -> None:
+    if topology.period != 1:
+        raise ConfigError(
+            f"compressed gossip needs a topology that stays the same, got {topology.name} "
+            f"of period {topology.period}; use ring, torus, hypercube or exponential"
+        )
 
 
 class Mixing(Strategy):
@@ -48,11 +68,12 @@ class Mixing(Strategy):
     """
 
     clip_norm: float | None = None
+    _mixes = True
 
     def __init__(
-        self, comm: Communicator, optimizer: Optimizer, topology: Topology | PushTopology
+        self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology | PushTopology
     ) -> None:
-        super().__init__(comm, optimizer)
+        super().__init__(comm, optimizer_or_idle(optimizer))
         if topology.size != comm.size:
             raise ConfigError(
                 f"topology must be one of {comm.size} ranks, the size of the communicator, "
@@ -123,8 +144,9 @@ class Gossip(Mixing):
     ----------
     comm : Communicator
         The ranks that train together.
-    optimizer : Optimizer
-        Each rank's own; its state is not mixed.
+    optimizer : Optimizer or None
+        Each rank's own; its state is not mixed. With None your loop updates the parameters, by any
+        optimizer, and a step only mixes them.
     topology : Topology
         Which ranks are neighbours; with weights that are not doubly stochastic, the mean drifts.
     order : {"adapt-then-combine", "combine-then-adapt"}
@@ -132,6 +154,13 @@ class Gossip(Mixing):
     tracking : bool
         Also mix an estimate of the mean gradient: converges to the optimum over all samples
         even if those of the ranks differ much, but sends twice the bytes.
+    bits : {2, 3, 4, 8}, optional
+        Send the quantized difference from the copy that the neighbors know, in so many bits per
+        parameter [4]_. The topology must be the same in every step. Fewer than
+        `paropt_hpc.compress.MIN_ENTRIES` parameters are sent uncompressed.
+    overlap : bool
+        Let a message travel during the next step, at whose end it is mixed in, in either `order`.
+        With `bits` or `overlap`, a rank keeps a copy of its own parameters and of each neighbor's.
 
     References
     ----------
@@ -140,32 +169,69 @@ class Gossip(Mixing):
     .. [2] A. Sayed, "Adaptation, learning, and optimization over networks", 2014, section 7.
     .. [3] A. Nedic, A. Olshevsky, W. Shi, "Achieving geometric convergence for distributed
        optimization over time-varying graphs", SIAM J. Optim. 27(4), 2017, algorithm 1.
+    .. [4] H. Tang et al., "Communication compression for decentralized training", NeurIPS 2018.
     """
 
     def __init__(
         self,
-        comm: Communicator,
-        optimizer: Optimizer,
+        comm: AnyCommunicator,
+        optimizer: Optimizer | None,
         topology: Topology,
         order: str = "adapt-then-combine",
         tracking: bool = False,
+        *,
+        bits: int | None = None,
+        overlap: bool = False,
     ) -> None:
         super().__init__(comm, optimizer, topology)
         if order not in ORDERS:
             raise ConfigError(f"order must be one of {', '.join(ORDERS)}, got {order!r}")
+        if bits is not None:
+            if bits not in BITS:
+                raise ConfigError(f"bits must be 2, 3, 4, 8 or None, got {bits!r}")
+            _check_fixed(topology)
+        if tracking and (bits or overlap):
+            raise ConfigError(_NO_TRACKING)
+        self.bits, self.overlap = bits, overlap
+        self._copies: PublicCopies | None = None
         self.order = order
         self.tracking = tracking
         self._tracked: Array | None = None  # estimate of the mean gradient
         self._last: Array | None = None  # this rank's gradient of the step before
 
+    @property
+    def _returns_gradient(self) -> bool:
+        return self.tracking and isinstance(self.optimizer, NoOptimizer)
+
+    def start(self, params: Array) -> None:
+        """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
+        super().start(params)
+        self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
+        bits = 0 if self.sent_whole else int(self.bits or 0)
+        if self.comm.size > 1 and (bits or self.overlap):
+            self._copies = PublicCopies(self.comm, self.topology, bits, params)
+
+    def _mix(self, buffer: Array) -> None:
+        if self._copies is None:
+            super()._mix(buffer)
+        else:
+            self._copies.mix(buffer, self._step, self.overlap)
+
+    def finish(self, params: Array) -> None:
+        """Replace the parameters of all ranks by their mean, in place; collective."""
+        super().finish(params)
+        if self._copies is not None:
+            self._copies.restore(params)
+
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
         if self.tracking:
             gradient = self._track(gradient)
-        if self.order == "combine-then-adapt":
+        before = self.order == "combine-then-adapt" and not self.overlap
+        if before:
             self._mix(params)
         self._adapt(params, gradient, None if self.tracking else samples)
-        if self.order == "adapt-then-combine":
+        if not before:
             self._mix(params)
         self._step += 1
 
@@ -185,11 +251,15 @@ class Gossip(Mixing):
         state = super().state_dict()
         if self._tracked is not None and self._last is not None:
             state |= {"tracked": self._tracked, "last": self._last}
+        if self._copies is not None:
+            state["public"] = self._copies.own
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         super().load_state_dict(state)
+        if self._copies is not None:
+            self._copies.restore(state.get("public"))
         if "tracked" in state:
             self._tracked, self._last = state["tracked"].copy(), state["last"].copy()
 
@@ -201,10 +271,23 @@ class GossipConfig(MixingConfig):
     # update before mixing, or after it
     order: Literal["adapt-then-combine", "combine-then-adapt"] = "adapt-then-combine"
     tracking: bool = False  # follow an estimate of the mean gradient
+    bits: Literal[2, 3, 4, 8] | None = None  # send quantized differences, in bits per parameter
+    overlap: bool | None = False  # let a message travel during the next step
+
+    def check(self, train: TrainConfig, compress: CompressConfig, exchange: ExchangeConfig) -> None:
+        """Raise ValueError if settings exclude each other."""
+        super().check(train, compress, exchange)
+        if self.tracking and self.bits:
+            raise ValueError(f"strategy.{_NO_TRACKING}")
 
     def build(self, parts: Parts) -> Gossip:
         """Return the strategy."""
-        return Gossip(*self.mixing(parts), self.order, self.tracking)
+        overlap = bool(self.overlap) and not self.tracking
+        if self.overlap and self.tracking and parts.comm.rank == 0:  # earlier releases took both
+            logging.getLogger(__name__).warning("strategy.overlap is not used: %s", _NO_TRACKING)
+        return Gossip(
+            *self.mixing(parts), self.order, self.tracking, bits=self.bits, overlap=overlap
+        )
 
 
 class PushSum(Mixing):
@@ -223,7 +306,9 @@ class PushSum(Mixing):
        distributed deep learning", ICML 2019, algorithm 1.
     """
 
-    def __init__(self, comm: Communicator, optimizer: Optimizer, topology: Topology) -> None:
+    def __init__(
+        self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology
+    ) -> None:
         super().__init__(comm, optimizer, PushTopology(topology))
         self._biased: Array = np.empty(0)  # parameters times weight; the weight is the last entry
 
@@ -232,6 +317,20 @@ class PushSum(Mixing):
         super().start(params)
         self._biased = namespace(params).ones(params.size + 1, params.dtype)
         self._biased[:-1] = params
+        self._scratch = namespace(params).empty_like(params)
+
+    def _written(self, params: Array) -> Array:
+        """Return the change of the biased parameters by what the caller has written to `params`.
+
+        A step of the caller's optimizer counts like one of ours. Times the weight, it would make
+        ranks with many neighbors count more. Beside an optimizer of ours, the values are kept.
+        """
+        xp, weight = namespace(params), self._biased[-1]
+        xp.divide(self._biased[:-1], weight, out=self._scratch)
+        xp.subtract(params, self._scratch, out=self._scratch)
+        if self.optimizer.lr:
+            self._scratch *= weight
+        return self._scratch
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update the biased parameters, push them, and write the unbiased `params`; collective.
@@ -240,6 +339,7 @@ class PushSum(Mixing):
         the norms of layers refer to them. The biased parameters move by the same difference.
         """
         biased = self._biased[:-1]
+        biased += self._written(params)
         biased -= params
         self._adapt(params, gradient, samples)
         biased += params
@@ -250,8 +350,14 @@ class PushSum(Mixing):
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a new array; collective."""
         mean = self._biased.copy()
+        mean[:-1] += self._written(params)
         self.comm.allreduce(mean, "mean")
         return mean[:-1] / mean[-1]
+
+    def finish(self, params: Array) -> None:
+        """Replace the parameters of all ranks by their mean, in place; collective."""
+        super().finish(params)
+        self._biased[:-1], self._biased[-1] = params, 1
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, no copy; local."""
@@ -291,8 +397,9 @@ class ChocoGossip(Mixing):
         Of the messages; it keeps no residual here. On one rank, and for fewer than
         `paropt_hpc.compress.MIN_ENTRIES` parameters, it is not used: the strategy equals
         `Gossip`, and `sent_whole` holds the reason.
-    gamma : float
-        How far to move towards the neighbours, in (0, 1]; smaller for lower densities.
+    gamma : float, optional
+        How far to move towards the neighbours, in (0, 1]. Default: 0.4, or less where the
+        compressor would diverge with that: twice the density for `TopK`.
 
     References
     ----------
@@ -304,17 +411,18 @@ class ChocoGossip(Mixing):
 
     def __init__(
         self,
-        comm: Communicator,
-        optimizer: Optimizer,
+        comm: AnyCommunicator,
+        optimizer: Optimizer | None,
         topology: Topology,
         compressor: Compressor,
-        gamma: float = 0.4,
+        gamma: float | None = None,
     ) -> None:
         super().__init__(comm, optimizer, topology)
-        if topology.period != 1:
-            raise ConfigError(
-                f"compressed gossip needs a topology that stays the same, got {topology.name} "
-                f"of period {topology.period}; use ring, torus, hypercube or exponential"
+        _check_fixed(topology)
+        if gamma is None:
+            signs = compressor._values.type is ValueType.SIGN
+            gamma = min(
+                _GAMMA, max_gamma(compressor.density, isinstance(compressor, RandomK), signs)
             )
         if not 0 < gamma <= 1:
             raise ConfigError(f"gamma must be in (0, 1], got {gamma}")
@@ -369,7 +477,7 @@ class ChocoConfig(MixingConfig):
 
     name: Literal["choco"] = "choco"
     # share of the way to the neighbours; by default lower for a low density
-    gamma: Annotated[float, Field(gt=0, le=1)] = 0.4
+    gamma: Annotated[float, Field(gt=0, le=1)] = _GAMMA
 
     compresses = True
 

@@ -6,14 +6,14 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from paropt_hpc._deprecation import compat, old_arguments, old_members
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer
 from paropt_hpc.train.outer_step import OuterStep
-from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig
+from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
 
 __all__ = ["LocalSGD", "LocalSGDConfig"]
 
@@ -29,8 +29,8 @@ class LocalSGD(Strategy):
     ----------
     comm : Communicator
         The ranks that train together.
-    optimizer : Optimizer
-        Each rank's own; its state is not exchanged.
+    optimizer : Optimizer or None
+        Each rank's own; its state is not exchanged. With None your loop updates the parameters.
     exchange : Exchange, optional
         Of the changes of a round, such as ``Sparse(comm, TopK(1 / 16))``. Default:
         ``Dense(comm)``.
@@ -48,12 +48,13 @@ class LocalSGD(Strategy):
     """
 
     shared = ("strategy/common", "strategy/momentum")
+    _mixes = True
 
     @old_arguments("algorithm", when=lambda *args: len(args) > 3 and isinstance(args[3], Real))
     def __init__(
         self,
-        comm: Communicator,
-        optimizer: Optimizer,
+        comm: AnyCommunicator,
+        optimizer: Optimizer | None,
         exchange: Exchange | None = None,
         *,
         period: int = 4,
@@ -61,12 +62,13 @@ class LocalSGD(Strategy):
         outer_momentum: float = 0.0,
         outer_lr: float = 1.0,
     ) -> None:
-        super().__init__(comm, optimizer)
+        super().__init__(comm, optimizer_or_idle(optimizer))
         if period < 1 or growth < 1:
             raise ConfigError(f"period and growth must be at least 1, got {period} and {growth}")
         self.period = period
         self.growth = growth
         self._outer = OuterStep(exchange or Dense(comm), outer_momentum, outer_lr)
+        self._shaped = self._outer.exchange
         self._rounds = 0
         self._steps = 0  # in this round
 

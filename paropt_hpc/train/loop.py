@@ -13,6 +13,7 @@ import numpy as np
 
 from paropt_hpc._deprecation import accepts, compat, old_arguments, old_members
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.errors import ConfigError, DataError, StoppedError
 from paropt_hpc.kernels import device
@@ -105,7 +106,7 @@ class Summary:
     never_predicted: list[str] = field(default_factory=list, hash=False)
 
 
-def train(config: Config, comm: Communicator, observer: Observer | None = None) -> Summary:
+def train(config: Config, comm: AnyCommunicator, observer: Observer | None = None) -> Summary:
     """Train with this configuration; collective, the same result on every rank.
 
     Parameters
@@ -126,6 +127,7 @@ def train(config: Config, comm: Communicator, observer: Observer | None = None) 
     StoppedError
         On every rank, after SIGTERM, SIGUSR1 or Ctrl-C to any of them and a checkpoint.
     """
+    comm = as_communicator(comm)
     check_agreement(comm, config.model_dump())
     with comm.raise_on_all_ranks():
         config = with_defaults_of_then(config) if config.run.resume else config
@@ -172,12 +174,13 @@ class Trainer:
     def __init__(
         self,
         config: Config,
-        comm: Communicator,
+        comm: AnyCommunicator,
         data: Dataset | None = None,
         *,
         on_epoch: Callable[["Trainer", dict[str, Any]], object] = lambda trainer, record: None,
         signal: Callable[[], int] = lambda: 0,
     ) -> None:
+        comm = as_communicator(comm)
         config = with_defaults_of_then(config) if config.run.resume else config
         self.comm = comm
         self._on_epoch = on_epoch

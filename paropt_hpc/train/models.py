@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels import rng
@@ -267,8 +268,9 @@ class Network(Model):
         }
 
     @old_arguments("reduce", when=lambda *args: len(args) == 2 and callable(args[1]))
-    def connect(self, comm: Communicator, span: Span) -> None:
+    def connect(self, comm: AnyCommunicator, span: Span) -> None:
         """Give each layer the function that sums over all ranks."""
+        comm = as_communicator(comm)
         for layer in self.stack:
             layer.connect(summing(comm, span))
 

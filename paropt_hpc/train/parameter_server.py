@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.comm.polling import wait_until
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
@@ -136,7 +136,7 @@ class ParameterServer(Asynchronous):
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         optimizer: Optimizer,
         bound: int,
         compressor: Compressor | None = None,
@@ -146,6 +146,7 @@ class ParameterServer(Asynchronous):
         group: int = 1,
         look_ahead: bool = True,
     ) -> None:
+        comm = as_communicator(comm)
         super().__init__(comm, optimizer)
         self.workers = count_workers(comm.size, servers)
         self.servers = range(self.workers, comm.size) if comm.size > 1 else range(1)

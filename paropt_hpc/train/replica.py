@@ -1,7 +1,11 @@
 """Strategies in a training loop of your own: parameters and gradients as lists of arrays."""
 
+import atexit
+import sys
+import weakref
 from collections.abc import Iterable
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any
 
 import numpy as np
@@ -10,12 +14,14 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.train.allreduce import AllReduce
+from paropt_hpc.train.asynchronous import Asynchronous
 from paropt_hpc.train.optimizers import NoOptimizer
 from paropt_hpc.train.strategies import Strategy
 
 __all__ = ["Replica"]
 
 _FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
+_communicators: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
 
 
 class Replica:
@@ -29,7 +35,8 @@ class Replica:
     ----------
     strategy : Strategy
         Such as ``AllReduce(comm)``, which leaves the update to an optimizer of your own, or
-        ``AllReduce(comm, SGD(0.1))``.
+        ``AllReduce(comm, SGD(0.1))``. ``Gossip(comm, None, topology)`` mixes whatever your loop has
+        written to the parameters.
     params : iterable of array
         All float32 or all float64, writable; equal in number and shape on all ranks.
 
@@ -41,37 +48,49 @@ class Replica:
 
     Notes
     -----
-    A strategy without an optimizer needs one more vector as long as the parameters, for the
-    gradient; one with an optimizer needs two. Every step copies the gradients there and back.
+    It needs one more vector as long as the parameters if the strategy reads the gradients, and one
+    if it changes the parameters. Every step copies them there and back.
     """
 
     def __init__(self, strategy: Strategy, params: Iterable[Any]) -> None:
         self.strategy = strategy
         comm = strategy.comm
         with comm.raise_on_all_ranks():
-            self._params = _arrays("parameter", params)
+            self._given = list(params)
+            self._params = _arrays("parameter", self._given)
             _check_one_dtype(self._params)
         _check_equal(comm, self._params)
         sizes = [array.size for array in self._params]
         ends = np.cumsum(sizes).tolist()
         self._places = [slice(end - n, end) for n, end in zip(sizes, ends, strict=True)]
-        self._gradient = comm.empty(ends[-1], self._params[0].dtype)
-        flat = np.empty_like(self._gradient)
+        optimizes = not isinstance(strategy.optimizer, NoOptimizer)
+        self._needs_gradients = optimizes or strategy._returns_gradient
+        self._gradient = comm.empty(ends[-1] * self._needs_gradients, self._params[0].dtype)
+        flat = np.empty(ends[-1], self._gradient.dtype)
+        if strategy._shaped is not None and not strategy._shaped.shapes:
+            strategy._shaped.shapes = [array.shape or (1,) for array in self._params if array.size]
         self._gather(self._params, flat)
         strategy.start(flat)
         self._scatter(flat, self._params)
-        self._updates = not isinstance(strategy.optimizer, NoOptimizer)
+        self._updates = optimizes or strategy._mixes
         self._reads = self._updates or bool(getattr(strategy, "weight_decay", 0.0))
         self._flat = flat if self._reads else flat[:0].copy()
+        self._first = True
+        _communicators.add(comm)
 
-    def step(self, gradients: Iterable[Any], samples: tuple[int, int] | None = None) -> bool:
+    def step(
+        self, gradients: Iterable[Any] | None = None, samples: tuple[int, int] | None = None
+    ) -> bool:
         """Take a step of the strategy; collective.
+
+        After the first step, a rank waits only for those that the strategy needs.
 
         Parameters
         ----------
         gradients : iterable of array
-            In the order and the shapes of the parameters. Without an optimizer they are
-            overwritten with the gradient to apply, else read only.
+            In the order and the shapes of the parameters. A strategy with an optimizer only reads
+            them. Without one, `AllReduce` and gradient tracking overwrite them with the gradient to
+            apply, and strategies that average parameters need none.
         samples : (int, int), optional
             Number of samples behind this rank's gradient, and behind those of all ranks. By
             default all ranks have equal weights.
@@ -85,25 +104,25 @@ class Replica:
         Raises
         ------
         ConfigError
-            On every rank, when a gradient of any rank is None or has another shape or dtype.
+            When a gradient is None or has another shape or dtype. In a step that does not wait for
+            all ranks, the other ranks raise `RankFailed` instead.
         """
-        arrays: list[NDArray[Any]] = []
-        with self.strategy.comm.raise_on_all_ranks():
-            arrays = self._checked(gradients)
-        self._gather(arrays, self._gradient)
+        together = self._first or self.strategy.synchronizes
+        arrays = self._agreed(gradients, together and not isinstance(self.strategy, Asynchronous))
+        self._first = False
+        if self._needs_gradients:
+            self._gather(arrays, self._gradient)
         if self._reads:
             self._gather(self._params, self._flat)
         self.strategy.step(self._flat, self._gradient, samples)
         return self._hand_back(arrays)
 
-    def flush(self, gradients: Iterable[Any]) -> bool:
+    def flush(self, gradients: Iterable[Any] | None = None) -> bool:
         """Apply an incomplete group of accumulated steps, at the end of an epoch; collective.
 
         `gradients` and the result are as for `step`, but the values of the arrays are not used.
         """
-        arrays: list[NDArray[Any]] = []
-        with self.strategy.comm.raise_on_all_ranks():
-            arrays = self._checked(gradients)
+        arrays = self._agreed(gradients, not isinstance(self.strategy, Asynchronous))
         if self._reads:
             self._gather(self._params, self._flat)
         if isinstance(self.strategy, AllReduce):
@@ -115,33 +134,70 @@ class Replica:
     def finish(self) -> None:
         """Bring the parameters to the result of the run, equal on all ranks; collective.
 
-        Without an optimizer this does nothing; see `flush`.
+        For `AllReduce` without an optimizer this does nothing; see `flush`.
         """
         if self._updates:
+            self._follow_tensors()
             self._gather(self._params, self._flat)
             self.strategy.finish(self._flat)
             self._scatter(self._flat, self._params)
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of the strategy's state; local.
+
+        Save it on every rank, beside that rank's parameters and the state of your optimizer.
+        """
+        return deepcopy(self.strategy.state_dict())
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state of this rank; call it on all ranks.
+
+        Load the parameters after the constructor too, since it gives all ranks those of rank 0.
+        """
+        self.strategy.load_state_dict(state)
+
+    def _agreed(self, gradients: Iterable[Any] | None, together: bool) -> list[NDArray[Any]]:
+        """Return the checked gradients, or make all ranks raise."""
+        comm = self.strategy.comm
+        if together or comm.size == 1:
+            with comm.raise_on_all_ranks():
+                return self._checked(gradients)
+        try:
+            return self._checked(gradients)
+        except Exception as error:
+            comm.interrupt(str(error))
+            raise
+
+    def _follow_tensors(self) -> None:
+        """View the parameters anew: ``p.data = ...`` gives a tensor other memory."""
+        if self._reads:
+            self._params = _arrays("parameter", self._given)
+
     def _hand_back(self, gradients: list[NDArray[Any]]) -> bool:
         if self._updates:
             self._scatter(self._flat, self._params)
-        elif self.strategy.updated:
+        if self.strategy._returns_gradient and self.strategy.updated:
             self._scatter(self._gradient, gradients)
         return self.strategy.updated
 
-    def _checked(self, gradients: Iterable[Any]) -> list[NDArray[Any]]:
-        given = list(gradients)
+    def _checked(self, gradients: Iterable[Any] | None) -> list[NDArray[Any]]:
+        self._follow_tensors()
+        if gradients is None and not self._needs_gradients:
+            return []
+        given = [] if gradients is None else list(gradients)
         if len(given) != len(self._params):
             raise ConfigError(
                 f"expected a gradient for each of {len(self._params)} parameters, got {len(given)}"
             )
         for number, (one, param) in enumerate(zip(given, self._params, strict=True)):
-            if one is None:
+            if one is None and not self._needs_gradients:
+                given[number] = param
+            elif one is None:
                 raise ConfigError(
                     f"the gradient of parameter {number}, of shape {param.shape}, is None: the "
                     "loss does not depend on it; leave it out on all ranks, or pass zeros"
                 )
-        arrays = _arrays("gradient", given)
+        arrays = _arrays("gradient", given, self.strategy._returns_gradient)
         for number, (one, param) in enumerate(zip(arrays, self._params, strict=True)):
             if one.shape != param.shape or one.dtype != param.dtype:
                 raise ConfigError(
@@ -159,11 +215,21 @@ class Replica:
             array[...] = flat[place].reshape(array.shape)
 
 
-def _arrays(kind: str, given: Iterable[Any]) -> list[NDArray[Any]]:
-    return [_view(f"{kind} {number}", one) for number, one in enumerate(given)]
+@atexit.register
+def _report_failure() -> None:
+    """End the other ranks if an exception ends this one; they would wait until their timeout."""
+    error, mpi = getattr(sys, "last_value", None), sys.modules.get("mpi4py.MPI")
+    if error is not None and mpi is not None and not mpi.Is_finalized():
+        for comm in _communicators:
+            if not (comm._transport.failed or getattr(error, "on_every_rank", False)):
+                comm.interrupt(f"{type(error).__name__}: {error}"[:1000])
 
 
-def _view(name: str, given: Any) -> NDArray[Any]:
+def _arrays(kind: str, given: Iterable[Any], writable: bool = True) -> list[NDArray[Any]]:
+    return [_view(f"{kind} {number}", one, writable) for number, one in enumerate(given)]
+
+
+def _view(name: str, given: Any, writable: bool) -> NDArray[Any]:
     """Return an array on the same memory."""
     if hasattr(given, "detach"):  # a PyTorch tensor, which may have an autograd history
         given = given.detach()
@@ -179,7 +245,7 @@ def _view(name: str, given: Any) -> NDArray[Any]:
                 f"{name} must be a NumPy array or export CPU memory by DLPack, got "
                 f"{type(given).__name__} ({error}); pass numpy.asarray of it"
             ) from None
-    if array.dtype not in _FLOATS or not array.flags.writeable:
+    if array.dtype not in _FLOATS or (writable and not array.flags.writeable):
         kind = str(array.dtype) if array.flags.writeable else f"read-only {array.dtype}"
         remedy = "pass a copy"
         if array is not given and not np.from_dlpack(np.zeros(1)).flags.writeable:

@@ -9,6 +9,7 @@ import numpy as np
 
 from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.compress.compressor import Training
 from paropt_hpc.errors import ConfigError, on_every_rank
@@ -19,7 +20,7 @@ from paropt_hpc.kernels.rng import philox
 from paropt_hpc.runs.checkpoint import flatten, merge, only, unflatten
 from paropt_hpc.settings import Choice
 from paropt_hpc.train.optimisation import TrainConfig
-from paropt_hpc.train.optimizers import Optimizer
+from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 
 __all__ = ["Parts", "Strategy", "StrategyConfig", "combine"]
 
@@ -52,8 +53,13 @@ class Strategy(ABC):
     compressor: Compressor | None = None
     #: why `start` has decided not to use the compressor, else empty; see `why_whole`
     sent_whole = ""
+    #: whether it averages parameters, and so changes them even without an optimizer
+    _mixes = False
+    #: the exchange that needs the shapes of the parameters before `start`
+    _shaped: Exchange | None = None
 
-    def __init__(self, comm: Communicator, optimizer: Optimizer) -> None:
+    def __init__(self, comm: AnyCommunicator, optimizer: Optimizer) -> None:
+        comm = as_communicator(comm)
         self.comm = comm
         self.optimizer = optimizer
         self.span: Span = unmeasured
@@ -62,6 +68,11 @@ class Strategy(ABC):
     def synchronizes(self) -> bool:
         """Whether all ranks wait for one another in the next step; the same on all of them."""
         return True
+
+    @property
+    def _returns_gradient(self) -> bool:
+        """Whether `step` leaves a gradient for the caller's own optimizer."""
+        return isinstance(self.optimizer, NoOptimizer) and not self._mixes
 
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective.
@@ -154,6 +165,16 @@ class Strategy(ABC):
         """
         mean = combine(states, lambda vectors: np.mean(vectors, axis=0))
         return merge(mean, only(states[0], self.shared))
+
+
+def optimizer_or_idle(optimizer: Optimizer | None) -> Optimizer:
+    """Return the optimizer of a strategy that also works beside the loop's own."""
+    if hasattr(optimizer, "param_groups") and not hasattr(optimizer, "update"):
+        raise ConfigError(
+            f"optimizer must be one of paropt_hpc.train or None, got PyTorch's "
+            f"{type(optimizer).__name__}; pass None, and call its step() in your loop"
+        )
+    return NoOptimizer() if optimizer is None else optimizer
 
 
 def combine(states: list[dict[str, Any]], by: Callable[[list[Array]], Array]) -> dict[str, Any]:

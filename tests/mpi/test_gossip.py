@@ -213,6 +213,9 @@ VARIANTS = {
         comm, SGD(LR), topology.one_peer_exponential(comm.size), "combine-then-adapt"
     ),
     "tracking": lambda comm: Gossip(comm, SGD(LR), topology.ring(comm.size), tracking=True),
+    "overlap": lambda comm: Gossip(
+        comm, SGD(LR), topology.one_peer_exponential(comm.size), overlap=True
+    ),
     "push": lambda comm: PushSum(comm, SGD(LR), directed(comm.size)),
     "choco": lambda comm: ChocoGossip(comm, SGD(LR), topology.ring(comm.size), TopK(0.2)),
 }
@@ -282,6 +285,7 @@ class Changing(topology.Topology):
         {"name": "gossip", "topology": "ring"},
         {"name": "gossip", "topology": "one-peer-exponential", "order": "combine-then-adapt"},
         {"name": "push-sum", "topology": "exponential"},
+        {"name": "gossip", "bits": 4, "overlap": True},
         {"name": "choco"},
     ],
 )

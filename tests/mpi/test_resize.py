@@ -26,6 +26,7 @@ TRAININGS = [
     TOPK | {"strategy": {"name": "choco"}},
     TOPK | {"strategy": {"name": "parameter-server"}},
     {"strategy": {"name": "gossip", "tracking": True}},
+    {"strategy": {"name": "gossip", "topology": "torus", "bits": 4, "overlap": True}},
     *({"strategy": {"name": name}} for name in ("allreduce", "gossip", "push-sum", "async-gossip")),
 ]
 DE = {"algorithm": {"name": "de", "population": 6}}

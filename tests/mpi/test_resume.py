@@ -41,6 +41,7 @@ WAYS = {
         "exchange": {"scheme": "reselect"},
     },
     "gossip": {"strategy": {"name": "gossip", "topology": "one-peer-exponential"}},
+    "gossip bits": {"strategy": {"name": "gossip", "bits": 4, "overlap": True}},
     "tracking": {"strategy": {"name": "gossip", "tracking": True}},
     "push-sum": {"strategy": {"name": "push-sum"}},
     "choco": {"strategy": {"name": "choco"}, "compress": {"method": "topk", "density": 0.1}},
@@ -156,7 +157,7 @@ def test_resume_on_one_rank(comm, folder, way):
     "way",
     [
         *("topk", "threshold", "qsgd", "localsgd", "localsgd topk"),
-        *("gossip", "tracking", "push-sum", "choco"),
+        *("gossip", "gossip bits", "tracking", "push-sum", "choco"),
         *NONDETERMINISTIC,
     ],
 )

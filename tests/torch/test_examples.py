@@ -33,7 +33,7 @@ def test_a_gpt_learns_to_write(start):
     assert len(text) > 300
 
 
-@pytest.mark.parametrize("name", ["ddp.py", "torch_loop.py", "slow_network.py"])
+@pytest.mark.parametrize("name", ["ddp.py", "torch_loop.py", "torch_gossip.py", "slow_network.py"])
 def test_custom_training_loops_converge(start, name):
     done = start((EXAMPLES / name).read_text(), ranks=2)
     assert done.returncode == 0, done.stderr

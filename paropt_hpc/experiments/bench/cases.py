@@ -1,6 +1,6 @@
-"""The cases of ``paropt bench``. All ranks run each of them at once, as in a training."""
+"""The kernels of ``paropt bench``. All ranks run each of them at once, as in a training."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -10,125 +10,46 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ParoptError
+from paropt_hpc.experiments.bench import sparse_kernels
 from paropt_hpc.experiments.bench.gradient_kernels import CONTESTS, Contest
+from paropt_hpc.experiments.bench.sparse_kernels import DENSITY
 from paropt_hpc.experiments.bench.timing import Call, Timer, hot
 from paropt_hpc.kernels import backend, device, index_codec, topk
 from paropt_hpc.kernels.index_codec import Codec
 
-__all__ = ["Cases", "one_thread"]
+__all__ = ["DENSITY", "Cases", "Placement", "rank_threads", "using_threads"]
 
-_DENSITY = 0.01
 _GPU_CODECS = (Codec.RICE, Codec.ELIAS_FANO)
 _CODECS = tuple(codec for codec in Codec if codec not in (Codec.RAW, Codec.FULL))
 
 
+def rank_threads() -> int:
+    """Return the number of threads that our kernels may use."""
+    native = backend.native_module()
+    return int(native.openmp_threads()) if native and backend.name() == "native" else 1
+
+
 @contextmanager
-def one_thread() -> Iterator[None]:
-    """Run our kernels with one thread, as NumPy runs its own."""
+def using_threads(count: int) -> Iterator[None]:
+    """Run our kernels with so many threads."""
     native = backend.native_module()
     if native is None:
         yield
         return
     threads = native.openmp_threads()
-    native.set_openmp_threads(1)
+    native.set_openmp_threads(count)
     try:
         yield
     finally:
         native.set_openmp_threads(threads)
 
 
-class Cases:
+class Placement:
     """Times our code on the host or on the GPU; the baselines always work on the host."""
 
     def __init__(self, comm: Communicator, timer: Timer, *, gpu: bool) -> None:
         self._comm, self._timer, self._gpu = comm, timer, gpu
         self._rng = np.random.default_rng(comm.rank)
-
-    def subjects(self) -> list[Callable[[int], None]]:
-        """Return the measurements, each a collective function of the length of the vector."""
-        kernels: list[Callable[[int], None]] = [self._topk, self._indices]
-        if not self._gpu:
-            kernels += [partial(self._contest, prepare) for prepare in CONTESTS]
-        return [self._allreduce, *kernels] if self._comm.size > 1 else kernels
-
-    def _contest(self, prepare: Callable[[int, np.random.Generator], Contest], n: int) -> None:
-        work, n, ours, baselines, agree, rewrite = prepare(n, self._rng)
-        name = self._name(work, n)
-        for call in (rewrite, *ours.values(), *baselines.values()):
-            call()
-        self._expect(name, agree())
-        self._timer.case(name, ours, baselines, moved=4 * n, before=rewrite)
-
-    def _allreduce(self, n: int) -> None:
-        from mpi4py import MPI
-
-        fresh = self._rng.standard_normal(n, dtype=np.float32)
-        theirs, own = fresh.copy(), self._placed(fresh)
-
-        def rewrite() -> None:
-            theirs[:] = fresh
-            if self._gpu:
-                device.put(fresh, own)
-            else:
-                own[:] = fresh
-
-        ours = {
-            name: self._call(self._comm.allreduce, own, "sum", name) for name in ("ring", "auto")
-        }
-        library = {"MPI": lambda: MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, theirs)}
-        case = self._name("all-reduce", n)
-        for call in ours.values():
-            rewrite()
-            call()
-            library["MPI"]()
-            # The order of the terms differs, and with it the rounding.
-            self._expect(case, np.allclose(self._on_host(own), theirs, atol=1e-5 * self._comm.size))
-        self._timer.case(case, ours, library, moved=4 * n, before=rewrite)
-
-    def _topk(self, n: int) -> None:
-        x, k = self._rng.standard_normal(n, dtype=np.float32), int(n * _DENSITY)
-        out = self._placed(np.zeros(k, np.uint32)), self._placed(np.zeros(k, np.float32))
-
-        def partition() -> object:
-            magnitudes = np.abs(x)
-            return np.flatnonzero(magnitudes >= np.partition(magnitudes, -k)[-k])
-
-        baselines: dict[str, Call] = {
-            "NumPy argpartition": lambda: np.argpartition(np.abs(x), -k)[-k:],
-            "NumPy partition": partition,
-        }
-        ours = {"select": self._call(topk.select, self._placed(x), k, out=out)}
-        case = self._name("Top-k", n)
-        ours["select"]()
-        found = np.sort(abs(self._on_host(out[1])))
-        self._expect(case, np.array_equal(found, np.sort(np.partition(abs(x), -k)[-k:])))
-        self._timer.case(case, ours, baselines, moved=4 * n)
-
-    def _indices(self, n: int) -> None:
-        k = int(n * _DENSITY)
-        x = np.sort(self._rng.choice(n, k, replace=False)).astype(np.uint32)
-        own, decoded = self._placed(x), self._placed(x)
-        encoders, decoders, bits = {}, {}, {"NumPy gaps": 16.0}
-        for codec in _GPU_CODECS if self._gpu else _CODECS:
-            out = self._placed(np.zeros(index_codec.max_encoded_bytes(n, k, codec), np.uint8))
-            data, name = index_codec.encode(own, n, codec, out), codec.name.lower()
-            restored = self._on_host(index_codec.decode(data, n, k, codec))
-            self._expect(self._name(f"{name} indices", n), np.array_equal(restored, x))
-            if data.size < 2 * k:  # a bitmap is for higher densities
-                encoders[name] = hot(self._call(index_codec.encode, own, n, codec, out))
-                decoders[name] = hot(self._call(index_codec.decode, data, n, k, codec, decoded))
-                bits[name] = 8 * data.size / k
-
-        short = np.full(k, x[0], np.uint16)
-
-        def gaps() -> NDArray[np.uint16]:
-            np.subtract(x[1:], x[:-1], out=short[1:], casting="unsafe")
-            return short
-
-        case = partial(self._timer.case, moved=4 * k, bits=bits)
-        sums = partial(gaps().cumsum, dtype=np.uint32, out=np.empty_like(x))
-        case(self._name("encode indices", n), encoders, {"NumPy gaps": hot(gaps)})
-        case(self._name("decode indices", n), decoders, {"NumPy gaps": hot(sums)})
 
     def _expect(self, case: str, is_right: bool) -> None:
         """Raise on all ranks if a result is wrong on one: its time would mean nothing."""
@@ -156,3 +77,83 @@ class Cases:
             return call
         cuda = device.required()
         return lambda: (call(), cuda.synchronize(0))
+
+
+class Cases(Placement):
+    """Times the kernels; creation is collective."""
+
+    def __init__(self, comm: Communicator, timer: Timer, *, gpu: bool) -> None:
+        super().__init__(comm, timer, gpu=gpu)
+        self.threads = int(comm.gather_scalars(rank_threads()).min())
+
+    def subjects(self) -> list[Callable[[int], None]]:
+        """Return the measurements, each a collective function of the length of the vector."""
+        kernels: list[Callable[[int], None]] = [self._topk, self._indices]
+        if not self._gpu:
+            kernels += [
+                partial(self._contest, prepare) for prepare in (*CONTESTS, *sparse_kernels.CONTESTS)
+            ]
+        return kernels
+
+    def _case(
+        self, name: str, ours: Mapping[str, Call], baselines: Mapping[str, Call], **options: Any
+    ) -> None:
+        """Time a kernel of the host also with all threads, and beside a copy of its bytes."""
+        if not self._gpu:
+            copy = partial(np.copyto, *np.ones((2, options["moved"]), np.uint8))
+            options["limit"] = hot(copy) if "bits" in options else copy
+            options["threaded"] = using_threads(self.threads) if self.threads > 1 else None
+        self._timer.case(name, ours, baselines, **options)
+
+    def _contest(self, prepare: Callable[[int, np.random.Generator], Contest], n: int) -> None:
+        work, n, ours, baselines, agree, rewrite = prepare(n, self._rng)
+        name = self._name(work, n)
+        for call in (rewrite, *ours.values(), *baselines.values()):
+            call()
+        self._expect(name, agree())
+        self._case(name, ours, baselines, moved=4 * n, before=rewrite)
+
+    def _topk(self, n: int) -> None:
+        x, k = self._rng.standard_normal(n, dtype=np.float32), int(n * DENSITY)
+        out = self._placed(np.zeros(k, np.uint32)), self._placed(np.zeros(k, np.float32))
+
+        def partition() -> object:
+            magnitudes = np.abs(x)
+            return np.flatnonzero(magnitudes >= np.partition(magnitudes, -k)[-k])
+
+        baselines: dict[str, Call] = {
+            "NumPy argpartition": lambda: np.argpartition(np.abs(x), -k)[-k:],
+            "NumPy partition": partition,
+        }
+        ours = {"select": self._call(topk.select, self._placed(x), k, out=out)}
+        case = self._name("Top-k", n)
+        ours["select"]()
+        found = np.sort(abs(self._on_host(out[1])))
+        self._expect(case, np.array_equal(found, np.sort(np.partition(abs(x), -k)[-k:])))
+        self._case(case, ours, baselines, moved=4 * n)
+
+    def _indices(self, n: int) -> None:
+        k = int(n * DENSITY)
+        x = np.sort(self._rng.choice(n, k, replace=False)).astype(np.uint32)
+        own, decoded = self._placed(x), self._placed(x)
+        encoders, decoders, bits = {}, {}, {"NumPy gaps": 16.0}
+        for codec in _GPU_CODECS if self._gpu else _CODECS:
+            out = self._placed(np.zeros(index_codec.max_encoded_bytes(n, k, codec), np.uint8))
+            data, name = index_codec.encode(own, n, codec, out), codec.name.lower()
+            restored = self._on_host(index_codec.decode(data, n, k, codec))
+            self._expect(self._name(f"{name} indices", n), np.array_equal(restored, x))
+            if data.size < 2 * k:  # a bitmap is for higher densities
+                encoders[name] = hot(self._call(index_codec.encode, own, n, codec, out))
+                decoders[name] = hot(self._call(index_codec.decode, data, n, k, codec, decoded))
+                bits[name] = 8 * data.size / k
+
+        short = np.full(k, x[0], np.uint16)
+
+        def gaps() -> NDArray[np.uint16]:
+            np.subtract(x[1:], x[:-1], out=short[1:], casting="unsafe")
+            return short
+
+        case = partial(self._case, moved=4 * k, bits=bits)
+        sums = partial(gaps().cumsum, dtype=np.uint32, out=np.empty_like(x))
+        case(self._name("encode indices", n), encoders, {"NumPy gaps": hot(gaps)})
+        case(self._name("decode indices", n), decoders, {"NumPy gaps": hot(sums)})

@@ -39,7 +39,7 @@ class Contest(NamedTuple):
     rewrite: Call = lambda: None
 
 
-class _Copies:
+class Copies:
     """Two writable copies of some arrays: ours, and the baseline's."""
 
     def __init__(self, *fresh: NDArray[Any]) -> None:
@@ -184,7 +184,7 @@ def _few_bits_decode(n: int, rng: Generator) -> Contest:
 def _sync_select(n: int, rng: Generator) -> Contest:
     """NumPy has less to do: it encodes neither positions nor values."""
     n = _whole(n, BLOCK)
-    copies = _Copies(*rng.standard_normal((4, n), dtype=np.float32))
+    copies = Copies(*rng.standard_normal((4, n), dtype=np.float32))
     own, (params, snapshot, common, residual) = Arrays(*copies.ours), copies.theirs
     out, scratch = np.zeros(_CODE.nbytes(n), np.uint8), np.zeros(n, np.float32)
     blocks, largest = residual.reshape(-1, BLOCK), np.zeros((n // BLOCK, _CODE.kept), np.intp)
@@ -216,7 +216,7 @@ def _sync_apply(n: int, rng: Generator) -> Contest:
     starts = np.arange(0, n, BLOCK).repeat(_CODE.kept)
     unpacked = (block_sync.unpack(message, n, _CODE) for message in messages)
     decoded = [(starts + positions, values) for positions, values in unpacked]
-    copies, scratch = _Copies(*state), np.zeros(n, np.float32)
+    copies, scratch = Copies(*state), np.zeros(n, np.float32)
     own, (params, snapshot, common, residual) = Arrays(*copies.ours), copies.theirs
 
     def in_place() -> None:

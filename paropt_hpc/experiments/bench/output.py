@@ -1,14 +1,14 @@
 """The table, the chart and the JSON file of ``paropt bench``."""
 
+import importlib
 import json
 import tempfile
-import textwrap
 from dataclasses import asdict
 from pathlib import Path
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.bench.run import Measured
-from paropt_hpc.experiments.bench.timing import Row, time_text
+from paropt_hpc.experiments.bench.timing import Row, grouped, time_text
 from paropt_hpc.runs import replacing, write_atomically
 
 __all__ = ["prepare", "save", "text_of"]
@@ -43,16 +43,44 @@ def save(measured: Measured, folder: Path) -> bool:
 
 
 def text_of(measured: Measured) -> str:
-    """Return machine, table and notes as Markdown, aligned for a terminal."""
-    lines = [["work", "ours", "time", "baseline", "speed-up"]]
-    for own, other, ratio in _compared(measured.rows):
+    """Return machine, tables and notes as Markdown, aligned for a terminal."""
+    sweeps = grouped((row for row in measured.rows if row.bus_bandwidth), lambda row: row.work)
+    tables = [*map(_sweep_table, sweeps.values()), _kernel_table(measured)]
+    return "\n\n".join([_title(measured), *tables, "\n".join(measured.notes)])
+
+
+def _sweep_table(rows: list[Row]) -> str:
+    """Return a line for each size, with time and bus bandwidth of each candidate."""
+    names = grouped(rows, lambda row: row.candidate)
+    lines = [[f"{rows[0].work}, bytes", *(head for name in names for head in (name, "bus GB/s"))]]
+    for own in grouped(rows, lambda row: row.case).values():
+        pairs = ((time_text(row.median_s), _rate((row.bus_bandwidth or 0) / 1e9)) for row in own)
+        lines.append([f"{own[0].bytes:,}", *(cell for pair in pairs for cell in pair)])
+    return _table(lines)
+
+
+def _kernel_table(measured: Measured) -> str:
+    """Return a line for each kernel, at its largest size."""
+    compared = _compared([row for row in measured.rows if not row.bus_bandwidth])
+    largest = {(own.work, own.candidate): (own, other, ratio) for own, other, ratio in compared}
+    every = f"GB/s, all {measured.provenance['threads']}"
+    lines = [["kernel", "MB", "GB/s, 1 thread", every, "GB/s, copy", "baseline", "speed-up"]]
+    for own, other, ratio in largest.values():
+        rates = own.bytes / 1e6, own.rate, own.threaded_rate or own.rate, own.copy_rate
         lines.append(
-            [own.case, _label(own), time_text(own.median_s), _label(other), f"{ratio:.2f}"]
+            [f"{own.work}: {_label(own)}", *map(_rate, rates), _label(other), f"{ratio:.2f}"]
         )
+    return _table(lines)
+
+
+def _rate(value: float | None) -> str:
+    return "" if value is None else f"{value:.3g}" if value >= 0.1 else f"{value:.4f}"
+
+
+def _table(lines: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     lines.insert(1, ["-" * width for width in widths])
-    table = [f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines]
-    return "\n".join([_title(measured), "", *table, "", *measured.notes])
+    return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
 
 
 def _compared(rows: list[Row]) -> list[tuple[Row, Row, float]]:
@@ -75,23 +103,13 @@ def _title(measured: Measured) -> str:
 
 def _draw(measured: Measured, path: Path) -> bool:
     try:
-        from matplotlib.figure import Figure
-        from matplotlib.ticker import LogLocator
+        importlib.import_module("matplotlib.figure")
     except ImportError:
         return False
-    rows, _, ratios = zip(*_compared(measured.rows), strict=True)
-    figure = Figure(figsize=(9, 1.2 + 0.25 * len(rows)), layout="constrained")
-    axis = figure.add_subplot(xscale="log", xlabel="times as fast as the baseline")
-    names = [f"{row.case}: {row.candidate}" for row in rows]
-    colors = ["tab:red" if ratio < 1 else "tab:blue" for ratio in ratios]
-    bars = axis.barh(names, [ratio - 1 for ratio in ratios], left=1, color=colors)
-    axis.bar_label(bars, [f"{ratio:.2f}" for ratio in ratios], padding=3)
-    axis.axvline(1, color="gray")
-    axis.set(xlim=(min(1, *ratios) / 2, max(1, *ratios) * 2.5), ylim=(len(rows), -1))
-    axis.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
-    axis.xaxis.set_major_formatter("{x:g}")
-    axis.minorticks_off()
-    figure.suptitle(textwrap.fill(_title(measured), 90))
+    from paropt_hpc.experiments.bench.chart import chart
+
+    title = f"{_title(measured)}\n{measured.warning}"
+    figure = chart(measured.rows, title, measured.provenance["threads"])
     with replacing(path) as file:
-        figure.savefig(file, dpi=120, format="png")
+        figure.savefig(file, dpi=100, format="png")
     return True

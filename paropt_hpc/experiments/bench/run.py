@@ -8,10 +8,12 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 from paropt_hpc.comm import Communicator, native
 from paropt_hpc.comm.launcher import local_device
-from paropt_hpc.experiments.bench.cases import Cases, one_thread
+from paropt_hpc.experiments.bench.cases import Cases, using_threads
+from paropt_hpc.experiments.bench.collectives import Sweeps
 from paropt_hpc.experiments.bench.machine import machine
 from paropt_hpc.experiments.bench.timing import Row, Timer
 from paropt_hpc.kernels import backend, cuda_driver, device
@@ -19,6 +21,7 @@ from paropt_hpc.kernels import backend, cuda_driver, device
 __all__ = ["Measured", "run_bench"]
 
 LENGTHS = (10**5, 10**6, 10**7)
+SWEEP = (2, *(4**power for power in range(2, 13)))  # entries of float32: 8 bytes to 64 MiB
 _MAX_REPEATS = 1000
 _MIN_TURNS = 5  # one checks, one warms up, and three are timed
 
@@ -30,6 +33,7 @@ class Measured:
     provenance: dict[str, object]
     rows: list[Row]
     notes: list[str]
+    warning: str = ""  # if the timings were disturbed
 
 
 def run_bench(comm: Communicator, seconds: float) -> Measured:
@@ -41,22 +45,49 @@ def run_bench(comm: Communicator, seconds: float) -> Measured:
     about["command"] = shlex.join(["paropt", *sys.argv[1:]])
     about["mpi"] = native.library() if comm.size > 1 else None
     notes = _notes(comm)
-    subjects = Cases(comm, timer, gpu=False).subjects()
+    cases, began = Cases(comm, timer, gpu=False), time.perf_counter()
+    subjects, sweeps = cases.subjects(), Sweeps(comm, timer, gpu=False).subjects()
+    about["threads"] = cases.threads
     if comm.gather_scalars(device.count()).all():
         number = local_device(comm, device.count())
         device.required().set_device(number)  # unlike device.use, this needs no CuPy
         about["gpu"] = device.devices()[number].name
         subjects += Cases(comm, timer, gpu=True).subjects()
+        sweeps += Sweeps(comm, timer, gpu=True).subjects()
         notes.append(f"GPU: {about['gpu']}. The baselines MPI and NumPy work on the host.")
     else:
         notes.append("GPUs are timed if every rank has one; see paropt info.")
     subjects += _compression_on_gpu(comm, timer, notes)
-    with one_thread():
-        rows = _ascend(subjects, timer, seconds)
-    short = [own[-1][-1].case.rpartition(", ")[0] for own in rows if len(own) < len(LENGTHS)]
-    if short:
-        notes.append(f"Longer vectors need more --seconds: {'; '.join(short)}.")
-    return Measured(about, [row for own in rows for length in own for row in length], notes)
+    queued = _queued_seconds()
+    with using_threads(1):
+        swept = _ascend(sweeps, timer, seconds / 2, SWEEP)
+        kernels = _ascend(subjects, timer, seconds - timer.slowest(time.perf_counter() - began))
+    short = [own for own in swept if len(own) < len(SWEEP)]
+    if short := short + [own for own in kernels if len(own) < len(LENGTHS)]:
+        names = "; ".join(own[-1][-1].work for own in short)
+        notes.append(f"Longer vectors need more --seconds: {names}.")
+    rows = [row for own in swept + kernels for length in own for row in length]
+    waited = timer.slowest((_queued_seconds() - queued) / (time.perf_counter() - began))
+    warning = disturbance(rows, waited)
+    return Measured(about, rows, [*notes, warning] if warning else notes, warning)
+
+
+def disturbance(rows: list[Row], waited: float) -> str:
+    """Return a warning if times scatter, or a rank has `waited` for a core for much of its time."""
+    scattered = sum(row.median_s > 2 * row.min_s for row in rows)
+    signs = [f"a rank waited for a core for {waited:.0%} of the time"] * (waited > 0.1)
+    if scattered > len(rows) / 10:
+        signs.append(f"{scattered} of {len(rows)} medians are more than twice their minima")
+    text = f"Warning: the timings were disturbed: {' and '.join(signs)}; measure on a quiet node."
+    return text if signs else ""
+
+
+def _queued_seconds() -> float:
+    """Return how long this thread has been ready to run without a core; 0 if unknown."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    except (OSError, IndexError, ValueError):
+        return 0.0
 
 
 def _compression_on_gpu(
@@ -81,23 +112,27 @@ def _compression_on_gpu(
 
 
 def _ascend(
-    subjects: list[Callable[[int], None]], timer: Timer, seconds: float
+    subjects: list[Callable[[int], None]],
+    timer: Timer,
+    seconds: float,
+    lengths: tuple[int, ...] = (),
 ) -> list[list[list[Row]]]:
     """Return the rows of each subject at each length that fits into the time.
 
     Short vectors come first, so that a lack of time costs no subject more than its long ones.
     All times are those of the slowest rank, so all ranks decide alike.
     """
-    began = time.perf_counter()
+    began, lengths = time.perf_counter(), lengths or LENGTHS
     rows: list[list[list[Row]]] = [[] for _ in subjects]
-    cases = list(itertools.product(enumerate(LENGTHS), zip(subjects, rows, strict=True)))
+    cases = list(itertools.product(enumerate(lengths), zip(subjects, rows, strict=True)))
     for done, ((stage, n), (subject, own)) in enumerate(cases):
         share = (seconds - timer.slowest(time.perf_counter() - began)) / (len(cases) - done)
         if stage:
-            turn = sum(row.min_s for row in own[-1]) * n / LENGTHS[stage - 1]
+            turn = sum(row.min_s for row in own[-1]) * n / lengths[stage - 1]
             if len(own) < stage or _MIN_TURNS * turn > share:
                 continue
-        timer.budget_s, first = share / 2, len(timer.rows)  # the rest is for inputs and checks
+        # The rest is for inputs and checks, and for the long vectors.
+        timer.budget_s, first = share / 2 * (stage + 1) / len(lengths), len(timer.rows)
         subject(n)
         own.append(timer.rows[first:])
     return rows
@@ -105,11 +140,15 @@ def _ascend(
 
 def _notes(comm: Communicator) -> list[str]:
     notes = [
-        "Medians of the slowest rank, with one thread. Numbers are float32 entries of a vector; "
-        "Top-k and the indices take 1% of them. Indices are in the cache.",
+        "Medians of the slowest rank, for vectors of float32; sparse vectors hold 1% of them. "
+        "Collectives and speed-ups are with one thread.",
+        "Bus bandwidth is the size over the time, times 2 (P - 1) / P on P ranks for the sums, and "
+        "times the neighbors on a ring for gossip.",
+        "GB/s count the bytes of the dense vector, or for index codecs those of the indices, which "
+        "are in the cache. The copy moves as many bytes, with one thread.",
         "Few bits stand beside a plain conversion to bfloat16, which leaves about four times the "
         "bytes; an average is of 4 messages.",
-        "Beside the kernel of PeriodicSync, NumPy has less to do: it neither encodes nor decodes.",
+        "Beside messages and PeriodicSync, NumPy has less to do: it neither encodes nor decodes.",
     ]
     if comm.size == 1:
         notes.append("All-reduce needs several ranks: mpiexec -n 2 paropt bench.")

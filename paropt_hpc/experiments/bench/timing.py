@@ -9,7 +9,7 @@ bytes is known, every result is also given as a share of it.
 import math
 import statistics
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 __all__ = ["Call", "Row", "Seconds", "Timer", "hot", "time_text"]
@@ -35,6 +35,18 @@ def hot(call: Call, times: int = 7) -> Callable[[], Seconds]:
     return run
 
 
+def in_a_row(call: Call, times: int) -> Call:
+    """Return a call that times itself: the mean of several in a row."""
+
+    def run() -> Seconds:
+        started = time.perf_counter()
+        for _ in range(times):
+            call()
+        return Seconds((time.perf_counter() - started) / times)
+
+    return run
+
+
 @dataclass
 class Row:
     """One candidate in one case."""
@@ -48,6 +60,36 @@ class Row:
     bytes: int  # moved by the task at least, or the size of its input
     share_of_bandwidth: float | None = None  # time of the limit / median_s; None without a limit
     bits_per_index: float | None = None
+    threaded_s: float | None = None  # the median with all threads of a rank, if it has several
+    bus_bandwidth: float | None = None  # of a collective, in bytes per second
+
+    @property
+    def work(self) -> str:
+        """The case without its size."""
+        return self.case.rpartition(", ")[0]
+
+    @property
+    def rate(self) -> float:
+        """GB/s."""
+        return self.bytes / self.median_s / 1e9
+
+    @property
+    def threaded_rate(self) -> float | None:
+        """GB/s with all threads."""
+        return self.threaded_s and self.bytes / self.threaded_s / 1e9
+
+    @property
+    def copy_rate(self) -> float | None:
+        """GB/s of the limit."""
+        return self.share_of_bandwidth and self.rate / self.share_of_bandwidth
+
+
+def grouped(rows: Iterable[Row], key: Callable[[Row], str]) -> dict[str, list[Row]]:
+    """Return the rows by a key, in their order."""
+    groups: dict[str, list[Row]] = {}
+    for row in rows:
+        groups.setdefault(key(row), []).append(row)
+    return groups
 
 
 @dataclass
@@ -87,6 +129,7 @@ class Timer:
         limit: Call | None = None,
         before: Call = lambda: None,
         bits: Mapping[str, float] | None = None,
+        threaded: Callable[[Call], Call] | None = None,
     ) -> dict[str, Row]:
         """Time all candidates of a case in turns.
 
@@ -105,9 +148,13 @@ class Timer:
             Rewrites the inputs before every timed call; not timed.
         bits : mapping of str to float, optional
             Bits per index of candidates that encode.
+        threaded : callable, optional
+            Returns one of `ours` with all threads, which then takes turns too.
         """
         floor = {"limit": limit} if limit is not None else {}
-        seconds = self.measure({**ours, **baselines, **floor}, before)
+        shared = {f"threaded {key}": threaded(call) for key, call in ours.items() if threaded}
+        seconds = self.measure({**ours, **baselines, **shared, **floor}, before)
+        with_threads = {key: statistics.median(seconds.pop(key)) for key in shared}
         if floor:
             limit_s = statistics.median(seconds.pop("limit"))
         rows = {}
@@ -123,6 +170,7 @@ class Timer:
                 bytes=moved,
                 share_of_bandwidth=limit_s / median if limit_s else None,
                 bits_per_index=(bits or {}).get(candidate),
+                threaded_s=with_threads.get(f"threaded {candidate}"),
             )
         self.rows += rows.values()
         if ours and baselines:

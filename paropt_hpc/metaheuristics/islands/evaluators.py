@@ -10,6 +10,7 @@ from typing import Any, Literal, Protocol
 import numpy as np
 
 from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
@@ -128,11 +129,12 @@ class RowSplit(Local):
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         objective: Any,
         *,
         replicate: Literal["auto", "never", "always"] = "auto",
     ) -> None:
+        comm = as_communicator(comm)
         if replicate not in ("auto", "never", "always"):
             raise ConfigError(f"replicate must be auto, never or always, got {replicate!r}")
         self.comm = comm

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
@@ -72,13 +72,14 @@ class ManagerWorker(Local):
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         objective: Any,
         *,
         chunk_seconds: float = 2e-3,
         ahead: int = 3,
         dedicated: bool = False,
     ) -> None:
+        comm = as_communicator(comm)
         if ahead < 1 or not chunk_seconds > 0:
             raise ConfigError(
                 f"ahead must be at least 1 and chunk_seconds above 0, got {ahead}, {chunk_seconds}"

@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, on_every_rank
 from paropt_hpc.kernels.rng import philox
@@ -97,7 +98,7 @@ class Search:
 
     def __init__(
         self,
-        comm: Communicator,
+        comm: AnyCommunicator,
         algorithms: Algorithm | Sequence[Algorithm],
         objective: Any,
         *,
@@ -109,6 +110,7 @@ class Search:
         problem: Problem | None = None,
         one_group: bool = False,
     ) -> None:
+        comm = as_communicator(comm)
         listed = [algorithms] if isinstance(algorithms, Algorithm) else list(algorithms)
         self.comm = comm
         self.migration = migration if len(listed) > 1 else None

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Objective,
@@ -53,10 +54,11 @@ class Trial:
         number: int,
         row: NDArray[np.float64],
         params: Any,
-        comm: Communicator,
+        comm: AnyCommunicator,
         ask: Callable[[int, float], int],
         show_life: Callable[[], int] = lambda: 0,
     ) -> None:
+        comm = as_communicator(comm)
         self.number, self.row, self.params, self.comm = number, row, params, comm
         self.reports: list[tuple[int, float]] = []
         self._ask = ask

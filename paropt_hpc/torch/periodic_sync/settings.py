@@ -5,6 +5,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.compress import MIN_ENTRIES, TopK
 from paropt_hpc.compress.values import QUANTISED
 from paropt_hpc.errors import ConfigError
@@ -24,8 +25,9 @@ _OUTER_LR = {1: 1.0, 2: 1.0, 3: 1.0, 4: 1.4}
 _MAX_OUTER_LR = 1.5
 
 
-def largest_changes(comm: Communicator) -> Exchange:
+def largest_changes(comm: AnyCommunicator) -> Exchange:
     """Return an exchange that sends the largest 1/16 of the changes in 2 bits, the others later."""
+    comm = as_communicator(comm)
     return Sparse(comm, TopK(DENSITY, values=VALUES))
 
 

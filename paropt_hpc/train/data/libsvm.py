@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import DataError
 from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.train.data.files import is_packed, opened, require
@@ -66,7 +67,7 @@ def read_libsvm(
 
 
 def read_libsvm_together(
-    comm: Communicator, path: str | Path, features: int | None = None
+    comm: AnyCommunicator, path: str | Path, features: int | None = None
 ) -> tuple[SparseMatrix, NDArray[np.float64]]:
     """Return the samples of a LIBSVM file on all ranks, each of which parses a part; collective.
 
@@ -84,6 +85,7 @@ def read_libsvm_together(
     DataError
         On every rank, when any finds an error.
     """
+    comm = as_communicator(comm)
     x, y = parse_together(comm, path)
     with comm.raise_on_all_ranks():
         return counted_from(first_index(x), path, x, features), y

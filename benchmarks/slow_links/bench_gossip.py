@@ -1,0 +1,96 @@
+"""Gossip in 4 bits with overlap, beside plain gossip, all-reduce in 4 bits and PeriodicSync.
+
+    python benchmarks/slow_links/bench_gossip.py --json FILE [--parts losses times]
+
+losses: it trains the GPT of bench_methods.py on a ring of 4 and a mesh of 16 ranks, at the learning
+rates that were best for plain gossip there. times: as in bench_uneven.py, ranks sleep until a
+gradient has taken 60 ms, here on an emulated link of 100 Mbit/s and 50 ms. The methods take turns,
+in a loop of the user's own; gossip is also timed with the exchange of losses of ``paropt train``.
+"""
+
+import sys
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import torch
+from harness.launching import launch, seconds
+from harness.results import Result, Runs, read, runs_parser
+from slow_links import engine
+from slow_links.bench_methods import trained
+from slow_links.bench_uneven import GRADIENT_S, everybody
+from slow_links.curves import best_rate
+from slow_links.language_model import GPT, Text
+from slow_links.methods import SIZES
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.emulated_link import sleep_until
+from paropt_hpc.torch import PeriodicSync
+from paropt_hpc.train import SGD
+from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
+
+PLAIN = {4: "gossip on a ring", 16: "gossip on a mesh"}
+LINK, TURNS, STEPS = (1e8, 0.05), 3, 2 * LOSS_SYNC_INTERVAL
+IN_ENGINE = ", in paropt train"
+
+
+def stepper(method: str, comm: Communicator) -> Callable[[], object]:
+    """Return what follows a gradient, which is noise."""
+    torch.manual_seed(0)
+    model = GPT(Text.read(None).symbols, SIZES["width"], SIZES["blocks"])
+    if method == "PeriodicSync":
+        for parameter in model.parameters():
+            parameter.grad = torch.randn_like(parameter)
+        sync = PeriodicSync(model, optimizer := torch.optim.SGD(model.parameters()))
+        return lambda: (optimizer.step(), sync.step())
+    params, noise = torch.randn(2, sum(map(torch.numel, model.parameters()))).numpy()
+    strategy = engine.strategy_of(method.removesuffix(IN_ENGINE), comm, SGD(1e-3), SIZES["steps"])
+    strategy.start(params)
+    return lambda: strategy.step(params, noise.copy())
+
+
+def time_steps() -> Result:
+    """Return the seconds of a step of each method: the median of some turns."""
+
+    def loop(method: str, count: int) -> None:
+        for number in range(1, count + 1):
+            sleep_until(time.perf_counter() + GRADIENT_S)
+            if method.endswith(IN_ENGINE) and number % LOSS_SYNC_INTERVAL == 0:
+                comm.gather_scalars(0.0)
+            steps[method]()
+
+    def timed(method: str) -> float:
+        loop(method, 4)  # fills the link, as it is in a long training
+        return seconds(partial(loop, method, STEPS), together=False) / STEPS
+
+    with everybody() as comm:
+        ours = PLAIN[comm.size] + engine.OVERLAPPED
+        names = "PeriodicSync", "4 bits", PLAIN[comm.size], ours, ours + IN_ENGINE
+        steps = {name: stepper(name, comm) for name in names}
+        turns = [{name: timed(name) for name in names} for _ in range(TURNS)]
+    return {"step_s": {name: median(turn[name] for turn in turns) for name in names}}
+
+
+def main() -> None:
+    """Measure what is not stored yet."""
+    parser, parts = runs_parser(__doc__), ["losses", "times"]
+    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    options = parser.parse_args()
+    runs, tuned = Runs(options.json, again=options.again), read("methods")["runs"]
+    for ranks, plain in PLAIN.items():
+        if "losses" in options.parts:
+            lr = best_rate(run for run in tuned if (run["method"], run["ranks"]) == (plain, ranks))
+            trained(
+                runs, SIZES | {"method": plain + engine.OVERLAPPED, "ranks": ranks}, [0, 1, 2], lr
+            )
+        if "times" in options.parts:
+            measure = partial(launch, time_steps, ranks, LINK, emulated=True)
+            runs.get({"part": "times", "ranks": ranks}, ranks, measure)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,28 @@
+// Gossip on copies that quantized differences update; see paropt_hpc/kernels/_gossip.py.
+//
+// T is float or double. No two arrays overlap, and no result depends on the number of threads.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <vector>
+
+namespace paropt::gossip {
+
+template <class T>
+struct Neighbor {
+  T* copy;
+  const std::uint8_t* message;  // null: the copy is up to date
+  T weight;
+};
+
+// Write the few-bit message of params - copy, and add what it decodes to to the copy.
+template <class T>
+void publish(const T* params, T* copy, std::size_t n, int bits, std::uint8_t* message);
+
+// For each neighbor: add its message to its copy, then params += weight * (its copy - own).
+template <class T>
+void pull(T* params, const T* own, std::size_t n, int bits,
+          const std::vector<Neighbor<T>>& neighbors);
+
+}  // namespace paropt::gossip

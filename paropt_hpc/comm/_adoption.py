@@ -1,0 +1,40 @@
+"""Communicators of mpi4py in place of ours."""
+
+import sys
+from functools import cache
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
+
+from paropt_hpc.comm.communicator import Communicator
+from paropt_hpc.comm.ring_allreduce import check_communicator
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+    AnyCommunicator: TypeAlias = Communicator | MPI.Intracomm
+else:
+    AnyCommunicator = Communicator  # importing mpi4py would start MPI
+
+
+def as_communicator(comm: AnyCommunicator) -> Communicator:
+    """Return `comm`, or the one `Communicator` that belongs to this communicator of mpi4py.
+
+    The first call for one of mpi4py is collective. Ours is freed when the program frees its own.
+    """
+    given: Any = comm
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi is not None and isinstance(comm, mpi.Comm):
+        check_communicator(given)
+        ours = given.Get_attr(_key(mpi))
+        if ours is None or ours._transport.freed:
+            given.Set_attr(_key(mpi), ours := Communicator(given))
+        given = ours
+    return cast("Communicator", given)
+
+
+@cache
+def _key(mpi: Any) -> int:
+    def release(comm: Any, key: int, ours: Communicator) -> None:
+        if comm not in (mpi.COMM_WORLD, mpi.COMM_SELF):  # these end with MPI itself
+            ours.release()
+
+    return int(mpi.Comm.Create_keyval(delete_fn=release))

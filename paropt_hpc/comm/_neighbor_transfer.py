@@ -1,0 +1,93 @@
+"""Messages to and from a rank's neighbors that travel while it computes."""
+
+import atexit
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import point_to_point
+from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm.polling import Background
+from paropt_hpc.comm.transport import Transport
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
+
+_TAG, _OPERATION = 7311, "neighbor_exchange"
+_POLL_SECONDS = 0.002
+_open: list["NeighborTransfer"] = []
+
+
+class NeighborTransfer:
+    """Begins to send `payload` to the `targets`, and to fill a buffer from each source; local.
+
+    MPI moves bytes only while it is called. So with `background` a thread polls until `wait`, if
+    the MPI library allows threads.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        payload: NDArray[Any],
+        targets: Sequence[int],
+        incoming: Mapping[int, NDArray[Any]],
+        background: bool,
+    ) -> None:
+        from mpi4py import MPI
+
+        began, own = transport.begin(), as_bytes(payload)
+        self.transport = transport
+        self._messages = [
+            point_to_point._incoming(transport, as_bytes(buffer), rank, _TAG)
+            for rank, buffer in incoming.items()
+        ]
+        self._messages += [point_to_point._outgoing(transport, own, rank, _TAG) for rank in targets]
+        volume = own.size * len(targets), own.size * len(incoming)
+        transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
+        self._idle = Background(_POLL_SECONDS, transport.module)
+        self._thread: threading.Thread | None = None
+        _open.append(self)
+        _settle_before_finalize(MPI)
+        if background and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
+            self._thread = threading.Thread(target=self._poll, name="paropt-gossip", daemon=True)
+            self._thread.start()
+
+    def wait(self) -> None:
+        """Wait until all messages are sent and received, with the communicator's timeout."""
+        self.stop_polling()
+        for message in self._messages:
+            if not message.Test():
+                message.sleeps = self.transport.module is not None
+                message.wait(_OPERATION)
+
+    def stop_polling(self) -> None:
+        """End the thread."""
+        self._idle.set(True)
+        if self._thread is not None:
+            self._thread.join()
+        if self in _open:
+            _open.remove(self)
+
+    def _poll(self) -> None:
+        with suppress(Exception):  # the message keeps its error for `wait`
+            for message in self._messages:
+                message.poll_in_background(self._idle)
+
+
+@atexit.register
+def settle(transport: Transport | None = None) -> None:
+    """Complete the open transfers of a communicator, or of all: neighbors may still need them."""
+    for transfer in [one for one in _open if transport in (None, one.transport)]:
+        transfer.stop_polling()
+        if not transfer.transport.failed:
+            with suppress(CollectiveTimeout, RankFailed):
+                transfer.wait()
+
+
+@cache
+def _settle_before_finalize(mpi: Any) -> None:
+    """MPI_Finalize first deletes the attributes of MPI_COMM_SELF."""
+    mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=lambda *_: settle()), True)

@@ -1,0 +1,92 @@
+"""The kernels that make and apply sparse vectors, and AdamW, each beside a baseline in NumPy."""
+
+import zlib
+from functools import partial
+from typing import Any
+
+import numpy as np
+from numpy.random import Generator
+from numpy.typing import NDArray
+
+from paropt_hpc.experiments.bench.gradient_kernels import Contest, Copies
+from paropt_hpc.experiments.bench.timing import Call
+from paropt_hpc.kernels import message, reduce, topk
+from paropt_hpc.train import AdamW
+
+DENSITY = 0.01
+_SENDERS = 4
+
+
+def _sparse(n: int, rng: Generator) -> tuple[NDArray[np.uint32], NDArray[np.float32]]:
+    k = int(n * DENSITY)
+    return np.sort(rng.choice(n, k, replace=False)).astype(np.uint32), rng.random(k, np.float32)
+
+
+def _threshold(n: int, rng: Generator) -> Contest:
+    x, bound = rng.random(n, np.float32), float(np.float32(1 - DENSITY))
+    select = partial(topk.threshold, x, bound)
+
+    def mask() -> NDArray[Any]:
+        return x[np.flatnonzero(np.abs(x) >= bound)]
+
+    return Contest(
+        "threshold",
+        n,
+        {"select": select},
+        {"NumPy mask": mask},
+        lambda: np.array_equal(select().values, mask()),
+    )
+
+
+def _scatter_add(n: int, rng: Generator) -> Contest:
+    vector, copies = _sparse(n, rng), Copies(np.ones(n, np.float32))
+    ours: dict[str, Call] = {"ascending": partial(reduce.scatter_add, copies.ours[0], *vector)}
+    baselines: dict[str, Call] = {"NumPy add.at": partial(np.add.at, copies.theirs[0], *vector)}
+    return Contest("scatter_add", n, ours, baselines, copies.agree)
+
+
+def _encode(n: int, rng: Generator) -> Contest:
+    """NumPy has less to do: it leaves the indices as they are."""
+    indices, values = _sparse(n, rng)
+    room = np.zeros(message.max_bytes(n, values.size, np.float32), np.uint8)
+    encode, pairs = partial(message.encode, indices, values, n, room), np.tile(indices, 2)
+
+    def agree() -> bool:
+        found = message.decode(encode())
+        return np.array_equal(found.indices, indices) and np.array_equal(found.values, values)
+
+    def join() -> int:
+        return zlib.crc32(np.concatenate([indices, values.view(np.uint32)], out=pairs).data)
+
+    return Contest("encode message", n, {"rice": encode}, {"NumPy and CRC-32": join}, agree)
+
+
+def _sum(n: int, rng: Generator) -> Contest:
+    """NumPy has less to do: it gets the messages decoded."""
+    vectors, copies = [_sparse(n, rng) for _ in range(_SENDERS)], Copies(np.ones(n, np.float32))
+    messages = [message.encode(*vector, n) for vector in vectors]
+    indices, values = map(np.concatenate, zip(*vectors, strict=True))
+    workspace = indices.copy(), values.copy()
+
+    def by_hand() -> None:
+        copies.theirs[0][:] = 0
+        np.add.at(copies.theirs[0], indices, values)
+
+    ours: dict[str, Call] = {
+        "rice": partial(message.decode_sum, messages, copies.ours[0], 1, workspace)
+    }
+    return Contest("sum messages", n, ours, {"NumPy add.at": by_hand}, copies.agree)
+
+
+def _adamw(n: int, rng: Generator) -> Contest:
+    copies = Copies(*rng.random((2, n), np.float32))
+    # A rate that is a NumPy scalar selects the optimizer's NumPy code.
+    rates: tuple[Any, Any] = 0.125, np.float32(0.125)
+    own, theirs = (AdamW(rate, weight_decay=0.1) for rate in rates)
+    ours: dict[str, Call] = {"fused": partial(own.update, *copies.ours)}
+    baselines: dict[str, Call] = {"NumPy in place": partial(theirs.update, *copies.theirs)}
+    agree = partial(np.array_equal, copies.ours[0], copies.theirs[0])
+    return Contest("AdamW", n, ours, baselines, agree, copies.rewrite)
+
+
+CONTESTS = (_threshold, _scatter_add, _encode, _sum, _adamw)
