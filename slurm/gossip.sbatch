@@ -1,6 +1,9 @@
 #!/usr/bin/env bash
 # Training by gossip.
 #   sbatch slurm/gossip.sbatch run.toml [--set KEY=VALUE ...]
+# On a slow link, send quantized differences that travel during the next step:
+#   --set strategy.bits=4 --set strategy.overlap=true
+# With --set strategy.topology=torus the ranks form a mesh, whatever their number.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2

@@ -34,7 +34,9 @@ class NeighborTransfer:
         payload: NDArray[Any],
         targets: Sequence[int],
         incoming: Mapping[int, NDArray[Any]],
-        background: bool,
+        *,
+        background: bool = False,
+        counted: bool = True,
     ) -> None:
         from mpi4py import MPI
 
@@ -45,8 +47,9 @@ class NeighborTransfer:
             for rank, buffer in incoming.items()
         ]
         self._messages += [point_to_point._outgoing(transport, own, rank, _TAG) for rank in targets]
-        volume = own.size * len(targets), own.size * len(incoming)
-        transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
+        if counted:
+            volume = own.size * len(targets), own.size * len(incoming)
+            transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
         self._idle = Background(_POLL_SECONDS, transport.module)
         self._thread: threading.Thread | None = None
         _open.append(self)

@@ -69,10 +69,15 @@ def no_attribute(owner: object, name: str) -> AttributeError:
     return AttributeError(text)
 
 
+def is_in_place(given: object) -> bool:
+    """Return whether an argument is ``MPI.IN_PLACE``."""
+    return given is getattr(_mpi(), "IN_PLACE", ...)
+
+
 def no_array(name: str, given: object) -> TypeError:
     """Return the error for an argument that is no array."""
     remedy = "pass numpy.array(...); send Python objects by the communicator of mpi4py"
-    if given is getattr(_mpi(), "IN_PLACE", ...):
+    if is_in_place(given):
         remedy = "reductions are in place without out=; to gather in place pass out[comm.rank]"
     elif isinstance(given, Number):
         remedy = "for one number of each rank write comm.gather_scalars(x), then sum() or max()"

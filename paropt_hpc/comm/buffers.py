@@ -12,7 +12,7 @@ import ml_dtypes
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm._spelling import no_array
+from paropt_hpc.comm._spelling import is_in_place, no_array
 from paropt_hpc.kernels import device
 
 __all__ = [
@@ -153,6 +153,8 @@ def host_array(given: Any, name: str) -> NDArray[Any]:
     """View a tensor on the CPU, or an object with DLPack or the buffer protocol, as an array."""
     if isinstance(given, np.ndarray):
         return given
+    if isinstance(given, np.generic) or is_in_place(given):  # both export a buffer
+        raise no_array(name, given)
     try:
         if hasattr(given, "detach"):  # a tensor of PyTorch; NumPy has no bfloat16 of its own
             if str(given.dtype) != "torch.bfloat16":
@@ -165,9 +167,8 @@ def host_array(given: Any, name: str) -> NDArray[Any]:
         raise TypeError(
             f"{name} must be a numpy.ndarray or in the host's memory: {error}"
         ) from None
-    if not isinstance(given, np.generic | int):
-        with suppress(TypeError):
-            return np.asarray(memoryview(given))
+    with suppress(TypeError):
+        return np.asarray(memoryview(given))
     raise no_array(name, given)
 
 

@@ -55,7 +55,8 @@ class PublicCopies:
         if self._restored:
             if self._lost:
                 self.own[:] = host
-            self._send(self.own, self._copies, step - 1, background=False).wait()
+            # It belongs to no step: a resumed run reports the bytes of an uninterrupted one.
+            self._send(self.own, self._copies, step - 1, counted=False).wait()
             self._restored = False
         if overlap:
             self._pull(host, step - 1)
@@ -74,10 +75,10 @@ class PublicCopies:
     def _publish(self, params: Array, step: int, background: bool) -> None:
         if self._bits:
             _gossip.publish(params, self.own, self._bits, self._message)
-            self._transfer = self._send(self._message, self._arrived, step, background)
+            self._transfer = self._send(self._message, self._arrived, step, background=background)
         else:
             self.own[:] = params
-            self._transfer = self._send(self.own, self._copies, step, background)
+            self._transfer = self._send(self.own, self._copies, step, background=background)
 
     def _pull(self, params: Array, step: int) -> None:
         decodes = self._wait() and self._bits
@@ -88,11 +89,11 @@ class PublicCopies:
         _gossip.pull(params, self.own, self._bits, neighbors)
 
     def _send(
-        self, payload: Array, places: list[Array], step: int, background: bool
+        self, payload: Array, places: list[Array], step: int, **options: bool
     ) -> NeighborTransfer:
         targets, sources, _, _ = self._steps[step % len(self._steps)]
         incoming = dict(zip(sources, places, strict=False))
-        return NeighborTransfer(self._comm._transport, payload, targets, incoming, background)
+        return NeighborTransfer(self._comm._transport, payload, targets, incoming, **options)
 
     def _wait(self) -> bool:
         """Complete the open transfer; return whether there was one."""

@@ -357,7 +357,7 @@ def test_read_only_input_with_out(world, report_faults):
     ("buffer", "out", "error", "text"),
     [
         ([1.0], None, TypeError, "numpy.ndarray, got list"),
-        (np.zeros(4, dtype=np.uint32), None, TypeError, "int16 or bool, got uint32"),
+        (np.zeros(4, dtype="U1"), None, TypeError, "complex128 or bool, got <U1"),
         (np.zeros(4, dtype=">f4"), None, TypeError, "got >f4"),
         (np.zeros(8)[::2], None, ValueError, "contiguous"),
         (read_only(4), None, ValueError, "read-only"),
@@ -531,6 +531,8 @@ def test_reductions_by_the_mpi_library(world, report_faults, dtype, max_count):
     with Communicator(world, max_count=max_count) as comm:
         for op, reduce in REDUCED.items():
             if has_kernel(op, dtype) or not (whole or op in ("sum", "min", "max", "prod")):
+                continue
+            if dtype.kind == "c" and op in ("min", "max"):
                 continue
             for n in (0, 1, 35):
                 parts = [np.arange(n) * (rank + 3) % 7 - 3 for rank in range(comm.size)]

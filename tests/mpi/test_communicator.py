@@ -35,8 +35,8 @@ def test_allreduce_refuses_bad_arguments(comm):
         comm.allreduce(np.zeros(3), algorithm="tree")
     with pytest.raises(ValueError, match="op must be one of"):
         comm.allreduce(np.zeros(3), "product")
-    with pytest.raises(TypeError, match="int16 or bool, got uint32"):
-        comm.allreduce(np.zeros(3, dtype=np.uint32))
+    with pytest.raises(TypeError, match="complex128 or bool, got <U1"):
+        comm.allreduce(np.zeros(3, dtype="U1"))
     with pytest.raises(TypeError, match="op 'mean' needs floats, got int64"):
         comm.allreduce(np.zeros(3, dtype=np.int64), "mean")
     assert comm.traffic.calls == 0
@@ -60,7 +60,7 @@ def test_allgather_bytes(world, report_faults, max_count):
 @pytest.mark.parametrize(
     ("payload", "error", "text"),
     [
-        (b"bytes", TypeError, "numpy.ndarray, got bytes"),
+        ("text", TypeError, "numpy.ndarray, got str"),
         (np.zeros(3, dtype=np.int8), TypeError, "vector of uint8, got 1-d int8"),
         (np.zeros((2, 2), dtype=np.uint8), TypeError, "vector of uint8, got 2-d"),
         (np.zeros(8, dtype=np.uint8)[::2], ValueError, "contiguous"),

@@ -89,9 +89,9 @@ def test_counts_bytes_and_reuses_its_workspace(world):
     with Communicator(world) as comm:
         for step in range(3):
             comm.neighbor_exchange(np.zeros(1000, dtype=np.float32), made, step)
-            kept = [id(value.segments) for value in comm._transport._kept.values()]
+            kept = comm.memory_bytes
             comm.neighbor_exchange(np.zeros(10), made, step)
-            assert kept == [id(value.segments) for value in comm._transport._kept.values()]
+            assert kept == comm.memory_bytes
         counted = comm.traffic["neighbor_exchange"]
         volume = 3 * others * (4000 + 80)
     assert (counted.calls, counted.bytes_sent, counted.bytes_received) == (6, volume, volume)
@@ -100,10 +100,10 @@ def test_counts_bytes_and_reuses_its_workspace(world):
 @pytest.mark.mpi(min_size=3)
 def test_working_memory_does_not_grow_with_the_degree(world):
     made = topology.complete(world.size)
-    with Communicator(world, segment_bytes=2**30) as comm:
+    with Communicator(world, segment_bytes=2**30, node_size=1) as comm:
+        before = comm.memory_bytes
         comm.neighbor_exchange(np.zeros(2_000_000), made)
-        (kept,) = comm._transport._kept.values()
-        assert kept.segments.size <= 8 * 1024 * 1024
+        assert 0 < comm.memory_bytes - before <= 8 * 1024 * 1024
 
 
 def message_of(rank, length):
@@ -147,7 +147,7 @@ def test_traffic_of_bytes(world):
 @pytest.mark.parametrize(
     ("buffer", "out", "error", "text"),
     [
-        (np.zeros(4, dtype=np.int64), None, TypeError, "float32 or float64"),
+        (np.zeros(4, dtype=np.int64), None, TypeError, "float32, float64, complex64"),
         (np.zeros(8)[::2], None, ValueError, "contiguous"),
         (np.zeros(4), np.zeros(5), ValueError, "4 elements of float64 like buffer, got 5"),
         (np.zeros(4), np.zeros(4, dtype=np.float32), ValueError, "got 4 of float32"),

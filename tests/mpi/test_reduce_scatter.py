@@ -14,6 +14,8 @@ OPTIONS = [{}, {"check": False}, {"node_size": 1}, {"node_size": 2}, {"backend":
 
 
 def fits(op, dtype):
+    if dtype.kind == "c":
+        return op in ("sum", "mean", "prod")
     return (op != "mean" or dtype.kind not in "iub") and (
         op not in ("and", "or", "xor") or dtype.kind in "iub"
     )

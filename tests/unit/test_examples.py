@@ -185,3 +185,12 @@ def test_some_features_are_better_than_all():
     output = mpiexec(2, *command).splitlines()
     everything, chosen = (float(line.rpartition(" ")[2]) for line in output[:2])
     assert chosen < everything
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [4, 1])
+def test_a_program_of_mpi4py_gains_compression(bits):
+    output = mpiexec(2, "-m", "mpi4py", EXAMPLES / "mpi4py_training.py", str(bits))
+    accuracy, megabytes = map(float, re.findall(r"[\d.]+", output))
+    assert accuracy >= 95
+    assert 8e6 * megabytes / (600 * 74 * 256) < bits + 0.5

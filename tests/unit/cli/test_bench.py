@@ -103,3 +103,21 @@ def test_a_lack_of_time_costs_only_the_long_vectors_of_slow_subjects():
 
     rows = run._ascend([subject("slow", 1e-3), subject("fast", 1e-9)], timer, 600)
     assert [[length[0].bytes for length in own] for own in rows] == [[10**5], [*run.LENGTHS]]
+
+
+def test_each_kernel_has_one_row_with_all_threads_and_a_copy(monkeypatch):
+    monkeypatch.setattr(run, "LENGTHS", (5000, 9000))
+    monkeypatch.setattr(run, "_MAX_REPEATS", 1)
+    with run.using_threads(2):
+        measured = run.run_bench(SerialCommunicator(), 600)
+    own = [row for row in measured.rows if row.work == "AdamW" and not row.baseline][1]
+    (line,) = (line for line in bench.output.text_of(measured).splitlines() if "AdamW" in line)
+    expected = [0.036, own.rate, own.threaded_rate, own.copy_rate]
+    assert list(map(float, line.split("|")[2:6])) == pytest.approx(expected, rel=0.01, abs=1e-4)
+
+
+def test_disturbed_timings_get_a_warning():
+    steady, scattered = ([run.Row("", "", "", False, median, 1, 8)] for median in (1.2, 3))
+    assert not run.disturbance(steady, 0.01)
+    assert "twice their minima" in run.disturbance(scattered, 0.01)
+    assert "for a core for 50%" in run.disturbance(steady, 0.5)

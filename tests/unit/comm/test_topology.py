@@ -168,8 +168,6 @@ def test_the_gap_bounds_how_fast_differences_shrink():
     ("make", "text"),
     [
         (lambda: topology.hypercube(6), "power of two, got 6; the nearest are 4 and 8"),
-        (lambda: topology.torus(7), r"got 7; the nearest are 6 and 8, or pass shape=\(1, 7\)"),
-        (lambda: topology.torus(2), "got 2; the nearest are 4, or pass"),
         (lambda: topology.torus(6, (2, 2)), "one of 1 x 6, 2 x 3, 3 x 2, 6 x 1, got 2 x 2"),
         (lambda: topology.ring(0), "size of a topology must be at least 1, got 0"),
         (lambda: topology.make("tree", 4), "one of ring, torus, .*complete, got 'tree'"),
@@ -209,3 +207,8 @@ def test_is_connected_agrees_with_powers_of_the_matrix(size, pairs):
 @given(st.integers(1, 2000))
 def test_divisors(size):
     assert topology.divisors(size) == [d for d in range(1, size + 1) if size % d == 0]
+
+
+@pytest.mark.parametrize("size", [2, 3, 7])
+def test_a_torus_of_a_prime_size_is_a_ring(size):
+    assert topology.torus(size).neighbors(1) == topology.ring(size).neighbors(1)

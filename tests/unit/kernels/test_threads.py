@@ -73,7 +73,12 @@ def test_messages_and_sums():
         indices, values = sparse(n, 20_000)
         for places in indices, indices // 5000, indices[::-1].copy():
             reduce.scatter_add(added, places, values)
-        return *messages, added, total, *message.decode_merge(messages[:3], n, np.dtype("f4"))[:2]
+        return (
+            *messages,
+            added,
+            total,
+            *message.decode_merge(messages[:3], n, sparse(n, n), sparse(n, n)),
+        )
 
     n = 70_001
     assert isinstance(outcome(results), bytes)
