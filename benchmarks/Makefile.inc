@@ -5,7 +5,7 @@
 # The codecs need another version of NumPy, hence a separate environment.
 CODEC_BASELINES := pyfastpfor pcodec pyroaring blosc2 zstandard numpy
 bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and collectives against baselines, write docs/performance.md
-	@for subject in topk quantize index_codec; do \
+	@for subject in topk quantize index_codec threads; do \
 	  $(BIN)/python benchmarks/kernels/bench_$$subject.py --json benchmarks/results/$$subject.json \
 	    $$([ $$subject = index_codec ] && echo --baselines $(VENV)/codecs/bin/python) || exit 1; \
 	done
@@ -13,6 +13,8 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	  --json benchmarks/results/sparse_allreduce.json
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_collectives.py \
 	  --json benchmarks/results/collectives.json
+	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_message_sizes.py \
+	  --json benchmarks/results/message_sizes.json
 	@$(MPIEXEC) -n 2 $(BIN)/python benchmarks/training/bench_torch.py --json benchmarks/results/torch.json
 	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --rounds 3 --repeats 15 --gloo $(VENV) \
 	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \

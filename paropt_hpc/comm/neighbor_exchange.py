@@ -157,7 +157,7 @@ def _neighborhood(transport: Transport, topology: Topology | PushTopology, step:
     kept = transport.cached(Neighborhoods)
     # A subclass may choose its neighbors anew in each step.
     key = (topology, step % topology.period) if is_periodic(topology) else None
-    if key in kept:
+    if key is not None and key in kept:
         return kept[key]
     # Ranks count their exchanges through shared memory, so all must take part in each.
     everyone = (topology.neighbors(rank, step) for rank in range(transport.size))

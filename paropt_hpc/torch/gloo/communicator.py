@@ -12,6 +12,7 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator, agreement, emulated_link
+from paropt_hpc.comm._spelling import op_name
 from paropt_hpc.comm.buffers import as_bytes
 from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.cost_model import Choice
@@ -63,11 +64,12 @@ class GlooCommunicator(Communicator):
     def allreduce(
         self,
         buffer: NDArray[Any],
-        op: str = "sum",
+        op: Any = "sum",
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
     ) -> None:
         """Reduce a buffer over all ranks; one on a GPU through the host."""
+        op = op_name(op, buffer)
         if device.is_device(buffer):
             on_host = device.as_host(buffer).reshape(-1)
             self._dense.run(on_host, op, algorithm)
