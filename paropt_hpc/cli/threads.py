@@ -28,7 +28,3 @@ def share_cores(environ: MutableMapping[str, str]) -> None:
     # No other rank uses the cores that the launcher has bound this one to.
     threads = bound if bound < cores else max(1, cores // ranks)
     environ.setdefault("OMP_NUM_THREADS", str(threads))
-    # srun has bound this rank to its own cores, so each thread can be pinned to one of them.
-    if "SLURM_PROCID" in environ and environ["OMP_NUM_THREADS"] == str(bound) and bound < cores:
-        environ.setdefault("OMP_PROC_BIND", "close")
-        environ.setdefault("OMP_PLACES", "cores")

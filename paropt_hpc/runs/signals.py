@@ -1,10 +1,16 @@
 """Stop requests by signal: Ctrl-C, or a scheduler's signal before the time limit."""
 
 import logging
+import os
 import signal
 import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from types import FrameType, TracebackType
 from typing import Any, Self
+
+from paropt_hpc.runs._workers import WORKERS
 
 __all__ = ["StopRequest"]
 
@@ -13,6 +19,36 @@ _log = logging.getLogger(__name__)
 SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 # One Ctrl-C may come twice, from the terminal and from the launcher.
 _SAME_KEY_S = 1.0
+#: the signals that a new `StopRequest` records
+HEEDED: ContextVar[tuple[int, ...]] = ContextVar("HEEDED", default=SIGNALS)
+_replaced: list[tuple[int, Any, Any]] = []  # signal, our handler, and the former one
+
+
+@contextmanager
+def handling(number: int, handler: Any) -> Iterator[None]:
+    """Handle a signal in this process, but not in those that it forks."""
+    before = signal.signal(number, handler) or signal.SIG_DFL  # None if C code has set it
+    _replaced.append((number, handler, before))
+    try:
+        yield
+    finally:
+        _replaced.remove((number, handler, before))
+        signal.signal(number, before)
+
+
+def _restore_handlers() -> None:
+    for number, handler, before in reversed(_replaced):
+        if signal.getsignal(number) == handler:
+            signal.signal(number, before)
+
+
+os.register_at_fork(after_in_child=_restore_handlers)
+
+
+def stop_signal() -> int:
+    """Return the signal that the innermost `StopRequest` has recorded, or 0."""
+    request = getattr(signal.getsignal(signal.SIGINT), "__self__", None)
+    return request.number if isinstance(request, StopRequest) else 0
 
 
 class StopRequest:
@@ -31,14 +67,13 @@ class StopRequest:
         self.number = 0
         self._awaited = awaited
         self._since = 0.0
-        self._before: dict[int, Any] = {}
+        self._held = ExitStack()
 
     def __enter__(self) -> Self:
-        try:
-            for number in SIGNALS:
-                self._before[number] = signal.signal(number, self._note)
-        except ValueError:  # not the main thread
-            self._before.clear()
+        self._held.enter_context(WORKERS.shielding())
+        with suppress(ValueError):  # not the main thread
+            for number in HEEDED.get():
+                self._held.enter_context(handling(number, self._note))
         return self
 
     def __exit__(
@@ -47,8 +82,7 @@ class StopRequest:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        for number, handler in self._before.items():
-            signal.signal(number, handler)
+        self._held.close()
 
     def _note(self, number: int, frame: FrameType | None) -> None:
         again = number == self.number == signal.SIGINT

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, DataError, StoppedError
 from paropt_hpc.runs import StopRequest
+from paropt_hpc.runs._workers import WORKERS
 from paropt_hpc.torch.compression import GradientCompression
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.periodic_sync import PeriodicSync
@@ -88,6 +89,7 @@ class Checkpointer:
             sync._fitness.expect_saves()
         self._speaks = self._training._everybody().rank == 0
         self._handlers = contextlib.ExitStack()
+        self._handlers.enter_context(WORKERS.shielding())  # they start before the first step
         self._stop: StopRequest | None = None
         self._saved = time.monotonic()
 

@@ -24,6 +24,17 @@ if not rank:
     Path(name).write_text(f"saved after {len(signals)} signal")
 sys.exit(75)
 """
+LOADER = """
+import os, time, torch
+from pathlib import Path
+from paropt_hpc.torch import Checkpointer
+torch.distributed.init_process_group("gloo")
+checkpointer = Checkpointer("saved", model=torch.nn.Linear(1, 1))
+for pid in torch.utils.data.DataLoader(range(999), num_workers=1, collate_fn=lambda _: os.getpid()):
+    time.sleep(0.5)
+    checkpointer.step()
+    Path("worker").write_text(str(pid))
+"""
 SAVED = "saved after 1 signal"
 LONGER_THAN_KILL_WAIT = 14
 
@@ -56,6 +67,14 @@ def test_a_program_behind_a_shell_saves(slurm, folder, option, how):
     assert not (folder / "next").exists()
     assert "no progress" not in job.log()
     assert not list(folder.glob(".paropt*"))
+
+
+def test_a_rank_of_torchrun_saves_beside_the_worker_of_its_loader(slurm, folder):
+    (folder / "loader.py").write_text(LOADER)
+    line = "exec paropt run -- torchrun --standalone --local-addr 127.0.0.1 loader.py"
+    job = stopped(slurm, folder, "-n1", line, files=("worker",))
+    assert "stopped at step" in job.log(), job.log()
+    assert slurm.run("ps", "-o", "state=", (folder / "worker").read_text()).stdout.strip() in "Z"
 
 
 def test_a_slurm_that_signals_all_descendants_does_so_alone(monkeypatch):

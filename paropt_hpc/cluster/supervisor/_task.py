@@ -28,6 +28,7 @@ CAUGHT = "caught"  # the signal has not simply killed a rank
 
 _UNFINISHED = 75
 _SHELL = re.compile(r"(a|ba|c|da|fi|k|mk|tc|z)?sh[0-9]*|busybox")
+_IMPATIENT = re.compile(r"(micro)?mamba(-.*)?|timeout")  # SIGKILL may follow what they pass on
 _SETTLE = 0.25  # seconds in which Slurm has signalled all processes that it is going to
 _REPEAT = 60  # seconds in which a second SIGTERM is the same request; some programs die of it
 _DRAIN = 2  # seconds for the rest of a pipeline to write its output
@@ -104,8 +105,10 @@ def _reached(
     A program that handles it looks after its own children, such as the workers of a data loader.
     """
     for process in roots:
-        yield process
-        if process.is_shell or not process.handles(number):
+        is_bypassed = _IMPATIENT.fullmatch(process.name) and process.pid in children
+        if not is_bypassed:
+            yield process
+        if is_bypassed or process.is_shell or not process.handles(number):
             yield from _reached(children.get(process.pid, []), children, number)
 
 

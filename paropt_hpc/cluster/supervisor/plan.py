@@ -123,11 +123,7 @@ def _lead(given: int | None, asked: SignalLine | None, limit: float) -> int:
 def _variables(
     request: Request, environ: Mapping[str, str], cpus: int, grace: int
 ) -> dict[str, str]:
-    """Return the program's variables; those that are set keep their values.
-
-    OMP_PROC_BIND is left to each rank: where Slurm does not bind ranks, it would pin all of them to
-    the first cores.
-    """
+    """Return the program's variables; those that are set keep their values."""
     defaults = dict.fromkeys(_THREADS, environ.get("OMP_NUM_THREADS") or str(cpus))
     defaults["PYTHONUNBUFFERED"] = "1"  # the log shows the output of a rank at once
     defaults["TORCH_ELASTIC_SHUTDOWN_TIMEOUT"] = str(grace)  # torchrun kills its workers after it

@@ -7,7 +7,7 @@ import os
 import shutil
 import signal
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 
 from paropt_hpc import launchers
@@ -23,6 +23,7 @@ from paropt_hpc.cluster.supervisor.standby import standing_by
 from paropt_hpc.cluster.supervisor.supervision import Supervision
 from paropt_hpc.errors import ConfigError, StoppedError, on_every_rank
 from paropt_hpc.runs import StopRequest
+from paropt_hpc.runs.signals import handling
 
 __all__ = ["supervise"]
 
@@ -56,7 +57,9 @@ def supervise(request: Request) -> int:
             return status
         script = read_script(controller.script() if job.is_batch else "")
         plan = _planned(request, script, controller, job)
-        context.enter_context(_heeding(plan.warning, stop))
+        # `#SBATCH --signal=B:...` may name any signal.
+        if plan.warning in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
+            context.enter_context(handling(plan.warning, stop._note))
         if job.restarts:
             shared_memory.remove_leftovers(controller, job)
         if plan.stands_by:
@@ -72,19 +75,6 @@ def supervise(request: Request) -> int:
             _log.warning("cancelling the job: its script would go on as if all were done")
             supervision.cancel()
         return StoppedError.status if status is None else status
-
-
-@contextlib.contextmanager
-def _heeding(number: int, stop: StopRequest) -> Iterator[None]:
-    """Let a further signal ask for a stop: ``#SBATCH --signal=B:...`` may name any."""
-    if number not in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP, signal.SIGINT}:
-        yield
-        return
-    before = signal.signal(number, lambda *_: setattr(stop, "number", number))
-    try:
-        yield
-    finally:
-        signal.signal(number, before)
 
 
 def _is_in_shell() -> bool:

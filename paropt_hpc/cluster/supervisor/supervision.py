@@ -286,6 +286,13 @@ class Supervision:
         self._signalled |= {step for step in new if self._controller.signal("TERM", [step])}
 
     def _explain(self, ending: Ending) -> None:
+        if ending.interrupted and ending.status != StoppedError.status:
+            # Behind torchrun or a shell, a program that has saved has another status too.
+            _log.log(
+                logging.INFO if ending.status and not ending.killed else logging.WARNING,
+                "without a Checkpointer, the program itself must save at the signal: Lightning by "
+                "ModelCheckpoint(save_on_exception=True), Trainer by enable_jit_checkpoint=True",
+            )
         if ending.status:
             return
         _log.info("status 0 after a signal does not show that the program has finished")

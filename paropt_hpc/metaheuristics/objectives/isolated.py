@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
+from paropt_hpc.runs._workers import usable_cores
 
 __all__ = ["Isolated", "without_launcher"]
 
@@ -82,13 +83,15 @@ class Isolated:
         context = mp.get_context("spawn")
         self._pipe, theirs = context.Pipe()
         self._child = context.Process(target=_serve, args=(theirs, self.function), daemon=True)
-        before = dict(os.environ)
+        before, cores = dict(os.environ), os.sched_getaffinity(0)
         try:
+            os.sched_setaffinity(0, usable_cores())
             # With the launcher's variables MPI would take the child for a rank.
             os.environ.clear()
             os.environ.update(without_launcher(before))
             self._child.start()
         finally:
+            os.sched_setaffinity(0, cores)
             os.environ.clear()
             os.environ.update(before)
         theirs.close()

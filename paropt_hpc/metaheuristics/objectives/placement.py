@@ -18,6 +18,7 @@ from paropt_hpc.comm.launcher import launched_size, mpiexec
 from paropt_hpc.launchers import per_node
 from paropt_hpc.metaheuristics.objectives.mpi_programs import Library, mpiexec_for, srun_for
 from paropt_hpc.runs._memory import memory_limit
+from paropt_hpc.runs._workers import usable_cores
 
 __all__ = ["JobSteps", "Machine", "Place", "Placement", "Shares", "find_placement"]
 
@@ -237,7 +238,7 @@ class Machine(_Pool):
     """The cores and GPUs that this process may use."""
 
     def __init__(self) -> None:
-        super().__init__(sorted(os.sched_getaffinity(0)), _visible_gpus(), memory_limit() // 2**20)
+        super().__init__(sorted(usable_cores()), _visible_gpus(), memory_limit() // 2**20)
         self._mpiexec: list[str] | None = None
 
     def choose_launcher(self, library: Library | None, given: str | None) -> list[str]:

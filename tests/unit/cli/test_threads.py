@@ -46,18 +46,7 @@ def test_the_users_setting_for_spinning_is_kept(eight_cores):
     assert environ["MPIR_CVAR_POLLS_BEFORE_YIELD"] == "50"
 
 
-@pytest.mark.parametrize(
-    ("bound", "environ", "pinned"),
-    [
-        (2, {"SLURM_PROCID": "1", "OMP_NUM_THREADS": "2"}, True),
-        (8, {"SLURM_PROCID": "1", "OMP_NUM_THREADS": "8"}, False),  # srun has not bound it
-        (4, {"SLURM_PROCID": "1", "OMP_NUM_THREADS": "1"}, False),  # others may use these cores too
-        (2, {"OMP_NUM_THREADS": "2"}, False),
-    ],
-)
-def test_threads_are_pinned_to_exclusive_cores_only(
-    eight_cores, monkeypatch, bound, environ, pinned
-):
-    monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(bound)))
-    share_cores(environ)
-    assert environ.get("OMP_PROC_BIND") == ("close" if pinned else None)
+def test_threads_are_not_pinned(eight_cores, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda process: {0, 1})
+    share_cores(environ := {"SLURM_PROCID": "1"})
+    assert environ == {"SLURM_PROCID": "1", "OMP_NUM_THREADS": "2"}

@@ -342,3 +342,10 @@ def test_the_ranks_inherit_no_choice_that_was_made_for_one_process(run, monkeypa
     command = *one_core, sys.executable, "-m", "paropt_hpc", "run", "true"
     assert os.spawnvp(os.P_WAIT, command[0], command) == 0
     assert "OMP_PROC_BIND" not in Path("environment").read_text()
+
+
+@pytest.mark.parametrize(("status", "count"), [(0, 2), (1, 2), (75, 0)])
+def test_a_stop_without_a_checkpointer_names_the_options_that_save(run, status, count):
+    _, said = run(STOPS.format(status))
+    assert said.count("save_on_exception") + said.count("enable_jit_checkpoint") == count
+    assert ("warning: without a Checkpointer" in said) == (status == 0)

@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -71,12 +72,15 @@ def stop(records, line):
         "trap : TERM; SAVER & wait; wait",
         "sleep 60 & SAVER & wait; touch next",
         "timeout --foreground 60 sh -c 'SAVER; touch next'",
+        "exec timeout --kill-after=0.1 60 SAVER",
+        "exec ./micromamba --kill-after=0.1 60 SAVER",
         "setsid --wait SAVER; touch next",
         f"{PYTHON} -c \"import os; os.system('SAVER')\"; touch next",
     ],
 )
 def test_the_process_that_saves_gets_one_signal_and_its_time(records, wrapper):
     Path("saver.py").write_text(SAVER)
+    shutil.copy(shutil.which("timeout"), "micromamba")  # which also kills soon after the signal
     task = stop(records, wrapper.replace("SAVER", f"{PYTHON} saver.py"))
     time.sleep(0.4)
     task.terminate()  # as from a second `paropt run` in the job

@@ -37,3 +37,13 @@ def test_the_second_ctrl_c_ends_the_run(monkeypatch):
         now[0] = 3.0
         with pytest.raises(KeyboardInterrupt):
             os.kill(os.getpid(), signal.SIGINT)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_has_the_former_handlers():
+    numbers = signal.SIGTERM, signal.SIGUSR1, signal.SIGINT
+    before = [*map(signal.getsignal, numbers)]
+    with StopRequest(), StopRequest():
+        if not (pid := os.fork()):
+            os._exit([*map(signal.getsignal, numbers)] != before)
+    assert os.waitpid(pid, 0)[1] == 0

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.runs._memory import check_memory
+from paropt_hpc.runs._workers import usable_cores
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES, detect_format
 from paropt_hpc.train.data.tables.cells import Cells
@@ -70,9 +71,9 @@ def open_table(
 def in_threads(work: Callable[[_T], _R], items: Iterable[_T]) -> Iterator[_R]:
     """Yield the results in order; unlike `Executor.map`, it holds few items at a time."""
     # The other ranks of the node are waiting, so their cores are free.
-    threads = min(16, len(os.sched_getaffinity(0)))
+    threads = min(16, len(cores := usable_cores()))
     pending: deque[Future[_R]] = deque()
-    with ThreadPoolExecutor(threads) as pool:
+    with ThreadPoolExecutor(threads, initializer=os.sched_setaffinity, initargs=(0, cores)) as pool:
         for item in items:
             pending.append(pool.submit(work, item))
             if len(pending) > threads:
