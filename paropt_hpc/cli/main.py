@@ -61,11 +61,12 @@ __all__ = ["main"]
 # end all ranks as soon as one exits.
 _WAIT_FOR_RANK_0 = 1.0
 _DEPRECATED = ".* is deprecated; use "
-_CTRL_C = 130  # exit status
+_CTRL_C, _CLOSED_PIPE = 130, 141  # exit statuses
 
 app = typer.Typer(
     help="Parallel optimisation on MPI clusters.",
     epilog="Start several ranks with mpiexec: mpiexec -n 4 paropt train config.toml",
+    context_settings={"help_option_names": ["--help", "-h"]},
     add_completion=False,
     rich_markup_mode="markdown",
     pretty_exceptions_enable=False,
@@ -77,10 +78,11 @@ def main(arguments: list[str] | None = None) -> None:
 
     The exit status is 0 for success, 1 for a failed selftest or an internal error, 2 for
     invalid input, 75 when a signal or Ctrl-C stopped a run that can be resumed, 130
-    after a second Ctrl-C.
+    after a second Ctrl-C, 141 if the reader of the output has left.
     """
     arguments = sys.argv[1:] if arguments is None else arguments
-    if (not arguments or {"--help", "--version"} & {*arguments}) and launched_rank(os.environ) > 0:
+    only_prints = not arguments or {"--help", "-h", "--version"} & {*arguments}
+    if only_prints and launched_rank(os.environ) > 0:
         sys.exit(0)  # once is enough
     if not arguments:
         console.first_steps()
@@ -119,10 +121,10 @@ def _run(command: Callable[..., object], arguments: list[str]) -> int:
     except typer.Exit as stop:
         return stop.exit_code
     except (typer.Abort, KeyboardInterrupt):
-        if launched_size(os.environ)[0] > 1:
-            abort(_CTRL_C)  # another rank may wait for this one, and not react to Ctrl-C
-        return _CTRL_C
+        return _leave(_CTRL_C)
     except SystemExit as stop:  # from the user's code: an error, even with status 0
+        if isinstance(stop.__context__, BrokenPipeError):  # from typer or rich
+            return _leave(_CLOSED_PIPE)
         status = stop.code if isinstance(stop.code, int) and stop.code else 1
         return _fail(f"the program called sys.exit({stop.code!r})", status, everywhere=False)
     except StoppedError as error:
@@ -140,6 +142,12 @@ def _run(command: Callable[..., object], arguments: list[str]) -> int:
             text = error.format_message().rstrip(".")
             return _fail(f"{text} (see paropt --help)", 2, everywhere=True)
         return _fail(_trace(error), 1, everywhere=is_on_every_rank(error))
+
+
+def _leave(status: int) -> int:
+    if launched_size(os.environ)[0] > 1:
+        abort(status)  # another rank may wait for this one
+    return status
 
 
 def _trace(error: Exception) -> str:

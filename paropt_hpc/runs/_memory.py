@@ -19,7 +19,7 @@ def check_memory(nbytes: float, what: str, remedy: str, ranks: int = 1) -> None:
     ConfigError
         If that exceeds the memory of the node, of the job or container, or ``ulimit -v``.
     """
-    limit = min(memory_limit() / ranks, _address_space())
+    limit = process_limit(ranks)
     if nbytes > limit:
         each = f" on each of {ranks} ranks" if ranks > 1 else ""
         raise ConfigError(
@@ -33,9 +33,10 @@ def memory_limit() -> int:
     return int(min(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), _cgroup_limit()))
 
 
-def _address_space() -> float:
+def process_limit(ranks: int = 1) -> float:
+    """Return the bytes that each of `ranks` processes of this node can have."""
     allowed, _ = resource.getrlimit(resource.RLIMIT_AS)
-    return math.inf if allowed == resource.RLIM_INFINITY else allowed
+    return min(memory_limit() / ranks, math.inf if allowed == resource.RLIM_INFINITY else allowed)
 
 
 def _cgroup_limit() -> float:

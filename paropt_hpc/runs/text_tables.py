@@ -6,12 +6,15 @@ tables of a training and for the evaluations of a search.
 
 import csv
 import io
+import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
 from paropt_hpc.errors import DataError
+from paropt_hpc.runs._memory import check_memory, process_limit
 from paropt_hpc.runs.text_encoding import decode
 from paropt_hpc.runs.text_layout import (
     MAX_TITLE,
@@ -62,11 +65,21 @@ class TextTable(NamedTuple):
 
 def read_table(path: str | Path, wanted: Collection[str] = ()) -> TextTable:
     """Read a file in any usual encoding; see `parse_table`."""
+    remedy = "keep fewer rows, or average them"
     try:
-        content = Path(path).read_bytes()
+        with suppress(MemoryError), io.BufferedReader(io.FileIO(path), 1 << 16) as file:
+            check_memory(Path(path).stat().st_size * _growth(file.peek()), str(path), remedy)
+            return parse_table(decode(file.read(), str(path))[0], wanted, str(path))
     except OSError as error:
         raise DataError(f"cannot read {path}: {error.strerror}") from None
-    return parse_table(decode(content, str(path))[0], wanted, str(path))
+    limit = process_limit() / 1e9
+    raise DataError(f"{path} needs more memory than the limit here, {limit:,.1f} GB; {remedy}")
+
+
+def _growth(start: bytes) -> float:
+    """Return a low estimate of the memory per byte of a file: each row and cell is an object."""
+    rows, cells = (len(re.findall(one, start)) for one in (rb"[^\r\n]{2,}", rb"\d[-+.\w]+"))
+    return 2 + (230 * rows + 50 * cells) / max(1, len(start))
 
 
 def parse_table(text: str, wanted: Collection[str] = (), source: str = "the text") -> TextTable:

@@ -331,3 +331,14 @@ def test_the_server_is_advised_only_for_a_rank_that_is_far_slower(factor, advise
     text = _about_straggler(SimpleNamespace(straggler=2, straggler_factor=factor))
     assert f"rank 2 takes {factor} times" in text
     assert ("parameter-server" in text) == advised
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["--help", "run -h", "info"])
+def test_a_closed_pipe_ends_the_command_quietly(words):
+    reader, writer = os.pipe()
+    os.close(reader)
+    command = [sys.executable, "-m", "paropt_hpc", *words.split()]
+    done = subprocess.run(command, stdout=writer, stderr=subprocess.PIPE, timeout=60, check=False)
+    os.close(writer)
+    assert (done.returncode, done.stderr) == (141, b"")
