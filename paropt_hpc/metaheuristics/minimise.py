@@ -1,5 +1,6 @@
 """Runs a search from its settings, and writes the results to a folder."""
 
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from typing import Any
@@ -107,6 +108,9 @@ def search(
         earlier = [record for file in files for record in read_earlier(file, columns)]
         for file in files:
             warn_of_other_objective(file, config)
+        measurements = getattr(getattr(objective, "function", None), "measurements", None)
+        for text in measurements.guesses if measurements and comm.rank == 0 else ():
+            logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
     earlier = broadcast_records(comm, earlier)
     problem = Problem(columns, guess, earlier, config.avoids_repeats, given is not None)
     with ExitStack() as held:

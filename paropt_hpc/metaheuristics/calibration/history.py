@@ -145,7 +145,8 @@ class History:
             # The newline first ends a line that a crash has cut off.
             append(self._table.path.with_name(SIMULATED), "\n" + json.dumps(simulation._asdict()))
             self._table.append([record], sync=True)
-        self._tally.add(Results(np.zeros(1), np.array([record.status], np.uint8), {}, 0.0))
+        status = np.array([record.status], np.uint8)
+        self._tally.add(Results(np.zeros(1), status, {0: record.cause}, 0.0))
         if self.observer is not None:
             self.observer()
 

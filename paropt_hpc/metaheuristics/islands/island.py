@@ -304,9 +304,7 @@ class Island:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state."""
         self.algorithm.load_state_dict(state["algorithm"])
-        counts = state["tally"]["counts"]  # earlier releases had fewer statuses
-        padded = np.pad(counts, (0, len(Status) - len(counts)))
-        self.tally.load_state_dict(state["tally"] | {"counts": padded})
+        self.tally.load_state_dict(state["tally"])
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]
         self._level.restore(state["figures"].get("level", np.inf))

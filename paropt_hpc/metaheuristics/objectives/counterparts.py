@@ -1,13 +1,17 @@
 """Finds what a simulator has computed for a measured quantity, at the measured abscissae."""
 
 import math
+import re
 from contextlib import suppress
+from difflib import get_close_matches
+from itertools import islice
 from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives._accuracy import interpolation_error, last_digit
+from paropt_hpc.metaheuristics.objectives.evaluation import FatalError
 from paropt_hpc.metaheuristics.objectives.json_result import json_value
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards, lines_forwards
 from paropt_hpc.metaheuristics.objectives.measured import Measured
@@ -23,6 +27,10 @@ from paropt_hpc.metaheuristics.objectives.result import ResultReader, ending
 from paropt_hpc.metaheuristics.space import Rows
 
 __all__ = ["Counterpart", "Simulated"]
+
+_TROUBLE = re.compile(r"(?i)error|fail|diverg|no\w*.converg|abort|unstable|g[ai]v\w+ up|\bnan\b")
+_ALIKE = 0.85  # similarity of a name and its misspelling
+_LAST_LINES = 3  # of an output, in which a solver says that it has given up
 
 
 class Simulated(NamedTuple):
@@ -41,7 +49,15 @@ class Simulated(NamedTuple):
 class Counterpart:
     """Reads the simulated values of a quantity."""
 
-    def __init__(self, measured: Measured, about: MeasuredConfig, comma: Comma | None) -> None:
+    def __init__(
+        self,
+        measured: Measured,
+        about: MeasuredConfig,
+        comma: Comma | None,
+        *,
+        is_paired: bool = False,
+    ) -> None:
+        self.is_paired = is_paired
         self._measured, self._about, self._comma = measured, about, comma
         self._key = f"measured.{measured.name}"
         self._x = None if measured.x is None else about.output_x or measured.columns[0]
@@ -73,7 +89,19 @@ class Counterpart:
 
     def read(self, file: BinaryIO, source: str) -> Simulated:
         """Return the values in an output, which messages call `source`; raises RuntimeError."""
-        self._check_rivals(file, source)
+        try:
+            simulated = self._read(file, source)
+        except RuntimeError as error:
+            if self.is_paired or not self._is_complete(file, source):
+                raise
+            raise FatalError(
+                f"{error}; the output looks complete, so correct the names in {self._key}; if "
+                "only this point has failed, let objective.must_print show that"
+            ) from None
+        self.is_paired = True
+        return simulated
+
+    def _read(self, file: BinaryIO, source: str) -> Simulated:
         if self._reader is not None:
             return self._selected(self._reader, file, source)
         try:
@@ -90,17 +118,32 @@ class Counterpart:
             return self._scaled(self._in_order(points, origin), origin)
         return self._at(points, origin)
 
-    def _check_rivals(self, file: BinaryIO, source: str) -> None:
-        """Raise if the output has another column that could be the measured abscissae."""
-        for rival in self._measured.rivals:
-            try:
-                self._points(file, source, rival)
-            except RuntimeError:
-                continue
-            raise RuntimeError(
-                f"the abscissae in {self._measured.origin} could be {self._measured.columns[0]!r} "
-                f"or {rival!r}, which {source} has too; set {self._key}.x"
-            )
+    def _is_complete(self, file: BinaryIO, source: str) -> bool:
+        """Return whether an unusable output has a table that spans the measurements.
+
+        Then the settings are wrong, as with a misspelled label. Other failures may be the point's.
+        """
+        if any(map(_TROUBLE.search, islice(lines_backwards(file), _LAST_LINES))):
+            return False
+        x, likelier = self._measured.x, self._measured.likelier_x
+        if x is not None:
+            with suppress(RuntimeError):
+                points, _ = self._points(file, source, self._x)
+                return self._spans(points, likelier) and not self._spans(points, x)
+        elif isinstance(label := self._selectors().get("label"), str):
+            words = {*re.findall(r"\w+", " ".join(islice(lines_backwards(file), _LAST_LINES)))}
+            # Not mode1 for mode2, which is another quantity.
+            others = {word for word in words if word[:-1] != label[:-1]}
+            return label not in words and bool(get_close_matches(label, others, 1, _ALIKE))
+        # The abscissae come first, or after an index.
+        tables = (find_columns(lines_forwards(file), i, 3 - i, comma=self._comma) for i in (1, 2))
+        return any(self._spans(one.points, at) for one in tables if one for at in (x, likelier))
+
+    def _spans(self, points: list[Point], wanted: Rows | None) -> bool:
+        x = np.array([point.x for point in points]) * self._about.x_scale
+        if wanted is None or not (np.diff(x) >= 0).all():
+            return False
+        return bool(x[0] <= wanted.min() and wanted.max() <= x[-1] + 1e-4 * abs(x[-1]))
 
     def _scaled(
         self, values: Rows, origin: str, printed: Rows | None = None, bias: Rows | None = None

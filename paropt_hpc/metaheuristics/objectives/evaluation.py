@@ -13,6 +13,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from enum import IntEnum
 from functools import partial
 from types import FrameType
@@ -24,6 +25,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics.objectives.numbering import ROWS, RUNNING
 from paropt_hpc.metaheuristics.objectives.threads import run_in_threads
+from paropt_hpc.runs.signals import handling
 
 __all__ = [
     "SKIPPED",
@@ -54,6 +56,7 @@ class Status(IntEnum):
     SHAPE = 5
     TIMEOUT = 6
     PRUNED = 7
+    FATAL = 8
 
     @property
     def label(self) -> str:
@@ -61,13 +64,13 @@ class Status(IntEnum):
         return _LABELS[self]
 
 
-_LABELS = dict(
-    zip(
-        Status,
-        ["ok", "raised", "NaN", "infinite", "None", "wrong shape", "out of time", "pruned"],
-        strict=True,
-    )
-)
+_LABELS = (
+    "ok", "raised", "NaN", "infinite", "None", "wrong shape", "out of time", "pruned", "fatal",
+)  # fmt: skip
+
+
+class FatalError(RuntimeError):
+    """A failure that any other point would have too, so that the search ends at once."""
 
 
 class NotFinite(float):
@@ -144,18 +147,18 @@ class Alarm:
         if seconds is not None and not seconds > 0:
             raise ConfigError(f"time_limit must be above 0 s, got {seconds}")
         self.seconds = seconds
-        self._armed = False
+        self._armed, self._held = False, ExitStack()
 
     def __enter__(self) -> None:
         if self.seconds is None:
             return
         if threading.current_thread() is not threading.main_thread():
             raise ConfigError("time_limit needs the main thread; in other threads use Isolated")
-        self._before = signal.signal(signal.SIGALRM, self._ring)
+        self._held.enter_context(handling(signal.SIGALRM, self._ring))
 
     def __exit__(self, *_: object) -> None:
         if self.seconds is not None:
-            signal.signal(signal.SIGALRM, self._before)
+            self._held.close()
 
     def call(self, function: Callable[[Any], Any], row: Rows) -> Any:
         """Call a function, but raise `_Overdue` in it when the time is up."""
@@ -292,7 +295,7 @@ class Scalar:
 
     def _again(self, row: Rows, value: Any, code: int, text: str) -> tuple[Any, int, str]:
         for _ in range(self.retries):
-            if code:
+            if code and code != Status.FATAL:
                 value, code, text = self._try(row.copy())
         return value, code, text
 
@@ -302,6 +305,8 @@ class Scalar:
             value = self._alarm.call(self.function, row)
         except _Overdue:
             return None, Status.TIMEOUT, f"took longer than {self._alarm.seconds} s"
+        except FatalError as error:
+            return None, Status.FATAL, str(error)
         except TimeoutError as error:
             return None, Status.TIMEOUT, error_text(error)
         except (Exception, SystemExit) as error:
@@ -468,6 +473,8 @@ class Tally:
         self._worst, self._row = max(self._worst, int(failed.max())), int(failed[-1])
         for row, text in results.texts.items():
             self.examples.setdefault(int(status[row]), text)
+        if self.counts[Status.FATAL]:
+            self.examples = {Status.FATAL: self.examples.get(Status.FATAL, "")}
 
     def add_successes(self, count: int) -> None:
         """Count rows that all have a value."""
@@ -485,12 +492,12 @@ class Tally:
 
         Rows without a result are `SKIPPED`. If True, it would be so whatever their results were.
         """
-        return bool(self._failed_in_a_row(status).max() >= self.limit)
+        return bool(self._failed_in_a_row(status).max() >= self.limit) or Status.FATAL in status
 
     @property
     def exhausted(self) -> bool:
         """Whether too many evaluations in a row have failed; the same on all ranks of a group."""
-        return self._worst >= self.limit
+        return self._worst >= self.limit or bool(self.counts[Status.FATAL])
 
     @property
     def failures(self) -> dict[str, int]:
@@ -501,6 +508,8 @@ class Tally:
         """Return the error that ends the run."""
         counted = ", ".join(f"{count} {label}" for label, count in self.failures.items())
         cause = causes[0] if causes else "unknown"
+        if self.counts[Status.FATAL]:
+            return EvaluationError(self.examples[Status.FATAL] or cause)
         return EvaluationError(
             f"{self._worst} evaluations in a row have failed ({counted} of {self.evaluations}); "
             f"the first cause: {cause}; fix the objective or raise max_failures ({self.limit})"
@@ -518,5 +527,6 @@ class Tally:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore saved counters."""
         self.evaluations = int(state["evaluations"])
-        self.counts[:] = state["counts"]
+        counts = state["counts"]  # earlier releases had fewer statuses
+        self.counts[:] = np.pad(counts, (0, len(Status) - len(counts)))
         self._row, self._worst = int(state["row"]), int(state["worst"])

@@ -1,6 +1,7 @@
 """Measured quantities: their values, abscissae and uncertainties, from the settings or a table."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -34,10 +35,12 @@ class Measured(NamedTuple):
     columns: tuple[Column | None, Column]
     #: of each row of a table that has names in place of abscissae
     labels: list[str] | None = None
-    #: other columns that could be the abscissae; the output must have none of them
-    rivals: tuple[str, ...] = ()
+    #: other columns that could be the abscissae
+    rivals: tuple[Column, ...] = ()
     #: the columns that have entries, but no part in this quantity
     unused: tuple[Column, ...] = ()
+    #: a rising rival of abscissae that only count or name the rows
+    likelier_x: Rows | None = None
 
     def assumed_uncertainty(self) -> Rows:
         """Return 1 % of the spread of a curve, or of each value; 0 where there is none.
@@ -50,21 +53,13 @@ class Measured(NamedTuple):
 
 
 def read_measured(
-    name: str,
-    about: MeasuredConfig,
-    neighbours: Mapping[str, MeasuredConfig] | None = None,
-    *,
-    is_paired: bool = False,
+    name: str, about: MeasuredConfig, neighbours: Mapping[str, MeasuredConfig] | None = None
 ) -> Measured:
-    """Return a quantity; raises ConfigError, or DataError with file and line.
-
-    Its `neighbours` are in the same file. If it `is_paired`, a resumed search has values for it,
-    and goes on with the first of several columns that could be the abscissae.
-    """
+    """Return a quantity, whose `neighbours` share its file; raises ConfigError or DataError."""
     if about.file is None:
         measured = _from_settings(name, about)
     else:
-        measured = _from_file(name, about, neighbours or {}, is_paired)
+        measured = _from_file(name, about, neighbours or {})
     given, count = about.uncertainty, len(measured.y)
     if about.share is not None:
         measured = measured._replace(uncertainty=about.share * np.abs(measured.y))
@@ -102,7 +97,7 @@ def _numbers(name: str, key: str, given: object, count: int | None) -> Rows:
 
 
 def _from_file(
-    name: str, about: MeasuredConfig, neighbours: Mapping[str, MeasuredConfig], is_paired: bool
+    name: str, about: MeasuredConfig, neighbours: Mapping[str, MeasuredConfig]
 ) -> Measured:
     path, column = Path(str(about.file)).expanduser(), _uncertainty_column(about)
     wanted = [one for one in (about.x, about.y or name, column) if isinstance(one, str)]
@@ -116,26 +111,25 @@ def _from_file(
     x = candidates[0] if candidates else None
     taken = [one.y or key for key, one in neighbours.items()]
     taken += filter(None, map(_uncertainty_column, neighbours.values()))
-    rivals = [] if is_paired else [i for i in numeric if i not in (x, *map(sheet.find, taken))]
-    # Only the output can tell them apart, and only by their names.
-    if x is not None and rivals and (about.output_x is not None or sheet.is_unnamed(x)):
-        either = " or ".join(repr(sheet.column(i, None)) for i in (x, *rivals))
-        raise DataError(f"the abscissae in {path} could be {either[:300]}; set measured.{name}.x")
+    rivals = [i for i in numeric if i not in (x, *map(sheet.find, taken))]
     filled = [i for i in range(len(sheet.table.names)) if any(_cell(row, i) for row in rows)]
     labels = None
     if x is not None and _has_names(rows, x):
         labels = [_cell(row, x) for row in rows]
     left_out = len(sheet.table.rows) - len(rows)
+    at = None if x is None or labels else sheet.numbers(rows, x)
+    counts_rows = at is None or (at[0] in (0, 1) and (np.diff(at) == 1).all())
     return Measured(
         name,
         sheet.numbers(rows, y),
-        None if x is None or labels else sheet.numbers(rows, x),
+        at,
         None if error is None else sheet.numbers(rows, error),
         str(path) + f" (rows without a value: {left_out:,})" * (left_out > 0),
         (None if x is None else sheet.column(x, about.x), sheet.column(y, about.y)),
         labels,
-        tuple(sheet.table.names[i] for i in rivals if not sheet.is_unnamed(i)),
+        tuple(sheet.column(i, None) for i in rivals),
         tuple(sheet.column(i, None) for i in filled if i not in (x, y, error)),
+        sheet.first_rising(rows, rivals) if counts_rows else None,
     )
 
 
@@ -235,6 +229,13 @@ class _Sheet(NamedTuple):
         if faults:
             raise self.fault(*faults[0])
         return numbers
+
+    def first_rising(self, rows: list[TextRow], places: list[int]) -> Rows | None:
+        for place in places:
+            with suppress(DataError):
+                if (np.diff(numbers := self.numbers(rows, place)) > 0).all():
+                    return numbers
+        return None
 
     def fault(
         self, row: TextRow, text: str, remedy: str = "correct or remove this line"

@@ -48,8 +48,8 @@ class Measurements:
     Attributes
     ----------
     quantities : list of Quantity
-    warnings : list of str
-        Of columns that no quantity uses.
+    guesses, warnings : list of str
+        Of abscissae that could be another column; of these, and columns that no quantity uses.
     values, uncertainties : ndarray, shape (n,)
         Where no uncertainty is given, it is `Measured.assumed_uncertainty`.
 
@@ -73,7 +73,7 @@ class Measurements:
         }
         for name, about in tables.items():
             beside = {key: one for key, one in tables.items() if files[key] == files[name]}
-            measured = read_measured(name, about, beside, is_paired=is_paired)
+            measured = read_measured(name, about, beside)
             file = about.output or output
             if file is not None and not is_inside(normal(file)):
                 raise ConfigError(
@@ -81,10 +81,10 @@ class Measurements:
                 )
             part = slice(first, first := first + len(measured.y))
             path = None if file is None else normal(file)
-            self.quantities.append(
-                Quantity(measured, Counterpart(measured, about, comma), path, part)
-            )
-        self.warnings = [*_unused_columns(self.quantities, files)]
+            counterpart = Counterpart(measured, about, comma, is_paired=is_paired)
+            self.quantities.append(Quantity(measured, counterpart, path, part))
+        self.guesses = [_guess(one.measured) for one in self.quantities if one.measured.rivals]
+        self.warnings = [*self.guesses, *_unused_columns(self.quantities, files)]
         self.values = np.concatenate([one.measured.y for one in self.quantities])
         self.uncertainties = np.concatenate([self._uncertainty(one) for one in self.quantities])
 
@@ -122,6 +122,13 @@ class Measurements:
             digest = hashlib.sha256(text.encode()).hexdigest()[:12]
             digests[f"measured.{measured.name} (the checksum of its numbers)"] = digest
         return digests
+
+
+def _guess(measured: Measured) -> str:
+    return (
+        f"the fit takes the column {measured.columns[0]!r} of {measured.origin} as abscissae, not "
+        f"{' or '.join(map(repr, measured.rivals))[:300]}; set measured.{measured.name}.x to choose"
+    )
 
 
 def _unused_columns(quantities: list[Quantity], files: Mapping[str, object]) -> Iterator[str]:

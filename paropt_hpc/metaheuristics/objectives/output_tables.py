@@ -6,10 +6,12 @@ belong together as long as the abscissa goes on in the same direction.
 """
 
 import csv
+import logging
 import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 from typing import NamedTuple
 
 from paropt_hpc.metaheuristics.objectives.printed_numbers import Comma, Number, numbers_in
@@ -24,6 +26,7 @@ _SEPARATORS = (_SPACES, ";", "|", "\t", ",")
 _UNIT = re.compile(r"\s*+\[[^\[\]]*+\]$|\s++\([^()]*+\)$")
 _DECORATION = re.compile(r"[\W_]*+$|\s*+(?:#|\W*+(?i:warning|note|info)\b)")
 _MAX_ABOVE = 2  # lines between a header and its first row, such as units
+_warn_once = cache(logging.getLogger(__name__).warning)
 
 
 class Point(NamedTuple):
@@ -84,9 +87,9 @@ class _Table:
         cells = _row_cells(line, layout.separator, self.comma) if layout.copies else []
         for one, other in layout.copies:
             if cells[one : one + 1] != cells[other : other + 1]:
-                raise RuntimeError(
+                _warn_once(
                     f"the columns {one + 1} and {other + 1} below {self.header[:200]!r} have one "
-                    "name, but differ; give output_x and output_y as numbers"
+                    "name, but differ; the first is read, unless output_x and output_y are numbers"
                 )
 
     def interrupt(self, line: str, *, ends: bool) -> None:

@@ -8,6 +8,7 @@ import shutil
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, TypeVar
 
@@ -19,8 +20,8 @@ from paropt_hpc.metaheuristics.objectives.command import Command
 from paropt_hpc.metaheuristics.objectives.complaints import Complaints
 from paropt_hpc.metaheuristics.objectives.counterparts import Simulated
 from paropt_hpc.metaheuristics.objectives.deck import Deck, Paths, is_inside
-from paropt_hpc.metaheuristics.objectives.evaluation import NotFinite
-from paropt_hpc.metaheuristics.objectives.measurements import Measurements
+from paropt_hpc.metaheuristics.objectives.evaluation import FatalError, NotFinite
+from paropt_hpc.metaheuristics.objectives.measurements import Measurements, Quantity
 from paropt_hpc.metaheuristics.objectives.mpi_programs import find_library
 from paropt_hpc.metaheuristics.objectives.numbering import evaluation_name
 from paropt_hpc.metaheuristics.objectives.originals import Originals, version
@@ -284,7 +285,7 @@ class Program:
                     )
                 return _read(self._reader.read, folder, output)
             except RuntimeError as error:
-                raise RuntimeError(f"{error}{self._hint(folder)}") from None
+                raise type(error)(f"{error}{self._hint(folder)}") from None
             finally:
                 self._originals.save_changed()
 
@@ -373,8 +374,21 @@ def _read(read: Callable[[BinaryIO, str], _T], folder: Path, name: Path | None) 
         raise RuntimeError(f"the program left no {name or STREAMS[0]}: {error.strerror}") from None
 
 
+def _simulated(quantity: Quantity, folder: Path) -> Simulated:
+    """Read a quantity; if it is in a file of a similar name, the settings are wrong."""
+    name, counterpart = quantity.output, quantity.counterpart
+    if name and not counterpart.is_paired and not (folder / name).exists():
+        for other in get_close_matches(name.name, [one.name for one in folder.iterdir()], 3, 0.85):
+            try:
+                _read(counterpart._read, folder, Path(other))
+            except RuntimeError:
+                continue
+            raise FatalError(f"the program left no {name}, but {other}; set output = {other!r}")
+    return _read(counterpart.read, folder, name)
+
+
 def _compared(measurements: Measurements, folder: Path) -> Comparison:
-    simulated = [_read(one.counterpart.read, folder, one.output) for one in measurements.quantities]
+    simulated = [_simulated(one, folder) for one in measurements.quantities]
     misfit = measurements.misfit(np.concatenate([one.values for one in simulated]))
     comparison = Comparison([misfit], simulated)
     if not math.isfinite(misfit):

@@ -409,7 +409,7 @@ class Manager:
     def _check(self) -> None:
         if self._tally.exhausted:
             failed = [record for record in self.table.records if record.failed]
-            cause = failed[-self._tally.limit].cause
+            cause = failed[-self._tally.limit :][0].cause
             if self._best is not None:
                 cause += f"; the best value was {self._best.values[0]}"
             elif not any(record.status == Status.OK for record in self.table.records):

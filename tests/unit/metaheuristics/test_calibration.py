@@ -138,6 +138,24 @@ def test_a_guess_amid_output_that_ends_too_early():
     assert "ends too early" in summary["causes"]["raised"]
 
 
+@pytest.mark.parametrize("name", ["least-squares", "de", "random"])
+def test_a_wrong_column_costs_one_evaluation(name, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # one program at a time
+    monkeypatch.setattr(os, "sched_setaffinity", lambda *_: None)
+    wrong = {"y": {"file": "lab.csv", "output_y": "level"}}
+    with pytest.raises(EvaluationError, match=r"no table with the column 'level'.*looks complete"):
+        fit(measured=wrong, algorithm={"name": name}, objective={"retries": 2})
+    assert len(rows()) == len([*Path("run/evaluations").iterdir()]) == 1
+
+
+def test_a_misspelled_label_or_file_ends_the_search():
+    with pytest.raises(EvaluationError, match=r"correct the names in measured\.y"):
+        fit(measured={"y": {"value": 4, "label": "totall"}})
+    command = "sh -c 'awk -v a={a} -v k={k} -f model.awk > results.txt'"
+    with pytest.raises(EvaluationError, match=r"left no result\.txt, but results\.txt"):
+        fit(objective={"command": command, "output": "result.txt"})
+
+
 def test_searches_without_a_result():
     assert "same value" in fit("1", budget={"evaluations": 30})["fault"]
     with pytest.raises(EvaluationError, match=r"evaluations in a row.*ends too early"):

@@ -245,16 +245,61 @@ def test_row_numbers_are_no_abscissae(text, keys, tmp_path):
 @pytest.mark.parametrize(
     ("text", "keys", "message"),
     [
-        ("No,time,T\n1,2,3\n", {"output_x": "t"}, "could be 'No' or 'time'; set measured.T.x"),
-        ("1 2 3\n2 3 4\n", {"y": 3}, "could be 1 or 2"),
-        ("p,t,T\n1,2,3\n", {}, "could be 'p' or 't', which out has too"),
-        ("t,T\n2024-01-01,3\n2024-01-02,4\n", {}, "most lines are like this"),
+        ("No,time,T\n1,2,3\n", {"output_x": "t"}, "'No' of lab.csv as abscissae, not 'time'"),
+        ("1 2 3\n", {"y": 3, "output_x": 1}, "1 of lab.csv as abscissae, not 2"),
+        ("t,T,p\n1,2,3\n", {}, "'t' of lab.csv as abscissae, not 'p'; set measured.T.x"),
+        ("time,T,day\n1,2,2024-01-01\n", {"output_x": "t"}, "'time' of"),
+        ("time,T,note\n1,2,2nd batch\n", {"output_x": 1, "output_y": 3}, "'time' of"),
     ],
 )
-def test_abscissae_are_not_guessed(text, keys, message):
+def test_the_first_of_several_columns_is_taken_and_named(text, keys, message):
     Path("lab.csv").write_text(text)
-    with pytest.raises((DataError, RuntimeError), match=message):
-        read("t p T\n0 0 0\n3 1 30\n", file="lab.csv", **keys)
+    assert read("t p T\n0 0 0\n3 1 30\n", file="lab.csv", **keys) == [10]
+    assert message in Measurements({"T": MeasuredConfig(file="lab.csv", **keys)}).warnings[0]
+
+
+def test_dates_are_no_abscissae():
+    Path("lab.csv").write_text("t,T\n2024-01-01,3\n2024-01-02,4\n")
+    with pytest.raises(DataError, match="most lines are like this"):
+        quantity(file="lab.csv")
+
+
+@pytest.mark.parametrize(
+    ("text", "keys", "output", "is_fatal"),
+    [
+        ("t,T\n0,1\n1,1\n", {}, "time temp\n0 0\n1 9\ndone\n", True),
+        ("t,T\n0,1\n1,1\n", {"output_y": 3}, "t T\n0 0\n1 9\n", True),
+        ("No,t,T\n1,0,1\n2,1,1\n", {}, "t T\n0 0\n1 9\n", True),
+        ("No,time,T\n1,0,1\n2,1,1\n", {"output_x": "t"}, "t T\n0 0\n1 9\n", True),
+        ("note,T,t\nok,1,0\nwarm,1,1\n", {}, "t T\n0 0\n1 9\n", True),
+        ("t,T\n0,1\n1,1\n", {}, "", False),
+        ("t,T\n0,1\n1,1\n", {}, "step residual\n0 1\n1 99\ndiverged\n", False),
+        ("t,T,sd\n0,1,0.1\n1,1,0.1\n", {}, "t T\n0 0\n0.5 9\n", False),
+    ],
+)
+def test_only_a_complete_output_shows_wrong_settings(text, keys, output, is_fatal):
+    Path("lab.csv").write_text(text)
+    with pytest.raises(RuntimeError) as raised:
+        read(output, file="lab.csv", **keys)
+    assert ("looks complete" in str(raised.value)) == is_fatal
+
+
+def test_settings_that_have_matched_an_output_are_not_doubted():
+    counterpart = quantity(**CURVE).counterpart
+    counterpart.read(io.BytesIO(b"t T\n0 0\n3 30\n"), "out")
+    with pytest.raises(RuntimeError, match=r"name others$"):
+        counterpart.read(io.BytesIO(b"t U\n0 0\n3 30\n"), "out")
+
+
+def test_measurements_beyond_the_memory_are_refused(monkeypatch):
+    Path("lab.csv").write_text("t,T\n" + "0.5,4.5\n" * 10_000)
+    monkeypatch.setattr("paropt_hpc.runs._memory._cgroup_limit", lambda: 10**6)
+    with pytest.raises(ConfigError, match=r"lab\.csv needs about .* the limit here"):
+        quantity(file="lab.csv")
+    monkeypatch.setattr("paropt_hpc.runs._memory._cgroup_limit", lambda: 10**9)
+    monkeypatch.setattr("paropt_hpc.runs.text_tables.decode", lambda *_: bytes(1 << 60))
+    with pytest.raises(DataError, match=r"lab\.csv needs more .* the limit here, 1\.0 GB"):
+        quantity(file="lab.csv")
 
 
 @pytest.mark.parametrize(
@@ -292,10 +337,11 @@ def test_a_resumed_search_keeps_its_abscissae():
     assert resumed.quantities[0].measured.x.tolist() == [5]
 
 
-def test_simulated_columns_of_one_name_must_agree():
+def test_the_first_simulated_column_of_a_name_is_read(caplog):
     assert read("t p t T\n0 1 0 0\n3 1 3 30\n", **CURVE) == [5, 20]
-    with pytest.raises(RuntimeError, match="columns 2 and 4 below 't T t T' have one name"):
-        read("t T t T\n0 0 0 0\n3 30 3 60\n", **CURVE)
+    assert read("t T t T\n0 0 0 0\n3 30 3 60\n", **CURVE) == [5, 20]
+    (warning,) = caplog.messages
+    assert "columns 2 and 4 below 't T t T' have one name" in warning
 
 
 def test_digits_and_the_error_of_the_interpolation():
