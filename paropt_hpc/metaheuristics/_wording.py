@@ -8,12 +8,14 @@ from paropt_hpc.errors import ParoptError
 
 __all__ = ["as_arguments"]
 
+ALONE = "all ranks share one search; for a search on each rank, pass comm=MPI.COMM_SELF"
 _KEY = r"(?<![\w./'-])"  # not within a path or a quotation
 _WORDS = (
     (
         r"needs measurements; add a table \[measured\.NAME\]",
         "is only for programs, in paropt optimize; remove it, and let f return the sum of squares",
     ),
+    (r"settings, data and installation$", rf"\g<0>; {ALONE}"),
     (r"least-squares, ", ""),
     (r"resume it with --resume, or replace them .*", "or resume it with resume=True"),
     (r"--resume|run\.resume = true", "resume=True"),

@@ -3,6 +3,7 @@
 import logging
 import math
 import re
+import signal
 import zlib
 from contextlib import ExitStack, suppress
 from copy import deepcopy
@@ -14,6 +15,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.metaheuristics._same_function import compare_values, may_differ
 from paropt_hpc.metaheuristics.callbacks import Callbacks
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import search
@@ -23,6 +25,7 @@ from paropt_hpc.metaheuristics.progress import Outcome, Standing
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.table import has_values
 from paropt_hpc.metaheuristics.user_function import UserFunction
+from paropt_hpc.runs.signals import HEEDED, SIGNALS
 from paropt_hpc.settings import validate
 
 __all__ = ["Call", "OptimizeResult", "described", "known_outputs"]
@@ -92,7 +95,7 @@ class Call:
 
     def result(self, outputs: int, polish: Any) -> OptimizeResult:
         """Search, and search anew if the function has another number of objectives."""
-        function = self.function
+        function, is_doubtful = self.function, may_differ(self.function, self.comm)
         if polish is None:  # a search finds points on an equality, but hardly the best one
             polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
         config, outcome = self._search(outputs, polish)
@@ -106,6 +109,9 @@ class Call:
             self.settings["run"] |= {"resume": False, "overwrite": True}
             config, outcome = self._search(returned, polish and returned == 1)
         self._check(outcome)
+        best = outcome.best_x if outcome.front is None else next(iter(outcome.front[0]), None)
+        if is_doubtful and best is not None:
+            compare_values(function, best, self.comm, noisy=self._is_noisy)
         if polish and outcome.front is None and outcome.reason != "target":
             calls = self._budget - outcome.evaluations + outcome.reused
             sign = float(config.columns(function.space).signs[0])
@@ -146,6 +152,9 @@ class Call:
                 settings["budget"]["evaluations"] = self._budget - reserved
                 config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
                 objective = held.enter_context(function.objective(self.workers))
+            # With nothing to save, SIGTERM need not wait for the running evaluations.
+            heeded = tuple(one for one in SIGNALS if config.folder or one != signal.SIGTERM)
+            held.callback(HEEDED.reset, HEEDED.set(heeded))
             given = objective, function.space, self.guess
             facts = _facts(function) if config.folder else {}
             try:

@@ -71,14 +71,16 @@ class Callbacks:
         if self._asks_to_stop(result):
             return "callback"
         has_converged = spread <= (self.atol or 0) + tol * size
-        if self.tol is not None or self.atol is not None:
-            self.is_unconverged = not has_converged
-            return "convergence" if has_converged else ""
-        if self._first_spread == math.inf:
+        is_first = self._first_spread == math.inf
+        if is_first:
             self._first_spread = spread
-        elif has_converged or spread <= _COLLAPSED * self._first_spread:
-            self.is_unconverged = False
-        return ""
+        has_collapsed = not is_first and spread <= _COLLAPSED * self._first_spread
+        if self.tol is None and self.atol is None:
+            self.is_unconverged &= is_first or not (has_converged or has_collapsed)
+            return ""
+        is_zero = not self.atol and abs(standing.best_f) <= _COLLAPSED * min(1, self._first_spread)
+        self.is_unconverged &= not (has_converged or (has_collapsed and is_zero))
+        return "convergence" if has_converged else ""
 
     def _asks_to_stop(self, result: Any) -> bool:
         if self.callback is None:

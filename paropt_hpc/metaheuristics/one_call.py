@@ -2,26 +2,31 @@
 
 import os
 import re
+import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import fields
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from paropt_hpc.comm import Communicator, world
+from paropt_hpc.comm import Communicator, SerialCommunicator, world
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._wording import as_arguments
 from paropt_hpc.metaheuristics.bounds import space_of, warn_of_other_readings
 from paropt_hpc.metaheuristics.call import Call, OptimizeResult, described, known_outputs
 from paropt_hpc.metaheuristics.callbacks import Callbacks
-from paropt_hpc.metaheuristics.scipy_arguments import further_arguments, takes_scipys_order
+from paropt_hpc.metaheuristics.scipy_arguments import readings_of, takes_scipys_order
 from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.user_function import UserFunction
 from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
 
 __all__ = ["OptimizeResult", "minimize"]
 
@@ -50,7 +55,7 @@ def minimize(
     earlier: PathLike | Sequence[PathLike] = (),
     folder: PathLike | None = None,
     resume: bool = False,
-    comm: Communicator | None = None,
+    comm: "Communicator | MPI.Intracomm | None" = None,
     outputs: int | None = None,
     constraints: Any = (),
     integrality: Any = None,
@@ -111,8 +116,9 @@ def minimize(
     resume : bool
         Continue the search in `folder`. If its budget has cut a generation short, it then takes
         another way than a single longer search.
-    comm : Communicator, optional
-        The ranks that search together; default: all.
+    comm : Communicator or mpi4py.MPI.Intracomm, optional
+        The ranks that search together, with the same function and data; ``MPI.COMM_SELF`` for a
+        search on each rank. Default: all, but only this one in a pool of ``mpi4py.futures``.
     outputs : int, optional
         The number of objectives. By default the first generation shows it, if it is at most 5, and
         the search then starts anew.
@@ -156,9 +162,9 @@ def minimize(
     ConfigError, DataError, StoppedError
         On every rank.
     EvaluationError
-        On every rank, if no call has returned a value.
+        On every rank, if no call has returned a value, or a worker has died.
     """
-    with world() if comm is None else nullcontext(comm) as ranks, as_arguments():
+    with _ranks(comm) as ranks, as_arguments():
         with ranks.raise_on_all_ranks():
             if resume and folder is None:
                 raise ConfigError("resume needs the folder of the search")
@@ -168,11 +174,12 @@ def minimize(
                 warn_of_other_readings(bounds, integrality)
             space, takes_vectors = space_of(bounds, integrality)
             options = _plain(dict(options or {}))
+            args, *other_args = readings_of(f, args)
             function = UserFunction(
-                f, further_arguments(f, args), space, takes_vectors,
+                f, args, space, takes_vectors,
                 SciPyConstraints(constraints, space),
                 vectorized=vectorized and workers == 1,
-                skips=options.get("constraints") != "penalty",
+                skips=options.get("constraints") != "penalty", other_args=other_args,
             )  # fmt: skip
             classic = {"strategy": strategy, "mutation": mutation, "recombination": recombination}
             if classic := _classic_options(method, classic | {"init": init}):
@@ -220,6 +227,23 @@ def minimize(
         check_agreement(ranks, agreed)
         call = Call(function, settings, guess, workers, watch, ranks, objects)
         return call.result(outputs or 1 + (method == "nsga2"), polish)
+
+
+def _ranks(comm: Any) -> AbstractContextManager[Communicator]:
+    if comm is None:
+        return SerialCommunicator() if _is_in_pool() else world()
+    return nullcontext(comm) if isinstance(comm, Communicator) else Communicator(comm)
+
+
+def _is_in_pool() -> bool:
+    """Return whether the other ranks serve ``mpi4py.futures``, and so cannot join a search."""
+    if (core := sys.modules.get("mpi4py.futures._core")) is None:
+        return False
+    with suppress(RuntimeError):  # this is no worker
+        return bool(sys.modules["mpi4py.futures"].get_comm_workers())
+    # The root has no public sign. Should these change, `world` names the remedy at its deadline.
+    manages = any("(_manager)" in thread.name for thread in threading.enumerate())
+    return manages or getattr(core, "SharedPool", None) is not None
 
 
 def _classic_options(method: str, keys: dict[str, Any]) -> dict[str, Any]:

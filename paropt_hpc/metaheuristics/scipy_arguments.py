@@ -4,9 +4,11 @@ Its third and fourth ones are `args` and `strategy`, where `minimize` has `x0` a
 call is read as SciPy's only if it makes no sense as one of `minimize`.
 """
 
-from collections.abc import Callable, Sized
+import warnings
+from collections.abc import Callable, Mapping, Sized
 from functools import wraps
 from inspect import signature
+from operator import length_hint
 from typing import Any, ParamSpec, TypeVar
 
 import numpy as np
@@ -15,10 +17,11 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.bounds import space_of
 from paropt_hpc.metaheuristics.variable_config import guess_row
 
-__all__ = ["further_arguments", "takes_scipys_order"]
+__all__ = ["readings_of", "takes_scipys_order"]
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
+_ANY_NUMBER = 256  # of arguments, which only *args takes
 _ORDER = (
     *("f", "bounds", "args", "strategy", "maxiter", "popsize", "tol", "mutation", "recombination"),
     *("rng", "callback", "disp", "polish", "init", "atol", "updating", "workers", "constraints"),
@@ -65,22 +68,35 @@ def _is_point(values: tuple[Any, ...], bounds: Any) -> bool:
     return len(values) == count and all(np.isscalar(one) for one in values)
 
 
-def further_arguments(f: Callable[..., Any], args: Any) -> tuple[Any, ...]:
-    """Return `args` unpacked as by SciPy; but as one argument if `f` cannot take them so."""
+def readings_of(f: Callable[..., Any], args: Any) -> list[tuple[Any, ...]]:
+    """Return what `f` can take: `args` unpacked as by SciPy, as one argument, or both."""
     if isinstance(args, tuple):
-        return args
-    if args is None or np.iterable(args):
-        # An iterator is not counted, since that would use it up.
-        count = 0 if args is None else len(args) if isinstance(args, Sized) else None
-        if not _takes(f, 1) or (count is not None and _takes(f, count)):
-            return () if args is None else tuple(args)
-    return (args,)
+        return [args]
+    items = () if args is None else args
+    if not np.iterable(items):
+        return [(args,)]
+    # Counting would use an iterator up, and a sparse matrix refuses it.
+    count = length_hint(items, -1) if isinstance(items, Sized) else -1
+    is_whole = count < 0 or isinstance(args, str | bytes | Mapping)
+    # A decorator takes any number, so its function decides, unless the decorator adds arguments.
+    inner = _takes(f, _ANY_NUMBER) and any(_takes(f, n, inner=True) for n in (1, count))
+    if not _takes(f, 1, inner=inner):
+        return [tuple(items), (args,)] if inner else [tuple(items)]
+    if is_whole or not _takes(f, count, inner=inner):
+        return [(args,)]
+    unpacked = "()" if args is None else "tuple(data)"
+    warnings.warn(
+        f"args is {type(args).__name__}, not a tuple, and is unpacked into {count} argument(s); "
+        f"write args={unpacked} for that, or args=(data,) to pass it as one",
+        stacklevel=4,
+    )
+    return [tuple(items), (args,)]
 
 
-def _takes(f: Callable[..., Any], count: int) -> bool:
+def _takes(f: Callable[..., Any], count: int, *, inner: bool = False) -> bool:
     """Return whether a function may take a point and `count` further arguments."""
     try:
-        parameters = signature(f, follow_wrapped=False)
+        parameters = signature(f, follow_wrapped=inner)
     except (TypeError, ValueError):
         return True
     try:

@@ -2,8 +2,10 @@
 
 import multiprocessing as mp
 import os
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ProcessPoolExecutor
+import signal
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -13,18 +15,28 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.evaluation import (
+    SKIPPED,
     Objective,
     Results,
     Scalar,
+    Status,
     Vectorised,
     from_columns,
 )
 from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.runs._workers import WORKERS, usable_cores
+from paropt_hpc.runs.signals import stop_signal
 
 __all__ = ["UserFunction"]
 
 _in_worker: list[Objective] = []  # of a worker process, which has inherited it by fork
+_SETTLE = 0.25  # seconds in which a scheduler has signalled this process as well as its workers
+_DIED = (
+    "a worker process has died; likely f has crashed, has run out of memory, or uses threads or a "
+    "GPU that were started before the fork, as a parallel Numba function that has been called; "
+    "use workers=1, or mpiexec"
+)
 
 
 @dataclass
@@ -45,6 +57,11 @@ class UserFunction:
     #: evaluations without a call of `f`, on this rank
     skipped: int = 0
     first_error: Exception | None = None
+    #: the other reading of `args`, for a decorator that hides the signature of `f`
+    other_args: Sequence[tuple[Any, ...]] = ()
+    #: of the calls that have returned, for this rank
+    seconds: float = 0.0
+    calls: int = 0
 
     def __post_init__(self) -> None:
         if not callable(self.f):
@@ -64,7 +81,23 @@ class UserFunction:
 
     def value(self, row: Rows) -> Any:
         """Return what the function returns for a row, whatever the constraints say."""
-        return self.f(self.argument(row), *self.args)
+        return self._call(self.argument(row))
+
+    def _call(self, x: Any) -> Any:
+        begun = time.perf_counter()
+        try:
+            value = self.f(x, *self.args)
+        except TypeError as error:
+            if not self.other_args or "positional argument" not in str(error):
+                raise
+            value, self.args = self.f(x, *self.other_args[0]), self.other_args[0]
+        self.seconds += time.perf_counter() - begun
+        self.calls += 1
+        return value
+
+    def single(self) -> Scalar:
+        """Return an objective that calls the function row by row, in the calling process."""
+        return Scalar(self._of_row, outputs=self.outputs, constrained=bool(self.constraints))
 
     def excesses(self, row: Rows) -> list[Rows]:
         """Return by how much a row violates each constraint."""
@@ -82,16 +115,21 @@ class UserFunction:
             kind, call = (Vectorised, self._of_rows) if self.vectorized else (Scalar, self._counted)
             yield kind(call, **shape, repeatable=False)
             return
-        single = Scalar(self._of_row, **shape, repeatable=False)
+        single = self.single()
         if callable(workers):
             yield _Mapped(self, partial(workers, single))
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
-        count = len(os.sched_getaffinity(0)) if workers == -1 else int(workers)
+        count = len(usable_cores()) if workers == -1 else int(workers)
         # Forked processes need no importable function, and do not start MPI again.
         with ProcessPoolExecutor(count, mp.get_context("fork"), _adopt, (single,)) as pool:
-            yield _Mapped(self, partial(pool.map, _evaluate_in_worker))
+            try:
+                yield _Mapped(self, partial(pool.map, _evaluate_in_worker))
+            except BaseException:  # Ctrl-C does not reach the workers, and the pool waits for them
+                for process in [*pool._processes.values()]:
+                    process.kill()
+                raise
 
     def _of_row(self, row: Rows) -> Any:
         if not self.constraints:
@@ -113,12 +151,12 @@ class UserFunction:
     def _of_rows(self, rows: Rows) -> Rows:
         try:
             if not self.constraints:
-                return np.transpose(self.f(self._points(rows), *self.args))
+                return np.transpose(self._call(self._points(rows)))
             violation = self.constraints.violation(self._points(rows), self.space.vectors(rows).T)
             called = (violation == 0) | (not self.skips)
             found = np.zeros((self.outputs, 0))
             if called.any():
-                found = np.atleast_2d(self.f(self._points(rows[called]), *self.args))
+                found = np.atleast_2d(self._call(self._points(rows[called])))
         except Exception as error:
             self.first_error = self.first_error or error
             raise
@@ -140,16 +178,34 @@ class _Mapped:
         self.outputs, self.constrained = function.outputs, bool(function.constraints)
 
     def __call__(self, x: Rows) -> Results:
-        each = list(self._map(list(x[:, None])))
+        each: list[Results] = []
+        try:
+            each.extend(self._map(list(x[:, None])))
+        except BrokenExecutor:
+            each += [self._lost()] * (len(x) - len(each))
+        seconds = sum(one.seconds for one in each)
+        self._function.seconds += seconds
+        self._function.calls += len(each)
         columns = np.reshape([one.columns() for one in each], (-1, self.outputs + self.constrained))
         status = np.array([one.status[0] for one in each], np.uint8)
         texts = {i: one.texts[0] for i, one in enumerate(each) if one.texts}
         if self.constrained and self._function.skips:
             self._function.skipped += int((columns[:, -1] > 0).sum())
-        return from_columns(columns, status, texts, sum(one.seconds for one in each), self)
+        return from_columns(columns, status, texts, seconds, self)
+
+    def _lost(self) -> Results:
+        """Return the result of a row whose worker has died; raising would strand other ranks."""
+        time.sleep(_SETTLE)
+        status, texts = (SKIPPED, {}) if stop_signal() else (Status.FATAL, {0: _DIED})
+        columns = np.full((1, self.outputs + self.constrained), np.nan)
+        return from_columns(columns, np.array([status], np.uint8), texts, 0.0, self)
 
 
 def _adopt(objective: Objective) -> None:
+    # Numba ends a forked process by this signal; one that survives it computes wrong values.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    os.sched_setaffinity(0, usable_cores())
+    WORKERS.join()
     _in_worker.append(objective)
 
 

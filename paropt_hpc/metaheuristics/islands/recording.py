@@ -218,7 +218,8 @@ class EvaluationTable:
             results = objective(x)
             for i, values in enumerate(results.columns()):
                 outcome = values, int(results.status[i]), results.texts.get(i, "")
-                self._keep(x[i], places[i], *outcome, results.seconds / len(x))
+                if results.status[i] != SKIPPED:
+                    self._keep(x[i], places[i], *outcome, results.seconds / len(x))
             return results
 
         known = np.full(places[-1] + 1, SKIPPED, np.uint8)

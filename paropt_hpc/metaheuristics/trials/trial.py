@@ -14,6 +14,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed, StoppedError, is_on_every_rank
 from paropt_hpc.metaheuristics.objectives.evaluation import (
+    SKIPPED,
     Objective,
     Status,
     checked_value,
@@ -22,6 +23,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.runs import stopped
+from paropt_hpc.runs.signals import stop_signal
 
 __all__ = ["CONTINUE", "PRUNE", "Trial", "TrialObjective", "TrialPruned", "trial_objective"]
 
@@ -179,6 +181,8 @@ def trial_objective(objective: Objective) -> TrialObjective:
     def evaluate(trial: Trial) -> Any:
         with numbered([trial.number]):
             results = objective(trial.row[None])
+        if results.status[0] == SKIPPED:
+            raise stopped(stop_signal(), "in an evaluation", None)
         if results.status[0]:
             raise _Failed(int(results.status[0]), results.texts.get(0, ""))
         (values,) = results.columns()

@@ -1,10 +1,10 @@
 """`minimize` takes the calls of `scipy.optimize.differential_evolution`, and fails honestly."""
 
-from functools import partial
+from functools import partial, wraps
 
 import numpy as np
 import pytest
-from scipy import optimize
+from scipy import optimize, sparse
 from scipy.optimize import Bounds, LinearConstraint, NonlinearConstraint, rosen
 
 import paropt_hpc
@@ -289,13 +289,16 @@ def test_scipys_arguments(given, keys):
 @pytest.mark.parametrize(
     "args", [[np.array([1, 2.0])], np.array([[1, 2.0]]), [[1, 2]], np.array([1, 2.0]), [1, 2]]
 )
+@pytest.mark.filterwarnings("ignore:args is")
 def test_args_are_unpacked_if_the_function_can_take_them(args):
     result = minimize(lambda x, data: (x[0] - sum(data) / len(data)) ** 2, BOX[:1], args=args)
     assert result.x == pytest.approx([1.5])
 
 
 def test_args_fill_parameters_that_have_defaults():
-    result = minimize(lambda x, a=0, b=0: shifted(x, a, b), BOX, args=[0.3, 1.4])
+    with pytest.warns(UserWarning, match=r"args=tuple\(data\) .* args=\(data,\)") as warned:
+        result = minimize(lambda x, a=0, b=0: shifted(x, a, b), BOX, args=[0.3, 1.4])
+    assert warned[0].filename == __file__
     assert result.x == pytest.approx([0.3, 1.4], abs=1e-5)
 
 
@@ -396,3 +399,41 @@ def test_polishing_reaches_a_constraint():
     keys = {"integrality": [1, 0], "init": "halton", "constraints": below}
     result = minimize(shifted, [(0, 5)] * 2, (1.2, 2.6), **keys)
     assert (result.x.tolist(), result.maxcv) == ([1, pytest.approx(2, abs=1e-8)], 0)
+
+
+def hidden(f):
+    return lambda *arguments: f(*arguments)
+
+
+@pytest.mark.parametrize(
+    "decorate",
+    [
+        lambda f: f,
+        lambda f: wraps(f)(hidden(f)),
+        pytest.param(hidden, marks=pytest.mark.filterwarnings("ignore:args is")),
+    ],
+)
+@pytest.mark.parametrize(
+    "args", [np.ones(3), [1, 2, 3], {"goal": 1}, {}, "a", "ab", b"a", None, sparse.eye(2).tocsr()]
+)
+def test_args_that_are_one_argument(decorate, args):
+    def f(x, data, weight=1.0):
+        assert data is args
+        return bowl(x)
+
+    assert minimize(decorate(f), BOX, evaluations=20, args=args).failures == {}
+
+
+@pytest.mark.filterwarnings("ignore:args is")
+def test_args_beside_those_that_a_decorator_adds():
+    f = wraps(shifted)(lambda *arguments: shifted(*arguments, 1.4))
+    assert minimize(f, BOX, args=[0.3]).x == pytest.approx([0.3, 1.4], abs=1e-5)
+
+
+@pytest.mark.parametrize("f", [rosen, lambda x: x @ x])
+def test_a_minimum_of_0_meets_a_relative_tolerance(f):
+    assert minimize(f, [(-5, 5)] * 3, tol=0.01).success
+
+
+def test_a_steep_descent_is_no_convergence():
+    assert not minimize(lambda x: np.exp(x @ x), [(-9, 9)] * 3, None, 200, tol=1e-9).success

@@ -1,0 +1,120 @@
+"""Worker processes keep their cores, outlast a signal to the group, and end with their parent."""
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+START = """
+import os, signal, sys, time
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
+def search(f, **keys):
+    return minimize(f, [(-1, 1)], None, 40, workers=2, comm=SerialCommunicator(), **keys)
+"""
+NUMBA = """
+import numba
+@numba.njit(parallel=True)
+def f(x):
+    total = 0.0
+    for i in numba.prange(100):
+        total += (x - i) ** 2
+    return total
+signal.signal(signal.SIGTERM, lambda *_: None)
+f(0.0)
+search(lambda x: f(x[0]), folder="run")
+"""
+POOL = """
+from mpi4py import MPI, futures
+def f(x, goal):
+    return (x[0] - goal) ** 2
+def fit(goal, **keys):
+    return round(minimize(f, [(0, 9)], None, 100, args=(goal,), **keys).x[0])
+if __name__ == "__main__":
+    with futures.{}() as pool:
+        if pool is not None:
+            print(fit(2, workers=pool.map, comm={}), *pool.map(fit, [3, 4]))
+"""
+LOADER = """
+import os, signal, time, torch
+from paropt_hpc.torch import Checkpointer
+def start():
+    data = torch.zeros(999, 1)
+    return iter(torch.utils.data.DataLoader(data, num_workers=1, multiprocessing_context={!r}))
+if __name__ == "__main__":
+    torch.distributed.init_process_group("gloo", "file://" + os.path.abspath("store"), None, 1, 0)
+    early = start() if {} else None
+    checkpointer = Checkpointer("saved", model=torch.nn.Linear(1, 1))
+    for step, _ in enumerate(early or start()):
+        if step == 2:
+            os.killpg(0, signal.SIGTERM)  # as torchrun does
+            time.sleep(0.5)
+        checkpointer.step()
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def run(script, python=(sys.executable,), **environ):
+    """Run a script in its own session, until no process holds its output any more."""
+    Path("script.py").write_text(script)
+    return subprocess.run(
+        [*python, "script.py"], env=os.environ | environ, start_new_session=True,
+        capture_output=True, text=True, timeout=100, check=False,
+    )  # fmt: skip
+
+
+def test_a_parallel_numba_function_gives_no_false_optimum():
+    done = run(START + NUMBA, NUMBA_THREADING_LAYER="omp", NUMBA_NUM_THREADS="2")
+    assert "EvaluationError: a worker process has died" in done.stderr
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_a_call_without_a_folder_ends_at_once_with_all_its_processes(number):
+    line = f'line = f"kill -{number} {{os.getpid()}}; sleep 120"\n'
+    assert run(START + line + "search(lambda x: os.system(line))").returncode == -number
+
+
+@pytest.mark.parametrize("method", ["auto", "random"])
+@pytest.mark.parametrize("targets", ["[-os.getppid()]", "[os.getppid(), os.getpid()]"])
+def test_a_call_with_a_folder_saves_whoever_else_is_signalled(targets, method):
+    f = f"lambda x: len([os.kill(pid, signal.SIGTERM) for pid in {targets}])"
+    done = run(START + f"search({f}, folder='run', method={method!r})")
+    assert "StoppedError: stopped by SIGTERM" in done.stderr
+    assert "saved in" in done.stderr
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+@pytest.mark.parametrize("first", ["", "import ctypes; ctypes.CDLL('libgomp.so.1')"])
+def test_workers_have_all_cores_although_openmp_binds(first):
+    script = first + START + "print(search(lambda x: len(os.sched_getaffinity(0))).fun)"
+    assert float(run(script, OMP_PROC_BIND="close").stdout) == len(os.sched_getaffinity(0))
+
+
+@pytest.mark.parametrize(
+    ("module", "pool", "comm", "expected"),
+    [
+        ("mpi4py.futures", "MPIPoolExecutor", None, "2 3 4"),
+        ("mpi4py", "MPICommExecutor", None, "2 3 4"),
+        ("mpi4py.futures", "MPIPoolExecutor", "MPI.COMM_WORLD", "pass comm=MPI.COMM_SELF"),
+    ],
+)
+def test_a_pool_of_ranks_does_not_hang(module, pool, comm, expected):
+    python = os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "2", sys.executable, "-m", module
+    done = run(START + POOL.format(pool, comm), python, PAROPT_TIMEOUT="2")
+    assert expected in done.stdout + done.stderr
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(("method", "early"), [("fork", False), ("fork", True), ("spawn", False)])
+def test_a_checkpointer_saves_beside_the_workers_of_a_loader(method, early):
+    done = run(LOADER.format(method, early))
+    assert (done.returncode, "stopped at step 3" in done.stderr) == (75, True), done.stderr
