@@ -217,7 +217,9 @@ class Task:
         ]
         reached = [*_reached(roots, children, number)]
         spared = {one.pid for one in reached if _is_spared(one, reached, number)} - {self._pid}
-        targets = [one for one in reached if one.pid not in spared]
+        # The program of a bypassed wrapper has had its signal when that becomes an orphan.
+        fresh = [one for one in reached if among is None or one.pid not in self._awaited]
+        targets = [one for one in fresh if one.pid not in spared]
         for process in [] if self._has_reached_guard(number) else targets:
             if process.name != "srun":  # it would kill its step, which Slurm signals anyway
                 _kill(process.pid, number)

@@ -73,7 +73,7 @@ def stop(records, line):
         "sleep 60 & SAVER & wait; touch next",
         "timeout --foreground 60 sh -c 'SAVER; touch next'",
         "exec timeout --kill-after=0.1 60 SAVER",
-        "exec ./micromamba --kill-after=0.1 60 SAVER",
+        "./micromamba --kill-after=0.1 60 SAVER; touch next",
         "setsid --wait SAVER; touch next",
         f"{PYTHON} -c \"import os; os.system('SAVER')\"; touch next",
     ],
