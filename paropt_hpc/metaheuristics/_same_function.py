@@ -7,6 +7,7 @@ generator. So only different values at one point are an error.
 import dis
 import gc
 import logging
+import re
 import sys
 import sysconfig
 import zlib
@@ -24,7 +25,7 @@ from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.user_function import UserFunction
 
 _log = logging.getLogger(__name__)
-_LIBRARIES = (*map(sysconfig.get_path, ("stdlib", "purelib", "platlib")), "<frozen")
+_LIBRARY = re.compile(rf"(site|dist)-packages|<frozen|{re.escape(sysconfig.get_path('stdlib'))}")
 _RANK = {"rank", "Get_rank", "get_rank", "environ", "getenv"}  # by which code learns its rank
 _MAX_ITEMS = 100_000  # objects in a checksum, and entries of each array
 _CHEAP = 0.01  # seconds for a call
@@ -53,10 +54,11 @@ def _parts(one: Any, rank: int) -> list[Any]:
     """Return what an object consists of, without the state of libraries."""
     if isinstance(one, FunctionType):
         parts = [one.__closure__, one.__defaults__, one.__kwdefaults__]
-        if one.__code__.co_filename.startswith(_LIBRARIES):
+        if _LIBRARY.search(one.__code__.co_filename):
             return parts
         return parts + _code_parts(one.__code__, one.__globals__, rank)
-    if isinstance(one, ModuleType | logging.Logger | set | frozenset):  # sets have no order
+    is_globals = isinstance(one, dict) and "__builtins__" in one
+    if is_globals or isinstance(one, ModuleType | logging.Logger | set | frozenset):
         return []
     if isinstance(one, type):
         is_own = _is_own(sys.modules[one.__module__])
@@ -72,7 +74,7 @@ def _parts(one: Any, rank: int) -> list[Any]:
 
 def _is_own(module: ModuleType) -> bool:
     file = vars(module).get("__file__")
-    return not file.startswith(_LIBRARIES) if file else module.__name__ == "__main__"
+    return not _LIBRARY.search(file) if file else module.__name__ == "__main__"
 
 
 def _code_parts(code: CodeType, scope: dict[str, Any], rank: int) -> list[Any]:
