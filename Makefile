@@ -60,7 +60,8 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-finetune test-torch-versions test-gate \
-        gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow
+        gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
+        test-release
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -147,7 +148,7 @@ on_ranks = status=0 && for n in $(1); do \
   done; exit $$status
 
 # More ranks than cores: a waiting rank yields its core. Not for benchmarks.
-YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks chaos
+YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos
 $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
@@ -195,6 +196,22 @@ test-torch-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC)
 
 test-torch-ranks: build $(VENV)/.torch
 	@$(CROWDED) $(call on_ranks,$(or $(NP),$(TORCH_NP)),tests/torch/ranks)
+
+# The newest commit that has a folder of fixtures.
+RELEASE ?= $(shell git rev-list --no-walk $(notdir $(wildcard tests/fixture/releases/*)) | head -c 7)
+test-release: MARKS = not slow
+test-release: private BIN := $(CURDIR)/$(BIN)
+# A new warning breaks no program.
+test-release: PYTEST += -p expected_failures -W ignore -rfE
+test-release: build $(VENV)/.torch  ## the last release's quick tests on today's package; also RELEASE=b1666b2, MARKS=slow
+	@git cat-file -e "$(RELEASE)^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
+	@rm -rf $(VENV)/release/$(RELEASE) && mkdir -p $(VENV)/release/$(RELEASE)
+	@git archive $(RELEASE) | tar -xC $(VENV)/release/$(RELEASE) --anchored --exclude=paropt_hpc
+	@$(CROWDED) cd $(VENV)/release/$(RELEASE) && export PYTHONPATH="$(CURDIR)/tests/release" NP=2 || exit; \
+	failed=0; \
+	$(call in_workers,torch or not torch,3) $(OWN_TARGETS) tests/torch tests/guide tests/unit || failed=1; \
+	for tests in tests/mpi tests/torch/ranks; do ($(call on_ranks,2,$$tests)) || failed=1; done; \
+	exit $$failed
 
 # Of the PyTorch tests, those that depend on the versions of transformers and peft.
 test-finetune: build $(VENV)/.finetune-tools

@@ -1,0 +1,33 @@
+"""The pytest plugin of `make test-release`: applies expected_failures.toml to a release's tests."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+LISTED = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+KINDS = ("private name", "wording", "corrected wrong result", "later release", "checkout")
+
+
+def reasons(config: pytest.Config) -> dict[str, str]:
+    """Return the reasons by test, for the release after which the root folder is named."""
+    return LISTED["all"] | LISTED.get(config.rootpath.name, {})
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    for test, reason in reasons(config).items():
+        if not reason.startswith(KINDS):
+            raise pytest.UsageError(f"{test} has the reason {reason!r}; begin with one of {KINDS}")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    return any(collection_path == config.rootpath / test for test in reasons(config)) or None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    listed = reasons(config)
+    # If a test failed on one rank only, the others would wait for that rank.
+    run = not config.getoption("with_mpi")
+    for item in items:
+        if reason := listed.get(item.nodeid) or listed.get(item.nodeid.partition("[")[0]):
+            item.add_marker(pytest.mark.xfail(reason=reason, run=run, strict=item.nodeid in listed))
