@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 from typing import Any
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
@@ -24,7 +25,7 @@ __all__ = ["minimise", "sample", "search"]
 
 def minimise(
     config: SearchConfig,
-    comm: Communicator,
+    comm: AnyCommunicator,
     observer: Callable[[Moment, float], object] | None = None,
 ) -> dict[str, Any]:
     """Run the search that the settings describe; collective, with the same result on every rank.
@@ -51,6 +52,7 @@ def minimise(
     ConfigError, DataError, EvaluationError, StoppedError
         On every rank.
     """
+    comm = as_communicator(comm)
     return search(config, comm, observer)[1]
 
 

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.inbox import Inbox
 from paropt_hpc.comm.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
@@ -57,7 +58,7 @@ _HEARTBEAT = 30.0  # seconds between messages without content, so that no wait t
 
 
 def run_trials(
-    comm: Communicator,
+    comm: AnyCommunicator,
     objective: TrialObjective,
     sampler: Sampler,
     budget: Budget,
@@ -124,6 +125,7 @@ def run_trials(
     CollectiveTimeout
         On rank 0, if an evaluation no longer responds; on the others, if rank 0 does not.
     """
+    comm = as_communicator(comm)
     if ranks_per_trial < 1 or (comm.size > 1 and comm.size - 1 < ranks_per_trial):
         raise on_every_rank(
             ConfigError(
