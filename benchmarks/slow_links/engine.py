@@ -12,14 +12,14 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.emulated_link import sleep_until
 from paropt_hpc.exchange import FewBits
-from paropt_hpc.train.allreduce import AllReduce
-from paropt_hpc.train.async_gossip import AsyncGossip
-from paropt_hpc.train.asynchronous import Asynchronous
-from paropt_hpc.train.gossip import Gossip
 from paropt_hpc.train.optimizers import AdamW, Optimizer
-from paropt_hpc.train.parameter_server import ParameterServer, default_bound
 from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
 from paropt_hpc.train.strategies import Strategy
+from paropt_hpc.train.strategies.allreduce import AllReduce
+from paropt_hpc.train.strategies.async_gossip import AsyncGossip
+from paropt_hpc.train.strategies.asynchronous import Asynchronous
+from paropt_hpc.train.strategies.gossip import Gossip
+from paropt_hpc.train.strategies.parameter_server import ParameterServer, default_bound
 
 SERVER, ASYNCHRONOUS = "parameter server", "async-gossip"
 GRAPHS = {

@@ -20,7 +20,7 @@ struct Box {
   std::size_t d;
 };
 
-// Benchmark functions to minimise; paropt_hpc/kernels/reference_population.py has the formulas.
+// Benchmark functions to minimise; paropt_hpc/kernels/reference/population.py has the formulas.
 enum class Benchmark : int { sphere, rastrigin, rosenbrock, ackley };
 constexpr int kBenchmarks = 4;
 

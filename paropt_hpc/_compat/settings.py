@@ -20,8 +20,8 @@ from paropt_hpc.settings import Positive, Section, idle_keys, unknown_keys
 from paropt_hpc.train import MLP, Config, EmbeddingBag, LocalSGD, Model, StrategyConfig
 from paropt_hpc.train.build import build_model
 from paropt_hpc.train.config import ModelConfig
-from paropt_hpc.train.local_sgd import LocalSGDConfig
 from paropt_hpc.train.strategies import Parts
+from paropt_hpc.train.strategies.local_sgd import LocalSGDConfig
 
 _MODELS = ("softmax", "mlp", "embedding-bag")
 _MODEL_KEYS = ("channels", "image", "norm", "virtual_batch")

@@ -14,6 +14,15 @@ today's way for the warning.
 """
 
 _COMPRESSION = ".ddp .hsdp .lanes .muon_matrices .passes .state .trial .whitening"
+_IN_FOLDERS = {
+    "torch.backend": "arrays creation ending launcher other_devices overloads process_group "
+    "rendezvous timeouts work",
+    "train.strategies": "allreduce async_gossip asynchronous gossip local_sgd outer_step "
+    "parameter_server sequencer",
+    "metaheuristics.scipy_api": "bounds call callbacks one_call polishing scipy_arguments "
+    "scipy_constraints user_function",
+}
+_REFERENCES = ("block_sync", "few_bits", "packed_codec", "population", "tour")
 _TUNING = "_compat.search_tuning"
 _PARTS = ("importance", "pruning", "samplers", "table", "tune")
 _OPTIMISE = "paropt_hpc.experiments.optimise"
@@ -26,6 +35,12 @@ _SWEEP = "Sweep and load_sweep of paropt_hpc.experiments"
 _TORCH = "a PyTorch model in model.factory"
 
 OLD: dict[str, str | tuple[str, str]] = {
+    **{
+        f"{folder.partition('.')[0]}.{name}": f"{folder}.{name}"
+        for folder, names in _IN_FOLDERS.items()
+        for name in names.split()
+    },
+    **{f"kernels.reference_{name}": f"kernels.reference.{name}" for name in _REFERENCES},
     # PyTorch
     "torch.missing_mpi": "_mpi_import",
     "torch.periodic_sync.device.records": "torch.block_records.records",

@@ -20,10 +20,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import backend, reference_block_sync
+from paropt_hpc.kernels import backend
 from paropt_hpc.kernels.memory import check_array, check_separate
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.kernels.reference_block_sync import BLOCK, record_of
+from paropt_hpc.kernels.reference import block_sync as reference_block_sync
+from paropt_hpc.kernels.reference.block_sync import BLOCK, record_of
 
 __all__ = [
     "BLOCK",

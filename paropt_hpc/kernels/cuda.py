@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import device, reference, reference_few_bits
+from paropt_hpc.kernels import device, reference
 from paropt_hpc.kernels.device import View, view
+from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 __all__ = [
     "add",

@@ -10,7 +10,7 @@ from ctypes import POINTER, byref, c_char_p, c_float, c_int, c_size_t, c_uint, c
 from typing import Any
 
 from paropt_hpc.kernels.nvrtc import Nvrtc
-from paropt_hpc.kernels.reference_few_bits import BITS, ROW
+from paropt_hpc.kernels.reference.few_bits import BITS, ROW
 
 LIBRARY = "libcuda.so.1"
 

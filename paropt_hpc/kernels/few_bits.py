@@ -43,10 +43,11 @@ import ml_dtypes
 import numpy as np
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import reference, reference_few_bits
+from paropt_hpc.kernels import reference
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.memory import Memory, memory_of
-from paropt_hpc.kernels.reference_few_bits import BITS, ROW, record_bytes
+from paropt_hpc.kernels.reference import few_bits as reference_few_bits
+from paropt_hpc.kernels.reference.few_bits import BITS, ROW, record_bytes
 
 __all__ = ["BITS", "ROW", "combine", "decode", "encode", "nbytes", "padded"]
 

@@ -115,7 +115,6 @@ from paropt_hpc.metaheuristics.objectives.tsplib import (
     Tour,
     read_tsplib,
 )
-from paropt_hpc.metaheuristics.one_call import OptimizeResult, minimize
 from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.progress import (
     Moment,
@@ -153,6 +152,7 @@ from paropt_hpc.metaheuristics.samplers.sequences import (
 from paropt_hpc.metaheuristics.samplers.steady_state import (
     SteadyState,
 )
+from paropt_hpc.metaheuristics.scipy_api.one_call import OptimizeResult, minimize
 from paropt_hpc.metaheuristics.space import (
     Binary,
     Categorical,

@@ -17,7 +17,8 @@ from urllib.parse import parse_qsl, urlparse
 import torch.distributed as dist
 
 from paropt_hpc import launchers
-from paropt_hpc.torch import _private, ending, launcher
+from paropt_hpc.torch import _private
+from paropt_hpc.torch.backend import ending, launcher
 
 __all__ = ["register"]
 
@@ -25,7 +26,7 @@ __all__ = ["register"]
 def register() -> None:
     """Register the backend, and make ``env://`` work without ``MASTER_ADDR``; local.
 
-    Also sets the variables of :func:`paropt_hpc.torch.launcher.ranks` that are not set yet. A
+    Also sets the variables of `backend.launcher.ranks` that are not set yet. A
     second call does nothing.
     """
     if not dist.is_available() or _private.is_registered():
@@ -69,7 +70,7 @@ def _rendezvous(
         )
     if not over_mpi:
         return by_address(url, **options)
-    from paropt_hpc.torch.rendezvous import by_launcher
+    from paropt_hpc.torch.backend.rendezvous import by_launcher
 
     return by_launcher(url, by_address, **options)
 
@@ -84,6 +85,6 @@ def _are_launched(size: str | None) -> bool:
 
 
 def _create(options: Any, backend_options: Any = None) -> dist.ProcessGroup:
-    from paropt_hpc.torch.creation import create
+    from paropt_hpc.torch.backend.creation import create
 
     return create(options, backend_options)

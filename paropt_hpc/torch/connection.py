@@ -12,12 +12,13 @@ import torch.distributed as dist
 from paropt_hpc import launchers
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
-from paropt_hpc.torch import _private, timeouts, work
+from paropt_hpc.torch import _private
 from paropt_hpc.torch.autoload import _are_launched
-from paropt_hpc.torch.creation import interrupt_at_exit
+from paropt_hpc.torch.backend import timeouts, work
+from paropt_hpc.torch.backend.creation import interrupt_at_exit
+from paropt_hpc.torch.backend.process_group import ParoptProcessGroup, paropt_group
+from paropt_hpc.torch.backend.rendezvous import wait_for_all_ranks
 from paropt_hpc.torch.gloo import GlooCommunicator
-from paropt_hpc.torch.process_group import ParoptProcessGroup, paropt_group
-from paropt_hpc.torch.rendezvous import wait_for_all_ranks
 
 __all__ = ["Connection", "connect"]
 

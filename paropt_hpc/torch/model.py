@@ -17,7 +17,7 @@ from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.torch.arrays import as_array, as_bytes, in_place
+from paropt_hpc.torch.backend.arrays import as_array, as_bytes, in_place
 from paropt_hpc.torch.draws import drawing
 from paropt_hpc.torch.normalisation import SyncBatchNorm
 from paropt_hpc.train import Batch, Config, Model

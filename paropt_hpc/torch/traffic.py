@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from paropt_hpc.torch._private import GroupMethods, never_compile
-from paropt_hpc.torch.process_group import ParoptProcessGroup
+from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
 
 _Caller = tuple[str, str]  # a module, and a function in it
 

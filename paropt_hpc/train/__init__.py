@@ -1,18 +1,12 @@
 """Distributed training: strategies, optimizers, samplers, data, models, the training loop."""
 
 from paropt_hpc.runs import read_summary
-from paropt_hpc.train.allreduce import AllReduce
-from paropt_hpc.train.async_gossip import AsyncGossip
 from paropt_hpc.train.config import Config, load_config
 from paropt_hpc.train.data import Dataset, load_dataset
-from paropt_hpc.train.gossip import ChocoGossip, Gossip, PushSum
 from paropt_hpc.train.layers import Embedding, Layer, Linear, ReLU
-from paropt_hpc.train.local_sgd import LocalSGD
 from paropt_hpc.train.loop import Summary, Trainer, train
 from paropt_hpc.train.models import MLP, Batch, EmbeddingBag, Model, Network, Softmax
 from paropt_hpc.train.optimizers import LAMB, LARS, SGD, Adam, AdamW, Optimizer, OptimizerConfig
-from paropt_hpc.train.outer_step import OuterStep
-from paropt_hpc.train.parameter_server import ParameterServer
 from paropt_hpc.train.prefetch import Prefetch
 from paropt_hpc.train.ragged import BucketSampler, Ragged, bucket_edges
 from paropt_hpc.train.readers import (
@@ -34,6 +28,12 @@ from paropt_hpc.train.schedules import (
     WarmRestarts,
 )
 from paropt_hpc.train.strategies import Strategy, StrategyConfig
+from paropt_hpc.train.strategies.allreduce import AllReduce
+from paropt_hpc.train.strategies.async_gossip import AsyncGossip
+from paropt_hpc.train.strategies.gossip import ChocoGossip, Gossip, PushSum
+from paropt_hpc.train.strategies.local_sgd import LocalSGD
+from paropt_hpc.train.strategies.outer_step import OuterStep
+from paropt_hpc.train.strategies.parameter_server import ParameterServer
 from paropt_hpc.train.trained import TrainedModel, load_model
 
 __all__ = [

@@ -17,11 +17,11 @@ from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.early_stopping import EarlyStopping
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 from paropt_hpc.train.frameworks import adapter, make
-from paropt_hpc.train.gossip import Mixing
 from paropt_hpc.train.models import MLP, EmbeddingBag, Model, Softmax
 from paropt_hpc.train.ragged import BucketSampler
 from paropt_hpc.train.samplers import ShardedSampler
 from paropt_hpc.train.strategies import Parts, Strategy
+from paropt_hpc.train.strategies.gossip import Mixing
 
 __all__ = [
     "build_early_stopping",

@@ -27,11 +27,11 @@ from paropt_hpc.settings import (
     validate,
 )
 from paropt_hpc.train._linked_tables import LinkedTables
-from paropt_hpc.train.allreduce import AllReduceConfig
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import is_data_file
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.strategies import StrategyConfig
+from paropt_hpc.train.strategies.allreduce import AllReduceConfig
 
 __all__ = ["Config", "DataConfig", "check_identity", "identity", "load_config"]
 

@@ -10,7 +10,7 @@ import math
 
 from paropt_hpc.compress import why_whole
 from paropt_hpc.train.config import Config
-from paropt_hpc.train.gossip import max_gamma
+from paropt_hpc.train.strategies.gossip import max_gamma
 
 __all__ = [
     "ample_density",

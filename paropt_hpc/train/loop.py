@@ -29,7 +29,6 @@ from paropt_hpc.runs import (
     stopped,
 )
 from paropt_hpc.runs.checkpoint import merge, only, without
-from paropt_hpc.train.asynchronous import Asynchronous
 from paropt_hpc.train.baseline import constant_guess, never_predicted, warn_if_useless
 from paropt_hpc.train.build import (
     build_early_stopping,
@@ -57,6 +56,7 @@ from paropt_hpc.train.prefetch import Prefetch
 from paropt_hpc.train.ragged import BucketSampler
 from paropt_hpc.train.samplers import Shard
 from paropt_hpc.train.step import TrainingStep, check_finite
+from paropt_hpc.train.strategies.asynchronous import Asynchronous
 from paropt_hpc.train.trace import Trace
 from paropt_hpc.train.trained import MODEL_FILE, save_model
 

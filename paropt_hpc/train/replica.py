@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.train.allreduce import AllReduce
-from paropt_hpc.train.asynchronous import Asynchronous
 from paropt_hpc.train.optimizers import NoOptimizer
 from paropt_hpc.train.strategies import Strategy
+from paropt_hpc.train.strategies.allreduce import AllReduce
+from paropt_hpc.train.strategies.asynchronous import Asynchronous
 
 __all__ = ["Replica"]
 

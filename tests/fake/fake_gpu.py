@@ -17,7 +17,8 @@ from types import ModuleType, SimpleNamespace
 import numpy as np
 import pytest
 
-from paropt_hpc.kernels import device, memory, reference, reference_few_bits
+from paropt_hpc.kernels import device, memory, reference
+from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 GPUS = 2
 

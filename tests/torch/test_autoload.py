@@ -8,7 +8,8 @@ import torch.distributed as dist
 from paropt_hpc.errors import MPINotFoundError
 from paropt_hpc.launchers import LAUNCHERS
 from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
-from paropt_hpc.torch import autoload, ending, launcher, rendezvous
+from paropt_hpc.torch import autoload
+from paropt_hpc.torch.backend import ending, launcher, rendezvous
 
 LAUNCHED = {"PMI_RANK": "0", "PMI_SIZE": "2", "RANK": "0", "WORLD_SIZE": "2"}
 

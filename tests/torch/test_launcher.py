@@ -2,7 +2,7 @@
 
 import pytest
 
-from paropt_hpc.torch.launcher import ranks
+from paropt_hpc.torch.backend.launcher import ranks
 
 SLURM_JOB = {"SLURM_JOB_ID": "7", "SLURM_NTASKS": "8", "SLURM_PROCID": "0", "SLURM_LOCALID": "0"}
 HYDRA = {"PMI_RANK": "5", "PMI_SIZE": "8", "MPI_LOCALRANKID": "1", "MPI_LOCALNRANKS": "4"}

@@ -75,7 +75,7 @@ def test_another_backend_needs_no_address_either_and_one_line_says_so(start):
 from datetime import timedelta
 from unittest import mock
 import torch, torch.distributed as dist
-from paropt_hpc.torch.process_group import paropt_group
+from paropt_hpc.torch.backend.process_group import paropt_group
 gpu, total = torch.device("cuda", 0), torch.ones(1)
 for backend in ("gloo", "paropt", "cpu:paropt,cuda:gloo"):
     with mock.patch.multiple(
@@ -242,7 +242,7 @@ def test_import_torch_loads_little():
 def test_a_rank_that_never_starts_ends_the_others(start):
     done = start("""
 import os, time, torch
-from paropt_hpc.torch import timeouts
+from paropt_hpc.torch.backend import timeouts
 timeouts.NOTICE_SECONDS = 0.1
 if os.environ["RANK"] == "1":
     time.sleep(300)

@@ -5,7 +5,7 @@ import pytest
 from paropt_hpc import launchers
 from paropt_hpc.comm import launcher
 from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
-from paropt_hpc.torch.launcher import ranks
+from paropt_hpc.torch.backend.launcher import ranks
 
 JSRUN = {"RANK": "5", "SIZE": "8", "LOCAL_RANK": "1", "LOCAL_SIZE": "4"}
 JSRUN = {f"JSM_NAMESPACE_{name}": value for name, value in JSRUN.items()}

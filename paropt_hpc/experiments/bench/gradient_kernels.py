@@ -13,9 +13,10 @@ from numpy.random import Generator
 from numpy.typing import NDArray
 
 from paropt_hpc.experiments.bench.timing import Call
-from paropt_hpc.kernels import block_sync, few_bits, quantize, reference_few_bits
+from paropt_hpc.kernels import block_sync, few_bits, quantize
 from paropt_hpc.kernels.block_sync import BLOCK, Arrays, Code, Rates
 from paropt_hpc.kernels.quantize import ValueType
+from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 __all__ = ["CONTESTS", "Contest"]
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.kernels.block_sync import BLOCK, Code
-from paropt_hpc.kernels.reference_block_sync import Record, record_of
+from paropt_hpc.kernels.reference.block_sync import Record, record_of
 from paropt_hpc.torch.block_records import values
 from paropt_hpc.torch.streams import current_stream
 

@@ -23,6 +23,7 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import WHOLE
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch._private import GradBucket
+from paropt_hpc.torch.backend.work import as_torch
 from paropt_hpc.torch.compression.advice import Advisor
 from paropt_hpc.torch.compression.buckets import Contents, Places, Run
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, Chunk, cut, tapered
@@ -31,7 +32,6 @@ from paropt_hpc.torch.compression.migration import unpadded_chunks
 from paropt_hpc.torch.compression.state import GradientCompression
 from paropt_hpc.torch.hooks.plan import Plan
 from paropt_hpc.torch.streams import streams_of
-from paropt_hpc.torch.work import as_torch
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)
 # As shares of the model: a bucket, which is the smallest chunk, and the largest chunk.

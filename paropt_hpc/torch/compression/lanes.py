@@ -24,7 +24,7 @@ from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting
-from paropt_hpc.torch.arrays import as_array, as_bytes
+from paropt_hpc.torch.backend.arrays import as_array, as_bytes
 from paropt_hpc.torch.compression.chunks import MAX_ENTRIES, MAX_PIECES
 from paropt_hpc.torch.compression.passes import spread
 from paropt_hpc.torch.link import shared

@@ -12,8 +12,8 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.exchange.few_bits import Passes
-from paropt_hpc.kernels import reference_few_bits as rule
-from paropt_hpc.kernels.reference_few_bits import ROW, block_of, planes_of, record_bytes
+from paropt_hpc.kernels.reference import few_bits as rule
+from paropt_hpc.kernels.reference.few_bits import ROW, block_of, planes_of, record_bytes
 
 _WORDS = {16: torch.int16, 32: torch.int32}
 

@@ -7,13 +7,13 @@ import numpy as np
 import torch
 
 from paropt_hpc.exchange import Exchange
-from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.periodic_sync import flush as flushing
 from paropt_hpc.torch.periodic_sync.collective import Flag, Header, PendingCollective
 from paropt_hpc.torch.periodic_sync.meter import Meter
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.trees import converted
-from paropt_hpc.train.outer_step import average_changes
+from paropt_hpc.train.strategies.outer_step import average_changes
 
 _TREND_ENTRIES = 1 << 14  # each round looks at so many, since none knows that it is the last
 

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from paropt_hpc.exchange.owners import Combined, cut, reduce_at_owners
-from paropt_hpc.torch import work
+from paropt_hpc.torch.backend import work
 from paropt_hpc.torch.link import Link
 from paropt_hpc.torch.periodic_sync.guards.sketch import SKETCH_BYTES
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer

@@ -14,7 +14,7 @@ from torch import Tensor
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import block_sync
 from paropt_hpc.kernels.block_sync import Arrays, CheckedArrays, Code, Rates
-from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.block_records import records
 from paropt_hpc.torch.periodic_sync.device import bus
 from paropt_hpc.torch.periodic_sync.fragments import Segment

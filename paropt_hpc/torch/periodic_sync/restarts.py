@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.periodic_sync.collective import PendingCollective
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.tensors import checksum, copy_from, digest, gathered, local

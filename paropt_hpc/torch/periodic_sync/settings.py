@@ -13,7 +13,7 @@ from paropt_hpc.exchange import Exchange, Sparse
 from paropt_hpc.kernels import quantize
 from paropt_hpc.kernels.block_sync import BLOCK, Code
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.train.outer_step import check_outer_rates
+from paropt_hpc.train.strategies.outer_step import check_outer_rates
 
 DENSITY, VALUES = 1 / 16, "two_bit"
 

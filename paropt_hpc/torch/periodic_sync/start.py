@@ -26,7 +26,7 @@ from paropt_hpc.torch.periodic_sync.streaming import Streaming
 from paropt_hpc.torch.periodic_sync.tensors import digest, equalize, local
 from paropt_hpc.torch.periodic_sync.trees import leaves
 from paropt_hpc.train.delay import describe_waiting
-from paropt_hpc.train.outer_step import check_exchange
+from paropt_hpc.train.strategies.outer_step import check_exchange
 
 _log = logging.getLogger(__name__)
 

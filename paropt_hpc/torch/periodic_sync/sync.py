@@ -22,6 +22,7 @@ from paropt_hpc.errors import (
     on_every_rank,
 )
 from paropt_hpc.exchange import Exchange
+from paropt_hpc.torch.backend.work import as_torch
 from paropt_hpc.torch.connection import connect
 from paropt_hpc.torch.periodic_sync.collective import Flag
 from paropt_hpc.torch.periodic_sync.guards import finiteness
@@ -38,7 +39,6 @@ from paropt_hpc.torch.periodic_sync.state.fitness import Fitness
 from paropt_hpc.torch.periodic_sync.state.layout import Layout, record_of
 from paropt_hpc.torch.periodic_sync.state.record import Records
 from paropt_hpc.torch.periodic_sync.steps import Steps
-from paropt_hpc.torch.work import as_torch
 
 
 class PeriodicSync:

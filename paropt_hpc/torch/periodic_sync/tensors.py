@@ -11,7 +11,7 @@ from torch.distributed.tensor import DTensor
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch.arrays import as_bytes
+from paropt_hpc.torch.backend.arrays import as_bytes
 from paropt_hpc.torch.periodic_sync.device import crc
 from paropt_hpc.torch.periodic_sync.device.bus import bytes_of, to_host
 

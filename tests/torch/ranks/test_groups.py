@@ -9,8 +9,8 @@ import torch.distributed as dist
 from mpi4py import MPI
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import timeouts, work
-from paropt_hpc.torch.process_group import paropt_group
+from paropt_hpc.torch.backend import timeouts, work
+from paropt_hpc.torch.backend.process_group import paropt_group
 
 GPU, META = torch.device("cuda", 0), torch.device("meta")
 several = pytest.mark.skipif(MPI.COMM_WORLD.Get_size() == 1, reason="needs several ranks")

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import block_sync
-from paropt_hpc.kernels import reference_block_sync as reference
 from paropt_hpc.kernels.block_sync import BLOCK, Arrays, Code, Rates
 from paropt_hpc.kernels.quantize import ValueType
+from paropt_hpc.kernels.reference import block_sync as reference
 
 DTYPES = [np.float32, np.float16, ml_dtypes.bfloat16]
 DEFAULT = Code(256, ValueType.TWO_BIT)

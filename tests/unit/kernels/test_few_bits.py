@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import few_bits, reference_few_bits
+from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.few_bits import BITS
+from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 each_bits = pytest.mark.parametrize("bits", BITS)
 

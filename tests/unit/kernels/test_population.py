@@ -71,7 +71,7 @@ def test_elementary_functions_are_accurate():
 
 
 def reference_of(name):
-    from paropt_hpc.kernels import reference_population
+    from paropt_hpc.kernels.reference import population as reference_population
 
     return getattr(reference_population, name)
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
-from paropt_hpc.train.async_gossip import meet
+from paropt_hpc.train.strategies.async_gossip import meet
 
 GRAPHS = [
     topology.make(name, size)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.train.sequencer import POLICIES, Kind, Sequencer
+from paropt_hpc.train.strategies.sequencer import POLICIES, Kind, Sequencer
 
 
 class Replay:

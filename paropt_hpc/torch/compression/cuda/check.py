@@ -17,7 +17,7 @@ from paropt_hpc.exchange.top_k.plan import DENSE, Layout, Stack
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
-from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.compression.cuda.codec import KernelOperations
 from paropt_hpc.torch.compression.cuda.passes import LETTERS, KernelPasses
 from paropt_hpc.torch.compression.passes import TorchPasses

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from paropt_hpc.errors import DataError
-from paropt_hpc.torch.arrays import as_array
+from paropt_hpc.torch.backend.arrays import as_array
 from paropt_hpc.torch.periodic_sync.flush import NO_TREND
 from paropt_hpc.torch.periodic_sync.outer_optimizer import OuterOptimizer
 from paropt_hpc.torch.periodic_sync.replica import Replica

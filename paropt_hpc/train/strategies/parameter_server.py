@@ -39,11 +39,11 @@ from paropt_hpc.kernels.arrays import (
 )
 from paropt_hpc.runs.checkpoint import flatten, unflatten
 from paropt_hpc.settings import Positive
-from paropt_hpc.train.asynchronous import Asynchronous, Outcome
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import Optimizer
-from paropt_hpc.train.sequencer import Action, Kind, Sequencer
 from paropt_hpc.train.strategies import Parts, StrategyConfig, combine
+from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
+from paropt_hpc.train.strategies.sequencer import Action, Kind, Sequencer
 
 __all__ = ["ParameterServer", "ParameterServerConfig", "count_workers", "default_bound"]
 

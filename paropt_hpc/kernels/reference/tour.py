@@ -6,7 +6,7 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.kernels.reference_population import below, streams, words
+from paropt_hpc.kernels.reference.population import below, streams, words
 
 __all__ = ["ant_tours", "improve_tours"]
 

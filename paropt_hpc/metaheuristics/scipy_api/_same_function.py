@@ -20,9 +20,9 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.metaheuristics._wording import ALONE
+from paropt_hpc.metaheuristics.scipy_api._wording import ALONE
+from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
-from paropt_hpc.metaheuristics.user_function import UserFunction
 
 _log = logging.getLogger(__name__)
 _LIBRARY = re.compile(rf"(site|dist)-packages|<frozen|{re.escape(sysconfig.get_path('stdlib'))}")

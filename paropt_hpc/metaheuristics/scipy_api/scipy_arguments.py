@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, TypeVar
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics.bounds import space_of
+from paropt_hpc.metaheuristics.scipy_api.bounds import space_of
 from paropt_hpc.metaheuristics.variable_config import guess_row
 
 __all__ = ["readings_of", "takes_scipys_order"]

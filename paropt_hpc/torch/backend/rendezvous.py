@@ -17,8 +17,9 @@ import torch.distributed as dist
 from paropt_hpc import comm
 from paropt_hpc.comm.launcher import launched_rank, launched_size
 from paropt_hpc.errors import MPIMismatchError, MPINotFoundError
-from paropt_hpc.torch import _private, launcher, timeouts
-from paropt_hpc.torch.ending import end_all_after_exceptions
+from paropt_hpc.torch import _private
+from paropt_hpc.torch.backend import launcher, timeouts
+from paropt_hpc.torch.backend.ending import end_all_after_exceptions
 
 __all__ = ["LazyStore", "by_launcher", "job", "wait_for_all_ranks"]
 

@@ -14,14 +14,14 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator, SerialCommunicator, world
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics._wording import as_arguments
-from paropt_hpc.metaheuristics.bounds import space_of, warn_of_other_readings
-from paropt_hpc.metaheuristics.call import Call, OptimizeResult, described, known_outputs
-from paropt_hpc.metaheuristics.callbacks import Callbacks
-from paropt_hpc.metaheuristics.scipy_arguments import readings_of, takes_scipys_order
-from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
+from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings
+from paropt_hpc.metaheuristics.scipy_api.call import Call, OptimizeResult, described, known_outputs
+from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
+from paropt_hpc.metaheuristics.scipy_api.scipy_arguments import readings_of, takes_scipys_order
+from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Space
-from paropt_hpc.metaheuristics.user_function import UserFunction
 from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
 

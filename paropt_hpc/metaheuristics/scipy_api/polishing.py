@@ -11,8 +11,8 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.metaheuristics.progress import Outcome
+from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
-from paropt_hpc.metaheuristics.user_function import UserFunction
 
 __all__ = ["polished"]
 

@@ -15,16 +15,16 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
-from paropt_hpc.metaheuristics._same_function import compare_values, may_differ
-from paropt_hpc.metaheuristics.callbacks import Callbacks
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
-from paropt_hpc.metaheuristics.polishing import polished
 from paropt_hpc.metaheuristics.progress import Outcome, Standing
+from paropt_hpc.metaheuristics.scipy_api._same_function import compare_values, may_differ
+from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
+from paropt_hpc.metaheuristics.scipy_api.polishing import polished
+from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.table import has_values
-from paropt_hpc.metaheuristics.user_function import UserFunction
 from paropt_hpc.runs.signals import HEEDED, SIGNALS
 from paropt_hpc.settings import validate
 

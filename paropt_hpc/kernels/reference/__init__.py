@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.kernels import reference_packed_codec
-from paropt_hpc.kernels.reference_population import (
+from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
+from paropt_hpc.kernels.reference.population import (
     de_control,
     de_run,
     de_trials,
@@ -29,7 +29,7 @@ from paropt_hpc.kernels.reference_population import (
     swarm_run,
     take_better,
 )
-from paropt_hpc.kernels.reference_tour import ant_tours, improve_tours
+from paropt_hpc.kernels.reference.tour import ant_tours, improve_tours
 
 __all__ = [
     "add",

@@ -23,7 +23,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Vectorised,
     from_columns,
 )
-from paropt_hpc.metaheuristics.scipy_constraints import SciPyConstraints
+from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs._workers import WORKERS, usable_cores
 from paropt_hpc.runs.signals import stop_signal

@@ -18,9 +18,10 @@ import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.torch import _private, overloads, tested, work
-from paropt_hpc.torch.arrays import as_array, as_bytes, in_place
-from paropt_hpc.torch.other_devices import OtherDevices
+from paropt_hpc.torch import _private, tested
+from paropt_hpc.torch.backend import overloads, work
+from paropt_hpc.torch.backend.arrays import as_array, as_bytes, in_place
+from paropt_hpc.torch.backend.other_devices import OtherDevices
 
 __all__ = ["ParoptProcessGroup", "paropt_group"]
 
@@ -94,7 +95,7 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         The ranks in torch's order. No other group may use it.
     store : torch.distributed.Store
         The store that torch has created for the group.
-    sequence : paropt_hpc.torch.work.Sequence
+    sequence : paropt_hpc.torch.backend.work.Sequence
         Runs the collectives in order.
     """
 

@@ -12,8 +12,8 @@ from paropt_hpc.exchange import Dense, Exchange
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer
-from paropt_hpc.train.outer_step import OuterStep
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
+from paropt_hpc.train.strategies.outer_step import OuterStep
 
 __all__ = ["LocalSGD", "LocalSGDConfig"]
 

@@ -33,10 +33,10 @@ from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.kernels.arrays import Array, clip, namespace, norm
 from paropt_hpc.kernels.few_bits import BITS
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.train._public_copies import PublicCopies
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
+from paropt_hpc.train.strategies._public_copies import PublicCopies
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
 

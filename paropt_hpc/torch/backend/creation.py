@@ -17,11 +17,11 @@ from torch.distributed.elastic.multiprocessing.errors import record
 from paropt_hpc import CORES
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed, on_every_rank
-from paropt_hpc.torch import timeouts
-from paropt_hpc.torch.ending import end_all_after_exceptions
-from paropt_hpc.torch.process_group import ParoptProcessGroup
-from paropt_hpc.torch.rendezvous import job, wait_for_all_ranks
-from paropt_hpc.torch.work import Sequence, Threads
+from paropt_hpc.torch.backend import timeouts
+from paropt_hpc.torch.backend.ending import end_all_after_exceptions
+from paropt_hpc.torch.backend.process_group import ParoptProcessGroup
+from paropt_hpc.torch.backend.rendezvous import job, wait_for_all_ranks
+from paropt_hpc.torch.backend.work import Sequence, Threads
 
 __all__ = ["create", "interrupt_at_exit"]
 

@@ -38,10 +38,10 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, pinned_like
 from paropt_hpc.settings import Positive
-from paropt_hpc.train.asynchronous import Asynchronous, Outcome
-from paropt_hpc.train.gossip import Mixing, MixingConfig
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts
+from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
+from paropt_hpc.train.strategies.gossip import Mixing, MixingConfig
 
 if TYPE_CHECKING:
     from mpi4py import MPI
