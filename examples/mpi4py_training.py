@@ -1,6 +1,6 @@
 """A network trained by mpi4py and NumPy; the marked lines compress its all-reduce.
 
-mpiexec -n 2 python examples/mpi4py_training.py [BITS]
+mpiexec -n 2 python -m mpi4py examples/mpi4py_training.py [BITS]
 """
 
 import sys

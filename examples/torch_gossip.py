@@ -1,6 +1,6 @@
 """A plain PyTorch loop that gossips on a mesh; each rank sees only some of the ten digits.
 
-mpiexec -n 4 python examples/torch_gossip.py
+mpiexec -n 4 python -m mpi4py examples/torch_gossip.py
 """
 
 import torch

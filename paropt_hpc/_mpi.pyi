@@ -80,6 +80,6 @@ class Neighborhood:
         own_weight: float,
         weights: Sequence[float],
         segment_bytes: int,
-        shared: bool,
+        shared: int,
         /,
     ) -> None: ...

@@ -84,13 +84,13 @@ std::size_t message_bytes(std::size_t n, int bits) {
 }
 
 template <class T>
-void gossip_publish(py::array_t<T> params, py::array copy, int bits, py::array message) {
+void gossip_publish(py::array_t<T> params, py::array copy, T share, int bits, py::array message) {
   const std::size_t n = params.size();
   const T* from = entries<const T>(params, n);
   T* known = entries<T>(copy, n);
   auto* bytes = entries<std::uint8_t>(message, message_bytes(n, bits));
   const py::gil_scoped_release release;
-  paropt::gossip::publish(from, known, n, bits, bytes);
+  paropt::gossip::publish(from, known, n, share, bits, bytes);
 }
 
 template <class T>
@@ -111,7 +111,7 @@ void gossip_pull(py::array_t<T> params, py::array own, int bits,
 template <class T>
 void define_gossip(py::module_& m) {
   m.def("gossip_publish", &gossip_publish<T>, py::arg().noconvert(), py::arg(), py::arg(),
-        py::arg());
+        py::arg(), py::arg());
   m.def("gossip_pull", &gossip_pull<T>, py::arg().noconvert(), py::arg(), py::arg(), py::arg());
 }
 

@@ -517,7 +517,7 @@ std::shared_ptr<paropt::Lane> make_lane(const py::int_& comm, const py::object& 
 void bind_neighborhood(py::module_& m) {
   using Ranks = std::vector<int>;
   const auto make = [](Ranks targets, Ranks sources, double own_weight, std::vector<double> weights,
-                       std::size_t segment_bytes, bool shared) {
+                       std::size_t segment_bytes, std::uint16_t shared) {
     if (weights.size() != sources.size()) throw py::value_error("each source must have a weight");
     return paropt::Neighborhood{targets, sources, weights, own_weight, segment_bytes, shared};
   };

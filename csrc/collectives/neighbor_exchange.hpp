@@ -23,9 +23,10 @@ struct Neighborhood {
   std::vector<int> sources;  // in the order in which their buffers are added
   std::vector<double> weights;
   double own_weight;
-  // The same on all ranks: the bytes of a message at most, and whether to use shared memory.
+  // The same on all ranks: the bytes of a message at most, and a checksum of all edges if shared
+  // memory is used, else 0.
   std::size_t segment_bytes = 0;
-  bool shared = false;
+  std::uint16_t shared = 0;
 };
 
 // The arithmetic for one segment; of_source(j) is that of the j-th source.

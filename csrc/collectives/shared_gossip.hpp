@@ -11,7 +11,7 @@
 namespace paropt {
 
 // `call` counts these exchanges from 1 on, and is the same on all ranks. Throws std::runtime_error
-// if a source has passed another n or T, and TimedOut.
+// if a source has passed another n, T or topology, and TimedOut.
 template <class T>
 void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, std::size_t n,
                    const Neighborhood& neighborhood) {
@@ -20,7 +20,7 @@ void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, 
       (group.own_core() ? kCachedSlot : group.scratch_bytes() / 2 - kHeader) / sizeof(T);
   const std::size_t rounds = std::max<std::size_t>(1, ceil_div(n, length));
   const std::uint64_t first = call << 24, last = first + (1 << 24) - 1;  // values of the flags
-  const std::uint64_t asked = n << 8 | sizeof(T);
+  const std::uint64_t asked = n << 24 | neighborhood.shared << 8 | sizeof(T);
   const auto header = [&](int rank) {
     return reinterpret_cast<std::uint8_t*>(group.scratch(rank));
   };
@@ -49,7 +49,7 @@ void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, 
   }
   await_targets(rounds - 1);  // the next collective may use the scratch memory
   if (found == asked) return;
-  throw std::runtime_error("a buffer of " + std::to_string(found >> 8) +
+  throw std::runtime_error("a buffer of " + std::to_string(found >> 24) +
                            " elements arrived where " + std::to_string(n) +
                            " were expected; all ranks must pass the same size, dtype and topology");
 }

@@ -35,13 +35,13 @@ void add_records(const std::uint8_t* records, int bits, T* copy, std::size_t cou
 }  // namespace
 
 template <class T>
-void publish(const T* params, T* copy, std::size_t n, int bits, std::uint8_t* message) {
+void publish(const T* params, T* copy, std::size_t n, T share, int bits, std::uint8_t* message) {
   for_each_tile(n, [=](std::size_t at, std::size_t count) {
     alignas(64) float change[kTile];
     alignas(64) std::uint16_t residual[kTile] = {};
     alignas(64) static constexpr std::uint16_t kSquare[kTile] = {};
     std::uint8_t* records = message + bytes_before(at, bits);
-    PAROPT_DISPATCH(narrow_difference(params + at, copy + at, count, change));
+    PAROPT_DISPATCH(narrow_difference(share, params + at, copy + at, count, change));
     few_bits::encode<float>({{change, count}}, residual, kSquare, bits, records);
     add_records(records, bits, copy + at, count);
   });
@@ -58,8 +58,8 @@ void pull(T* params, const T* own, std::size_t n, int bits,
   });
 }
 
-template void publish(const float*, float*, std::size_t, int, std::uint8_t*);
-template void publish(const double*, double*, std::size_t, int, std::uint8_t*);
+template void publish(const float*, float*, std::size_t, float, int, std::uint8_t*);
+template void publish(const double*, double*, std::size_t, double, int, std::uint8_t*);
 template void pull(float*, const float*, std::size_t, int, const std::vector<Neighbor<float>>&);
 template void pull(double*, const double*, std::size_t, int, const std::vector<Neighbor<double>>&);
 

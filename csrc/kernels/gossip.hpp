@@ -16,11 +16,12 @@ struct Neighbor {
   T weight;
 };
 
-// Write the few-bit message of params - copy, and add what it decodes to to the copy.
+// Write the few-bit message of share * (params - copy), and add its decoded values to the copy.
 template <class T>
-void publish(const T* params, T* copy, std::size_t n, int bits, std::uint8_t* message);
+void publish(const T* params, T* copy, std::size_t n, T share, int bits, std::uint8_t* message);
 
 // For each neighbor: add its message to its copy, then params += weight * (its copy - own).
+// `params` may be `own` itself.
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
           const std::vector<Neighbor<T>>& neighbors);

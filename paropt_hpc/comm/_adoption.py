@@ -25,7 +25,7 @@ def as_communicator(comm: AnyCommunicator) -> Communicator:
     if mpi is not None and isinstance(comm, mpi.Comm):
         check_communicator(given)
         ours = given.Get_attr(_key(mpi))
-        if ours is None or ours._transport.freed:
+        if ours is None or ours._transport.freed or ours._transport.failed:
             given.Set_attr(_key(mpi), ours := Communicator(given))
         given = ours
     return cast("Communicator", given)

@@ -31,12 +31,13 @@ def in_c_order(buffer: object, out: object) -> tuple[NDArray[Any], Any, Callable
 
 
 def in_memory_order(buffer: object, out: object) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return both as views that are not in Fortran order."""
+    """Return both as arrays that are not in Fortran order."""
     source, target = host_array(buffer, "buffer"), host_array(out, "out")
-    for one, other in (source, target), (target, source):
-        if one.flags.fnc and other.flags.c_contiguous and not other.flags.f_contiguous:
-            raise ValueError(
-                "buffer and out must be contiguous in the same order, got Fortran order for shape "
-                f"{one.shape} and C order for {other.shape}; pass numpy.ascontiguousarray(...)"
-            )
+    if source.flags.fnc and not target.flags.f_contiguous:
+        source = np.ascontiguousarray(source)
+    if target.flags.fnc and not source.flags.f_contiguous:
+        raise ValueError(
+            f"buffer must be contiguous in the same order as out, Fortran order, got strides "
+            f"{source.strides} for shape {source.shape}; pass numpy.asfortranarray(buffer)"
+        )
     return source.T if source.flags.fnc else source, target.T if target.flags.fnc else target

@@ -1,11 +1,14 @@
 """The operations of mpi4py, and errors that show how its other forms are spelled here."""
 
 import sys
+from collections.abc import Callable
+from functools import wraps
 from numbers import Number
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import numpy as np
 
+_F = TypeVar("_F", bound=Callable[..., Any])
 _OPS = {"SUM": "sum", "MIN": "min", "MAX": "max", "PROD": "prod"}
 _OPS |= {"BAND": "and", "BOR": "or", "BXOR": "xor"}
 _OPS_OF_BOOL = _OPS | {"LAND": "and", "LOR": "or", "LXOR": "xor"}
@@ -57,6 +60,21 @@ def op_name(op: Any, buffer: object) -> Any:
     if not isinstance(op, str) and (hasattr(op, "shape") or isinstance(op, list)):
         raise TypeError(f"op must be an operation, got a second buffer; write comm.{_REDUCE}")
     return op
+
+
+def spelled(method: _F) -> _F:
+    """Add our spelling to the error for arguments that do not fit a method's signature."""
+
+    @wraps(method)
+    def call(*arguments: Any, **named: Any) -> Any:
+        try:
+            return method(*arguments, **named)
+        except TypeError as error:
+            if error.__traceback__ and error.__traceback__.tb_next:  # from inside the method
+                raise
+            raise TypeError(f"{error}; write comm.{_METHODS[method.__name__]}") from None
+
+    return cast("_F", call)
 
 
 def no_attribute(owner: object, name: str) -> AttributeError:

@@ -124,6 +124,13 @@ def as_bytes(buffer: object, name: str = "buffer", *, writable: bool = True) -> 
     return array.reshape(-1).view(np.uint8)
 
 
+def for_kernel(flat: NDArray[Any], op: str) -> NDArray[Any]:
+    """View complex numbers as reals, and unsigned as signed ones, if the result is the same."""
+    if flat.dtype.kind == "c" and op != "prod":
+        return flat.view(f"f{flat.itemsize // 2}")
+    return flat.view(f"i{flat.itemsize}") if flat.dtype.kind == "u" and op == "sum" else flat
+
+
 def grown(scratch: NDArray[np.uint8], nbytes: int) -> NDArray[np.uint8]:
     """Return `scratch` if it has `nbytes`, else a new buffer of at least 1.5 times its size."""
     if scratch.size >= nbytes:

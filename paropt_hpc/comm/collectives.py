@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import data_movement, gpu_collectives, neighbor_exchange
-from paropt_hpc.comm._spelling import op_name
+from paropt_hpc.comm._spelling import op_name, spelled
 from paropt_hpc.comm.buffers import DTYPES
 from paropt_hpc.comm.cost_model import Choice, Shape
 from paropt_hpc.comm.dense_reducer import DenseReducer
@@ -77,6 +77,7 @@ class Collectives(Messages):
         lane.short_bytes = self.choice.shared_reach() if self.shape.nodes == 1 else 0
         return FastPaths(*lane.fast_paths())
 
+    @spelled
     def allreduce(
         self,
         buffer: NDArray[Any],
@@ -144,6 +145,7 @@ class Collectives(Messages):
         else:
             self._dense.run(buffer, name, algorithm, out)
 
+    @spelled
     def iallreduce(
         self,
         buffer: NDArray[Any],
@@ -180,6 +182,7 @@ class Collectives(Messages):
             return Request()
         return self._dense.start(buffer, op_name(op, buffer), algorithm, out)
 
+    @spelled
     def reduce_scatter(
         self, buffer: NDArray[Any], out: NDArray[Any], op: str | MPI.Op = "sum"
     ) -> None:
@@ -242,6 +245,7 @@ class Collectives(Messages):
         transport.leave()
         return array
 
+    @spelled
     def allgather(self, buffer: NDArray[Any], out: NDArray[Any]) -> None:
         """Give every rank the buffers of all ranks.
 
@@ -292,6 +296,7 @@ class Collectives(Messages):
         transport.finish("gather_scalars", start, *2 * (rows[0].nbytes * (self.size - 1),))
         return rows
 
+    @spelled
     def gather(self, buffer: NDArray[Any], out: NDArray[Any] | None = None, root: int = 0) -> None:
         """Give one rank the buffers of all ranks.
 
@@ -311,6 +316,7 @@ class Collectives(Messages):
         """
         data_movement.gather(self._transport, buffer, out, root)
 
+    @spelled
     def scatter(self, buffer: NDArray[Any] | None, out: NDArray[Any], root: int = 0) -> None:
         """Give each rank its part of a buffer of one rank.
 
@@ -332,6 +338,7 @@ class Collectives(Messages):
         """
         data_movement.scatter(self._transport, buffer, out, root)
 
+    @spelled
     def alltoall(
         self,
         buffer: NDArray[Any],

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm._array_order import in_c_order, in_memory_order
-from paropt_hpc.comm.buffers import as_numbers, grown
+from paropt_hpc.comm.buffers import as_numbers, for_kernel, grown
 from paropt_hpc.comm.cost_model import Choice
 from paropt_hpc.comm.data_movement import check_parts
 from paropt_hpc.comm.lanes import Progress
@@ -18,7 +18,6 @@ from paropt_hpc.comm.library_reduce import (
     ALL_DTYPES,
     LibraryReducer,
     check_reduction,
-    for_kernel,
     has_kernel,
 )
 from paropt_hpc.comm.pacing import PacedThread

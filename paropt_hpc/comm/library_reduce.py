@@ -28,13 +28,6 @@ def has_kernel(op: str, dtype: np.dtype[Any]) -> bool:
     return op in OPS and dtype in DTYPES
 
 
-def for_kernel(flat: NDArray[Any], op: str) -> NDArray[Any]:
-    """View complex numbers as reals, and unsigned as signed ones, if the result is the same."""
-    if flat.dtype.kind == "c" and op != "prod":
-        return flat.view(f"f{flat.itemsize // 2}")
-    return flat.view(f"i{flat.itemsize}") if flat.dtype.kind == "u" and op == "sum" else flat
-
-
 def check_reduction(op: str, dtype: np.dtype[Any]) -> None:
     """Raise ValueError unless `op` is in ALL_OPS, TypeError if it does not support the dtype."""
     if op not in ALL_OPS:

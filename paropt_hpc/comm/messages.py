@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import agreement, gpu_collectives, neighbor_exchange, point_to_point
+from paropt_hpc.comm._spelling import spelled
 from paropt_hpc.comm.buffers import as_bytes, host_array
 from paropt_hpc.comm.neighbor_exchange import NeighborMessage
 from paropt_hpc.comm.point_to_point import ReceiveRequest
@@ -114,6 +115,7 @@ class Messages:
         if self.size > 1:
             point_to_point.swap(self._transport, outgoing, incoming, operation, idle)
 
+    @spelled
     def irecv(
         self, buffer: NDArray[Any], source: int | None = None, tag: int = 0
     ) -> ReceiveRequest:
@@ -150,6 +152,7 @@ class Messages:
         """
         self.isend(buffer, dest, tag).wait()
 
+    @spelled
     def recv(self, buffer: NDArray[Any], source: int | None = None, tag: int = 0) -> int:
         """Receive a buffer from one rank, as :meth:`irecv`, and wait; return the sender.
 

@@ -159,13 +159,11 @@ def _neighborhood(transport: Transport, topology: Topology | PushTopology, step:
     key = (topology, step % topology.period) if is_periodic(topology) else None
     if key is not None and key in kept:
         return kept[key]
-    # Ranks count their exchanges through shared memory, so all must take part in each.
-    everyone = (topology.neighbors(rank, step) for rank in range(transport.size))
-    shared = (
-        transport.in_memory
-        and key is not None
-        and all(one.sources or one.targets for one in everyone)
-    )
+    shared = 0
+    if transport.in_memory and key is not None:
+        edges = tuple(topology.neighbors(rank, step)[:2] for rank in range(transport.size))
+        # Ranks count their exchanges through shared memory, so all must take part in each.
+        shared = 1 + hash(edges) % 0xFFFF if all(map(any, edges)) else 0
     nbytes = _segment_bytes(transport.options, topology.max_degree(step))
     native = transport.module.Neighborhood(
         *topology.neighbors(transport.rank, step), nbytes, shared

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import native
 from paropt_hpc.comm._array_order import in_c_order
 from paropt_hpc.comm._spelling import op_name
-from paropt_hpc.comm.buffers import as_numbers
+from paropt_hpc.comm.buffers import DTYPES, as_numbers, for_kernel
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.reduce import add
 
@@ -97,7 +97,8 @@ def ring_allreduce(
         MPI failed, or a neighbour passed another size; `buffer` is then undefined.
     """
     op, (buffer, _, store) = op_name(op, buffer), in_c_order(buffer, None)
-    flat = as_numbers(buffer)
+    viewed = map(np.dtype, {"sum": "FDIL", "mean": "FD"}.get(op, ""))  # complex and unsigned
+    flat = for_kernel(as_numbers(buffer, dtypes=(*DTYPES, *viewed)), op)
     check_op(op, flat.dtype)
     segment_length(flat.itemsize, segment_bytes, max_count)
     check_communicator(comm)

@@ -25,6 +25,7 @@ converge to the mean.
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -99,7 +100,7 @@ class Topology:
         _check_size(size)
         self.name = name
         self.size = size
-        edges = [frozenset((source, target) for source, target in step) for step in steps]
+        edges = [frozenset(map(_pair, step)) for step in steps]
         union = list(frozenset[tuple[int, int]]().union(*edges))
         for source, target in union:
             _check_edge(source, target, size)
@@ -107,6 +108,7 @@ class Topology:
         self._targets = [
             _neighbor_lists(size, [(target, source) for source, target in step]) for step in edges
         ]
+        self._undirected = list(map(operator.eq, self._sources, self._targets))
         self._uniform = [
             _uniform_weight(*lists) for lists in zip(self._sources, self._targets, strict=True)
         ]
@@ -143,7 +145,7 @@ class Topology:
             weights = self._weights[at][rank]
         elif uniform is not None:
             weights = (uniform,) * len(sources)
-        elif self._is_undirected(at):
+        elif self._undirected[at]:
             degrees = (len(self._sources[at][source]) for source in sources)
             weights = tuple(1 / (1 + max(len(sources), degree)) for degree in degrees)
         else:
@@ -156,9 +158,6 @@ class Topology:
     def max_degree(self, step: int = 0) -> int:
         """Return the largest degree of a rank in one step."""
         return max(len(sources) for sources in self._sources[step % self.period])
-
-    def _is_undirected(self, at: int) -> bool:
-        return self._sources[at] == self._targets[at]
 
 
 def ring(size: int) -> Topology:
@@ -255,7 +254,7 @@ def from_edges(size: int, edges: Iterable[tuple[int, int]], *, directed: bool = 
     ConfigError
         See :class:`Topology`.
     """
-    listed = list(edges)
+    listed = list(map(_pair, edges))
     if not directed:
         listed += [(target, source) for source, target in listed]
     return Topology("edge list", size, [listed])
@@ -450,6 +449,17 @@ def _make(name: str, size: int, neighbors: Callable[[int], Iterable[int]]) -> To
 def _check_size(size: int) -> None:
     if size < 1:
         raise ConfigError(f"size of a topology must be at least 1, got {size}")
+
+
+def _pair(edge: Any) -> tuple[int, int]:
+    try:
+        source, target = map(operator.index, edge)
+    except (TypeError, ValueError):
+        raise ConfigError(
+            f"an edge must be a pair of ranks, got {edge!r}; number the nodes from 0, as networkx's "
+            "convert_node_labels_to_integers does, and give weights by from_matrices"
+        ) from None
+    return source, target
 
 
 def _check_edge(source: int, target: int, size: int) -> None:

@@ -17,13 +17,13 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import fast_path
 
 
-def publish(params: Array, copy: Array, bits: int, message: Array) -> None:
-    """Write the message of ``params - copy``, and add its decoded values to `copy`."""
+def publish(params: Array, copy: Array, share: float, bits: int, message: Array) -> None:
+    """Write the message of ``share * (params - copy)``, and add its decoded values to `copy`."""
     if native := fast_path(params, copy):
-        native.gossip_publish(params, copy, bits, message)
+        native.gossip_publish(params, copy, share, bits, message)
         return
     with np.errstate(all="ignore"):
-        change = (params - copy).astype(np.float32)
+        change = _or_zero((share * (params - copy)).astype(np.float32))
     few_bits.encode(change, _zeros(copy), _zeros(copy), bits, message)
     _add(message, bits, copy)
 
@@ -33,7 +33,7 @@ def pull(
 ) -> None:
     """Add ``weight * (copy - own)`` to `params` for each neighbor's (copy, message, weight).
 
-    A message that is not None is first added to the copy.
+    A message that is not None is first added to the copy. `params` may be `own` itself.
     """
     if native := fast_path(params, own):
         native.gossip_pull(params, own, bits, neighbors)
@@ -41,13 +41,18 @@ def pull(
     for copy, message, weight in neighbors:
         if message is not None:
             _add(message, bits, copy)
-        params += params.dtype.type(weight) * (copy - own)
+        with np.errstate(all="ignore"):
+            params += _or_zero(params.dtype.type(weight) * (copy - own))
 
 
 def _add(message: Array, bits: int, copy: Array) -> None:
     change = np.empty(copy.size, np.float32)
     few_bits.decode(message, _zeros(copy), bits, 0.0, change)
-    copy += np.nan_to_num(change, posinf=0, neginf=0)
+    copy += _or_zero(change)
+
+
+def _or_zero(values: Array) -> Array:
+    return np.nan_to_num(values, posinf=0, neginf=0)
 
 
 def _zeros(copy: Array) -> Array:

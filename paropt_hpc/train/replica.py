@@ -38,7 +38,9 @@ class Replica:
         ``AllReduce(comm, SGD(0.1))``. ``Gossip(comm, None, topology)`` mixes whatever your loop has
         written to the parameters.
     params : iterable of array
-        All float32 or all float64, writable; equal in number and shape on all ranks.
+        All float32 or all float64, writable; equal in number and shape on all ranks. Update them
+        in place, as by ``w -= ...``: ``w = w - ...`` makes an array that the replica does not know.
+        Leave out frozen ones, which quantization could disturb.
 
     Raises
     ------
@@ -56,7 +58,7 @@ class Replica:
         self.strategy = strategy
         comm = strategy.comm
         with comm.raise_on_all_ranks():
-            self._given = list(params)
+            self._given = params if strategy._mixes and isinstance(params, list) else list(params)
             self._params = _arrays("parameter", self._given)
             _check_one_dtype(self._params)
         _check_equal(comm, self._params)
@@ -137,7 +139,7 @@ class Replica:
         For `AllReduce` without an optimizer this does nothing; see `flush`.
         """
         if self._updates:
-            self._follow_tensors()
+            self._follow_params()
             self._gather(self._params, self._flat)
             self.strategy.finish(self._flat)
             self._scatter(self._flat, self._params)
@@ -168,10 +170,17 @@ class Replica:
             comm.interrupt(str(error))
             raise
 
-    def _follow_tensors(self) -> None:
-        """View the parameters anew: ``p.data = ...`` gives a tensor other memory."""
+    def _follow_params(self) -> None:
+        """View the parameters anew, after ``p.data = ...`` or ``params[i] = ...``."""
         if self._reads:
-            self._params = _arrays("parameter", self._given)
+            arrays = _arrays("parameter", self._given)
+            before, now = ([(a.shape, a.dtype) for a in side] for side in (self._params, arrays))
+            if now != before:
+                raise ConfigError(
+                    f"the parameters must keep their shapes and dtype, {str(before)[:200]}, got "
+                    f"{str(now)[:200]}; update them in place, or make a new Replica"
+                )
+            self._params = arrays
 
     def _hand_back(self, gradients: list[NDArray[Any]]) -> bool:
         if self._updates:
@@ -181,7 +190,7 @@ class Replica:
         return self.strategy.updated
 
     def _checked(self, gradients: Iterable[Any] | None) -> list[NDArray[Any]]:
-        self._follow_tensors()
+        self._follow_params()
         if gradients is None and not self._needs_gradients:
             return []
         given = [] if gradients is None else list(gradients)
@@ -243,7 +252,8 @@ def _view(name: str, given: Any, writable: bool) -> NDArray[Any]:
         except (AttributeError, BufferError, RuntimeError, TypeError, ValueError) as error:
             raise ConfigError(
                 f"{name} must be a NumPy array or export CPU memory by DLPack, got "
-                f"{type(given).__name__} ({error}); pass numpy.asarray of it"
+                f"{type(given).__name__} ({error}); pass numpy.asarray of it, and all arrays in a "
+                "list, as [array] or list(arrays.values())"
             ) from None
     if array.dtype not in _FLOATS or (writable and not array.flags.writeable):
         kind = str(array.dtype) if array.flags.writeable else f"read-only {array.dtype}"

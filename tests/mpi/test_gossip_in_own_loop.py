@@ -60,16 +60,30 @@ def test_loaded_weights_are_kept(comm, way):
 
 
 @pytest.mark.parametrize("name", ["ring", "star", "one-peer-exponential"])
-def test_overlap_mixes_the_parameters_of_the_step_before(comm, name):
-    graph, x, expected = topology.make(name, comm.size), np.zeros(N), np.zeros((comm.size, N))
-    replica = Replica(Gossip(comm, None, graph, overlap=True), [x])
-    for step in range(6):
-        x += noise(step, comm.size)[comm.rank]
+def test_overlap_keeps_the_mean_and_is_stable_at_the_usual_rate(comm, name):
+    x, optima = np.zeros(N), noise(0, comm.size)
+    mask = np.array([-np.inf])
+    replica = Replica(Gossip(comm, None, topology.make(name, comm.size), overlap=True), [x, mask])
+    for _ in range(100):
+        x -= 1.0 * (x - optima[comm.rank])
         replica.step()
-        expected = topology.mixing_matrix(graph, max(0, step - 1)) @ expected + noise(
-            step, comm.size
-        )
-    np.testing.assert_allclose(x, expected[comm.rank], atol=1e-12)
+    spread = np.linalg.norm(x - optima.mean(0)) / np.linalg.norm(optima[comm.rank] - optima.mean(0))
+    replica.finish()
+    assert spread < 0.9
+    assert mask == -np.inf
+    np.testing.assert_allclose(x, optima.mean(0), atol=1e-12)
+
+
+def test_an_entry_of_the_list_may_be_replaced(comm):
+    replica = Replica(Gossip(comm, None, topology.complete(comm.size)), params := [np.zeros(3)])
+    params[0] = np.full(3, float(comm.rank))
+    replica.step()
+    np.testing.assert_allclose(params[0], (comm.size - 1) / 2)
+
+
+def test_ranks_that_disagree_do_not_start(comm):
+    with pytest.raises(ConfigError, match="overlap=True on rank 1"):
+        Replica(Gossip(comm, None, topology.ring(comm.size), overlap=comm.rank == 1), [np.zeros(3)])
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])

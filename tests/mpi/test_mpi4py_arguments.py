@@ -54,8 +54,10 @@ def test_parts_are_cut_as_mpi4py_cuts_them(comm, world):
     comm.allgather(own, ours)
     world.Allgather(own, theirs)
     assert np.array_equal(ours, theirs)
+    comm.allgather(own, stacked := np.zeros((comm.size, 2, 3)))
+    assert np.array_equal(stacked[comm.rank], own)
     with pytest.raises(ValueError, match="in the same order"):
-        comm.allgather(own, np.zeros((comm.size, 2, 3)))
+        comm.allgather(stacked[0], ours)
 
 
 def test_read_only_input_and_other_buffers(comm):
@@ -70,7 +72,8 @@ def test_read_only_input_and_other_buffers(comm):
     ("call", "spelling"),
     [
         (lambda comm, x: comm.Allreduce(x, x), r"comm.allreduce\(array\)"),
-        (lambda comm, x: comm.allreduce(MPI.IN_PLACE, x), "in place"),
+        (lambda comm, x: comm.allreduce(MPI.IN_PLACE, x, op=MPI.SUM), "in place"),
+        (lambda comm, x: comm.allgather(1), r"allgather\(array, out\)"),
         (lambda comm, x: comm.allreduce(x, x), "out=result"),
         (lambda comm, x: comm.allreduce(x.sum()), "gather_scalars"),
         (lambda comm, x: comm.allreduce([x, MPI.DOUBLE]), "one array alone"),

@@ -19,6 +19,36 @@ from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
 # A rounding error returns in later differences, with (1 + a)^2 + a^3 / (2 - a) times its energy
 # for an eigenvalue a of I - W. Up to these values the quantizer removes more than returns.
 _MAX_EIGENVALUE = {2: 0.75, 3: 1.4, 4: 1.8, 8: 1.95}
+# With overlap, SGD is stable for a rate below (2 - a) / L, where L is the largest curvature. This
+# bound on a admits the usual rate of 1 / L.
+_MAX_LATE_EIGENVALUE = 0.9
+
+
+def stable_factors(
+    topology: Topology | PushTopology, bits: int, overlap: bool
+) -> tuple[float, float]:
+    """Return the factor on the weights, and the share of its distance that a copy moves per step.
+
+    A share s scales an oscillation from step to step by s / (2 - s), and leaves the slow mixing
+    as strong as it is. Its delay is safe only for real eigenvalues; otherwise the weights shrink.
+    """
+    rows = [
+        topology.neighbors(i, step) for step in range(topology.period) for i in range(topology.size)
+    ]
+    largest = 2 - 2 * min(row.own_weight for row in rows)  # by Gershgorin's theorem
+    damped = min(largest, _MAX_EIGENVALUE.get(bits, 2))
+    if not overlap or damped <= _MAX_LATE_EIGENVALUE:
+        return damped / largest, 1.0
+    weights = {
+        (i, j): w
+        for i, row in enumerate(rows)
+        for j, w in zip(row.sources, row.weights, strict=True)
+    }
+    if topology.period == 1 and all(
+        abs(weights.get((j, i), 0) - w) < 1e-6 for (i, j), w in weights.items()
+    ):
+        return damped / largest, 2 * _MAX_LATE_EIGENVALUE / (damped + _MAX_LATE_EIGENVALUE)
+    return _MAX_LATE_EIGENVALUE / largest, 1.0
 
 
 class PublicCopies:
@@ -33,9 +63,14 @@ class PublicCopies:
     """
 
     def __init__(
-        self, comm: Communicator, topology: Topology | PushTopology, bits: int, params: Array
+        self,
+        comm: Communicator,
+        topology: Topology | PushTopology,
+        bits: int,
+        overlap: bool,
+        params: Array,
     ) -> None:
-        self._comm, self._bits = comm, bits
+        self._comm, self._bits, self._overlap = comm, bits, overlap
         self._steps = [topology.neighbors(comm.rank, step) for step in range(topology.period)]
         degree = max(len(step.sources) for step in self._steps)
         self.own = to_host(params).copy()
@@ -44,12 +79,9 @@ class PublicCopies:
         self._message, *self._arrived = (np.empty(size, np.uint8) for _ in range(degree + 1))
         self._transfer: NeighborTransfer | None = None
         self._restored = self._lost = False
-        self._damping = 1.0
-        if bits:  # by Gershgorin's theorem
-            kept = min(topology.neighbors(rank).own_weight for rank in range(comm.size))
-            self._damping = min(1.0, _MAX_EIGENVALUE[bits] / (2 - 2 * kept))
+        self._damping, self._share = stable_factors(topology, bits, overlap)
 
-    def mix(self, params: Array, step: int, overlap: bool) -> None:
+    def mix(self, params: Array, step: int) -> None:
         """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
         host = to_host(params)
         if self._restored:
@@ -58,10 +90,10 @@ class PublicCopies:
             # It belongs to no step: a resumed run reports the bytes of an uninterrupted one.
             self._send(self.own, self._copies, step - 1, counted=False).wait()
             self._restored = False
-        if overlap:
+        if self._overlap:
             self._pull(host, step - 1)
-        self._publish(host, step, overlap)
-        if not overlap:
+        self._publish(host, step)
+        if not self._overlap:
             self._pull(host, step)
         copy_to_device(host, params)
 
@@ -72,13 +104,15 @@ class PublicCopies:
         if own is not None:
             self.own[:] = to_host(own)
 
-    def _publish(self, params: Array, step: int, background: bool) -> None:
+    def _publish(self, params: Array, step: int) -> None:
         if self._bits:
-            _gossip.publish(params, self.own, self._bits, self._message)
-            self._transfer = self._send(self._message, self._arrived, step, background=background)
+            _gossip.publish(params, self.own, self._share, self._bits, self._message)
+            self._transfer = self._send(
+                self._message, self._arrived, step, background=self._overlap
+            )
         else:
-            self.own[:] = params
-            self._transfer = self._send(self.own, self._copies, step, background=background)
+            _gossip.pull(self.own, self.own, 0, [(params, None, self._share)])
+            self._transfer = self._send(self.own, self._copies, step, background=self._overlap)
 
     def _pull(self, params: Array, step: int) -> None:
         decodes = self._wait() and self._bits

@@ -28,7 +28,7 @@ from paropt_hpc.comm import (
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.kernels.arrays import Array, clip, namespace, norm
 from paropt_hpc.kernels.few_bits import BITS
@@ -74,6 +74,11 @@ class Mixing(Strategy):
         self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology | PushTopology
     ) -> None:
         super().__init__(comm, optimizer_or_idle(optimizer))
+        if not hasattr(topology, "neighbors") or callable(topology.size):
+            raise ConfigError(
+                f"topology must be a Topology, got {type(topology).__name__}; see make, from_edges "
+                "and from_matrices in paropt_hpc.comm.topology"
+            )
         if topology.size != comm.size:
             raise ConfigError(
                 f"topology must be one of {comm.size} ranks, the size of the communicator, "
@@ -86,6 +91,23 @@ class Mixing(Strategy):
     def synchronizes(self) -> bool:
         """False: a rank waits for its neighbours only."""
         return False
+
+    def start(self, params: Array) -> None:
+        """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
+        first, *others = self.comm.gather_texts(self._agreement())
+        for rank, other in enumerate(others, 1):
+            if other != first:
+                error = ConfigError(
+                    f"all ranks must gossip alike, got {first} on rank 0 and {other} on rank "
+                    f"{rank}; pass the same arguments, and give a random graph a seed"
+                )
+                raise on_every_rank(error)
+        super().start(params)
+
+    def _agreement(self) -> str:
+        """Return what must be the same on all ranks."""
+        edges = getattr(getattr(self.topology, "topology", self.topology), "_sources", ())
+        return f"edges with the checksum {hash(tuple(map(tuple, edges))) % 2**32:08x}"
 
     def _adapt(self, params: Array, gradient: Array, samples: tuple[int, int] | None) -> None:
         """Take the optimizer's step; a rank without samples only mixes."""
@@ -160,6 +182,7 @@ class Gossip(Mixing):
         `paropt_hpc.compress.MIN_ENTRIES` parameters are sent uncompressed.
     overlap : bool
         Let a message travel during the next step, at whose end it is mixed in, in either `order`.
+        SGD is then stable up to a rate of 1.1 / L in place of 2 / L, for the largest curvature L.
         With `bits` or `overlap`, a rank keeps a copy of its own parameters and of each neighbor's.
 
     References
@@ -199,6 +222,9 @@ class Gossip(Mixing):
         self._tracked: Array | None = None  # estimate of the mean gradient
         self._last: Array | None = None  # this rank's gradient of the step before
 
+    def _agreement(self) -> str:
+        return f"{super()._agreement()}, bits={self.bits}, overlap={self.overlap}"
+
     @property
     def _returns_gradient(self) -> bool:
         return self.tracking and isinstance(self.optimizer, NoOptimizer)
@@ -209,13 +235,13 @@ class Gossip(Mixing):
         self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
         bits = 0 if self.sent_whole else int(self.bits or 0)
         if self.comm.size > 1 and (bits or self.overlap):
-            self._copies = PublicCopies(self.comm, self.topology, bits, params)
+            self._copies = PublicCopies(self.comm, self.topology, bits, self.overlap, params)
 
     def _mix(self, buffer: Array) -> None:
         if self._copies is None:
             super()._mix(buffer)
         else:
-            self._copies.mix(buffer, self._step, self.overlap)
+            self._copies.mix(buffer, self._step)
 
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""

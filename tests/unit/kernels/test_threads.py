@@ -120,7 +120,9 @@ def test_gossip_equals_its_reference(bits, dtype, monkeypatch):
     def mixed():
         theirs, copy, params, own, other = np.random.default_rng(0).random((5, 9001), dtype)
         theirs[5000], known = np.nan, copy.copy()
-        _gossip.publish(theirs, copy, bits, sent := np.zeros(few_bits.nbytes(9001, bits), "u1"))
+        _gossip.publish(
+            theirs, copy, 0.8, bits, sent := np.zeros(few_bits.nbytes(9001, bits), "u1")
+        )
         _gossip.pull(params, own, bits, [(known, sent, 1 / 3), (other, None, 0.2)])
         assert np.array_equal(known, copy)
         return sent, copy, params
