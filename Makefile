@@ -202,7 +202,7 @@ RELEASE ?= $(shell git rev-list --no-walk $(notdir $(wildcard tests/fixture/rele
 test-release: MARKS = not slow
 test-release: private BIN := $(CURDIR)/$(BIN)
 # A new warning breaks no program.
-test-release: PYTEST += -p expected_failures -W ignore -rfE
+test-release: PYTEST += -p expected_failures -W ignore -rfE --continue-on-collection-errors
 test-release: build $(VENV)/.torch  ## the last release's quick tests on today's package; also RELEASE=b1666b2, MARKS=slow
 	@git cat-file -e "$(RELEASE)^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
 	@rm -rf $(VENV)/release/$(RELEASE) && mkdir -p $(VENV)/release/$(RELEASE)
