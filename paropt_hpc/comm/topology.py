@@ -456,8 +456,8 @@ def _pair(edge: Any) -> tuple[int, int]:
         source, target = map(operator.index, edge)
     except (TypeError, ValueError):
         raise ConfigError(
-            f"an edge must be a pair of ranks, got {edge!r}; number the nodes from 0, as networkx's "
-            "convert_node_labels_to_integers does, and give weights by from_matrices"
+            f"an edge must be a pair of ranks, got {edge!r}; number the nodes from 0, as "
+            "networkx's convert_node_labels_to_integers does, and give weights by from_matrices"
         ) from None
     return source, target
 

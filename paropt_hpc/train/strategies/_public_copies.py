@@ -22,6 +22,9 @@ _MAX_EIGENVALUE = {2: 0.75, 3: 1.4, 4: 1.8, 8: 1.95}
 # With overlap, SGD is stable for a rate below (2 - a) / L, where L is the largest curvature. This
 # bound on a admits the usual rate of 1 / L.
 _MAX_LATE_EIGENVALUE = 0.9
+# With overlap, a rank's last update is not mixed yet, so that the ranks differ more. Stronger
+# weights make up for it: this factor suits updates with momentum, and costs little without.
+_LATE_GAIN = 2
 
 
 def stable_factors(
@@ -30,14 +33,15 @@ def stable_factors(
     """Return the factor on the weights, and the share of its distance that a copy moves per step.
 
     A share s scales an oscillation from step to step by s / (2 - s), and leaves the slow mixing
-    as strong as it is. Its delay is safe only for real eigenvalues; otherwise the weights shrink.
+    as strong as it is, like the second-order diffusion of Muthukrishnan, Ghosh and Schultz (1998).
+    Its delay is safe only for real eigenvalues; otherwise the weights shrink.
     """
     rows = [
         topology.neighbors(i, step) for step in range(topology.period) for i in range(topology.size)
     ]
     largest = 2 - 2 * min(row.own_weight for row in rows)  # by Gershgorin's theorem
     damped = min(largest, _MAX_EIGENVALUE.get(bits, 2))
-    if not overlap or damped <= _MAX_LATE_EIGENVALUE:
+    if not overlap or bits == 2:
         return damped / largest, 1.0
     weights = {
         (i, j): w
@@ -47,8 +51,9 @@ def stable_factors(
     if topology.period == 1 and all(
         abs(weights.get((j, i), 0) - w) < 1e-6 for (i, j), w in weights.items()
     ):
-        return damped / largest, 2 * _MAX_LATE_EIGENVALUE / (damped + _MAX_LATE_EIGENVALUE)
-    return _MAX_LATE_EIGENVALUE / largest, 1.0
+        share = 2 * _MAX_LATE_EIGENVALUE / (_LATE_GAIN * largest + _MAX_LATE_EIGENVALUE)
+        return _LATE_GAIN, min(1.0, share)
+    return min(1.0, _MAX_LATE_EIGENVALUE / largest), 1.0
 
 
 class PublicCopies:
@@ -79,7 +84,7 @@ class PublicCopies:
         self._message, *self._arrived = (np.empty(size, np.uint8) for _ in range(degree + 1))
         self._transfer: NeighborTransfer | None = None
         self._restored = self._lost = False
-        self._damping, self._share = stable_factors(topology, bits, overlap)
+        self._gain, self._share = stable_factors(topology, bits, overlap)
 
     def mix(self, params: Array, step: int) -> None:
         """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
@@ -117,7 +122,7 @@ class PublicCopies:
     def _pull(self, params: Array, step: int) -> None:
         decodes = self._wait() and self._bits
         neighbors = [
-            (self._copies[j], self._arrived[j] if decodes else None, self._damping * weight)
+            (self._copies[j], self._arrived[j] if decodes else None, self._gain * weight)
             for j, weight in enumerate(self._steps[step % len(self._steps)].weights)
         ]
         _gossip.pull(params, self.own, self._bits, neighbors)
