@@ -59,7 +59,7 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
-        clean tools fuzz-tools develop test-tools test-finetune test-torch-versions test-gate \
+        clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
         test-release
 
@@ -187,9 +187,6 @@ test-mpi: build $(VENV)/.test-tools
 TORCH_NP := 4
 test-torch: test-torch-scripts test-torch-ranks  ## the tests that need PyTorch, on 4 ranks or on NP="2 3"
 
-test-torch-versions:
-	@$(MAKE) test-all PARTS="test-lowest test-newest"
-
 test-torch-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC)
 	@$(CROWDED) NP="$(or $(NP),$(TORCH_NP))" $(call in_workers,torch,3) $(OWN_TARGETS) tests/torch \
 	  $$(grep -rl --include='test_*.py' mark.torch $(UNIT))
@@ -212,10 +209,6 @@ test-release: build $(VENV)/.torch  ## the last release's quick tests on today's
 	$(call in_workers,torch or not torch,3) $(OWN_TARGETS) tests/torch tests/guide tests/unit || failed=1; \
 	for tests in tests/mpi tests/torch/ranks; do ($(call on_ranks,2,$$tests)) || failed=1; done; \
 	exit $$failed
-
-# Of the PyTorch tests, those that depend on the versions of transformers and peft.
-test-finetune: build $(VENV)/.finetune-tools
-	@$(BIN)/python $(PYTEST) tests/torch/test_finetune.py
 
 test-tools: build $(VENV)/.finetune-tools $(NVRTC) $(OTHER_MPI)
 
