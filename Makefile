@@ -73,16 +73,15 @@ demo: build  ## train over an emulated slow link with dense gradients and with f
 test: build $(VENV)/.torch  ## the quick tests of every package, with PyTorch, on 2 ranks or on NP="2 3"
 	@$(MAKE) -k test-unit test-mpi test-torch MARKS="not slow" NP="$(or $(NP),2)"
 
-# One of SHARES shares of the slow tests and of other numbers of ranks; the commit chooses it.
-SHARES := 24
-DRAW    = $$((0x$$(git rev-parse --short=7 HEAD 2>/dev/null || echo 0)))
+# tests/gate.py chooses among the slow tests, and those on other numbers of ranks, by the folders
+# that differ from the main branch or from GATE_BASE.
 # Of the tests that need the frameworks, only those marked gate: each takes long to import them.
 GATE_MARKS := slow and not full and (gate or not frameworks)
-test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: earlier releases, a few named ones, and a share of all
-	@draw=$(DRAW); share=$(or $(SHARE),$$((draw % $(SHARES) + 1))/$(SHARES)); status=0; \
-	echo "== share $$share"; part="$(MAKE) -k -o build LEAN=1 SHARE=$$share"; \
+test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: earlier releases, a few named ones, and some for each changed folder
+	@samples=$$($(BIN)/python tests/gate.py $(GATE_BASE)) || exit; status=0; \
+	echo "== SAMPLES=$$samples"; part="$(MAKE) -k -o build LEAN=1 SAMPLES=$$samples"; \
 	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
-	$$part test-mpi NP="3 $$((draw / $(SHARES) % 2 ? 1 : 4))" || status=1; \
+	$$part test-mpi NP="1 3 4" || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
 	exit $$status
 
@@ -133,7 +132,7 @@ test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as
 # What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
 # a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
 PYTEST = -m pytest -q --no-header --durations=10 --durations-min=1 $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
-  $(if $(STRICT),--strict-skips)
+  $(SAMPLES:%=--samples=%) $(if $(STRICT),--strict-skips)
 # Test processes: one per core, since most tests wait for the ranks that they start.
 WORKERS ?= auto
 # $(call in_workers,MARKER,MOST WORKERS)

@@ -21,6 +21,7 @@ EXPECTED_SKIPS = [
     r"one rank (reduces nothing|may use any number)|with more (workers|ranks)|only for one worker",
     r"new in PyTorch|PyTorch [\d.]+ has no |this version of PyTorch lacks",
     r"Open MPI('s mpiexec)? does not ",
+    *([] if Path(__file__).parents[1].joinpath(".git").exists() else [r"git is not installed"]),
     *([] if os.geteuid() == 0 else [r"needs root"]),
 ]
 
@@ -32,7 +33,18 @@ def share(text):
     return number - 1, count
 
 
+def samples(text: str) -> dict[str, int]:
+    return {start: int(count) for start, count in (part.split(":") for part in text.split(","))}
+
+
 def pytest_addoption(parser):
+    parser.addoption(
+        "--samples",
+        type=samples,
+        default=":1",
+        metavar="PATH:N,...",
+        help="run one in N of the cases whose path starts with PATH, and those marked gate",
+    )
     parser.addoption(
         "--share",
         type=share,
@@ -45,14 +57,23 @@ def pytest_addoption(parser):
     )
 
 
+def is_selected(name: str, config: pytest.Config) -> bool:
+    """Decide by the name of a case alone, so that all ranks, machines and commits agree."""
+    number = zlib.crc32(name.encode())
+    index, count = config.getoption("share")
+    return number % count == index and any(
+        name.startswith(start) and number // count % one_in == 0
+        for start, one_in in config.getoption("samples").items()
+    )
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Keep the cases of --share. Their names decide, so all ranks and all machines agree."""
-    index, count = config.getoption("share")
+    """Keep the cases of --share and --samples."""
     others = {
         item
         for item in items
-        if zlib.crc32(item.nodeid.encode()) % count != index and not item.get_closest_marker("gate")
+        if not is_selected(item.nodeid, config) and not item.get_closest_marker("gate")
     }
     config.hook.pytest_deselected(items=list(others))
     items[:] = [item for item in items if item not in others]

@@ -26,10 +26,10 @@ def test_the_workflow_runs_the_gate_and_every_part():
 
 @pytest.mark.slow
 @pytest.mark.gate
-@pytest.mark.parametrize("share", ["1/24", "2/24"])
-def test_every_share_of_the_gate_has_few_bits_inside_the_frameworks(share):
+@pytest.mark.parametrize("samples", ["tests/guide/:1", "tests/torch/:1"])
+def test_the_gate_always_has_few_bits_inside_the_frameworks(samples):
     marks = re.search(r"GATE_MARKS := (.*)", text("Makefile"))[1]
-    chosen = ["-m", marks, f"--share={share}", "tests/torch/test_frameworks.py"]
+    chosen = ["-m", marks, f"--samples={samples}", "tests/torch/test_frameworks.py"]
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *chosen]
     listed = subprocess.check_output(command, cwd=ROOT, text=True, timeout=120)
     assert re.findall(r"::(\w+)", listed) == ["test_frameworks_send_few_bits_and_resume_to_the_bit"]

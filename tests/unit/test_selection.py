@@ -42,6 +42,16 @@ def test_shares_have_each_case_once_and_the_named_ones_always(run):
     assert min(len(first), len(second)) > 5
 
 
+def test_a_sample_keeps_its_cases_when_others_are_added(run):
+    def passed(source, samples):
+        return set(re.findall(r"PASSED \S+::(\S+)", run(source, f"--samples={samples}").stdout))
+
+    assert passed(TESTS, "other/:1") == {"test_named"}
+    sample = passed(TESTS, "test_some:3")
+    assert 3 < len(sample) < 20
+    assert sample < passed(TESTS.replace("30", "60"), "other/:1,test_some:3")
+
+
 @pytest.mark.parametrize(
     ("source", "fails"),
     [
