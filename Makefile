@@ -61,7 +61,7 @@ SOURCES := setup.py pyproject.toml README.md LICENSE \
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
-        test-release
+        test-release wheel test-wheel
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -85,8 +85,8 @@ test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: e
 	$$part test-torch-ranks NP=3 || status=1; \
 	exit $$status
 
-FULL_PARTS := test-slow test-ranks test-openmpi test-lowest test-newest sanitize portable fuzz \
-              test-cuda test-slurm lint-workflow
+FULL_PARTS := test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize portable \
+              fuzz test-cuda test-slurm lint-workflow
 test-all:  ## every check but those of `make test`, `lint` and `docs`: the targets below, or PARTS="..."
 	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
 	  echo "==== $$part"; $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
@@ -123,6 +123,9 @@ test-lowest:  ## with the lowest versions that pyproject.toml admits, PyTorch's 
 
 test-newest: tools  ## install as the README says, with the newest PyTorch and frameworks, and run them
 	@$(PYTHON) tests/newest
+
+test-wheel: wheel $(VENV)/.pytest  ## install the wheel without a compiler; run it with four MPI libraries, none, PyTorch and Numba
+	@$(BIN)/python $(PYTEST) tests/wheel
 
 # The oldest and the newest GPU architecture; each further one takes as long to compile.
 test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as PTX, and on a GPU if there is one
@@ -283,6 +286,16 @@ $(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(K
 build:  ## create a virtual environment, compile the kernels, install the package
 	@$(MAKE) $(if $(findstring jobserver,$(MAKEFLAGS)),,-j2) $(VENV)/.installed
 
+# The object files of `make build` are reused. The tag follows from this machine's glibc.
+# setup.py bundles libgomp itself, and says why.
+wheel: $(VENV)/.manylinux-tools  ## build a manylinux wheel for MPICH and Open MPI into dist/
+	@rm -rf $(VENV)/unaudited dist/paropt_hpc-*manylinux*.whl
+	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_ONLY= PAROPT_BUILD_MPI_PREFIXES=$(VENV)/mpi-prefixes \
+	  $(BIN)/python -W ignore setup.py -q build --build-base $(VENV)/build --build-lib $(VENV)/unaudited/lib \
+	  bdist_wheel --skip-build --bdist-dir $(VENV)/unaudited/tree --dist-dir $(VENV)/unaudited
+	@PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m auditwheel repair --exclude libgomp.so.1 \
+	  --wheel-dir dist $(VENV)/unaudited/*.whl
+
 develop: test-tools $(VENV)/.lint-tools $(VENV)/.docs-tools  ## install all that tests, lint and docs need
 
 # All requirements in one call of pip, which runs while the kernels compile.
@@ -400,6 +413,18 @@ $(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/c
 	@PAROPT_BUILD_ONLY=_mpi PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(PREFIX)/bin/mpicxx \
 	  PAROPT_BUILD_FLAGS=-O0 \
 	  $(BIN)/python setup.py -q build_ext --build-lib $(PREFIX)/built --build-temp $(PREFIX)/build
+	@touch $@
+
+$(VENV)/.pytest: $(VENV)/.created
+	@$(INSTALL) pytest pytest-timeout
+	@touch $@
+
+# Only the headers of the two libraries are used. Version 6 of either may have another ABI.
+$(VENV)/.manylinux-tools: $(VENV)/.build-tools
+	@echo "installing auditwheel, and the headers of MPICH and Open MPI"
+	@$(INSTALL) "auditwheel>=6.4" patchelf
+	@test -d $(VENV)/mpi-prefixes/openmpi || for abi in mpich openmpi; do \
+	  $(INSTALL) --no-deps --target $(VENV)/mpi-prefixes/$$abi "$$abi<6" || exit; done
 	@touch $@
 
 $(VENV)/.%-tools: $(VENV)/.dependencies pyproject.toml

@@ -11,6 +11,8 @@ PAROPT_BUILD_MPI, PAROPT_BUILD_CUDA : ``0`` leaves the module out, ``1`` require
     (default) builds it if the compiler is found, and ``_cuda`` only if there is an NVIDIA device
 PAROPT_CUDA_ARCH : compute capabilities for ``_cuda`` (default ``75,80,90``), the last one also as
     PTX for newer devices; or a value of nvcc's ``-arch`` such as ``native``
+PAROPT_BUILD_MPI_PREFIXES : a folder with the installations ``mpich`` and ``openmpi``. Builds for
+    other machines, as ``make wheel`` does: ``_mpi`` for both ABIs, and a copy of the OpenMP runtime
 PAROPT_BUILD_ONLY : the one module to build, e.g. ``_mpi`` (default: all)
 PAROPT_BUILD_JOBS : number of files to compile in parallel (default: one per core)
 PAROPT_BUILD_FLAGS : extra compiler and linker flags, e.g. ``-fsanitize=address``
@@ -71,6 +73,26 @@ CXX_FLAGS += ["-Wall", "-Wextra", *EXTRA_FLAGS]
 BINDING_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_BINDING_FLAGS", ""))
 NVCC_FLAGS = ["-std=c++17", "-O3", "-fmad=false", "-t0", "-Xcompiler=-fPIC", "-Xptxas=-v", "-Icsrc"]
 PYTHON_HEADERS = [f"-isystem{pybind11.get_include()}", f"-isystem{sysconfig.get_path('include')}"]
+MPI_PREFIXES = os.environ.get("PAROPT_BUILD_MPI_PREFIXES")
+MPI_ABIS = ["mpich", "openmpi"]
+OPENMP_RUNTIME = "libgomp.so.1"
+OPENMP_NOTICE = f"""{OPENMP_RUNTIME} is the OpenMP runtime of GCC, unmodified.
+Copyright Free Software Foundation, Inc.
+License: GPL-3.0-or-later WITH GCC-exception-3.1
+Source and license texts: https://gcc.gnu.org
+"""
+
+
+def extensions() -> list[Extension]:
+    """Return all modules, whether this machine can build them or not."""
+    sources = dict(SOURCES)
+    if MPI_PREFIXES:
+        del sources["_mpi"]
+        sources |= {f"_abi.{abi}._mpi": SOURCES["_mpi"] for abi in MPI_ABIS}
+    return [
+        Extension(f"paropt_hpc.{name}", expanded(patterns), language="c++")
+        for name, patterns in sources.items()
+    ]
 
 
 def expanded(patterns: list[str]) -> list[str]:
@@ -86,6 +108,9 @@ def prepare(ext: Extension) -> bool:
     ext.cxx, ext.extra_compile_args, ext.extra_link_args = CXX, [], [*EXTRA_FLAGS]
     if name == "_native":
         find_openmp(ext)
+        return True
+    if name == "_mpi" and MPI_PREFIXES:
+        find_mpi_headers(ext)
         return True
     variable = f"PAROPT_BUILD{name.upper()}"
     mode = os.environ.get(variable, "auto")
@@ -115,6 +140,7 @@ def find_openmp(ext: Extension) -> None:
     else:
         ext.extra_compile_args += ["-fopenmp"]
         ext.extra_link_args += ["-fopenmp"]
+        ext.extra_link_args += ["-Wl,-rpath,$ORIGIN/_openmp"] if MPI_PREFIXES else []
 
 
 def find_mpi(ext: Extension) -> str:
@@ -129,6 +155,30 @@ def find_mpi(ext: Extension) -> str:
         os.environ.setdefault(variable, shlex.join(CXX))
     ext.cxx, ext.toolchain = [wrapper], describe([wrapper, "-include", "mpi.h"])
     return wrapper
+
+
+def find_mpi_headers(ext: Extension) -> None:
+    """Compile for one ABI and link no library, whose file name differs between vendors."""
+    header = Path(MPI_PREFIXES, ext.name.split(".")[-2], "include", "mpi.h")
+    if not header.exists():
+        sys.exit(f"PAROPT_BUILD_MPI_PREFIXES is set, but {header} is missing; use `make wheel`")
+    ext.extra_compile_args += [f"-I{header.parent}", "-DMPICH_SKIP_MPICXX", "-DOMPI_SKIP_MPICXX"]
+    ext.toolchain = describe([*CXX, *ext.extra_compile_args, "-include", "mpi.h"])
+
+
+def bundle_openmp(package: Path) -> None:
+    """Copy the OpenMP runtime into the package, for machines that have none.
+
+    auditwheel would rename it. A process would then load it beside PyTorch's, with a second pool
+    of threads that ``torch.set_num_threads`` does not limit.
+    """
+    command = [*CXX, f"-print-file-name={OPENMP_RUNTIME}"]
+    runtime = Path(subprocess.check_output(command, text=True).strip())
+    if not runtime.is_absolute():
+        sys.exit(f"{CXX[0]} has no {OPENMP_RUNTIME}, which the wheel needs; set CXX=g++")
+    (folder := package / "_openmp").mkdir()
+    shutil.copyfile(runtime, folder / OPENMP_RUNTIME)
+    (folder / "NOTICE").write_text(OPENMP_NOTICE)
 
 
 def find_cuda(ext: Extension) -> str:
@@ -209,6 +259,8 @@ class Build(build):
         shutil.rmtree(self.build_lib, ignore_errors=True)
         super().run()
         record_commit(self.build_lib)
+        if MPI_PREFIXES:
+            bundle_openmp(Path(self.build_lib, "paropt_hpc"))
         for name in expanded(RUN_TIME_SOURCES):
             target = Path(self.build_lib, "paropt_hpc", "kernels", name)
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -273,9 +325,6 @@ class BuildExt(build_ext):
 
 
 setup(
-    ext_modules=[
-        Extension(f"paropt_hpc.{name}", expanded(patterns), language="c++")
-        for name, patterns in SOURCES.items()
-    ],
+    ext_modules=extensions(),
     cmdclass={"build": Build, "build_ext": BuildExt, "sdist": Sdist},
 )

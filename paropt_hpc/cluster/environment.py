@@ -122,6 +122,8 @@ def _mpi_module() -> Fact:
         return Fact("MPI collectives", str(error), False)
     except (ImportError, RuntimeError):
         return Fact("MPI collectives", "none without an MPI library", False)
+    if module is None and (reason := native.wheel_mismatch()):
+        return Fact("MPI collectives", f"in Python: {reason}", False, native.rebuild_hint())
     if module is None:
         return Fact(
             "MPI collectives",

@@ -14,9 +14,12 @@ Both are read once, at the first kernel call, because reading the environment ca
 small kernel. After ``implementation.cache_clear()`` the next call reads them again.
 """
 
+import ctypes
 import functools
 import importlib
 import os
+from contextlib import suppress
+from pathlib import Path
 from types import ModuleType
 
 from numpy import ndarray
@@ -36,6 +39,8 @@ __all__ = [
 
 BACKENDS = ("native", "reference", "cuda")
 ISAS = ("baseline", "avx2", "avx512")
+
+_BUNDLED_OPENMP = Path(__file__).parents[1] / "_openmp" / "libgomp.so.1"  # in a manylinux wheel
 
 
 @functools.cache
@@ -96,10 +101,23 @@ def import_extension(module: str) -> ModuleType:
     if unset:
         os.environ["OMP_WAIT_POLICY"] = "passive"
     try:
+        if module == "_native":
+            _prefer_system_openmp()
         return importlib.import_module(f"paropt_hpc.{module}")
     finally:
         if unset:
             del os.environ["OMP_WAIT_POLICY"]
+
+
+def _prefer_system_openmp() -> None:
+    """Leave the wheel's OpenMP runtime to machines that have none.
+
+    The first runtime of that name serves the whole process, and libraries that were compiled on
+    this machine may need a newer one than the wheel's.
+    """
+    if _BUNDLED_OPENMP.exists():
+        with suppress(OSError):
+            ctypes.CDLL(_BUNDLED_OPENMP.name)
 
 
 @functools.cache

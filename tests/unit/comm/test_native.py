@@ -133,6 +133,20 @@ def test_family(name, family):
     assert native._family(name) == family
 
 
+@pytest.mark.parametrize(
+    ("family", "name", "abi"),
+    [
+        ("MPICH", "Intel(R) MPI Library 2021.13 for Linux", "mpich"),
+        ("Open MPI", "Open MPI v4.1.4", "openmpi"),
+        ("Open MPI", "Open MPI v2.1.1", None),
+        ("Open MPI", "Open MPI v6.0.0", None),
+        ("MPI ABI", "MPICH 5.0.2", None),
+    ],
+)
+def test_the_module_of_a_wheel(family, name, abi):
+    assert native._wheel_abi(family, name) == abi
+
+
 def test_importing_comm_does_not_start_mpi(run_python):
     done = run_python("import sys, paropt_hpc.comm\nprint('mpi4py.MPI' in sys.modules)")
     assert done.stdout == "False\n", done.stderr
