@@ -150,7 +150,7 @@ on_ranks = status=0 && for n in $(1); do \
   done; exit $$status
 
 # More ranks than cores: a waiting rank yields its core. Not for benchmarks.
-YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos
+YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos test-wheel
 $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
