@@ -31,8 +31,6 @@ Bytes = NDArray[np.uint8]
 
 def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> None:
     """Carry out :meth:`.Communicator.allgather`."""
-    from mpi4py import MPI
-
     began = transport.begin()
     buffer, out = in_memory_order(buffer, out)
     own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
@@ -47,7 +45,7 @@ def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> 
             transport,
             "allgather",
             own.size,
-            lambda kind: transport.mpi.Iallgather(MPI.IN_PLACE, [result, kind]),
+            lambda kind: transport.mpi.Iallgather(_in_place(), [result, kind]),
         )
     transport.finish("allgather", began, *2 * (own.size * (transport.size - 1),))
 
@@ -75,8 +73,6 @@ def gather(
     transport: Transport, buffer: NDArray[Any], out: NDArray[Any] | None = None, root: int = 0
 ) -> None:
     """Carry out :meth:`.Communicator.gather`."""
-    from mpi4py import MPI
-
     began = transport.begin()
     check_root(transport, root)
     buffer = host_array(buffer, "buffer")
@@ -93,7 +89,7 @@ def gather(
     def begin(kind: MPI.Datatype) -> MPI.Request:
         if result is None:
             return transport.mpi.Igather([own, kind], None, root)
-        return transport.mpi.Igather(MPI.IN_PLACE, [result, kind], root)
+        return transport.mpi.Igather(_in_place(), [result, kind], root)
 
     _by_library(transport, "gather", own.size, begin)
     transport.finish("gather", began, sent, received)
@@ -103,8 +99,6 @@ def scatter(
     transport: Transport, buffer: NDArray[Any] | None, out: NDArray[Any], root: int = 0
 ) -> None:
     """Carry out :meth:`.Communicator.scatter`."""
-    from mpi4py import MPI
-
     began = transport.begin()
     check_root(transport, root)
     out = host_array(out, "out")
@@ -121,7 +115,7 @@ def scatter(
     def begin(kind: MPI.Datatype) -> MPI.Request:
         if whole is None:
             return transport.mpi.Iscatter(None, [result, kind], root)
-        return transport.mpi.Iscatter([whole, kind], MPI.IN_PLACE, root)
+        return transport.mpi.Iscatter([whole, kind], _in_place(), root)
 
     _by_library(transport, "scatter", result.size, begin)
     transport.finish("scatter", began, sent, received)
@@ -193,6 +187,13 @@ def check_root(transport: Transport, root: int) -> None:
     """Raise ValueError unless `root` is a rank."""
     if not 0 <= root < transport.size:
         raise ValueError(f"root must be in [0, {transport.size}), got {root}")
+
+
+def _in_place() -> Any:
+    """Return ``MPI.IN_PLACE``; imported late, since one rank runs without an MPI library."""
+    from mpi4py import MPI
+
+    return MPI.IN_PLACE
 
 
 def _by_library(
