@@ -1,11 +1,10 @@
-"""Train a network over a slow link with dense gradients and with few bits, to the same loss.
+"""Compare the time to loss of four ways to train a small network over a slow link.
 
     python examples/demo.py --mpiexec mpiexec
 
-Two ranks on this machine first train with dense gradients, 32 bits for each entry. Then they start
-anew with 4 bits for each entry, by the kernels of `compress_gradients`, and go on until they reach
-the dense run's final loss. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK names
-another one.
+Two ranks on this machine first train with dense all-reduce. Then 4-bit quantization, low-rank plus
+Top-k at one bit, and quantized gossip each train at least as long, and until they reach the same
+loss. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK says otherwise.
 """
 
 import argparse
@@ -18,7 +17,12 @@ from pathlib import Path
 from paropt_hpc.runs import read_summary
 
 EXAMPLES = Path(__file__).parent
-WAYS = {"dense": "dense gradients", "few_bits": "few bits"}
+WAYS = {
+    "dense": "dense all-reduce",
+    "few_bits": "4-bit quantization",
+    "one_bit": "low-rank + Top-k, 1 bit",
+    "gossip": "gossip, 4 bits, overlap",
+}
 FOLDERS = {way: Path("runs") / f"demo-{way}" for way in WAYS}
 CHART = Path("runs") / "demo.png"
 PAROPT = Path(sysconfig.get_path("scripts")) / "paropt"
@@ -35,18 +39,20 @@ def main() -> None:
     link = os.environ.setdefault("PAROPT_LINK", "100Mbit,1ms")
     train_to_the_same_loss(mpiexec)
     subprocess.run([PAROPT, "compare", *FOLDERS.values(), "--plot", CHART], check=True)
-    print(f"The chart as a picture: {CHART}\n\n{verdict(link)}")
+    print(f"The chart as a picture: {CHART}")
+    print("Harder tasks and more ranks add steps, above all for gossip: see docs/choosing.md.\n")
+    print(verdict(link))
 
 
 def train_to_the_same_loss(mpiexec: str) -> None:
-    """Train both ways equally long, then few bits epoch by epoch until they have caught up."""
+    """Train each way equally long, then epoch by epoch until it has the dense run's loss."""
     for way in WAYS:
         train(mpiexec, way, EPOCHS, "run.overwrite=true")
-    # The learning rate is constant after its warm-up, so more epochs leave the earlier ones valid.
-    for epochs in range(EPOCHS + 1, MAX_EPOCHS + 1):
-        if has_caught_up():
-            break
-        train(mpiexec, "few_bits", epochs, "run.resume=true")
+        # The learning rate is constant after its warm-up, so a run can simply be extended.
+        for epochs in range(EPOCHS + 1, MAX_EPOCHS + 1):
+            if has_caught_up(way):
+                break
+            train(mpiexec, way, epochs, "run.resume=true")
 
 
 def train(mpiexec: str, way: str, epochs: int, setting: str) -> None:
@@ -58,27 +64,22 @@ def train(mpiexec: str, way: str, epochs: int, setting: str) -> None:
     subprocess.run(command, check=True)
 
 
-def has_caught_up() -> bool:
-    """Return whether the model of few bits has at most the training loss of the dense one."""
-    dense, few = map(read_summary, FOLDERS.values())
-    return few["final_loss"] <= dense["final_loss"]
+def has_caught_up(way: str) -> bool:
+    """Return whether a run has at most the training loss of the dense one."""
+    return read_summary(FOLDERS[way])["final_loss"] <= read_summary(FOLDERS["dense"])["final_loss"]
 
 
 def verdict(link: str) -> str:
-    """Return the steps and seconds of both ways to the same loss, and which one is faster."""
-    dense, few = runs = [read_summary(folder) for folder in FOLDERS.values()]
+    """Return the steps, seconds and speedup of each way."""
+    dense_s = read_summary(FOLDERS["dense"])["wall_s"]
     lines = [f"To the dense run's final loss, on an emulated link of {link}:"]
-    lines += [
-        f"  {name:<15} {run['steps']:>4} steps {run['wall_s']:>6.1f} s   "
-        f"loss {run['final_loss']:.3g}, test accuracy {run['test_accuracy']:.1%}"
-        for name, run in zip(WAYS.values(), runs, strict=True)
-    ]
-    if not has_caught_up():
-        lines.append("Few bits do not pay here: they have not reached that loss.")
-    elif (ratio := dense["wall_s"] / few["wall_s"]) > 1:
-        lines.append(f"Few bits pay here: they are {ratio:.2f} times as fast.")
-    else:
-        lines.append(f"Few bits do not pay here: they take {1 / ratio:.2f} times as long.")
+    for way, name in WAYS.items():
+        run = read_summary(FOLDERS[way])
+        gain = f"speedup {dense_s / run['wall_s']:.2f}" if has_caught_up(way) else "not reached"
+        lines.append(
+            f"  {name:<23} {run['steps']:>4} steps {run['wall_s']:>5.1f} s  "
+            f"loss {run['final_loss']:.4f}  accuracy {run['test_accuracy']:.1%}  {gain}"
+        )
     return "\n".join(lines)
 
 

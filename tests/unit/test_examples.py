@@ -46,7 +46,7 @@ def test_a_custom_model_trains(tmp_path, monkeypatch):
     assert summary["test_accuracy"] > 0.9
 
 
-@pytest.mark.parametrize("name", ["topk", "rarely", "few_bits"])
+@pytest.mark.parametrize("name", ["topk", "rarely", "one_bit", "gossip", "few_bits"])
 def test_the_digits_configurations_differ_in_synchronisation_only(name):
     dense, other = (
         tomllib.loads((EXAMPLES / f"digits_{one}.toml").read_text(encoding="utf-8"))
@@ -69,13 +69,14 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-4]
+    assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-5]
     assert (tmp_path / "runs" / "demo.png").stat().st_size > 10_000
-    dense, few = map(read_summary, DEMO.FOLDERS.values())
-    assert few["final_loss"] <= dense["final_loss"]
-    assert few["steps"] <= 1.3 * dense["steps"]
-    assert dense["bytes_sent_per_rank"] > 5.5 * few["bytes_sent_per_rank"]
-    assert min(dense["test_accuracy"], few["test_accuracy"]) > 0.95
+    dense, *others = map(read_summary, DEMO.FOLDERS.values())
+    for run, fewer_bytes in zip(others, (5.5, 20, 4), strict=True):
+        assert run["final_loss"] <= dense["final_loss"]
+        assert run["steps"] <= 1.3 * dense["steps"]
+        assert dense["bytes_sent_per_rank"] > fewer_bytes * run["bytes_sent_per_rank"]
+        assert min(dense["test_accuracy"], run["test_accuracy"]) > 0.95
 
 
 def write_run(way, steps, seconds, loss):
@@ -84,35 +85,30 @@ def write_run(way, steps, seconds, loss):
     (DEMO.FOLDERS[way] / "summary.json").write_text(json.dumps(summary))
 
 
-@pytest.mark.parametrize(
-    ("seconds", "loss", "verdict"),
-    [
-        (3.0, 0.1, "pay here: they are 2.00 times as fast."),
-        (12.0, 0.09, "do not pay here: they take 2.00 times as long."),
-        (3.0, 0.2, "do not pay here: they have not reached that loss."),
-    ],
-)
-def test_the_demo_says_whether_few_bits_pay(tmp_path, monkeypatch, seconds, loss, verdict):
+def test_the_demo_gives_a_speedup_only_at_the_same_loss(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     write_run("dense", 20, 6.0, 0.1)
-    write_run("few_bits", 30, seconds, loss)
+    write_run("few_bits", 30, 3.0, 0.1)
+    write_run("one_bit", 30, 12.0, 0.09)
+    write_run("gossip", 40, 3.0, 0.2)
     assert [" ".join(line.split()) for line in DEMO.verdict("1Gbit").splitlines()] == [
         "To the dense run's final loss, on an emulated link of 1Gbit:",
-        "dense gradients 20 steps 6.0 s loss 0.1, test accuracy 90.0%",
-        f"few bits 30 steps {seconds} s loss {loss}, test accuracy 90.0%",
-        f"Few bits {verdict}",
+        "dense all-reduce 20 steps 6.0 s loss 0.1000 accuracy 90.0% speedup 1.00",
+        "4-bit quantization 30 steps 3.0 s loss 0.1000 accuracy 90.0% speedup 2.00",
+        "low-rank + Top-k, 1 bit 30 steps 12.0 s loss 0.0900 accuracy 90.0% speedup 0.50",
+        "gossip, 4 bits, overlap 40 steps 3.0 s loss 0.2000 accuracy 90.0% not reached",
     ]
 
 
 @pytest.mark.parametrize(("slower", "epochs"), [(1, 10), (1.25, 13), (9, 20)])
-def test_few_bits_go_on_until_they_reach_the_dense_loss(tmp_path, monkeypatch, slower, epochs):
+def test_the_runs_continue_until_they_reach_the_dense_loss(tmp_path, monkeypatch, slower, epochs):
     def train(mpiexec, way, epochs, setting):
         write_run(way, epochs, 1.0, (1 if way == "dense" else slower) / epochs)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(DEMO.main.__globals__, "train", train)
     DEMO.train_to_the_same_loss("mpiexec")
-    assert read_summary(DEMO.FOLDERS["few_bits"])["steps"] == epochs
+    assert [read_summary(one)["steps"] for one in DEMO.FOLDERS.values()] == [10, *[epochs] * 3]
 
 
 def paropt(*arguments, ranks=1):
