@@ -1,7 +1,7 @@
 """The peak memory of training steps, counted from allocations.
 
 NumPy reports every array to tracemalloc; the memory that ranks of a node share is added.
-bench_step.py prints the peaks, tests/mpi/test_memory.py checks them.
+tests/mpi/test_memory.py checks the peaks.
 """
 
 import tracemalloc
