@@ -4,7 +4,7 @@
 
 # The codecs need another version of NumPy, hence a separate environment.
 CODEC_BASELINES := pyfastpfor pcodec pyroaring blosc2 zstandard numpy
-bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and collectives against baselines, write docs/performance.md
+bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and collectives against baselines, write docs/benchmarks
 	@for subject in topk quantize index_codec threads; do \
 	  $(BIN)/python benchmarks/kernels/bench_$$subject.py --json benchmarks/results/$$subject.json \
 	    $$([ $$subject = index_codec ] && echo --baselines $(VENV)/codecs/bin/python) || exit 1; \
@@ -45,6 +45,7 @@ bench-search: build $(VENV)/.search-baselines  ## compare metaheuristics with ba
 	  --json benchmarks/results/metaheuristics.json
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
 	@$(BIN)/python benchmarks/search/bench_search_memory.py --json benchmarks/results/search_memory.json
+	@$(BIN)/python benchmarks/search/bench_search_ranks.py --json benchmarks/results/search_ranks.json
 	@$(BIN)/python benchmarks/report.py
 
 $(VENV)/.search-baselines: $(VENV)/.created

@@ -47,7 +47,8 @@ def texts_of(names: list[str], *, draw: bool = False) -> dict[str, str]:
 
 def read_pages() -> dict[Path, str]:
     """Return the README and the pages of the guide."""
-    return {path: path.read_text("utf-8") for path in (ROOT / "README.md", *ROOT.glob("docs/*.md"))}
+    docs = (page for page in ROOT.glob("docs/**/*.md") if "_build" not in page.parts)
+    return {path: path.read_text("utf-8") for path in (ROOT / "README.md", *docs)}
 
 
 def main() -> None:

@@ -14,10 +14,9 @@ def texts() -> dict[str, str]:
     best = (min(rows, key=lambda row: row["measured"] * row["steps"]) for rows in networks.values())
     right = sum(row["chosen"] for row in best)
     text = (
-        f"On {right} of {len(networks)} emulated networks ({'; '.join(networks)}) the advised "
-        "strategy has the shortest time to a loss of those that may be advised, on "
-        f"{hardware(result)}. Only the time of a step is measured here; the steps are those of "
-        "[our benchmarks](which-method.md)."
+        f"The recommended strategy has the shortest time to loss among the candidates on {right} "
+        f"of {len(networks)} emulated networks ({'; '.join(networks)}), on {hardware(result)}. "
+        "Only the step time is measured here; the steps come from the tables above."
     )
     rows = [(way, span(found, ".2f")) for way, found in ratios.items()]
     return {

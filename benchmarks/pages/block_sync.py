@@ -10,7 +10,7 @@ def texts() -> dict[str, str]:
     times, extra = result["median_s"], result["extra_bytes"]
     rows = [
         (
-            "work of a round",
+            "compute time per round",
             f"{times['round']:.2f} s, "
             f"as long as copying the model {times['round'] / times['copy']:.1f} times",
         ),
@@ -23,5 +23,8 @@ def texts() -> dict[str, str]:
             ", ".join(f"{one:.1f}" for one in extra.values()),
         ),
     ]
-    text = f"{result['millions']} million float32 parameters on two ranks, on {hardware(result)}:"
+    text = (
+        f"The model has {result['millions']} million float32 parameters, "
+        f"and two ranks share {hardware(result)}."
+    )
     return {"block_sync": wrapped(text), "block_sync table": table(("", "median"), rows)}

@@ -1,4 +1,4 @@
-"""The figures of docs/calibration.md."""
+"""Least squares against black-box search, and on the NIST problems."""
 
 import itertools
 from statistics import median
@@ -23,13 +23,13 @@ def texts() -> dict[str, str]:
             of("needs"), of("misfit", ".3g"), of("evaluations"),
         ])  # fmt: skip
     heads = ["example", "baseline and its budget", "its final misfit", "its evaluations"]
-    heads += ["evaluations of least squares", "misfit at its end", "evaluations in all"]
+    heads += ["least-squares evaluations", "final misfit", "total evaluations"]
     seeds = len({run["seed"] for run in runs})
     return {
         "calibration": wrapped(
-            "The baseline is the default algorithm for such a number. The table "
-            "counts the evaluations until each side comes within 1 % of the baseline's final "
-            "misfit. Its last two columns tell where least squares ends "
+            "The baseline is the default black-box algorithm, which sees only the total misfit. "
+            "The table counts the evaluations that each method needs to come within 1% of the "
+            "baseline's final misfit. The last two columns show where least squares stops "
             f"(`bench_calibration.py`, ranges over {seeds} {'seed' if seeds == 1 else 'seeds'})."
         ),
         "calibration table": table(heads, rows),
@@ -51,6 +51,6 @@ def _nist() -> str:
                 sum(not fit["success"] and fit["distance"] <= 1 for fit in fits),
                 f"{median(fit['evaluations'] for fit in fits):g}",
             ])  # fmt: skip
-    heads = ["printed digits", "solver", "fits", "values to 4 digits", "right"]
-    heads += ["errors to 2 digits", "wrong, with success", "right, without success"]
+    heads = ["printed digits", "solver", "fits", "values to 4 digits", "correct"]
+    heads += ["errors to 2 digits", "false successes", "false failures"]
     return table([*heads, "median evaluations"], rows)

@@ -1,6 +1,6 @@
 """How near PAROPT_LINK comes to TCP."""
 
-from harness.layout import span, wrapped
+from harness.layout import hardware, span, wrapped
 from harness.results import read
 
 
@@ -13,9 +13,9 @@ def texts() -> dict[str, str]:
     )
     broadcast = small.pop("broadcast")
     text = (
-        "Beside TCP between two network namespaces at 100 Mbit/s, trainings take "
-        f"{span(trainings.values(), '.2f')} times as long. At 50 ms, {result['calls']} small "
-        f"all-reduces or all-gathers take {span(small.values(), '.2f')} times as long, "
-        f"broadcasts {broadcast:.1f} times."
+        f"With `PAROPT_LINK` at 100 Mbit/s, training takes {span(trainings.values(), '.2f')} times "
+        f"as long as over TCP between two hosts, on {hardware(result)}. At a latency of 50 ms, "
+        f"the ratio is {span(small.values(), '.2f')} for {result['calls']} small all-reduces or "
+        f"all-gathers, and {broadcast:.1f} for broadcasts."
     )
     return {"emulated_link": wrapped(text)}

@@ -13,11 +13,11 @@ TASKS = {
     "gpt-adamw": "GPT, AdamW",
     "gpt-muon": "GPT, Muon",
     "cnn-sgd": "CNN, SGD with momentum",
-    "distilgpt2": "fine-tuning distilgpt2, AdamW",
-    "wide-gpt": "wide GPT, AdamW",
+    "distilgpt2": "distilgpt2, AdamW, 60 steps",
+    "wide-gpt": "wide GPT (0.9 million parameters), AdamW",
     "two-kinds": "GPT, code on half the ranks and prose on the others",
     "two-kinds-mixed": "GPT, both kinds of text on each rank",
-    "distilgpt2-long": "fine-tuning distilgpt2, AdamW",
+    "distilgpt2-long": "distilgpt2 with reduced vocabulary, AdamW, 400 steps (warm-up 50)",
 }
 
 
@@ -56,11 +56,13 @@ def steps_table(runs: list[Result]) -> str:
     """Return the losses and steps of each task, number of bits and number of ranks."""
     rows = []
     for task, bits, ranks, losses, ddp, steps in steps_rows(runs):
+        if task == "gpt-adamw" and bits in (1, 2, 4) and ranks in (4, 16):
+            continue  # in the table of pages/methods.py
         final = f"{mean(losses):.3f}" + f" ({span(losses, '.3f')})" * (len(losses) > 1)
         rows.append(
             (TASKS[task], bits, ranks, len(losses), final, f"{ddp:.3f}", f"**{steps:.2f}**")
         )
-    return table(("training", "bits", "ranks", "seeds", "loss", "DDP's loss", "steps"), rows)
+    return table(("task", "bits", "ranks", "seeds", "loss", "DDP's loss", "steps"), rows)
 
 
 def auto_table(timed: list[Result]) -> str:
@@ -83,24 +85,24 @@ def cost_table(timed: list[Result]) -> str:
     )
     work = f"{fused:.2f} s, as long as copying the gradient {fused / copy:.1f} times"
     rows = [
-        (f"work of a step, {cost['millions']} million parameters, two ranks of one thread", work),
+        (f"time per step, {cost['millions']} million parameters, 2 ranks, 1 thread each", work),
         (
             "the same in plain PyTorch, which a GPU falls back to",
             f"{plain / fused:.0f} times as long",
         ),
-        ("extra bytes of memory for each parameter", f"{cost['extra_bytes']:.1f}"),
+        ("extra bytes of memory per parameter", f"{cost['extra_bytes']:.1f}"),
     ]
     counted = [run for run in timed if "hosts" in run]
     hosts = ", ".join(str(run["hosts"]) for run in counted)
     for kind, name in (
-        ("payload", "in messages"),
+        ("payload", "payload"),
         ("frames", "at the host's network interface"),
     ):
         cells = (
             span((4 * run["bytes"][bits][kind] / (1 - 1 / run["hosts"]) for run in counted), ".2f")
             for bits in "2348"
         )
-        rows.append((f"bits sent at 2, 3, 4 and 8 on {hosts} hosts, {name}", "; ".join(cells)))
+        rows.append((f"traffic at 2, 3, 4, 8 bits on {hosts} hosts, {name}", "; ".join(cells)))
     return table(("", "measured"), rows)
 
 
@@ -109,7 +111,7 @@ def overlap_table(runs: list[Result]) -> str:
 
     def longer(run: Result, way: str) -> str:
         pairs = zip(run["step_s"][way], run["step_s"]["alone"], strict=True)
-        return f"{100 * median(own / alone - 1 for own, alone in pairs):.0f} %"
+        return f"{100 * median(own / alone - 1 for own, alone in pairs):.0f}%"
 
     rows = [
         (
@@ -122,8 +124,8 @@ def overlap_table(runs: list[Result]) -> str:
         )
         for run in runs
     ]
-    heads = "parameters", "link", "ms alone", "of these backward", "ms on the link"
-    return table((*heads, "longer at 4 bits", "longer with a bare socket"), rows)
+    heads = "parameters", "link", "compute (ms)", "backward (ms)", "transfer (ms)"
+    return table((*heads, "overhead at 4 bits", "overhead of a bare socket"), rows)
 
 
 def texts() -> dict[str, str]:
@@ -131,11 +133,11 @@ def texts() -> dict[str, str]:
     runs, timed = read("few_bits_steps")["runs"], read("few_bits")["runs"]
     about = next(run for run in timed if run.get("link"))
     machine = (
-        f"The GPT on two emulated hosts, each with one of {hardware(about)}. "
-        f"These are the milliseconds of a step, as medians of {about['repeats']} timings in turns:"
+        f"The small GPT runs on two hosts that share {hardware(about)}. Times are in "
+        f"milliseconds per step, as medians of {about['repeats']} interleaved measurements."
     )
     return {
-        "few_bits steps": steps_table([run for run in runs if run["bits"] >= 2]),
+        "few_bits steps": steps_table(runs),
         "few_bits machine": wrapped(machine),
         "few_bits auto": auto_table(timed),
         "few_bits overlap": overlap_table(read("overlap")["runs"]),

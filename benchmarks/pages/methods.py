@@ -1,4 +1,4 @@
-"""Steps to the same loss against bytes: the chart and table of docs/which-method.md."""
+"""Steps to the same loss against bytes."""
 
 from statistics import mean
 from typing import NamedTuple
@@ -21,7 +21,7 @@ NAMES = {
     "2 bits": "`compress_gradients`, 2 bits",
     "1 bits": "`compress_gradients`, 1 bit",
     "PeriodicSync": "`PeriodicSync`",
-    "Top-k": "Top-k of 1 %",
+    "Top-k": "plain Top-k, 1%",
     **{name: name for name in ("gossip on a ring", "gossip on a mesh", "gossip with one peer")},
     "parameter server": "parameter server",
 }
@@ -31,7 +31,7 @@ class Point(NamedTuple):
     """The runs of a method on a number of ranks."""
 
     rate: str
-    bits: float  # for each parameter and step, of the rank that sends most
+    bits: float  # per parameter and step, of the rank that sends most
     losses: list[float]
     steps: float  # over DDP's
     spread: tuple[float, float]  # the same for the best and the worst seed
@@ -99,8 +99,8 @@ def draw() -> None:
             axis.plot(one.bits, one.steps, marker, color=color, ms=7)
     for ranks, marker in zip(RANKS, "os", strict=True):
         axis.plot([], [], marker, color="gray", label=f"{ranks} ranks")
-    axis.set_xlabel("bits that the busiest rank sends, for each parameter and step")
-    axis.set_ylabel("steps to the same loss, over DDP's")
+    axis.set_xlabel("bits sent per parameter and step (busiest rank)")
+    axis.set_ylabel("steps to the same loss, relative to DDP")
     low, high = axis.get_ylim()
     ticks = [tick for tick in (1, 1.25, 1.5, 2, 3, 4, 6, 8) if low <= tick <= high]
     axis.set_yticks(ticks, [f"{tick:g}" for tick in ticks])

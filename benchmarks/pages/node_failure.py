@@ -1,4 +1,4 @@
-"""The figures of docs/reliability.md."""
+"""Slurm jobs that lose a node."""
 
 from harness.layout import hardware, span, table
 from harness.results import Result, read

@@ -97,7 +97,7 @@ def ring_seconds() -> dict[str, list[float]]:
 def ring_table() -> str:
     """Return these times in milliseconds."""
     rows = [(case, *(f"{1e3 * s:.0f}" for s in each)) for case, each in ring_seconds().items()]
-    return table(("link", "floor", "our ring", "MPICH", "Open MPI", "gloo"), rows)
+    return table(("link", "lower bound", "our ring", "MPICH", "Open MPI", "gloo"), rows)
 
 
 def texts() -> dict[str, str]:
@@ -115,7 +115,7 @@ def texts() -> dict[str, str]:
             "Kernels run with one thread, and collectives on 2 ranks of one node unless a row "
             f"says otherwise. Machine {named}."
         ),
-        "performance table": table(("work", "baseline", "times as fast", "machine"), rows),
+        "performance table": table(("operation", "baseline", "speedup", "machine"), rows),
         "ring table": ring_table(),
     }
 
@@ -124,9 +124,7 @@ def draw() -> None:
     """Draw a point for each case."""
     works = measured()
     figure = Figure(figsize=(8, 0.25 * len(works) + 0.8), layout="constrained")
-    axis = figure.add_subplot(
-        xscale="log", xlabel="times as fast as the baseline; a point is a case"
-    )
+    axis = figure.add_subplot(xscale="log", xlabel="speedup over the baseline (one point per case)")
     for line, factors in enumerate(works.values()):
         colors = ["tab:red" if factor < 1 else "tab:blue" for factor in factors]
         axis.scatter(factors, [line] * len(factors), c=colors, s=24, alpha=0.7, linewidths=0)

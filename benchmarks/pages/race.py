@@ -1,4 +1,4 @@
-"""The speed-up over one host to the same loss: the README's chart, and its tables in the guide."""
+"""The speedup over one host to the same loss: the README's chart, and its tables in the guide."""
 
 from collections import defaultdict
 from statistics import mean
@@ -79,7 +79,7 @@ def timed(part: str, key: str) -> dict[int, Result]:
 
 
 def by_link() -> SpeedUps:
-    """Return the speed-ups of two hosts."""
+    """Return the speedups of two hosts."""
     losses = Losses(read("race_losses")["runs"])
     return {
         mbit: {
@@ -101,7 +101,7 @@ def price_on(ranks: int, name: str) -> float:
 
 
 def by_hosts() -> SpeedUps:
-    """Return the speed-ups of hosts that sleep; their steps are interpolated between the ranks."""
+    """Return the speedups of hosts that sleep; their steps are interpolated between the ranks."""
     losses = Losses(read("race_losses")["runs"])
 
     def speed_up(run: Result, name: str) -> float:
@@ -112,12 +112,6 @@ def by_hosts() -> SpeedUps:
 
     runs = timed("hosts", "hosts").items()
     return {hosts: {name: speed_up(run, name) for name in run["times"]} for hosts, run in runs}
-
-
-def best_of_ours(speed_ups: dict[str, float]) -> str:
-    """Return the speed-up of `compress_gradients` at its best bits, and these."""
-    best = max((name for name in speed_ups if name.endswith("bits")), key=speed_ups.__getitem__)
-    return f"{speed_ups[best]:.2f} times as fast with `bits={best.split()[0]}`"
 
 
 def cells(speed_ups: SpeedUps, name: str) -> list[str]:
@@ -142,15 +136,15 @@ def links_texts() -> dict[str, str]:
         ".2f",
     )
     method = (
-        f"A GPT of {runs[100]['parameters'] / 1e6:.1f} million parameters trains on two emulated "
-        f"hosts, which share the {hardware(runs[100])} of one machine; the speed-up is to the same "
-        f"loss, from the steps of {len(losses.of('DDP'))} seeds and their time over TCP, warm-up "
-        "included. No method broadcasts the model first."
+        f"The chart shows the speedup in time to loss for a GPT with "
+        f"{runs[100]['parameters'] / 1e6:.1f} million parameters, over {len(losses.of('DDP'))} "
+        "seeds and including the compression warm-up. The two emulated hosts communicate over "
+        f"TCP and share {hardware(runs[100])}."
     )
     setting = (
-        f"All train for {losses.steps} steps of 2,048 characters of Python code, with AdamW at "
-        f"DDP's tuned learning rate of {losses.rate:g}. A step of one host takes {alone} s. "
-        f"Two hosts whose DDP exchanges nothing at all take a step {ceiling} times as fast."
+        f"Runs take {losses.steps} steps of 2,048 characters of Python code, with AdamW at "
+        f"DDP's tuned learning rate of {losses.rate:g}. A step on one host takes {alone} s. "
+        f"With communication disabled, two hosts reach a speedup of {ceiling}."
     )
     return {
         "race": wrapped(method),
@@ -171,9 +165,9 @@ def hosts_texts() -> dict[str, str]:
     found, runs = by_hosts(), timed("hosts", "hosts").values()
     rows = [(label, *cells(found, name)) for name, label in NAMES.items() if name in found[2]]
     for each in zip(*(run["exchanges"] for run in runs), strict=True):
-        label = f"share of {each[0]['mbit']} Mbit/s that 4 bits use (with headers)"
+        label = f"utilization of {each[0]['mbit']} Mbit/s at 4 bits (with headers)"
         shares = ((link_share(one, "payload"), link_share(one, "frames")) for one in each)
-        rows.append((label, *("{:.0f} % ({:.0f} %)".format(*pair) for pair in shares)))
+        rows.append((label, *("{:.0f}% ({:.0f}%)".format(*pair) for pair in shares)))
     heads = f"on {hardware(next(iter(runs)))}", *(f"{hosts} hosts" for hosts in found)
     return {"hosts table": table(heads, rows)}
 
@@ -193,7 +187,7 @@ def models_table() -> str:
         )
         for name, run in named
     ]
-    heads = "model", "link", "step of one host", "4 bits", NAMES["float16"], "DDP", "machine"
+    heads = "model", "link", "step on one host", "4 bits", NAMES["float16"], "DDP", "machine"
     return table(heads, rows)
 
 
@@ -206,7 +200,7 @@ def chart(found: SpeedUps, label: str) -> tuple[Figure, Axes]:
     """Draw a line for each method, and that of one host."""
     figure = Figure(figsize=(8.4, 3.6), layout="constrained")
     axis = figure.add_subplot(xscale="log", xlabel=label)
-    axis.set_ylabel("times as fast as one host,\nto the same loss")
+    axis.set_ylabel("speedup over one host\n(time to loss)")
     first = next(iter(found.values()))
     for colour, (text, names) in LINES.items():
         if known := [name for name in names if name in first]:
@@ -224,10 +218,10 @@ def chart(found: SpeedUps, label: str) -> tuple[Figure, Axes]:
 
 
 def draw() -> None:
-    """Draw the speed-up against the bandwidth, and against the hosts."""
-    figure, axis = chart(by_link(), "Mbit/s between two hosts")
+    """Draw the speedup against the bandwidth, and against the hosts."""
+    figure, axis = chart(by_link(), "bandwidth between two emulated hosts (Mbit/s)")
     axis.set_ylim(top=2)
     save(figure, "race")
-    figure, axis = chart(by_hosts(), "hosts")
-    axis.set_title("Computation replaced by sleeping; real kernels and TCP", fontsize="medium")
+    figure, axis = chart(by_hosts(), "emulated hosts")
+    axis.set_title("Simulated computation (sleep); real kernels and TCP", fontsize="medium")
     save(figure, "race-hosts")

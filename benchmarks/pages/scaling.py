@@ -14,7 +14,7 @@ LENGTH, LINK = 1_000_000, "10 Gbit/s"  # of the table
 SCHEMES = {  # columns of the table
     "sparse-allgather": "all-gather",
     "sparse-split": "split",
-    "sparse-reselect": "re-selection",
+    "sparse-reselect": "reselect",
     "gossip-one-peer": "gossip, one peer",
 }
 
@@ -30,9 +30,10 @@ def texts() -> dict[str, str]:
     times = simulated()
     ratios = [case.ratio for case in agreement.compare(times)]
     text = (
-        f"The model's choice is within {NEAR - 1:.0%} of the fastest in "
+        'The cost model of `algorithm="auto"` picks an algorithm '
+        f"within {NEAR - 1:.0%} of the fastest in "
         f"{sum(ratio <= NEAR for ratio in ratios)} of {len(ratios)} simulations, "
-        f"at worst {max(ratios) - 1:.0%} slower."
+        f"and is at worst {max(ratios) - 1:.0%} slower."
     )
     return {"scaling": wrapped(text), "scaling table": sparse_sums(times)}
 
@@ -53,19 +54,24 @@ def draw() -> None:
     """Draw the time of the dense all-reduces against the ranks: one panel for each length."""
     times = simulated()
     lengths = sorted({case[3] for case in times})
-    figure = Figure(figsize=(8, 3), layout="constrained")
+    figure = Figure(figsize=(8, 3.4), layout="constrained")
     panels = figure.subplots(1, len(lengths))
     for panel, n in zip(panels, lengths, strict=True):
         draw_panel(panel, times, n)
-    panels[0].set_ylabel(f"milliseconds, {LINK}")
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=4)
+    panels[0].set_ylabel("simulated time (ms)")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=4)
+    figure.suptitle(f"Simulated all-reduce (SimGrid, {LINK})")
     save(figure, "scaling")
 
 
 def draw_panel(panel: Axes, times: dict, n: int) -> None:
     """Draw the dense all-reduces of one length, one rank on each host."""
     ranks = sorted({case[1] for case in times})
-    names = {"ring": "ring", "recursive-doubling": "recursive doubling", "mpi": "MPICH"}
+    names = {
+        "ring": "ring",
+        "recursive-doubling": "recursive doubling",
+        "mpi": "SimGrid's MPICH model",
+    }
     for scheme, name in names.items():
         milliseconds = [1e3 * times[LINK, r, 1, n, scheme]["seconds"] for r in ranks]
         panel.plot(ranks, milliseconds, marker="o", ms=3, label=name)

@@ -1,4 +1,4 @@
-"""The figures of docs/tables.md."""
+"""Time and memory to load a table."""
 
 from harness.layout import hardware, wrapped
 from harness.results import read
@@ -14,11 +14,13 @@ def texts() -> dict[str, str]:
     share = max(max(c["peak_bytes"], c["held_bytes"]) / c["float32_bytes"] for c in cases.values())
     wide = ""
     if case := result["cases"].get("wide.csv"):
-        wide = f" 100 rows of 20,000 columns take {case['load_s']:.1f} s ({case['library_s']:.1f})."
+        wide = f" 100 rows by 20,000 columns take {case['load_s']:.1f} s ({case['library_s']:.1f})."
     return {
         "tables": wrapped(
-            f"Loading {cases['Parquet']['file_bytes'] / 1e9:.1f} GB (pyarrow's time in brackets): "
-            f"{', '.join(times)}. {result['provenance']['ranks']} ranks peak at {share:.1f} times "
-            f"its float32 numbers (`bench_tables.py`; {hardware(result)}).{wide}"
+            f"Loading {cases['Parquet']['file_bytes'] / 1e9:.1f} GB takes these times, "
+            "with pyarrow's in parentheses: "
+            f"{', '.join(times)}. The memory of {result['provenance']['ranks']} ranks "
+            f"peaks at {share:.1f} times "
+            f"the size of the data in float32, on {hardware(result)}.{wide}"
         )
     }

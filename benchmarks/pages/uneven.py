@@ -8,11 +8,16 @@ from pages import methods
 from pages.few_bits import ddp_losses
 from slow_links.curves import steps_over_ddp
 
-CASES = {"equal": "equal", "slow": "one is slow", "stalls": "all stall", "latency": "far apart"}
+CASES = {
+    "equal": "uniform",
+    "slow": "one straggler",
+    "stalls": "random stalls",
+    "latency": "high latency",
+}
 
 
 def gain(runs: list[Result], workers: int, method: str, case: str) -> tuple[float, bool]:
-    """Return the speed-up over all-reduce, and whether it is one to the same loss."""
+    """Return the speedup over all-reduce, and whether it is one to the same loss."""
 
     def found(part: str, name: str) -> list[Result]:
         wanted = {"part": part, "workers": workers, "method": name, "case": case}
@@ -52,8 +57,8 @@ def texts() -> dict[str, str]:
         for (workers, method), each in gains().items()
     ]
     text = (
-        "These are the speed-ups over all-reduce to the same loss, for a small GPT on "
-        f"{hardware(read('uneven')['runs'][0])}. Ranks sleep until a gradient has taken 60 ms, on "
+        "The baseline of these speedups is all-reduce, for a small GPT on "
+        f"{hardware(read('uneven')['runs'][0])}. Sleeping pads each gradient to 60 ms, on "
         "an emulated link of 10 Gbit/s."
     )
     heads = "strategy", "workers", *CASES.values()

@@ -1,4 +1,5 @@
-// Encode ascending indices as bytes, and decode them; docs/message-format.md describes the formats.
+// Encode ascending indices as bytes, and decode them; docs/reference/message-format.md describes
+// the formats.
 //
 // Each thread block works on a block of 1024 indices. It must know where the bytes of its block
 // begin and which index comes before it. So there are two kernels with a scan in between: the first
@@ -107,7 +108,7 @@ struct Parameter {
   unsigned low_bits, unary_bytes;
 };
 
-// See docs/message-format.md. All threads must call it.
+// See docs/reference/message-format.md. All threads must call it.
 template <class I>
 __device__ Parameter plan_rice_block(const BlockIndices<I>& block) {
   const std::uint64_t gaps = block.distance(block.count - 1) + 1 - block.count;

@@ -1,4 +1,4 @@
-// Decoding of single values, for the kernels that read them; see docs/message-format.md.
+// Decoding of single values, for the kernels that read them; see docs/reference/message-format.md.
 #pragma once
 
 #include "cuda_common.cuh"

@@ -1,8 +1,8 @@
 // The two passes of a synchronisation of parameters, block by block.
 //
 // A block stays in the cache while all its work is done, so each pass moves the arrays through
-// memory once. paropt_hpc/kernels/block_sync.py has the formulas, docs/message-format.md the bytes.
-// T is float, Float16 or BFloat16. No result depends on the number of threads.
+// memory once. paropt_hpc/kernels/block_sync.py has the formulas, docs/reference/message-format.md
+// the bytes. T is float, Float16 or BFloat16. No result depends on the number of threads.
 #pragma once
 
 #include <cstddef>

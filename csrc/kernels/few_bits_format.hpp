@@ -1,7 +1,8 @@
 // The constants of gradients in few bits, and the rules for a row and a block, for CPU and GPU.
 //
 // paropt_hpc/kernels/few_bits.py has the method, reference/few_bits.py the meaning of the
-// constants, and docs/message-format.md the bytes. NVRTC compiles it too, so it has no host code.
+// constants, and docs/reference/message-format.md the bytes. NVRTC compiles it too, so it has no
+// host code.
 #pragma once
 
 #include <cstddef>

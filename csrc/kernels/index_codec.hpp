@@ -1,4 +1,5 @@
-// Encodings of ascending indices, also called positions; for details see docs/message-format.md.
+// Encodings of ascending indices, also called positions; for details see
+// docs/reference/message-format.md.
 //
 // rice        Each block of 1024 positions has a parameter l. A gap (position minus the lowest one
 //             possible) is split into its low l bits, packed, and a quotient, written in unary to a

@@ -1,7 +1,7 @@
 // Messages: a sparse vector as bytes, with a header, indices and plain or quantised values.
 //
-// docs/message-format.md specifies the bytes. Decoders treat a message as hostile: they read
-// nothing outside [data, data + size) and throw FormatError if it is invalid.
+// docs/reference/message-format.md specifies the bytes. Decoders treat a message as hostile: they
+// read nothing outside [data, data + size) and throw FormatError if it is invalid.
 #pragma once
 
 #include <cstddef>

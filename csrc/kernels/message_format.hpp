@@ -1,5 +1,5 @@
-// The constants of docs/message-format.md, in its order, for all code that writes or reads
-// messages.
+// The constants of docs/reference/message-format.md, in its order, for all code that writes or
+// reads messages.
 #pragma once
 
 #include <cstddef>

@@ -1,8 +1,8 @@
 // Quantisation of the values of a sparse message or of a dense vector.
 //
-// docs/message-format.md specifies the bytes. float16 and bfloat16 are plain conversions. In the
-// other types 256 values share a scale, and all scales come before all codes. With a residual, the
-// same pass does error feedback: the rounding errors stay in the residual.
+// docs/reference/message-format.md specifies the bytes. float16 and bfloat16 are plain conversions.
+// In the other types 256 values share a scale, and all scales come before all codes. With a
+// residual, the same pass does error feedback: the rounding errors stay in the residual.
 #pragma once
 
 #include <cstddef>

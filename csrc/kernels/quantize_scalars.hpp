@@ -1,5 +1,5 @@
 // Quantisation of single values: arithmetic that CPU and GPU share, so that both produce the same
-// bits. docs/message-format.md has the formulas.
+// bits. docs/reference/message-format.md has the formulas.
 #pragma once
 
 #include <cstdint>

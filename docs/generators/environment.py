@@ -1,4 +1,4 @@
-"""Check the tables of docs/environment.md against the source.
+"""Check the tables of docs/reference/environment.md against the source.
 
 The meanings are written in the page, since a variable has no one place in the source. The names
 are checked: those in the first column of its tables, where ``*`` stands for any text.
@@ -17,6 +17,12 @@ READ = re.compile(
     r'(?:environ(?:\.get\(|\.setdefault\(|\[)|getenv\(|envvar=)"([A-Z]\w+)"'
     r'|"([A-Z]\w+)" (?:not )?in [\w.]*environ\b'
 )
+# Set by launchers, by other libraries or by our own processes, so users need no row for them.
+UNLISTED = (
+    "OMPI_COMM_WORLD_*", "SLURM_*", "SLURMD_NODENAME", "TORCHELASTIC_RUN_ID",
+    "MPI4PY_RC_INITIALIZE", "PAROPT_REQUEUES", "PAROPT_ABORT_RECORD", "PAROPT_STANDBY",
+    "PAROPT_NODE_IS_LOST", "PAROPT_STEP_HOSTS", "PAROPT_RANKS",
+)  # fmt: skip
 
 
 def check(page: str, root: Path) -> None:
@@ -25,7 +31,8 @@ def check(page: str, root: Path) -> None:
     listed = {name for cell in cells for name in re.findall(r"`([A-Z][\w*]+)`", cell)}
     used = set(variables(root))
     patterns = [name for name in listed if not name.startswith("PAROPT_")]
-    missing = {name for name in used - listed if not any(fnmatchcase(name, p) for p in patterns)}
+    known = (*patterns, *UNLISTED)
+    missing = {name for name in used - listed if not any(fnmatchcase(name, p) for p in known)}
     unused = listed - used - {*patterns}
     faults = [f"the source uses {name}, so add a row for it" for name in sorted(missing)]
     faults += [f"the source does not use {name}, so remove its row" for name in sorted(unused)]

@@ -50,10 +50,14 @@ def advise_command(
 
     For PyTorch also compare DDP, FSDP2, tensor parallelism and pipeline parallelism.
 
-    Answers three questions: does a replica of the model fit one device, what share of a step is
+    Answers three questions: does a replica of the model fit one device, how much of a step is
     communication, and how much data is there? The computation is measured on this machine, and the
     network between the started ranks (`mpiexec -n 4 paropt advise CONFIG`). With `--network` it is
     not measured: the prediction is for `--nodes` times `--ntasks-per-node` ranks.
+
+    It recommends dense all-reduce if communication takes at most 30% of a step. Otherwise it picks
+    the shortest time to loss among the methods that keep the replicas identical, using the step
+    overheads from the benchmarks and including the compression warm-up.
     """
     with world() as comm:
         with comm.raise_on_all_ranks():

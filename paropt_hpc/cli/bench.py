@@ -21,14 +21,18 @@ def bench_command(
         Path | None,
         typer.Option("--dir", help="Folder of the results; by default runs/bench-DATE-TIME."),
     ] = None,
-    seconds: Annotated[float, typer.Option(help="About how long it may take.")] = 60,
+    seconds: Annotated[float, typer.Option(help="Approximate time limit.")] = 60,
 ) -> None:
-    """Time our collectives and kernels beside this machine's MPI and NumPy.
+    """Benchmark the collectives and kernels against this machine's MPI and NumPy.
 
-    All-reduce, gossip and the sparse sum are swept from 8 bytes to 64 MB. Each kernel is timed with
-    one thread and with all of the rank's, beside a copy of memory. If every rank has a GPU,
-    all-reduce, Top-k and index coding are timed there too, and the kernels of compress_gradients
-    are checked and timed beside plain PyTorch. Writes tables, a chart and JSON.
+    All-reduce, gossip and the sparse all-reduce are swept from 8 bytes to 64 MB. Each kernel is
+    timed with one thread and with all of the rank's threads, next to a memory copy. If every rank
+    has a GPU, all-reduce, Top-k and index encoding are also timed there, and the kernels of
+    compress_gradients are checked and compared with plain PyTorch. Writes tables, a chart and JSON.
+
+    The baselines are MPI's Allreduce for all-reduce, Sendrecv or Allgather plus NumPy for gossip
+    and the sparse all-reduce, a bfloat16 conversion for 4-bit quantization, and NumPy for the other
+    kernels (without encoding, for those of PeriodicSync).
     """
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
     with world() as comm:

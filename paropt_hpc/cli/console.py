@@ -178,7 +178,7 @@ def first_steps() -> None:
     table = Table(show_header=False, box=None, pad_edge=False)
     for command, purpose in _FIRST_STEPS.items():
         table.add_row(f"[bold]{command}[/]", purpose)
-    _out().print("Parallel optimisation on MPI clusters. First steps:\n", table, highlight=False)
+    _out().print("Parallel optimization on MPI clusters. First steps:\n", table, highlight=False)
     line('\nA PyTorch script needs no command: torch.distributed.init_process_group("paropt").')
 
 

@@ -64,7 +64,7 @@ _DEPRECATED = ".* is deprecated; use "
 _CTRL_C, _CLOSED_PIPE = 130, 141  # exit statuses
 
 app = typer.Typer(
-    help="Parallel optimisation on MPI clusters.",
+    help="Parallel optimization on MPI clusters.",
     epilog="Start several ranks with mpiexec: mpiexec -n 4 paropt train config.toml",
     context_settings={"help_option_names": ["--help", "-h"]},
     add_completion=False,
@@ -200,7 +200,7 @@ def optimize(
         bool, typer.Option("--check", help="Run one evaluation, and show command, files and value.")
     ] = False,
 ) -> None:
-    """Minimise a function, a program or a training, without gradients.
+    """Minimize a function, a program or a training run, without gradients.
 
     Results go to the run folder, `runs/NAME` by default: the complete configuration, a table of all
     evaluations, plots, and a summary with the best point.
@@ -215,8 +215,8 @@ def optimize(
 def tune(config_file: ConfigFile, assignments: Assignments = None, resume: Resume = False) -> None:
     """Search for good training settings, such as learning rate or density.
 
-    This is the short form of `paropt optimize` for trainings. Rank 0 only manages, so start one
-    rank more than should train.
+    This is the short form of `paropt optimize` for training runs. Rank 0 only dispatches trials,
+    so launch one extra rank.
     """
     given = [*(assignments or []), *(["tune.resume=true"] if resume else [])]
     _search(config_file, lambda: load_tuning(config_file, given))
@@ -258,8 +258,8 @@ def dashboard(
 ) -> None:
     """Show the evaluations of a search in a browser, while it runs or afterwards.
 
-    optuna-dashboard shows history, parallel coordinates, importance and fronts. It counts
-    evaluations anew; their attribute `number` is the number in evaluations.csv.
+    optuna-dashboard shows history, parallel coordinates, importance and fronts. It renumbers
+    evaluations; their attribute `number` is the number in evaluations.csv.
     """
     show_dashboard(folder, host, port)
 
@@ -272,7 +272,7 @@ def compare(
         typer.Option(metavar="FILE", help="Draw loss against time and against bytes, as a PNG."),
     ] = None,
 ) -> None:
-    """Print the figures of finished trainings or searches side by side, and draw losses."""
+    """Compare the metrics of finished runs side by side, and plot their losses."""
     names = [folder.resolve().name for folder in folders]
     if len({*names}) < len(names):
         names = [str(folder) for folder in folders]

@@ -19,5 +19,5 @@ Resume = Annotated[
 ]
 Sheet = Annotated[str | None, typer.Option(metavar="NAME", help="Sheet of a workbook.")]
 Decimal = Annotated[
-    str | None, typer.Option(metavar="MARK", help="Decimal mark, if the table leaves it open.")
+    str | None, typer.Option(metavar="MARK", help="Decimal mark, if it is ambiguous.")
 ]

@@ -21,7 +21,7 @@ __all__ = ["predict_command"]
 
 
 def predict_command(
-    run: Annotated[Path, typer.Argument(metavar="RUN", help="Folder of a finished training.")],
+    run: Annotated[Path, typer.Argument(metavar="RUN", help="Folder of a finished run.")],
     samples: Annotated[Path, typer.Argument(metavar="FILE", help="Table or other data file.")],
     output: Annotated[
         Path | None, typer.Option("--output", "-o", metavar="FILE", help="New CSV file to write.")
@@ -38,7 +38,7 @@ def predict_command(
 ) -> None:
     """Apply a trained model to new samples, with the columns and scaling of its training.
 
-    Prints the table as CSV, with the predicted label in a further column.
+    Prints the table as CSV, with the predicted label in an extra column.
     """
     if launched_rank(os.environ) > 0:
         return  # once is enough

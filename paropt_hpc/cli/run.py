@@ -30,14 +30,14 @@ class RunCommand(SubmitCommand):
 def run_command(
     context: typer.Context,
     mpi: Annotated[
-        str | None, typer.Option("--mpi", help="Value of srun --mpi; by default for the MPI here.")
+        str | None, typer.Option("--mpi", help="Value of srun --mpi; detected by default.")
     ] = None,
     min_nodes: Annotated[
         int | None,
         typer.Option(
             "--min-nodes",
             min=1,
-            help="Go on while so many nodes are left; by default MIN of #SBATCH --nodes=MIN-MAX.",
+            help="Fewest nodes to continue on; by default MIN of #SBATCH --nodes=MIN-MAX.",
         ),
     ] = None,
     signal_before: Annotated[
@@ -49,7 +49,7 @@ def run_command(
         ),
     ] = None,
     max_restarts: Annotated[
-        int, typer.Option("--max-restarts", min=0, help="How often the job may start again.")
+        int, typer.Option("--max-restarts", min=0, help="Maximum number of restarts.")
     ] = MAX_RESTARTS,
     result: Annotated[
         str | None,

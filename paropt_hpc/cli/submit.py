@@ -37,7 +37,7 @@ def submit_command(
         ),
     ] = None,
     nodes: Annotated[
-        str, typer.Option("--nodes", help="Number of nodes; with 2-4 the job outlives failed ones.")
+        str, typer.Option("--nodes", help="Number of nodes; with 2-4 the job survives lost nodes.")
     ] = "1",
     ntasks_per_node: Annotated[int, typer.Option("--ntasks-per-node", help="Ranks per node.")] = 1,
     cpus_per_task: Annotated[
@@ -81,7 +81,7 @@ def submit_command(
         ),
     ] = None,
     mpi: Annotated[
-        str | None, typer.Option("--mpi", help="Value of srun --mpi; by default for the MPI here.")
+        str | None, typer.Option("--mpi", help="Value of srun --mpi; detected by default.")
     ] = None,
     signal_before: Annotated[
         int | None,
@@ -112,7 +112,7 @@ def submit_command(
     The run folder gets the script, the log and the job number. Before its time limit, or when it is
     preempted, a job saves a checkpoint; it resumes when Slurm starts it again. A program gets
     SIGTERM instead, and is started again; see `paropt run`. The script has a partition, an account
-    and the like only if you name them; otherwise `SBATCH_ACCOUNT` and its kin hold.
+    and the like only if you name them; otherwise `SBATCH_ACCOUNT` etc. apply.
 
     For an experiment, all runs without a result are submitted, as one job array for each number of
     ranks. A run may have up to `--nodes` times `--ntasks-per-node` ranks. `--array` selects runs;

@@ -49,7 +49,7 @@ def train_command(
     resume: Resume = False,
     trace: Trace = None,
 ) -> None:
-    """Train a model on a table, or as its settings say, on all ranks that were started.
+    """Train a model on all ranks, from a table or a settings file.
 
     Results go to the run folder, `runs/NAME` by default: the model, the complete configuration,
     the metrics of every epoch, and a summary.

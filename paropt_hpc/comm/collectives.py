@@ -87,9 +87,9 @@ class Collectives(Messages):
     ) -> None:
         """Reduce a buffer over all ranks, in place or into `out`.
 
-        All ranks get the same bits, in every run on the same ranks, with every algorithm but
-        ``"mpi"`` and ``"nccl"``. float16 and bfloat16 are summed in float32 and rounded once;
-        integers wrap around.
+        All ranks get bitwise identical results, in every run on the same ranks, with every
+        algorithm but ``"mpi"`` and ``"nccl"``. float16 and bfloat16 are summed in float32 and
+        rounded once; integers wrap around.
 
         Parameters
         ----------
@@ -406,20 +406,20 @@ class Collectives(Messages):
         step: int = 0,
         out: NDArray[Any] | None = None,
     ) -> NDArray[Any]:
-        """Average a buffer with those of the neighbours, with the weights of a topology.
+        """Average a buffer with those of the neighbors, with the weights of a topology.
 
         Collective: every rank passes the same size, dtype, topology and step. Rank i gets
         ``sum over j of mixing_matrix(topology, step)[i, j] * (buffer of rank j)``. The terms are
-        added in a fixed order: its own first, then those of its neighbours by rank. Every product
+        added in a fixed order: its own first, then those of its neighbors by rank. Every product
         is rounded before it is added. Only the first call of a size allocates memory: at most
-        8 MiB, or two elements per neighbour if that is more.
+        8 MiB, or two elements per neighbor if that is more.
 
         Parameters
         ----------
         buffer : ndarray, any shape, float32, float64 or complex, contiguous, aligned
             Writable unless `out` is given. Or an array on a GPU, on all ranks.
         topology : Topology or PushTopology
-            The neighbours of each rank and their weights, for as many ranks as there are here.
+            The neighbors of each rank and their weights, for as many ranks as there are here.
         step : int
             Number of the step, from 0; a time-varying topology repeats after its period.
         out : ndarray, size and dtype of buffer, optional

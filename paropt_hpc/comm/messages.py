@@ -285,7 +285,7 @@ class Messages:
     def neighbor_exchange_bytes(
         self, payload: NDArray[np.uint8], topology: Topology | PushTopology, step: int = 0
     ) -> list[NeighborMessage]:
-        """Send one message to all neighbours and return theirs, which may differ in length.
+        """Send one message to all neighbors and return theirs, which may differ in length.
 
         Collective: every rank passes the same topology and step. The caller applies the weights;
         that of its own message is ``topology.neighbors(self.rank, step).own_weight``.
@@ -296,7 +296,7 @@ class Messages:
             This rank's message; n may be 0 and differ between ranks. If it is on a GPU, the
             messages returned are too.
         topology : Topology or PushTopology
-            The neighbours of each rank and their weights, for as many ranks as there are here.
+            The neighbors of each rank and their weights, for as many ranks as there are here.
         step : int
             As in :meth:`neighbor_exchange`.
 

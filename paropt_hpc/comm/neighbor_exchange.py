@@ -36,7 +36,7 @@ _DTYPES = (*FLOATS, np.dtype(np.complex64), np.dtype(np.complex128))
 
 
 class NeighborMessage(NamedTuple):
-    """The message of one neighbour."""
+    """The message of one neighbor."""
 
     #: rank of the neighbour
     rank: int

@@ -61,7 +61,7 @@ def ring_allreduce(
     """Reduce a buffer over all ranks, in place.
 
     Collective: every rank passes the same size, dtype, `op`, `segment_bytes` and `max_count`.
-    Arguments are checked before the first message. The result has the same bits on all ranks, in
+    Arguments are checked before the first message. The result is bitwise identical on all ranks, in
     every run on the same number of ranks, and from the native module and the reference (except for
     the payload of a NaN from a sum of two NaNs).
 

@@ -60,7 +60,7 @@ __all__ = [
 
 
 class Neighbors(NamedTuple):
-    """The neighbours of one rank in one step, ascending, and their weights."""
+    """The neighbors of one rank in one step, ascending, and their weights."""
 
     #: ranks that receive this rank's buffer
     targets: tuple[int, ...]
@@ -166,7 +166,7 @@ def ring(size: int) -> Topology:
 
 
 def torus(size: int, shape: tuple[int, int] | None = None) -> Topology:
-    """Join each rank to its four neighbours on a periodic grid.
+    """Join each rank to its four neighbors on a periodic grid.
 
     Parameters
     ----------

@@ -24,11 +24,11 @@ class RandomK(Sparsifier):
     Parameters
     ----------
     density : float
-        Share of the entries to send, in (0, 1]; at least one entry is sent.
+        Fraction of the entries to send, in (0, 1]; at least one entry is sent.
     momentum : float
         Momentum correction and momentum factor masking; see `Sparsifier`.
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
-        Send messages with quantised values; see `Sparsifier`. Default: no quantisation, which
+        Send messages with quantized values; see `Sparsifier`. Default: no quantization, which
         `take` and `put` need.
     seed : int
         The seed of the positions; the same on all ranks.

@@ -28,7 +28,7 @@ class Threshold(Sparsifier):
     momentum : float
         Momentum correction and momentum factor masking; see `Sparsifier`.
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
-        Quantise the values that are sent; see `Sparsifier`. Default: no quantisation.
+        Quantize the values that are sent; see `Sparsifier`. Default: no quantization.
     seed : int
         The seed of the random rounding of ``qsgd4``; must differ between ranks.
 

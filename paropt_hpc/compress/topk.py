@@ -38,8 +38,8 @@ class Sparsifier(Compressor):
         (momentum factor masking). The momentum of the optimizer must then be 0. 0 turns the
         correction off.
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
-        Quantise the values that are sent, as `Quantize` does; the rounding error stays in the
-        residual. Gradients must then be float32. Default: no quantisation.
+        Quantize the values that are sent, as `Quantize` does; the rounding error stays in the
+        residual. Gradients must then be float32. Default: no quantization.
     seed : int
         Of all random choices.
 
@@ -180,14 +180,14 @@ class TopK(Sparsifier):
     Parameters
     ----------
     density : float
-        Share of the entries to send, in (0, 1]; at least one entry is sent.
+        Fraction of the entries to send, in (0, 1]; at least one entry is sent.
     momentum : float
         Momentum correction and momentum factor masking [3]_; see `Sparsifier`.
     warmup_steps : int
         Steps during which the density falls from 1 to `density` in a geometric series, because
         early gradients change too fast to be sent late [3]_.
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
-        Quantise the values that are sent; see `Sparsifier`. Default: no quantisation.
+        Quantize the values that are sent; see `Sparsifier`. Default: no quantization.
     overshoot : float
         Multiply the selected entries by this factor in [1, 2) before they are sent. The residual
         keeps the difference, of the opposite sign. An entry that is sent every T steps is T / 2

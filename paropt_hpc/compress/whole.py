@@ -19,7 +19,7 @@ float32, latency dominates: compression would save no time and cost accuracy."""
 
 
 def why_whole(entries: int, ranks: int) -> str:
-    """Return the reason why gradients are sent whole although there is a compressor.
+    """Return the reason why gradients are sent uncompressed although there is a compressor.
 
     Parameters
     ----------
@@ -41,7 +41,7 @@ def why_whole(entries: int, ranks: int) -> str:
 
 
 class Whole:
-    """Replaces a compressor where gradients are sent whole.
+    """Replaces a compressor where gradients are sent uncompressed.
 
     It applies the momentum correction of the compressor. A residual from a saved state, for
     instance of a run on more ranks, is sent with the next gradient.

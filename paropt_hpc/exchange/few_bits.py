@@ -122,7 +122,7 @@ class FewBits(Exchange):
     which needs the `shapes` of the parameters; `paropt_hpc.train.Replica` sets them.
 
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
-    are sent whole. The state has 2 bytes for each entry, and 4 with the error feedback of 2 and 3
+    are sent uncompressed. The state has 2 bytes per entry, and 4 with the error feedback of 2 and 3
     bits. On another number of ranks it starts afresh.
 
     Parameters
@@ -130,7 +130,7 @@ class FewBits(Exchange):
     comm : Communicator
         The ranks that train together.
     bits : {0.25, 0.5, 1, 2, 3, 4, 8}
-        Bits for each entry. Scales add a quarter of a bit at 2 bits, and an eighth above.
+        Bits per entry. Scales add a quarter of a bit at 2 bits, and an eighth above.
     start_steps : int
         Below 2 bits, the steps of the compression warm-up, which send more.
     """
@@ -200,10 +200,10 @@ class FewBits(Exchange):
 
 
 class FewBitsConfig(ExchangeConfig):
-    """A gradient is sent in a few bits for each entry; at 4 it converges like a dense run."""
+    """A gradient is compressed to `bits` per entry; at 4 it converges like a dense run."""
 
     name: Literal["few-bits"] = "few-bits"
-    # for each entry, plus an eighth for scales (a quarter at 2); below 2, of the whole message
+    # per entry, plus an eighth for scales (a quarter at 2); below 2, of the whole message
     bits: _Bits = 4
     start_steps: Annotated[int, Field(ge=0)] = WARM_UP_STEPS  # below 2 bits, these send more
 

@@ -40,7 +40,7 @@ class Sparse(Exchange):
         values are summed by a dense all-reduce; otherwise messages are summed.
     scheme : {"auto", "allgather", "split", "reselect", "dense"}
         How messages are summed; see `sparse_allreduce`. With `Quantize`, ``"auto"`` never sends
-        more bits than it names: from 3 ranks on, the owner of a range quantises its mean again.
+        more bits than it names: from 3 ranks on, the owner of a range quantizes its mean again.
     clip_norm : float, optional
         Clip the gradient of each rank to this Euclidean norm before compression [1]_, section 3.2.
 
@@ -162,7 +162,7 @@ def sparse_allreduce(
     """Sum the sparse vectors of all ranks into a dense one.
 
     Collective: every rank passes a message for a vector of the same length and dtype, and the
-    same `scheme`, `op` and `keep`. All ranks get the same bits.
+    same `scheme`, `op` and `keep`. All ranks get bitwise identical results.
 
     Parameters
     ----------

@@ -24,7 +24,7 @@ bounded factor, or not at all. A block with an entry that is not finite decodes 
 
 Residual and square are uint16 arrays with the bits of bfloat16 numbers. They start as zeros, and
 have `padded` entries. All functions raise TypeError or ValueError for an array of the wrong dtype,
-length or layout. docs/message-format.md describes the bytes.
+length or layout. docs/reference/message-format.md describes the bytes.
 
 References
 ----------

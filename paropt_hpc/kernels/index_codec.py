@@ -1,6 +1,6 @@
 """Encode ascending positions: Rice near the entropy, packed for speed, and four more.
 
-``docs/message-format.md`` describes the bytes.
+``docs/reference/message-format.md`` describes the bytes.
 """
 
 import enum

@@ -1,7 +1,7 @@
 """Messages: one vector, sparse or whole, as bytes, with a header that lets a receiver check them.
 
-``docs/message-format.md`` describes the bytes. They are not trusted: for any bytes, these functions
-return what a sender encoded or raise MessageError.
+``docs/reference/message-format.md`` describes the bytes. They are not trusted: for any bytes, these
+functions return what a sender encoded or raise MessageError.
 """
 
 import itertools

@@ -1,6 +1,6 @@
 """Quantise the values of a sparse message or a dense vector, and return the rounding error.
 
-``docs/message-format.md`` describes the bytes.
+``docs/reference/message-format.md`` describes the bytes.
 """
 
 import enum

@@ -54,7 +54,7 @@ def select(
 
     With a residual, the same pass does error feedback. It selects from
     ``acc = residual + gradient``, and overwrites the residual by acc with 0 at the selected
-    entries. Residual and selected entries add up to acc, bit for bit (a residual that starts at 0
+    entries. Residual and selected entries add up to acc, bitwise (a residual that starts at 0
     never gets -0).
 
     Magnitudes are ordered by the bit pattern without its sign, read as an unsigned integer: NaN is

@@ -1,4 +1,9 @@
-"""Search without gradients: ask/tell algorithms on real, discrete, permutation and mixed spaces."""
+"""Search without gradients: ask/tell algorithms on real, discrete, permutation and mixed spaces.
+
+A point can be evaluated twice where parts of a search do not share their values. Islands learn them
+only at the next migration if the space has over a million points, or if there are more ranks than
+members. Asynchronous islands on different ranks share none, and array jobs only finished ones.
+"""
 
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     ALGORITHMS,

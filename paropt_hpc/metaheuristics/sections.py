@@ -107,7 +107,7 @@ class SearchRunConfig(Section):
     seed: Annotated[int, Field(ge=0)] = 0  # the same seed gives the same result
     evaluator: Literal["rows", "manager"] = "rows"  # `manager` is for evaluations of unequal length
     max_failures: Positive = 1000  # failures in a row that end the run
-    checkpoint_every: Positive | None = None  # generations; default: saving takes 1 % of the time
+    checkpoint_every: Positive | None = None  # generations; default: saving takes 1% of the time
     evaluations: Literal["auto"] | bool = "auto"  # save each; `auto`: not if they take < 100 us
     overwrite: bool = False  # replace the results in a run folder that has some
     resume: bool = False  # continue from the newest checkpoint, if there is one

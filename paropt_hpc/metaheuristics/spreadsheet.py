@@ -1,6 +1,11 @@
 """CSV files as spreadsheets save them: any separator, decimal mark, encoding and title.
 
 Rows keep their text, so that a file can be written again without changing what it holds.
+
+Users may sort ``evaluations.csv`` and add columns or a title, but must show all digits before
+saving. Text that a spreadsheet would convert starts with an apostrophe, and a variable named like
+another column gets the prefix ``space.``. Population algorithms resume from their checkpoint, so
+corrected values take effect only through ``run.earlier``.
 """
 
 import csv

@@ -34,7 +34,7 @@ def muon_and_adamw(
     Parameters
     ----------
     model : torch.nn.Module
-        The model to optimise. Its frozen parameters are left out.
+        The model to optimize. Its frozen parameters are left out.
     lr, betas, weight_decay
         As in ``torch.optim.AdamW``. Muon uses the same `lr` and `weight_decay`.
 
@@ -82,7 +82,7 @@ class Muon(Optimizer):
     Parameters
     ----------
     params : iterable of torch.Tensor or of dict
-        The parameters to optimise, each of two dimensions or more.
+        The parameters to optimize, each of two dimensions or more.
     lr, momentum, weight_decay : float
         :math:`\eta`, :math:`\mu` and :math:`\lambda`.
 
@@ -125,7 +125,7 @@ class MuonAdamW(Optimizer):
     Parameters
     ----------
     model : torch.nn.Module
-        The model to optimise. Its frozen parameters are left out.
+        The model to optimize. Its frozen parameters are left out.
     lr, betas, eps, weight_decay
         As in ``torch.optim.AdamW``. Muon uses the same `lr` and `weight_decay`.
     momentum : float

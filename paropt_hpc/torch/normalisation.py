@@ -43,7 +43,7 @@ class _Sum(torch.autograd.Function):
 
 
 class SyncBatchNorm(BatchNorm):
-    """Normalise by mean and variance over the batches of all ranks.
+    """Normalize by mean and variance over the batches of all ranks.
 
     Works on CPUs, unlike ``torch.nn.SyncBatchNorm``. The result is that of one process with the
     whole batch, even if some ranks have more samples than others, or none. Each pass costs one
@@ -122,7 +122,7 @@ class SyncBatchNorm(BatchNorm):
 
 
 class GhostBatchNorm(BatchNorm):
-    """Normalise small parts of a rank's batch, each by itself; no communication.
+    """Normalize small parts of a rank's batch, each by itself; no communication.
 
     This keeps the noise of small batches where the whole one is large (E. Hoffer, I. Hubara,
     D. Soudry, "Train longer, generalize better", NeurIPS 2017, algorithm 1).

@@ -1,4 +1,9 @@
-"""Compares a trained model with a constant guess, so that a useless one says so."""
+"""Compares a trained model with a constant guess, so that a useless one says so.
+
+The summary gets ``baseline_accuracy`` (the most frequent class) or ``baseline_rmse`` (the mean),
+and the classes that are ``never_predicted``. PyTorch datasets are not compared, since their labels
+are not at hand.
+"""
 
 import logging
 from collections.abc import Callable, Mapping

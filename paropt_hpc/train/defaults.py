@@ -2,6 +2,14 @@
 
 The fixed defaults suit dense gradients, on some thousand samples of classes. The rules here replace
 them elsewhere. They never change a key that the user has set, nor a run that has begun.
+
+- A small table gets up to 100 epochs, since ten would be too few steps.
+- A batch has at least one sample per rank. In regression the last batch is at least half full,
+  since a few samples would take a full step on their noise.
+- The learning rate falls for samples of large norm, the hidden layer narrows above 65,536 features,
+  and CHOCO's ``gamma`` falls with the density.
+- With SGD, the density rises until the average entry is sent 20 times, or 50 with ``randomk``.
+  ``topk`` and ``threshold`` get Nesterov momentum; ``randomk`` and signs get little or none.
 """
 
 import json

@@ -3,6 +3,9 @@
 Error feedback sends an entry of a gradient once in 1 / density updates on average. That does not
 matter in a long run; at the end of a short one, much of the gradients has not been sent. With local
 steps an entry waits local steps / density on average.
+
+The lowest density without a warning is 2.5 / steps for Top-k with SGD, 20 / steps with Adam, AdamW
+or LAMB, and 50 / steps for ``randomk``, whose large entries wait as long as its small ones.
 """
 
 import logging

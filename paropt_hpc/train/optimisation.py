@@ -11,7 +11,7 @@ __all__ = ["TrainConfig"]
 
 
 class TrainConfig(OptimizerConfig, ScheduleConfig):
-    """The optimisation; the keys of the optimizer and of the schedule are in the same table."""
+    """The optimization; the keys of the optimizer and of the schedule are in the same table."""
 
     epochs: Positive = 10  # passes over the training part; by default more for a small table
     device: Literal["cpu", "gpu"] = "cpu"  # `gpu` needs CuPy and a GPU for each rank

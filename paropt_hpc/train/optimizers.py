@@ -101,7 +101,7 @@ class OptimizerConfig(Choice):
 
     discriminator = "optimizer"
     optimizer: str = "sgd"  # method that turns gradients into updates
-    weight_decay: NotNegative = 0.0  # pull of all parameters towards zero
+    weight_decay: NotNegative = 0.0  # pull of all parameters toward zero
 
     states: ClassVar[int] = 1  # vectors in its state, each as long as the parameters
     adaptive: ClassVar[bool] = False  # one large gradient changes less than many small ones

@@ -1,4 +1,9 @@
-"""Which samples a rank trains on in each step."""
+"""Which samples a rank trains on in each step.
+
+All ranks draw the same permutation per epoch, and split each global batch into shards. A dense run
+therefore equals a single process up to the order of additions. In an incomplete last batch,
+gradients are weighted by their number of samples, and a rank without samples still takes part.
+"""
 
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -4,8 +4,9 @@ To record a release, with its source tree built in place and PyTorch installed:
 
     PYTHONPATH=TREE python tests/compat/surface.py > tests/fixture/releases/COMMIT/surface.json
 
-The names are those that docs/api.md lists. The surfaces up to b1666b2 also have the path of every
-module, and most names of an ``__all__``; these stay, since each surface is checked by itself.
+The names are those that docs/reference/public-names.md lists. The surfaces up to b1666b2 also have
+the path of every module, and most names of an ``__all__``; these stay, since each surface is
+checked by itself.
 
 It inspects live objects. A static tool such as griffe sees neither the names that are loaded on
 demand, nor settings and flags.
@@ -159,7 +160,7 @@ def all_settings(roots):
 
 
 def main():
-    reference = Path(paropt_hpc.__file__).parents[1] / "docs" / "api.md"
+    reference = Path(paropt_hpc.__file__).parents[1] / "docs" / "reference" / "public-names.md"
     names = public_names(reference.read_text(encoding="utf-8"))
     parts = {"names": names, "settings": all_settings(SETTINGS), "flags": flags()}
     # One line for each entry, so that a search shows it whole.

@@ -28,13 +28,15 @@ RELEASES = {
     path.parent.name: json.loads(path.read_text()) for path in FOLDER.glob("*/surface.json")
 }
 ROOT = Path(__file__).parents[2]
-LISTED = surface.listed((ROOT / "docs" / "api.md").read_text(encoding="utf-8"))
+LISTED = surface.listed(
+    (ROOT / "docs" / "reference" / "public-names.md").read_text(encoding="utf-8")
+)
 NEEDS = [
     "nothing",
     pytest.param("torch", marks=pytest.mark.torch),
     pytest.param("frameworks", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.frameworks]),
 ]
-# Every entry is explained in docs/upgrading.md.
+# Every entry is explained in CHANGELOG.md.
 CORRECTED = {"AdaptivePenalty(weight)", "submit --signal-before"}
 CHANGED = {
     "2dad7c3": {

@@ -1,7 +1,7 @@
 """The blocks of code in the README and the guide.
 
 As a program, ``python code_blocks.py PAGE`` runs the Python blocks of a page in one namespace,
-after ``preludes/<stem of the page>.py``, which defines what the page leaves to its reader. If it
+after ``preludes/<path below docs>.py``, which defines what the page leaves to its reader. If it
 defines ``after_block``, that function gets the text of each block that has run.
 """
 
@@ -49,7 +49,9 @@ def run_as_script(page):
     sys.path[:0] = ["", str(PRELUDES)]
     # The guide shows today's way; what libraries deprecate among themselves is not its fault.
     warnings.filterwarnings("error", category=DeprecationWarning, module=r"__main__|paropt_hpc")
-    prelude = PRELUDES / f"{page.stem}.py"
+    docs = ROOT / "docs"
+    name = page.relative_to(docs) if page.is_relative_to(docs) else page.name
+    prelude = (PRELUDES / name).with_suffix(".py")
     if prelude.exists():
         exec(compile(prelude.read_text(encoding="utf-8"), prelude, "exec"), vars(script))
     for block in python_blocks(page):

@@ -75,7 +75,7 @@ def test_a_faulty_marker_is_refused(page, capsys, text, message):
         ("settings paropt_hpc.train.Config", "| `lr` | number > 0 | `0.1` | learning rate"),
         ("commands", "| `--port` | integer | `8080` | Port to listen on. |"),
         ("names paropt_hpc.compress", "| `Quantize` | Send every entry in fewer bits. |"),
-        ("arguments paropt_hpc.exchange FewBits", "| `bits` | {2, 3, 4, 8} | `4` | Bits for"),
+        ("arguments paropt_hpc.exchange FewBits", "2, 3, 4, 8} | `4` | Bits per entry"),
         ("arguments paropt_hpc.metaheuristics\nGenetic", "| `population` | int | `100` | Number"),
     ],
 )

@@ -65,8 +65,12 @@ def test_a_faulty_block_is_named_by_its_line(tmp_path, code, error):
     assert done.stderr.splitlines()[-1].startswith(error)
 
 
-def test_the_worked_example_prints_what_its_page_shows(capsys):
-    found = code_blocks.blocks(ROOT / "docs" / "which-method.md")
-    code, shown = (block.text for block in found if block.language in ("python", "text"))
-    exec(code, {})
-    assert capsys.readouterr().out == shown
+@pytest.mark.parametrize(
+    ("mbit", "budget", "fastest"), [(1000, 12, ["4 bits"]), (100, 1.2, ["1 bit", "PeriodicSync"])]
+)
+def test_the_link_budget_agrees_with_its_page(mbit, budget, fastest):
+    command = [sys.executable, ROOT / "examples" / "link_budget.py", f"--mbit={mbit}"]
+    first, *lines = subprocess.check_output(command, text=True).splitlines()
+    seconds = {line.split(":")[0]: float(line.split()[-2]) for line in lines}
+    assert float(first.split()[1]) == pytest.approx(budget, rel=0.01)
+    assert [name for name in seconds if seconds[name] == min(seconds.values())] == fastest

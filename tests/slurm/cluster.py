@@ -118,7 +118,8 @@ class Cluster:
             # Jobs share the cores of this machine: a waiting rank yields its core.
             "MPIR_CVAR_POLLS_BEFORE_YIELD": "1",
             "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1",
-            # Over UCX, MPICH's wheel fails at random to start under pmi2; see docs/cluster.md.
+            # Over UCX, MPICH's wheel fails at random to start under pmi2; see
+            # docs/troubleshooting.md.
             "MPIR_CVAR_CH4_NETMOD": "ofi",
         }
 

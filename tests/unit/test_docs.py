@@ -91,14 +91,15 @@ def sweep():
 def commands_of(page, folder):
     """Return the commands of a page; each TOML block is trained in a separate folder."""
     place, found, alone = None, [], []
+    name = f"{page.parent.name}-{page.stem}"
     for line, language, text in blocks(page):
         if language in ("python", "text"):  # tests/guide runs the Python blocks
             continue
         if language == "toml":
-            place = workplace(folder / f"{page.stem}-{line}", text)
+            place = workplace(folder / f"{name}-{line}", text)
             alone += [] if "[axes]" in text else [place]
         elif language in ("console", "bash", "sh", ""):
-            place = place or workplace(folder / page.stem, "")
+            place = place or workplace(folder / name, "")
             found += [parsed(line, place) for line in lines_of(language, text)]
         else:
             raise ValueError(f"{page}:{line}: what is a block of {language!r}?")

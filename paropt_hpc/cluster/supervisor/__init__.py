@@ -4,6 +4,26 @@
 and by which commands. `controller` asks Slurm, which alone decides what nodes belong to the job.
 `start` prepares the loop of `supervision`, and `standby` takes that over if its node fails.
 On each rank `_task` starts the program, and `_records` holds how the ranks have ended.
+
+Slurm waits for and usually signals only the process that it has started, so `_task` forwards
+signals: to the command, and on to the children of shells and of processes without a handler. It
+spares pipeline readers and background commands, and bypasses wrappers that would kill their child.
+What remains of a rank is killed when its program ends.
+
+Once a rank has stopped, the others have ``--signal-before``, and at least 30 s. A program that
+ignores SIGTERM could be requeued forever, so its second start is signaled earlier; if it does not
+end earlier too, the third gets no signal. That is impossible with ``#SBATCH --signal`` without
+``B:``, where Slurm signals the ranks itself; such a program needs ``--result``. MPICH's leftover
+shared memory is removed if it is named after this job, since restarted ranks would hang on it.
+
+The processes of a job pass these variables to each other:
+
+- ``PAROPT_REQUEUES``: the job restarts itself, so a stopped run need not say how to resume.
+- ``PAROPT_ABORT_RECORD``: where a rank records its status before ``MPI_Abort`` kills all ranks.
+- ``PAROPT_STANDBY``: the orders of the standby processes.
+- ``PAROPT_NODE_IS_LOST``: a command that tells a failed node from a failed simulation.
+- ``PAROPT_STEP_HOSTS``: the surviving nodes, whose free cores Slurm miscounts.
+- ``PAROPT_RANKS``: the rank count, in batch scripts of earlier releases.
 """
 
 from paropt_hpc.cluster.supervisor.plan import Request

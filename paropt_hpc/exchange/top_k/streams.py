@@ -2,7 +2,7 @@
 
 Packing takes from a vector what its code can hold, and leaves the rest as the residual. An owner
 adds what arrives to its own residual and packs that, so it needs no second one.
-docs/message-format.md describes the bytes.
+docs/reference/message-format.md describes the bytes.
 """
 
 from collections.abc import Sequence

@@ -167,7 +167,7 @@ class SimulatedAnnealing(_Chains):
     steps : int
         Generations until the end temperature, which then stays constant.
     start_temperature : float, optional
-        Default: 80 % of the first worsening moves are accepted.
+        Default: 80% of the first worsening moves are accepted.
     end_temperature : float, optional
         Default: 1e-6 times the start temperature.
     """
@@ -271,9 +271,9 @@ class ParallelTempering(_Chains):
         See `PopulationAlgorithm`; at least 2 replicas.
     coldest, hottest : float, optional
         Lowest and highest temperature, with a geometric ladder between. Default: the hottest
-        accepts 80 % of the first worsening moves, the coldest is 1e-4 times as high.
+        accepts 80% of the first worsening moves, the coldest is 1e-4 times as high.
     exchange_every : int
-        Generations between exchanges; even and odd pairs of neighbours alternate.
+        Generations between exchanges; even and odd pairs of neighbors alternate.
     """
 
     _min_population = 2

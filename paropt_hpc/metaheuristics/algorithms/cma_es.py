@@ -85,6 +85,9 @@ class _Rates:
 class CMAES(Algorithm):
     """CMA-ES, by default without restarts.
 
+    Use a larger `population` for noisy or multimodal functions, or to occupy more ranks. BIPOP also
+    restarts with small populations, which suits narrow minima.
+
     Parameters
     ----------
     space, seed, constraints
@@ -96,7 +99,7 @@ class CMAES(Algorithm):
         Initial standard deviation, relative to the range of a column.
     start : array_like, shape (dimension,) or (2, dimension), optional
         Initial mean, or two corners of a box from which each run draws its mean. Default: the
-        middle 80 % of the range; restarts after a single row use it too.
+        middle 80% of the range; restarts after a single row use it too.
     restarts : str
         What happens when a run has converged or stagnates. ``none``: the algorithm is done.
         ``ipop``: a new run with twice the samples (A. Auger and N. Hansen, CEC 2005). ``bipop``:

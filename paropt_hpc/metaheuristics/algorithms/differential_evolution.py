@@ -28,12 +28,15 @@ class DifferentialEvolution(PopulationAlgorithm):
     evolution: a comparative study on numerical benchmark problems", IEEE Transactions on
     Evolutionary Computation 10, 2006.
 
+    For separable functions and small budgets, try a `population` of 20 to 40 and a `crossover` of 0
+    to 0.2. The mutation ``best/1`` converges faster, but explores less.
+
     Parameters
     ----------
     space, seed, population, constraints
         See `PopulationAlgorithm`; at least 4 members.
     mutation : str
-        ``rand/1``; or ``best/1`` or ``current-to-best/1``, which move towards the best member.
+        ``rand/1``; or ``best/1`` or ``current-to-best/1``, which move toward the best member.
     weight : float, optional
         F, the weight of a difference, in (0, 2]; default: it adapts.
     crossover : float, optional

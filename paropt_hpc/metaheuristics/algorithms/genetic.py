@@ -36,6 +36,8 @@ MUTATION_STEPS = ("polynomial", "gaussian")
 class Genetic(PopulationAlgorithm):
     """A genetic algorithm for any space.
 
+    For tours, use the operators ``edge`` and ``inversion``; for assignments, ``pmx`` and ``swap``.
+
     Parameters
     ----------
     space, seed, population, constraints

@@ -132,6 +132,9 @@ class _Swarm(PopulationAlgorithm):
 class ParticleSwarm(_Swarm):
     """A particle swarm; its members are the best positions of the particles.
 
+    If the swarm ends in a local minimum, use the ``ring`` neighborhood, which spreads good points
+    slowly. For angles, use periodic bounds.
+
     Parameters
     ----------
     space, seed, population, constraints
@@ -140,7 +143,7 @@ class ParticleSwarm(_Swarm):
         ``global``, ``ring`` or ``von-neumann``: whose best positions a particle knows.
     inertia, own, social : float
         The weight of a particle's velocity, of the pull to its own best position, and of the pull
-        to the best one of its neighbours: w, c1 and c2. The defaults are the constriction
+        to the best one of its neighbors: w, c1 and c2. The defaults are the constriction
         coefficients of Clerc and Kennedy.
     speed_limit : float
         Largest speed relative to the range of a column; above 0.
@@ -233,7 +236,7 @@ class BinarySwarm(_Swarm):
         As for ``pso``.
     inertia, own, social : float
         The weight of a particle's velocity, of the pull to its own best position, and of the pull
-        to the best one of its neighbours: w, c1 and c2.
+        to the best one of its neighbors: w, c1 and c2.
     speed_limit : float
         Largest log-odds: the smaller, the more bits flip at random.
     """

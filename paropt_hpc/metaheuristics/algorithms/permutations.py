@@ -65,7 +65,7 @@ def partially_mapped_crossover(first: Order, second: Order, rng: np.random.Gener
 
 
 def edge_recombination(first: Order, second: Order, rng: np.random.Generator) -> Order:
-    """Build a tour from edges of both parents; neighbours with the fewest edges left come first.
+    """Build a tour from edges of both parents; neighbors with the fewest edges left come first.
 
     D. Whitley, T. Starkweather and D. Fuquay, "Scheduling problems and traveling salesmen: the
     genetic edge recombination operator", ICGA 1989.

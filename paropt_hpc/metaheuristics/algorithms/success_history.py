@@ -40,7 +40,7 @@ class LSHADE(PopulationAlgorithm):
     budget : int, optional
         Evaluations in which the population shrinks to 4; default: it does not, which is SHADE.
     greediness : float
-        p: the share of best members towards which trials move.
+        p: the share of best members toward which trials move.
     archive : float, optional
         Size of the archive of replaced members, relative to the population; default: 2.6, as in the
         paper, but 1, as in JADE, from 100,000 members on, to save memory.

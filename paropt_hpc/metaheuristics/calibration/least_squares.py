@@ -1,4 +1,13 @@
-"""Refines points by least squares, from one start or from several."""
+"""Refines points by least squares, from one start or from several.
+
+Finite differences and tolerances follow the digits that the program prints. With few digits the
+differences are long and central; with many, two more evaluations measure the noise.
+
+The search restarts until another start confirms the fit, unless it is within the uncertainties.
+Curves without uncertainties need no confirmation if the residuals have no trend, or if the user's
+guess has led to within 3% of their spread. A poor fit needs up to eight starts that agree, or three
+if the budget allows no more. The default budget is 100 Jacobians.
+"""
 
 import itertools
 import math

@@ -66,7 +66,7 @@ _LONG = 300  # maximum length of a point in a message
 
 
 class Search:
-    """Minimises an objective by one or more algorithms, over all ranks.
+    """Minimizes an objective by one or more algorithms, over all ranks.
 
     The constructor, :meth:`run` and :meth:`free` are collective.
 

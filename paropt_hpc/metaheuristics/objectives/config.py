@@ -43,14 +43,14 @@ def idle_setting(section: Section, known: Sequence[str]) -> str | None:
 
 
 class ObjectiveConfig(ProgramConfig):
-    """What to minimise: one of command, function, benchmark, tsplib and train."""
+    """What to minimize: one of command, function, benchmark, tsplib and train."""
 
     function: str | None = None  # `module:callable`, which gets a dict of values
     benchmark: str | None = None  # a test function with its own space, such as `rastrigin`
     dimension: Positive = 30  # number of variables of a benchmark
     tsplib: str | None = None  # a TSPLIB file: find its shortest tour
     train: str | None = None  # file of a training; the variables are its settings
-    figure: Literal["test_error", "final_loss"] = "test_error"  # of a training: value to minimise
+    figure: Literal["test_error", "final_loss"] = "test_error"  # of a training: value to minimize
     # for a function: it takes one point, all points at once, or one point in compiled code
     kind: Literal["scalar", "vectorised", "compiled"] = "scalar"
     rows: bool = False  # for a function: pass a vector, not a dict; always so if `compiled`

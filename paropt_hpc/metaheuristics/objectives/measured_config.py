@@ -1,4 +1,13 @@
-"""The settings of a measured quantity."""
+"""The settings of a measured quantity.
+
+- The default ``x`` skips an unnamed first column, where pandas and R number the rows. If it holds
+  names, each row is one value, and its name is the label to find in the output.
+- Of two simulated columns with one name the first is read, and of several tables with one header
+  the last. Pages whose abscissa continues in the same direction count as one table.
+- A curve whose abscissa turns back fails, unless it has exactly the measured abscissae.
+- If the first output looks complete but lacks the columns, or has a nearly equal label or file
+  name, the settings are wrong. That evaluation is ``fatal``, and no further one starts.
+"""
 
 import re
 from typing import Any

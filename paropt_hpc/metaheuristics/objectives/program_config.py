@@ -1,4 +1,15 @@
-"""The settings of an objective that is a program."""
+"""The settings of an objective that is a program.
+
+- A plain placeholder has at most 20 characters, since Fortran programs silently drop the rest. The
+  table of evaluations holds the number that the program got.
+- In a word of the command or a text of ``inputs`` that is a valid format string, ``{{`` is a brace.
+- A path stays in the evaluation's folder if it names an input file or ``output``, or follows ``-o``
+  or ``--output``. Inside ``sh -c``, only the programs and the inputs of the first command are
+  looked up in the user's folder.
+- Linked files and those in the user's folder are shared by all evaluations. If the program changes
+  one, the search warns and saves its earlier contents, up to 16 MiB.
+- MPI settings in the environment reach the program; a launcher's rank variables do not.
+"""
 
 import hashlib
 from pathlib import Path

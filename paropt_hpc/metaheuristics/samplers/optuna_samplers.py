@@ -216,7 +216,7 @@ def _finish(optuna: Any, study: Any, trial: Any, record: Record, outputs: int) -
 class Parzen(OptunaSampler):
     """Tree-structured Parzen estimators: for many evaluations and categorical variables.
 
-    See J. Bergstra et al., "Algorithms for hyper-parameter optimization", NIPS 2011.
+    See J. Bergstra et al., "Algorithms for hyperparameter optimization", NIPS 2011.
 
     Parameters
     ----------

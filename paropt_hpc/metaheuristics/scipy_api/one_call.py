@@ -75,7 +75,7 @@ def minimize(
     recombination: float | None = None,
     init: Any = None,
 ) -> OptimizeResult:
-    """Minimise a function within bounds, without gradients.
+    """Minimize a function within bounds, without gradients.
 
     Under ``mpiexec`` all ranks call it, share the evaluations, and get the same result. The
     parameters from `constraints` on are those of `scipy.optimize.differential_evolution`.
@@ -163,6 +163,29 @@ def minimize(
         On every rank.
     EvaluationError
         On every rank, if no call has returned a value, or a worker has died.
+
+    Notes
+    -----
+    Differences from SciPy:
+
+    - ``classic-de`` draws other random numbers.
+    - Every rank calls a function that is given as ``strategy``. It must take its random numbers
+      from its argument ``rng``, or the ranks would get different points.
+    - A dict or a string in `args` is one argument. If `f` can take a list or an array both unpacked
+      and whole, it is unpacked with a warning.
+    - No relative tolerance can be met at a minimum of 0. So with ``tol`` alone it is also a success
+      if the best value is within 1e-8 of 0, and both it and the spread have shrunk to 1e-8 of the
+      first generation's spread.
+    - ``workers`` are forked. If one dies, the search ends with an error. That happens to a parallel
+      Numba function which has run before the search; use ``mpiexec`` for it.
+    - Ranks share one search, so they compare a checksum of the code and data that the function can
+      reach. If it differs and a call takes under 10 ms, each rank evaluates the best point up to 8
+      times, outside the budget and ``nfev``. Different values are then an error, or a warning if
+      they are noisy. A slower function gets only a warning. Files and compiled code are not
+      compared.
+    - The result has no ``population`` and no ``jac``. The result that the callback gets has the
+      population.
+    - Bounds that look like the two corners of ``curve_fit`` get a warning.
     """
     with _ranks(comm) as ranks, as_arguments():
         with ranks.raise_on_all_ranks():

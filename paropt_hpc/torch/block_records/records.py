@@ -1,4 +1,4 @@
-"""The block records of docs/message-format.md in plain PyTorch, with the bytes of the kernel.
+"""The block records of docs/reference/message-format.md in plain PyTorch, with the kernel's bytes.
 
 All blocks of one length are handled together, whichever tensors they belong to. No shape depends on
 a value, so the host never waits.

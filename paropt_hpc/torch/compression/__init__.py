@@ -3,6 +3,10 @@
 `ddp` or `hsdp` hands each of a gradient's `chunks` to the `averager`. Its compressor, `quantizer`
 or `top_k`, makes a `Job` of the chunk for one of the `lanes`. The lane sums the chunk inside the
 node, and averages it between the nodes by the compressor's part of `paropt_hpc.exchange`.
+
+Beside that path, `trial` times the first steps for ``"auto"``, and `advice` reports other traffic.
+`state` saves and loads, and `migration` converts a stored state to other chunks. `muon_matrices`
+finds the gradients that pass through `whitening`.
 """
 
 from torch import nn
@@ -32,7 +36,7 @@ _OTHER_WRAPPERS = {
 def compress_gradients(
     model: nn.Module, bits: float | str = "auto", *, start_steps: int = WARM_UP_STEPS
 ) -> GradientCompression:
-    """Send gradients between nodes in a few bits; collective over the ranks of the model.
+    """Compress gradients between nodes; collective over the ranks of the model.
 
     All ranks get the same mean gradient in the same step, so the optimizer and the loop stay as
     they are; only L-BFGS needs 8 bits. Inside a node gradients are summed uncompressed, and on a
@@ -42,14 +46,13 @@ def compress_gradients(
     ----------
     model : torch.nn.Module
         A ``DistributedDataParallel``, also inside ``torch.compile``; or a model after
-        ``fully_shard`` on a mesh of two dimensions, whose replicas then exchange few bits.
+        ``fully_shard`` on a two-dimensional mesh (HSDP).
     bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
-        Bits for each entry of a gradient. Fewer bits make a step shorter on a slow link, and may
-        need more steps; 32 sends them uncompressed. ``"auto"`` sends 4 bits in the first steps
-        and times the computation and the link. Of the settings that keep zeros and cost at most
-        5 % more steps, it then keeps the one that it expects to reach a given loss soonest.
-        Below 2 bits, a low-rank component of each matrix travels at once and the rest by Top-k,
-        some steps late. The number is then the size of the whole message; FSDP2 cannot use it.
+        Bits per parameter. Fewer bits shorten a step on a slow link, but may add steps. 32 means no
+        compression, and 2 to 8 select quantization. Smaller values select low-rank plus Top-k,
+        count the entire message, and do not support HSDP. ``"auto"`` times the first steps at 4
+        bits. It then keeps the setting with the shortest predicted time to loss, among those that
+        preserve zeros and add at most 5% more steps.
     start_steps : int
         Below 2 bits, the length of the compression warm-up, whose steps send more entries. Without
         it a run may need far more steps.
@@ -57,7 +60,7 @@ def compress_gradients(
     Returns
     -------
     GradientCompression
-        The state of this rank. Save it with the model, to resume to the bit.
+        The state of this rank. Save it with the model for a bitwise identical resume.
 
     Examples
     --------

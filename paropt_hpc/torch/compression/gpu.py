@@ -2,6 +2,11 @@
 
 They come from `_cuda` where that is built, and otherwise from NVRTC. The project's tests run them
 only emulated, so each process checks them on its own GPU before it trusts them with a gradient.
+
+The tests bound the work, without NCCL and whitening. A quantized chunk of up to 6.6 million entries
+takes at most 12 launches, and 40 bytes of memory traffic per parameter. For GPT-2 at one bit, on
+two or four nodes with one GPU each, the bounds are 1,000 operations per step, 60 per chunk, and 70
+bytes per parameter. A byte counts once for each kernel that reads it and each that writes it.
 """
 
 import functools

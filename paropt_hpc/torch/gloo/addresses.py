@@ -1,4 +1,8 @@
-"""The network addresses of this host, in the order in which gloo should try them."""
+"""The network addresses of this host, in the order in which gloo should try them.
+
+The host name's address comes first, then the interfaces of ``NCCL_SOCKET_IFNAME``, then the route
+to ``MASTER_ADDR``, and then all others.
+"""
 
 import contextlib
 import ctypes

@@ -18,7 +18,7 @@ class TopKState(CompressionState):
     Parameters
     ----------
     density : float
-        Share of the entries to send, in (0, 1].
+        Fraction of the entries to send, in (0, 1].
     group, model, scaler : optional
         See `CompressionState`.
     **options

@@ -38,6 +38,7 @@ class CompressionState(ABC):
     scaler : torch.amp.GradScaler, optional
         With it the residuals follow the loss scale. Without it, what they hold counts double after
         the scale is halved. A step with an overflow stays out of them in either case.
+        That takes a backup, and up to 8 bytes per parameter in all.
     """
 
     def __init__(

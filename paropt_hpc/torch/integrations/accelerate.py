@@ -28,7 +28,7 @@ _REMEDIES = in_framework(
 def compress_gradients(
     accelerator: Accelerator, bits: float | str = "auto", *, start_steps: int = WARM_UP_STEPS
 ) -> Compression:
-    """Send gradients between nodes in a few bits; call it before or after ``prepare``.
+    """Compress gradients between nodes; call it before or after ``prepare``.
 
     ``save_state`` and ``load_state`` keep the state of each rank that calls them.
 
@@ -37,7 +37,7 @@ def compress_gradients(
     accelerator : accelerate.Accelerator
         The accelerator of the training loop. It is changed in place.
     bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
-        Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
+        Bits per entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
     start_steps : int
         Below 2 bits, the first exchanges that send more.
     """

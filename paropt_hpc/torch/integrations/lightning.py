@@ -35,7 +35,7 @@ _IN_FABRIC = in_framework(
 def compress_gradients(
     trainer: Trainer | Fabric, bits: float | str = "auto", *, start_steps: int = WARM_UP_STEPS
 ) -> Compression:
-    """Send gradients between nodes in a few bits; call it before ``fit`` or ``setup``.
+    """Compress gradients between nodes; call it before ``fit`` or ``setup``.
 
     The state of each rank is saved beside a checkpoint, in ``NAME.ckpt.compress-gradients``.
 
@@ -44,7 +44,7 @@ def compress_gradients(
     trainer : lightning.Trainer or lightning.Fabric
         With the strategy ``"ddp"``. It is changed in place.
     bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
-        Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
+        Bits per entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
     start_steps : int
         Below 2 bits, the first exchanges that send more.
     """
@@ -131,6 +131,12 @@ def use_periodic_sync(trainer: Trainer | Fabric, **options: Any) -> Driver:
     **options
         Keyword arguments of `PeriodicSync`. With ``total_steps`` the end of a run in Fabric is
         known, so evaluations and checkpoints before it send fewer bytes.
+
+    Notes
+    -----
+    Lightning's check for SIGTERM travels with the messages, so all ranks stop about two steps after
+    the signal, or after a running validation. As with DDP, a resumed run can differ: Lightning
+    saves no RNG state, and repeats batches within an epoch unless the data loader has a state.
     """
     _check(trainer, "use_periodic_sync")
     fits = isinstance(trainer, Trainer)

@@ -26,14 +26,14 @@ _REMEDIES = in_framework(
 def compress_gradients(
     trainer: Trainer, bits: float | str = "auto", *, start_steps: int = WARM_UP_STEPS
 ) -> Compression:
-    """Send gradients between nodes in a few bits; call it before ``train``.
+    """Compress gradients between nodes; call it before ``train``.
 
     Parameters
     ----------
     trainer : transformers.Trainer
         The trainer, also of a subclass. Its checkpoints get the state of each rank.
     bits : {"auto", 0.25, 0.5, 1, 2, 3, 4, 8, 32}
-        Bits for each entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
+        Bits per entry of a gradient, as in `paropt_hpc.torch.compress_gradients`.
     start_steps : int
         Below 2 bits, the first exchanges that send more.
     """
@@ -75,6 +75,14 @@ def use_periodic_sync(trainer: Trainer, **options: Any) -> Driver:
         because that would wait for the other nodes in every step.
     **options
         Keyword arguments of `PeriodicSync`.
+
+    Notes
+    -----
+    The folder ``periodic-sync`` is used only if it was saved with the loaded weights, so you can
+    roll back by copying an earlier checkpoint over the last. Otherwise the run resumes with a
+    warning, from the optimizer of rank 0 and without residuals. A bitwise identical resume needs
+    the same ranks, batches and synchronization points. On several ranks a checkpoint is written
+    only if all states are finite; ``save_model`` does not check that.
     """
     keep_ddp_in_nodes(trainer.accelerator, _ON_CPUS)
     trainer.args.average_tokens_across_devices = False

@@ -2,7 +2,15 @@
 
 A step passes through five files: ``sync`` (the class), ``rounds`` (the order of things),
 ``streaming`` (what is sent), ``outer_optimizer`` (the arithmetic) and ``collective`` (how it
-travels). docs/architecture.md has the map of the others.
+travels).
+
+Ranks that train as one, by DDP or FSDP2, are a *replica group*; ranks of different groups that
+exchange messages are *peers*. Every collective decision rests on the message headers, which all
+ranks see. With ``exchange=``, ``averaging`` replaces ``streaming``; ``scheme`` is their interface.
+
+``guards`` watches for drift, missing exchanges, non-finite values and other traffic. ``device``
+serves GPUs, and ``state`` checkpoints. ``edits``, ``restarts`` and ``steps`` tell new weights from
+training. ``flush`` and ``managed`` decide when the residuals are sent.
 """
 
 from paropt_hpc.torch.periodic_sync.replica_group import node_group

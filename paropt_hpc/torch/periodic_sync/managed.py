@@ -2,6 +2,11 @@
 
 Early in a run they hold much of what was learnt, so the final model needs them. But they cost as
 much as 64 steps, which frequent evaluations cannot afford.
+
+An early pause therefore sends them only at the end of the run, or if ``local_steps / density``
+steps have passed since the last pause. Without ``total_steps`` any pause may be the last. They are
+then also sent when the step count has doubled since they last were, or at a checkpoint or barrier
+when it has grown by a quarter.
 """
 
 import dataclasses

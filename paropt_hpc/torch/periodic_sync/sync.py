@@ -42,11 +42,11 @@ from paropt_hpc.torch.periodic_sync.steps import Steps
 
 
 class PeriodicSync:
-    """Let the ranks train alone, and exchange the largest changes of their parameters meanwhile.
+    """Train with local SGD, and exchange sparse parameter updates in the background.
 
     It replaces ``DistributedDataParallel`` on a slow network. Each rank runs its own optimizer on
     its own batches. The model is cut into `local_steps` fragments, and each `step` sends what the
-    optimizer has changed in the next fragment. All ranks also hold a common copy of the parameters,
+    optimizer has changed in the next fragment. All ranks also hold a global copy of the parameters,
     which moves by the mean of these changes.
 
     Only the largest changes are sent. The others stay in the rank's residual, where they add up
@@ -69,9 +69,9 @@ class PeriodicSync:
         Number of steps in a round. A round sends each fragment of the model once. With twice as
         many steps, each sends half the bytes and a change waits twice as long.
     density : float
-        Share of a fragment's changes that is sent, from 1/4096 to 1: the largest in each block of
-        4,096 entries. A lower density sends fewer bytes, and changes wait longer. A model of fewer
-        than 4,096 entries is sent whole.
+        Fraction of a fragment's changes that is sent, from 1/4096 to 1: the largest in each block
+        of 4,096 entries. A lower density sends fewer bytes, and changes wait longer. A model of
+        fewer than 4,096 entries is sent uncompressed.
     values : {"two_bit", "sign", "qsgd4", "int8", "bfloat16", "float16", "float32"}
         The format of each change that is sent. In this order they take 2, 1, 4, 8, 16, 16 and 32
         bits, beside the change's position. The rounding error stays in the residual.
@@ -81,12 +81,12 @@ class PeriodicSync:
         that averages them, as ``paropt_hpc.exchange.Dense`` does. The exchange decides what is
         sent, so leave out `density` and `values`.
     outer_momentum : float
-        Nesterov momentum of the common copy, from 0 to below 1. With 0 it has none.
+        Nesterov momentum of the global copy, from 0 to below 1. With 0 it has none.
     outer_lr : float, optional
-        The common copy moves by this factor times the ranks' mean change. The mean of more ranks is
-        less noisy and bears a longer step, so the default is 1 on up to 3 ranks, 1.4 on 4, and 1.5
+        The global copy moves by this factor times the ranks' mean change. The mean of more ranks is
+        less noisy and allows a longer step, so the default is 1 on up to 3 ranks, 1.4 on 4, and 1.5
         on more; a node that trains as one counts as one rank. The default is always 1 with
-        `exchange`, with `outer_momentum`, and for a model that is sent whole.
+        `exchange`, with `outer_momentum`, and for a model that is sent uncompressed.
     total_steps : int, optional
         Steps of the whole run. It does not change the training: with it rank 0 warns at the start
         if the run is too short for the time that a change waits.
@@ -94,7 +94,7 @@ class PeriodicSync:
         The ranks that train together, by default all. Its backend does not matter: messages travel
         by MPI if that has started the ranks, and else by gloo.
     state_device : str or torch.device, optional
-        Where the common copy, the residual and the other state live, 9 bytes for each trained
+        Where the global copy, the residual and the other state live, 9 bytes per trained
         entry. By default that is the device of the parameters if it has room, and else the host.
     save_frozen : bool, optional
         Whether checkpoints hold the frozen parameters that have not changed. If not, load these
@@ -109,6 +109,18 @@ class PeriodicSync:
         Sent by this rank to the ranks it exchanges with, after the start.
     seconds_waited : float
         Time for which this rank has waited for them.
+
+    Notes
+    -----
+    ``exchange=Dense, local_steps=8`` is plain local SGD. DiLoCo is ``exchange=Dense`` with
+    ``local_steps=30, outer_lr=0.7, outer_momentum=0.9``. For Top-k over the entire model, pass
+    ``exchange=lambda comm: Sparse(comm, TopK(1/16, values="two_bit"))``. Dense sums may round
+    differently over gloo than over MPI.
+
+    Keep `outer_lr` below 2, or a parameter that reaches its optimum within a round oscillates
+    forever. Updates accumulate in at least float32. Noncontiguous tensors pass through a copy, and
+    float64 models use slower PyTorch operations. Entries that are ``-inf`` before training do not
+    count as divergence.
 
     Examples
     --------
@@ -206,10 +218,15 @@ class PeriodicSync:
         Parameters
         ----------
         flush : bool, optional
-            Whether to send the residuals as well, at a byte for each entry. All ranks must pass the
+            Whether to send the residuals as well, at a byte per entry. All ranks must pass the
             same value. By default they are sent during the first ``10 * local_steps / density``
-            steps, because they then hold much of what was learnt. But if sending them whole might
+            steps, because they then hold much of what was learned. But if sending them whole might
             overshoot a minimum, the default ends at the mean of the ranks' models.
+
+        Notes
+        -----
+        The default sends the entire residuals only if that moves the parameters by at most 1% of
+        their norm, or up to 12% if the last steps went in the same direction.
         """
         with self._working():
             if self._hooks:
@@ -253,6 +270,13 @@ class PeriodicSync:
         ------
         DivergenceError
             The state of some rank is not finite; the checkpoint in `folder` stays.
+
+        Notes
+        -----
+        Loading runs no code, so an optimizer's state may hold only tensors, plain values and
+        classes allowed by ``torch.serialization.add_safe_globals``. A ``ZeroRedundancyOptimizer``
+        within a node needs no consolidation. ``torch.distributed.checkpoint`` also accepts
+        ``{"sync": sync}``; on a different number of ranks, read its folder with `load`.
         """
         self._check_fit_to_save(others)
         with self._working():
@@ -263,7 +287,7 @@ class PeriodicSync:
     ) -> int:
         """Resume from a folder of `save` or of ``torch.distributed.checkpoint``; collective.
 
-        The same ranks continue to the bit. Fewer or more start from the model with all unsent
+        The same ranks resume exactly. Fewer or more start from the model with all unsent
         changes applied, each with the optimizers and the `others` of a saved rank.
 
         Parameters

@@ -224,7 +224,7 @@ class Parts:
 
 
 class StrategyConfig(Choice):
-    """How ranks synchronise their parameters.
+    """How ranks synchronize their parameters.
 
     Each strategy has a subclass.
     """

@@ -33,7 +33,7 @@ class AllReduce(Strategy):
     comm : Communicator
         The ranks that train together.
     optimizer : Optimizer, optional
-        Applied on every rank to the same mean gradient, so parameters stay equal bit for bit.
+        Applied on every rank to the same mean gradient, so parameters stay bitwise identical.
         Without one, `step` does not change the parameters but writes the mean to `gradient`;
         `updated` is True if it is there.
     exchange : Exchange or Compressor, optional

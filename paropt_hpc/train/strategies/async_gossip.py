@@ -70,7 +70,7 @@ def _host_vector(params: Array) -> NDArray[Any]:
 class AsyncGossip(Mixing, Asynchronous):
     """Asynchronous decentralised SGD with pairwise averaging [1]_.
 
-    Each rank allocates two vectors as long as the parameters, and one more for every neighbour.
+    Each rank allocates two vectors as long as the parameters, and one more for every neighbor.
 
     Parameters
     ----------
@@ -83,7 +83,7 @@ class AsyncGossip(Mixing, Asynchronous):
     lead : int
         In the training loop, how many steps a rank may be ahead of the slowest.
     seed : int
-        The seed with which a rank draws the neighbour to ask.
+        The seed with which a rank draws the neighbor to ask.
 
     References
     ----------
@@ -256,7 +256,7 @@ class AsyncGossip(Mixing, Asynchronous):
 
 
 class AsyncGossipConfig(MixingConfig):
-    """In each step a rank averages with one random neighbour, without waiting for it."""
+    """In each step a rank averages with one random neighbor, without waiting for it."""
 
     name: Literal["async-gossip"] = "async-gossip"
     lead: Positive = 16  # steps that a rank may be ahead of the slowest

@@ -150,7 +150,7 @@ class MixingConfig(StrategyConfig):
 
     topology: Literal[
         "ring", "torus", "hypercube", "exponential", "one-peer-exponential", "star", "complete"
-    ] = "ring"  # which ranks are neighbours
+    ] = "ring"  # which ranks are neighbors
 
     template, clips = "gossip", True
 
@@ -170,7 +170,7 @@ class Gossip(Mixing):
         Each rank's own; its state is not mixed. With None your loop updates the parameters, by any
         optimizer, and a step only mixes them.
     topology : Topology
-        Which ranks are neighbours; with weights that are not doubly stochastic, the mean drifts.
+        Which ranks are neighbors; with weights that are not doubly stochastic, the mean drifts.
     order : {"adapt-then-combine", "combine-then-adapt"}
         Mix after the optimizer's step, or before it [2]_.
     tracking : bool
@@ -291,7 +291,7 @@ class Gossip(Mixing):
 
 
 class GossipConfig(MixingConfig):
-    """Each step mixes the parameters with those of the neighbours."""
+    """Each step mixes the parameters with those of the neighbors."""
 
     name: Literal["gossip"] = "gossip"
     # update before mixing, or after it
@@ -424,7 +424,7 @@ class ChocoGossip(Mixing):
         `paropt_hpc.compress.MIN_ENTRIES` parameters, it is not used: the strategy equals
         `Gossip`, and `sent_whole` holds the reason.
     gamma : float, optional
-        How far to move towards the neighbours, in (0, 1]. Default: 0.4, or less where the
+        How far to move toward the neighbors, in (0, 1]. Default: 0.4, or less where the
         compressor would diverge with that: twice the density for `TopK`.
 
     References
@@ -502,7 +502,7 @@ class ChocoConfig(MixingConfig):
     """Gossip with compressed messages; needs a `compress.method`."""
 
     name: Literal["choco"] = "choco"
-    # share of the way to the neighbours; by default lower for a low density
+    # share of the way to the neighbors; by default lower for a low density
     gamma: Annotated[float, Field(gt=0, le=1)] = _GAMMA
 
     compresses = True

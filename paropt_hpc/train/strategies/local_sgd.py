@@ -20,7 +20,7 @@ __all__ = ["LocalSGD", "LocalSGDConfig"]
 
 @old_members("algorithm", "outer_lr", "outer_momentum")
 class LocalSGD(Strategy):
-    """Every rank trains alone for a round, then all synchronise their parameters [1]_.
+    """Every rank trains alone for a round, then all synchronize their parameters [1]_.
 
     `OuterStep` does so, by default with the mean. Each rank then starts the next round from the
     common parameters, to which it applies its share of its own residual.

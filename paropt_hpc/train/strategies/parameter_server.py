@@ -106,7 +106,7 @@ class ParameterServer(Asynchronous):
         Number of servers.
     policy : {"drop", "wait", "sync"}
         What to do about a gradient that is or would become too stale: discard it and repeat its
-        task, block the faster workers until the slowest has caught up, or synchronise all workers.
+        task, block the faster workers until the slowest has caught up, or synchronize all workers.
     group : int
         Number of gradients whose mean over samples is one update.
     look_ahead : bool
@@ -539,7 +539,7 @@ class ParameterServerConfig(StrategyConfig):
 
     name: Literal["parameter-server"] = "parameter-server"
     servers: Positive = 1  # the last ranks are servers, the others compute gradients
-    # largest staleness of a gradient, in updates; by default 5 % of those of an epoch
+    # largest staleness of a gradient, in updates; by default 5% of those of an epoch
     staleness_bound: Annotated[int, Field(ge=0, le=1_000_000)] | None = None
     staleness_policy: Literal["drop", "wait", "sync"] = "drop"  # what happens at the bound
     group: Positive = 1  # gradients whose mean is one update; without `train.lr` one per worker

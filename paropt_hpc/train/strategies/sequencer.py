@@ -18,6 +18,9 @@ sorted by version, gradient i of those in flight is applied at version
 ``now + (filled + i) // group``. A pull is answered, and a gradient accepted, only if all
 gradients in flight then stay within the bound. The oldest may always go first (earliest deadline
 first), so there is no deadlock.
+
+With several servers, the first one decides. All ranks synchronize only after an epoch, for a
+checkpoint and after a signal.
 """
 
 from collections import deque
@@ -69,7 +72,7 @@ class Sequencer:
         The largest staleness at which a gradient is applied, at least 1.
     policy : {"drop", "wait", "sync"}
         What to do about a gradient that is or would become too stale: discard it and repeat its
-        task; block the faster workers until the slowest has caught up; or synchronise all
+        task; block the faster workers until the slowest has caught up; or synchronize all
         workers, which then continue from the same version.
     group : int
         Number of gradients whose mean is one update.

@@ -4,4 +4,27 @@ A reader (`delimited`, `parquet`, `workbook`) cuts a file into pieces of cells. 
 into a matrix with one number per cell, a category as its code. `features` makes batches of its
 rows. `training` decides what each column is, and `prediction` applies that to new rows.
 `report` and `unusual` tell the user what was not taken as it is written.
+
+The rules for ambiguous input:
+
+- A total is a last row named ``Total`` or similar, or whose label is the sum of the others. A
+  ``Subtotal`` is one if it adds up, or if such rows are rare.
+- A value is frequent if it fills five cells and a twentieth of its column. Three suffice if they
+  are a fifth as many as those of the categories that it is compared with.
+- If every row has one cell more than the header, as R's ``write.table`` leaves it, the first cell
+  is the name of the row. But between commas, a number such as ``3,5`` gives one cell more too. So
+  if two neighboring columns could be such a number, the file is refused, unless the names are
+  quoted or count from 1.
+- ``1.10`` beside ``1.1`` is reported, because the two may be different versions. ``1.0`` beside
+  ``1`` is not, nor is a column of many values that rarely recur. Both spellings must occur in a
+  sample of up to 1,000 early rows, which is smaller in a wide table. The reported count covers all
+  rows.
+- If a feature of texts has a frequent ``NA`` and no other gaps, the feature that marks gaps stands
+  for that category.
+- Among 20 or more columns of dates in one form, all share the order of day and month, and the
+  century.
+- float32 would resolve today's dates only to three minutes. So times, and very large, small or
+  close numbers, are shifted and scaled in float64 first. Sparse data are float32 from the start.
+- Columns in the same notation are examined together, so wide tables load quickly. One that mixes
+  numbers with words, or has leading zeros, is examined alone.
 """

@@ -1,4 +1,9 @@
-"""Reads further tables with the columns, the notation and the scaling of a training."""
+"""Reads further tables with the columns, the notation and the scaling of a training.
+
+Percentages are converted to what fits the training range, with a warning. A bare number takes the
+column's unit, and another unit is an error. Values far outside the range, unknown categories and
+new gaps get a warning.
+"""
 
 import logging
 import math
