@@ -67,7 +67,7 @@ help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
 	@sed -n 's/^\([a-z-]*\):.*## /  \1 ## /p' $(MAKEFILE_LIST) | awk -F ' ## ' '{printf "%-22s %s\n", $$1, $$2}'
 
-demo: build  ## train over an emulated slow link with dense gradients and with few bits, to the same loss
+demo: build  ## compare dense, 4-bit, Top-k and gossip training on an emulated slow link
 	@$(BIN)/python examples/demo.py --mpiexec $(MPIEXEC)
 
 test: build $(VENV)/.torch  ## the quick tests of every package, with PyTorch, on 2 ranks or on NP="2 3"

@@ -43,8 +43,15 @@ PAROPT_TARGET void fold_all(A* own, const T* received, std::size_t n) {
 
 template <class T>
 PAROPT_TARGET void weigh_all(T* out, T a, const T* x, T b, const T* y, std::size_t n) {
-#pragma GCC ivdep
-  for (std::size_t i = 0; i < n; ++i) out[i] = a * x[i] + b * y[i];
+  constexpr std::size_t kItems = kLine / sizeof(T);
+  std::size_t i = 0;
+  for (; i + kItems <= n; i += kItems) {
+    fetch_ahead(y + i);
+    T line[kItems];
+    for (std::size_t j = 0; j < kItems; ++j) line[j] = a * x[i + j] + b * y[i + j];
+    for (std::size_t j = 0; j < kItems; ++j) out[i + j] = line[j];
+  }
+  for (; i < n; ++i) out[i] = a * x[i] + b * y[i];
 }
 
 template <class T>

@@ -6,7 +6,7 @@
 namespace paropt {
 
 // An index takes as long as so many entries of a simple loop, to code and to add to a long vector.
-constexpr std::size_t kCodingWork = 8, kScatterWork = 32;
+constexpr std::size_t kCodingWork = 3, kScatterWork = 32;
 
 // The lowest value that the i-th index may have.
 template <class I>

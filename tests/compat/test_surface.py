@@ -37,7 +37,8 @@ NEEDS = [
     pytest.param("frameworks", marks=[pytest.mark.torch, pytest.mark.slow, pytest.mark.frameworks]),
 ]
 # Every entry is explained in CHANGELOG.md.
-CORRECTED = {"AdaptivePenalty(weight)", "submit --signal-before"}
+DIVERGED = {"ChocoGossip(gamma)"}
+CORRECTED = {*DIVERGED, "AdaptivePenalty(weight)", "submit --signal-before"}
 CHANGED = {
     "2dad7c3": {
         *CORRECTED,
@@ -53,9 +54,9 @@ CHANGED = {
         "train strategy.period",
     },
     "9670a7c": {*CORRECTED, "PeriodicSync(exchange)", "PeriodicSync(outer_lr)"},
-    "2e68fe8": set(),
-    "b1666b2": set(),
-    "ecbb87e": set(),
+    "2e68fe8": DIVERGED,
+    "b1666b2": DIVERGED,
+    "ecbb87e": DIVERGED,
 }
 
 

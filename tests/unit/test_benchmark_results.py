@@ -94,6 +94,7 @@ def test_the_losses_of_the_ranks_average_to_that_of_the_batch(load, ranks):
 
 
 @pytest.mark.slow
+@pytest.mark.gate
 def test_the_pages_show_the_stored_results(load):
     report = load("report")
     texts = report.texts_of(report.KNOWN)

@@ -1,0 +1,62 @@
+"""Collectives against message size, and kernels against threads."""
+
+from harness.layout import hardware, save, span, wrapped
+from harness.results import read
+from matplotlib.figure import Figure
+
+from paropt_hpc.experiments.bench.chart import draw_collective
+from paropt_hpc.experiments.bench.timing import Row, grouped
+
+KINDS = {"dense": "#444444", "1 %": "#56b4e9", "10 %": "#08519c"}
+
+
+def sweeps() -> list[Row]:
+    """Return the rows of all collectives."""
+    return [Row(**row) for row in read("message_sizes")["rows"]]
+
+
+def speedups(candidate: str) -> str:
+    """Return the range of a collective's speed over its baseline's, for short and long messages."""
+    theirs = {row.case: row.median_s for row in sweeps() if row.baseline}
+    own = {r.bytes: theirs[r.case] / r.median_s for r in sweeps() if r.candidate == candidate}
+    short, long = (span(own[size] for size in own if (size >= 2**20) == side) for side in (0, 1))
+    return f"{short} below 1 MB, and {long} from 1 MB on"
+
+
+def texts() -> dict[str, str]:
+    """Return the captions."""
+    sizes = read("message_sizes")
+    swept = (
+        f"Two ranks share a node with {hardware(sizes)} and {sizes['mpi']}. The curves are medians "
+        "of calls from Python, and dashed curves are the baselines in mpi4py. The speedup of the "
+        f"ring over `Allreduce` is {speedups('ring')}. That of `neighbor_exchange` is "
+        f"{speedups('neighbor_exchange')}. That of the sparse sum, at a density of 1%, is "
+        f"{speedups('sparse_allreduce')}; its smaller messages help only between nodes."
+    )
+    threads = (
+        f"Each kernel works on a vector of 30 million float32 entries, on {hardware(read('threads'))}. "
+        "One and two threads take turns, and the points compare their medians. The first two rows "
+        "show what the memory allows. At 1%, the index codecs keep to one thread."
+    )
+    return {"message sizes": wrapped(swept), "threads": wrapped(threads)}
+
+
+def draw() -> None:
+    """Draw both charts."""
+    figure, works = Figure((10, 5.5), layout="constrained"), grouped(sweeps(), lambda row: row.work)
+    for line, axes in enumerate(figure.subplots(2, len(works))):
+        for axis, rows in zip(axes, works.values(), strict=True):
+            draw_collective(axis, rows, bandwidth=line == 1)
+    save(figure, "message-sizes")
+    figure = Figure((7, 5.5), layout="constrained")
+    axis = figure.add_subplot(xlabel="speedup of two threads over one")
+    for kind, color in KINDS.items():
+        own = [one for one in read("threads")["ratios"] if one["case"].endswith(f", {kind}")]
+        names = [one["case"].rpartition(", ")[0] for one in own]
+        label = kind if kind == "dense" else f"density of {kind}"
+        axis.plot([one["ratio"] for one in own], names, "o", color=color, label=label)
+    axis.axvline(1, color="gray")
+    axis.invert_yaxis()
+    axis.grid(alpha=0.3)
+    figure.legend(loc="outside upper center", ncols=len(KINDS), frameon=False)
+    save(figure, "threads")
