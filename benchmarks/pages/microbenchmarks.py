@@ -34,7 +34,7 @@ def texts() -> dict[str, str]:
         f"{speedups('sparse_allreduce')}; its smaller messages help only between nodes."
     )
     threads = (
-        f"Each kernel works on a vector of 30 million float32 entries, on {hardware(read('threads'))}. "
+        f"Each kernel works on 30 million float32 entries, on {hardware(read('threads'))}. "
         "One and two threads take turns, and the points compare their medians. The first two rows "
         "show what the memory allows. At 1%, the index codecs keep to one thread."
     )
