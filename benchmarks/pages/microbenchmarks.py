@@ -19,7 +19,7 @@ def speedups(candidate: str) -> str:
     """Return the range of a collective's speed over its baseline's, for short and long messages."""
     theirs = {row.case: row.median_s for row in sweeps() if row.baseline}
     own = {r.bytes: theirs[r.case] / r.median_s for r in sweeps() if r.candidate == candidate}
-    short, long = (span(own[size] for size in own if (size >= 2**20) == side) for side in (0, 1))
+    short, long = (span((own[n] for n in own if (n >= 2**20) == side), ".2f") for side in (0, 1))
     return f"{short} below 1 MB, and {long} from 1 MB on"
 
 
@@ -31,12 +31,12 @@ def texts() -> dict[str, str]:
         "of calls from Python, and dashed curves are the baselines in mpi4py. The speedup of the "
         f"ring over `Allreduce` is {speedups('ring')}. That of `neighbor_exchange` is "
         f"{speedups('neighbor_exchange')}. That of the sparse sum, at a density of 1%, is "
-        f"{speedups('sparse_allreduce')}; its smaller messages help only between nodes."
+        f"{speedups('sparse_allreduce')}; a fixed cost in Python dominates its short calls."
     )
     threads = (
         f"Each kernel works on 30 million float32 entries, on {hardware(read('threads'))}. "
         "One and two threads take turns, and the points compare their medians. The first two rows "
-        "show what the memory allows. At 1%, the index codecs keep to one thread."
+        "show what the memory allows. At 1%, most index codecs keep to one thread."
     )
     return {"message sizes": wrapped(swept), "threads": wrapped(threads)}
 

@@ -4,7 +4,7 @@ import textwrap
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter
+from matplotlib.ticker import EngFormatter, LogLocator
 
 from paropt_hpc.experiments.bench.timing import Row, grouped
 
@@ -57,6 +57,7 @@ def _draw_kernel(axis: Axes, rows: list[Row], threads: object) -> None:
 
 def _finish(axis: Axes, title: str, label: str) -> None:
     axis.set(title=title, ylabel=label, xscale="log", yscale="log")
+    axis.xaxis.set_major_locator(LogLocator(numticks=5))
     axis.xaxis.set_major_formatter(EngFormatter("B"))
     axis.yaxis.set_major_formatter("{x:g}")
     axis.minorticks_off()
