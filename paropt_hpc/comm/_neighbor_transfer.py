@@ -65,14 +65,14 @@ class NeighborTransfer:
             if not message.Test():
                 message.sleeps = self.transport.module is not None
                 message.wait(_OPERATION)
+        if self in _open:  # after a failure it stays, since MPI may still use its buffers
+            _open.remove(self)
 
     def stop_polling(self) -> None:
         """End the thread."""
         self._idle.set(True)
         if self._thread is not None:
             self._thread.join()
-        if self in _open:
-            _open.remove(self)
 
     def _poll(self) -> None:
         with suppress(Exception):  # the message keeps its error for `wait`
@@ -85,8 +85,8 @@ def settle(transport: Transport | None = None) -> None:
     """Complete the open transfers of a communicator, or of all: neighbors may still need them."""
     for transfer in [one for one in _open if transport in (None, one.transport)]:
         transfer.stop_polling()
-        if not transfer.transport.failed:
-            with suppress(CollectiveTimeout, RankFailed):
+        if not (transfer.transport.failed or transfer.transport.freed):
+            with suppress(CollectiveTimeout, RankFailed, RuntimeError):
                 transfer.wait()
 
 

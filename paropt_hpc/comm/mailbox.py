@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 from collections import deque
 from collections.abc import Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -21,6 +21,21 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 __all__ = ["AsyncAllgather", "Mailbox"]
+
+# A request holds its buffer. MPI may still use that after a failure has made the owner drop both.
+_requests: dict[int, MPI.Request] = {}
+_numbers = itertools.count()
+_SWEEP_EVERY = 256
+
+
+def _kept(request: MPI.Request) -> MPI.Request:
+    """Keep a request until it has completed, which makes it false."""
+    if (number := next(_numbers)) % _SWEEP_EVERY == 0:
+        for key, one in _requests.copy().items():
+            if not one:
+                _requests.pop(key, None)
+    _requests[number] = request
+    return request
 
 
 class Mailbox:
@@ -59,7 +74,7 @@ class Mailbox:
     def post(self, target: int, tag: int, buffer: NDArray[Any]) -> Testable:
         """Begin to send a contiguous buffer; the caller keeps it until the request is done."""
         own = as_bytes(buffer, writable=False)
-        return send_over(self._link, own.size, partial(self._mpi.Isend, own, target, tag))
+        return send_over(self._link, own.size, lambda: _kept(self._mpi.Isend(own, target, tag)))
 
     def barrier(self) -> MPI.Request:
         """Begin a barrier; the request is done when all ranks have called this. Collective."""
@@ -78,7 +93,7 @@ class Mailbox:
 
     def expect(self, source: int, tag: int, out: NDArray[Any]) -> MPI.Request:
         """Begin to receive into a contiguous buffer; see `wait`."""
-        return self._mpi.Irecv(as_bytes(out, "out"), source, tag)
+        return _kept(self._mpi.Irecv(as_bytes(out, "out"), source, tag))
 
     def withdraw(self, request: MPI.Request) -> bool:
         """Cancel a receive; return False if the message has already arrived."""

@@ -98,7 +98,7 @@ def ring_allreduce(
     """
     op, (buffer, _, store) = op_name(op, buffer), in_c_order(buffer, None)
     viewed = map(np.dtype, {"sum": "FDIL", "mean": "FD"}.get(op, ""))  # complex and unsigned
-    flat = for_kernel(as_numbers(buffer, dtypes=(*DTYPES, *viewed)), op)
+    flat = for_kernel(as_numbers(buffer, dtypes=(*viewed, *DTYPES)), op)
     check_op(op, flat.dtype)
     segment_length(flat.itemsize, segment_bytes, max_count)
     check_communicator(comm)

@@ -1,10 +1,12 @@
 """Messages between two ranks: order, lengths, deadlines; and the asynchronous all-gather."""
 
 import time
+import weakref
 
 import numpy as np
 import pytest
 
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.mailbox import AsyncAllgather, Mailbox
 from paropt_hpc.comm.polling import wait_until
 from paropt_hpc.errors import CollectiveTimeout
@@ -71,3 +73,13 @@ def test_waiting_has_a_deadline():
     asked = []
     wait_until(lambda: asked.append(1) or len(asked) > 300, 30, "")
     assert len(asked) == 301
+
+
+@pytest.mark.mpi(min_size=2)
+def test_the_buffer_of_a_dropped_receive_stays_alive(world):
+    comm, buffer = Communicator(world), np.zeros(9)
+    alive = weakref.ref(buffer)
+    Mailbox(comm).expect((comm.rank + 1) % comm.size, 1, buffer)
+    comm.abandon()
+    del buffer
+    assert alive() is not None
