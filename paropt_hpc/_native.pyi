@@ -64,8 +64,15 @@ def try_adam_step(
     gradient: _T,
     first: _T,
     second: _T,
+    rate: float,
+    beta1: float,
+    beta2: float,
+    correction1: float,
+    correction2: float,
+    eps: float,
+    decay: float,
+    decoupled: bool,
     /,
-    *step: float,
 ) -> bool: ...
 def try_quantize(values: _T, value_type: int, out: _Bytes, /) -> tuple[int, int, int] | None: ...
 def dequantize(data: _Bytes, value_type: int, out: _T) -> None: ...

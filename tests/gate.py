@@ -17,7 +17,7 @@ SUITES = {
     "guide/": 4,
     "mpi/": 24,
     "torch/ranks/": 24,
-    "torch/test_": 8,
+    "torch/test_": 16,
     "unit/cli/": 8,
     "unit/cluster/": 5,
     "unit/comm/": 8,
