@@ -64,12 +64,15 @@ def test_overlap_keeps_the_mean_and_is_stable_at_the_usual_rate(comm, name):
     x, optima = np.zeros(N), noise(0, comm.size)
     mask = np.array([-np.inf])
     replica = Replica(Gossip(comm, None, topology.make(name, comm.size), overlap=True), [x, mask])
-    for _ in range(100):
+    for step in range(150):
+        if step == 144:  # whole periods before the end
+            earlier = x.copy()
         x -= 1.0 * (x - optima[comm.rank])
         replica.step()
-    spread = np.linalg.norm(x - optima.mean(0)) / np.linalg.norm(optima[comm.rank] - optima.mean(0))
+    last = x.copy()
     replica.finish()
-    assert spread < 0.9
+    np.testing.assert_allclose(last, earlier, atol=1e-3)
+    assert not np.allclose(last, optima[comm.rank])
     assert mask == -np.inf
     np.testing.assert_allclose(x, optima.mean(0), atol=1e-12)
 
