@@ -200,7 +200,8 @@ test-torch-ranks: build $(VENV)/.torch
 RELEASE ?= $(shell git rev-list --no-walk $(notdir $(wildcard tests/fixture/releases/*)) | head -c 7)
 test-release: MARKS = not slow
 test-release: private BIN := $(CURDIR)/$(BIN)
-# A new warning breaks no program.
+# A new warning breaks no program. The tests of PyTorch get processes of their own: once one has
+# started MPI, a test of a failing command would abort that process.
 test-release: PYTEST += -p expected_failures -W ignore -rfE --continue-on-collection-errors
 test-release: build $(VENV)/.torch  ## the last release's quick tests on today's package; also RELEASE=b1666b2, MARKS=slow
 	@git cat-file -e "$(RELEASE)^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
@@ -208,7 +209,8 @@ test-release: build $(VENV)/.torch  ## the last release's quick tests on today's
 	@git archive $(RELEASE) | tar -xC $(VENV)/release/$(RELEASE) --anchored --exclude=paropt_hpc
 	@$(CROWDED) cd $(VENV)/release/$(RELEASE) && export PYTHONPATH="$(CURDIR)/tests/release" NP=2 || exit; \
 	failed=0; \
-	$(call in_workers,torch or not torch,3) $(OWN_TARGETS) tests/torch tests/guide tests/unit || failed=1; \
+	$(call in_workers,not torch,3) tests/guide tests/unit || failed=1; \
+	$(call in_workers,torch,3) $(OWN_TARGETS) tests/torch tests/guide tests/unit || failed=1; \
 	for tests in tests/mpi tests/torch/ranks; do ($(call on_ranks,2,$$tests)) || failed=1; done; \
 	exit $$failed
 
