@@ -13,6 +13,7 @@ from paropt_hpc._compat.table import OLD
 from paropt_hpc._deprecation import CallableModule, warn
 
 _ROOT = "paropt_hpc."
+_REPLACED: dict[tuple[ModuleType, str], dict[ModuleType, Any]] = {}
 
 
 def _row(key: str) -> tuple[str, str]:
@@ -120,6 +121,22 @@ class _OldModule(CallableModule):
         if name.startswith("__"):
             raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
         return attribute(self.__name__, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Assign in today's module too, whose code reads the value."""
+        # The import system assigns special names and submodules, which belong to this module.
+        if not name.startswith("__") and not isinstance(value, ModuleType):
+            for new in _successors(self.__name__.removeprefix(_ROOT)):
+                if name in vars(new):
+                    _REPLACED.setdefault((self, name), {}).setdefault(new, vars(new)[name])
+                    setattr(new, name, value)
+        super().__setattr__(name, value)
+
+    def __delattr__(self, name: str) -> None:
+        """Undo the assignments: this is how `unittest.mock.patch` restores a value."""
+        super().__delattr__(name)
+        for new, value in _REPLACED.pop((self, name), {}).items():
+            setattr(new, name, value)
 
 
 class _Loader(Loader):
