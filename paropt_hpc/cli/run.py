@@ -75,6 +75,10 @@ def run_command(
 
     All other options go to srun, such as `--ntasks-per-node=4`. The exit status is the program's,
     or 75 if it is not finished.
+
+    With `--result`, status 0 counts as a failure if that file is missing. `--mpi` defaults to
+    `SLURM_MPI_TYPE` if that is set. `--signal-before` defaults to the time of a line
+    `#SBATCH --signal=B:...`; without one it is 120 s, or less in jobs of under five minutes.
     """
     if not context.obj:
         raise ConfigError("name a program after --: paropt run -- python train.py")

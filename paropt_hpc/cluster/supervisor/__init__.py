@@ -16,6 +16,10 @@ end earlier too, the third gets no signal. That is impossible with ``#SBATCH --s
 ``B:``, where Slurm signals the ranks itself; such a program needs ``--result``. MPICH's leftover
 shared memory is removed if it is named after this job, since restarted ranks would hang on it.
 
+Where ``srun`` starts the command without `_task`, as with ``--multi-prog``, a failed job may show
+143, the status of the ranks that ``srun`` has terminated. The ``pmi2`` plugin answers ``MPI_Abort``
+by killing all ranks, so the job shows 137, unless this package made the call and recorded a status.
+
 The processes of a job pass these variables to each other:
 
 - ``PAROPT_REQUEUES``: the job restarts itself, so a stopped run need not say how to resume.

@@ -1,7 +1,9 @@
 """The settings of a measured quantity.
 
-- The default ``x`` skips an unnamed first column, where pandas and R number the rows. If it holds
-  names, each row is one value, and its name is the label to find in the output.
+- The default ``x`` skips an unnamed first column, where pandas and R number the rows. It also skips
+  a column of remarks, unless they fill every row and ``output_x`` is not set.
+- If the column ``x`` holds names, each row is one value, and its name is the label to find in the
+  output.
 - Of two simulated columns with one name the first is read, and of several tables with one header
   the last. Pages whose abscissa continues in the same direction count as one table.
 - A curve whose abscissa turns back fails, unless it has exactly the measured abscissae.

@@ -1,7 +1,8 @@
 """The settings of an objective that is a program.
 
 - A plain placeholder has at most 20 characters, since Fortran programs silently drop the rest. The
-  table of evaluations holds the number that the program got.
+  table of evaluations holds the number that the program got. If a variable appears in several
+  formats, the table holds the number of the plain placeholder.
 - In a word of the command or a text of ``inputs`` that is a valid format string, ``{{`` is a brace.
 - A path stays in the evaluation's folder if it names an input file or ``output``, or follows ``-o``
   or ``--output``. Inside ``sh -c``, only the programs and the inputs of the first command are

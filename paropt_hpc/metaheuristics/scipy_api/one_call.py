@@ -124,7 +124,8 @@ def minimize(
         the search then starts anew.
     constraints : LinearConstraint, NonlinearConstraint, Bounds, or a sequence of them
         `f` is not called where one is violated; such a point uses the budget, and has the value 0
-        in the table. An equality holds within 1e-6.
+        in the table. An equality holds within 1e-6. Only `polish` may call `f` at infeasible
+        points.
     integrality : bool or sequence of bool, optional
         Which variables take only the integers within their bounds.
     callback : callable, optional
@@ -175,7 +176,8 @@ def minimize(
       and whole, it is unpacked with a warning.
     - No relative tolerance can be met at a minimum of 0. So with ``tol`` alone it is also a success
       if the best value is within 1e-8 of 0, and both it and the spread have shrunk to 1e-8 of the
-      first generation's spread.
+      first generation's spread. With `maxiter` and no tolerance, that shrinking of the spread
+      alone is a success.
     - ``workers`` are forked. If one dies, the search ends with an error. That happens to a parallel
       Numba function which has run before the search; use ``mpiexec`` for it.
     - Ranks share one search, so they compare a checksum of the code and data that the function can

@@ -115,7 +115,8 @@ class PeriodicSync:
     ``exchange=Dense, local_steps=8`` is plain local SGD. DiLoCo is ``exchange=Dense`` with
     ``local_steps=30, outer_lr=0.7, outer_momentum=0.9``. For Top-k over the entire model, pass
     ``exchange=lambda comm: Sparse(comm, TopK(1/16, values="two_bit"))``. Dense sums may round
-    differently over gloo than over MPI.
+    differently over gloo than over MPI. That happens after ``paropt tune-comm`` has chosen another
+    algorithm, or between nodes if the sum is in 16 bits or a node has several ranks.
 
     Keep `outer_lr` below 2, or a parameter that reaches its optimum within a round oscillates
     forever. Updates accumulate in at least float32. Noncontiguous tensors pass through a copy, and
