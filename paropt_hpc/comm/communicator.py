@@ -6,11 +6,9 @@ buffers of its :mod:`collectives <paropt_hpc.comm.collectives>`, so that a step 
 
 from __future__ import annotations
 
-import logging
 import math
 import os
 import sys
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import TracebackType
@@ -18,6 +16,7 @@ from typing import TYPE_CHECKING, NoReturn, Self, cast
 
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.comm import native
+from paropt_hpc.comm._arrival import await_ranks
 from paropt_hpc.comm._neighbor_transfer import settle
 from paropt_hpc.comm._spelling import no_attribute
 from paropt_hpc.comm.collectives import Collectives
@@ -35,7 +34,7 @@ from paropt_hpc.comm.ring_allreduce import (
 )
 from paropt_hpc.comm.traffic import Traffic
 from paropt_hpc.comm.transport import Transport
-from paropt_hpc.errors import CollectiveTimeout, ConfigError
+from paropt_hpc.errors import ConfigError
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -43,7 +42,6 @@ if TYPE_CHECKING:
 __all__ = ["DEFAULT_TIMEOUT", "Communicator", "SerialCommunicator"]
 
 DEFAULT_TIMEOUT = 300.0  # seconds; for longer waits see `Communicator.patience`
-_MIN_START = 10.0  # seconds; imports let ranks start further apart than they are later
 
 
 @old_members("start", "together")
@@ -113,7 +111,7 @@ class Communicator(Collectives):
             check = os.environ.get("PAROPT_CHECK", "0") not in ("", "0")
         # One rank sends nothing, so a missing or mismatched native module does not matter.
         module = native.select(backend) if mpi_comm.Get_size() > 1 else None
-        _await_ranks(mpi_comm, timeout)
+        await_ranks(mpi_comm, timeout)
         link = agreed_link(mpi_comm)
         if link is not None:
             node_size = 1
@@ -371,26 +369,6 @@ class SerialCommunicator(Communicator):
         """End the process with a message and an exit status."""
         self._print_error(message)
         raise SystemExit(status)
-
-
-def _await_ranks(mpi_comm: MPI.Intracomm, timeout: float) -> None:
-    """Wait for all ranks, since the calls of MPI that make a communicator have no deadline."""
-    seconds = max(timeout, _MIN_START) if timeout else math.inf
-    request, deadline = mpi_comm.Ibarrier(), time.monotonic() + seconds
-    while not request.Test():
-        time.sleep(1e-4)
-        if time.monotonic() > deadline:
-            text = (
-                f"not all {mpi_comm.Get_size()} ranks have made this call within {seconds:g} s; "
-                "to work on this rank alone, as under mpi4py.futures, pass comm=MPI.COMM_SELF; "
-                "if they are only slow, raise PAROPT_TIMEOUT"
-            )
-            # Otherwise a rank may take any time to prepare its data.
-            if "mpi4py.futures" in sys.modules or os.environ.get("PAROPT_TIMEOUT"):
-                abandoned.append(request)
-                raise CollectiveTimeout(text)
-            logging.getLogger(__name__).warning("%s", text)
-            deadline = math.inf
 
 
 def default_timeout() -> float:

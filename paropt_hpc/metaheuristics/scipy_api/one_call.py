@@ -2,10 +2,8 @@
 
 import os
 import re
-import sys
-import threading
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -13,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator, SerialCommunicator, world
+from paropt_hpc.comm._arrival import is_in_pool
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
 from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings
@@ -256,19 +255,8 @@ def minimize(
 
 def _ranks(comm: Any) -> AbstractContextManager[Communicator]:
     if comm is None:
-        return SerialCommunicator() if _is_in_pool() else world()
+        return SerialCommunicator() if is_in_pool() else world()
     return nullcontext(comm) if isinstance(comm, Communicator) else Communicator(comm)
-
-
-def _is_in_pool() -> bool:
-    """Return whether the other ranks serve ``mpi4py.futures``, and so cannot join a search."""
-    if (core := sys.modules.get("mpi4py.futures._core")) is None:
-        return False
-    with suppress(RuntimeError):  # this is no worker
-        return bool(sys.modules["mpi4py.futures"].get_comm_workers())
-    # The root has no public sign. Should these change, `world` names the remedy at its deadline.
-    manages = any("(_manager)" in thread.name for thread in threading.enumerate())
-    return manages or getattr(core, "SharedPool", None) is not None
 
 
 def _classic_options(method: str, keys: dict[str, Any]) -> dict[str, Any]:
