@@ -20,7 +20,7 @@ TESTED = ROOT / "paropt_hpc" / "torch" / "newest_tested.txt"
 FRAMEWORKS = ("transformers", "peft", "accelerate", "lightning")
 MODEL = "distilbert/distilgpt2"
 # The commands of the README that are tested elsewhere, or need a cluster.
-ELSEWHERE = r"make |paropt submit "
+ELSEWHERE = r"make |sbatch "
 PYTEST = "-m pytest -q --no-header --strict-skips -p no:cacheprovider"
 
 

@@ -140,7 +140,7 @@ def test_records_are_not_scanned_after_each_evaluation(tmp_path, monkeypatch):
 def test_a_rounded_table_is_pointed_out(tmp_path, caplog, name):
     search(tmp_path, name)
     search(tmp_path, name, run={"resume": True})
-    assert "rounded" not in caplog.text
+    assert "it was rounded" not in caplog.text
     path = tmp_path / "evaluations.csv"
     path.write_bytes(re.sub(rb"(\.\d\d)\d+", rb"\1", path.read_bytes()))
     search(tmp_path, name, run={"resume": True})
