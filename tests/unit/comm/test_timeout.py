@@ -178,7 +178,9 @@ del sent, ranks
 gc.collect()
 say(f"kept: {{kept() is not None}}")
 """
-    status, output, _ = outcome(run_ranks, 2, source, PAROPT_TIMEOUT="1")
+    # Within a node, gossip copies the array into shared memory, and MPI never sees it.
+    options = "{'node_size': 1}" if "neighbor" in call else "{}"
+    status, output, _ = outcome(run_ranks, 2, source, options, PAROPT_TIMEOUT="1")
     assert status == 0, output
     assert "[0] gave up" in output
     assert "[0] kept: True" in output
