@@ -100,10 +100,11 @@ def test_a_fast_network_needs_no_compression():
     assert "nothing to gain" in advice.why
 
 
-def test_a_slow_network_needs_compression():
-    advice = advise(WORK, machine(12.5e6))
+@pytest.mark.parametrize(("bandwidth", "bits"), [(25e6, 0.5), (12.5e6, 0.25)])
+def test_a_slow_network_needs_compression(bandwidth, bits):
+    advice = advise(WORK, machine(bandwidth))
     top_k = named(advice.ways, "Top-k 1%")
-    assert advice.chosen.settings == 'exchange.name = "few-bits"\nexchange.bits = 0.5'
+    assert advice.chosen.settings == f'exchange.name = "few-bits"\nexchange.bits = {bits}'
     assert advice.chosen.seconds < advice.chosen.to_loss < top_k.to_loss
     assert advice.ways[0].to_loss <= advice.chosen.to_loss
     assert advice.chosen.converges
