@@ -367,10 +367,10 @@ $(VENV)/.created:
 requirements = $(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyproject.toml", "rb")); \
   extra = p["project"]["optional-dependencies"]; print(*(r for r in $(1) if "[" not in r), sep="\n")'
 
-# Constraints for pip: each lower bound as an exact version. PyTorch has its own pin.
+# Constraints for pip: each lower bound as an exact version. PyTorch has its own pin, and pins NVRTC.
 $(VENV)/lowest.txt: $(VENV)/.created pyproject.toml
 	@$(call requirements,sum(extra.values(), p["project"]["dependencies"] + p["build-system"]["requires"])) \
-	  | sed -n '/^torch>/d; s/>=/==/p' | sort -u > $@
+	  | sed -n '/^torch>/d; /^nvidia-/d; s/>=/==/p' | sort -u > $@
 
 # The build requirements come first, so that the others are installed while the kernels compile.
 $(VENV)/.build-tools: $(VENV)/.created pyproject.toml $(LOWEST:%=$(VENV)/%.txt)
