@@ -1,6 +1,7 @@
 """The files of results. Each names the commit, processor, cores, ranks and command behind it."""
 
 import argparse
+import filecmp
 import functools
 import json
 import os
@@ -12,6 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import paropt_hpc
 from paropt_hpc.comm.launcher import launched_size
 from paropt_hpc.experiments.bench.machine import machine
 from paropt_hpc.runs import write_atomically
@@ -122,17 +124,25 @@ def _store(path: Path, result: Result) -> None:
 
 @functools.cache
 def _commit() -> str | None:
-    """Return the commit of the clone, marked if its code is edited; None outside a clone."""
+    """Return the commit of the clone, marked if other code is measured; None outside a clone."""
     git = ["git", "-C", str(ROOT)]
     code = ["csrc", "paropt_hpc", "benchmarks", ":!benchmarks/results"]
+    status = ["status", "--porcelain", "--untracked-files", "--", *code]
     try:
         head, edited = (
             subprocess.check_output([*git, *words], text=True, stderr=subprocess.DEVNULL).strip()
-            for words in (["rev-parse", "--short", "HEAD"], ["diff", "--stat", "HEAD", "--", *code])
+            for words in (["rev-parse", "--short", "HEAD"], status)
         )
     except (OSError, subprocess.CalledProcessError):
         return None
-    return f"{head}-dirty" if edited else head
+    return head if not edited and _is_installed() else f"{head}-dirty"
+
+
+def _is_installed() -> bool:
+    """Return whether the imported package has the Python files of the clone."""
+    source = ROOT / "paropt_hpc"
+    names = [path.relative_to(source) for path in source.rglob("*.py")]
+    return filecmp.cmpfiles(source, paropt_hpc.__path__[0], names, shallow=False)[0] == names
 
 
 def _portable(word: str) -> str:

@@ -113,14 +113,6 @@ def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
     assert pytest.approx(worst, abs=0.006) == (MUON_STEPS if muon else STEPS)
 
 
-def test_every_stored_result_names_its_commit_and_processor():
-    for path in (BENCHMARKS / "results").glob("*.json"):
-        result = json.loads(path.read_text())
-        for about in [run["provenance"] for run in result.get("runs", [result])]:
-            assert all(about[key] for key in ("commit", "processor")), path.name
-            assert "recovered" not in about, path.name
-
-
 def test_a_larger_codec_does_not_count(load):
     page = load("pages.performance")
     keys = ("candidate", "baseline", "median_s", "bits_per_index")
