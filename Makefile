@@ -262,7 +262,7 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 	@$(INSTALL) -r $@.txt
 	@touch $@
 
-sanitize: $(VENV)/.test-tools  ## run the kernel tests under AddressSanitizer and UBSan
+sanitize: build $(VENV)/.test-tools  ## run the kernel tests under AddressSanitizer and UBSan
 	@PAROPT_BUILD_ONLY=_native PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
 	  $(BIN)/python setup.py -q build \
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
