@@ -155,7 +155,8 @@ def test_groups_that_cannot_ask_each_other_do_not_choose_by_their_timings(link, 
     for step in range(9):
         gradient(model, step)
     assert state.bits == 4
-    assert ("bits=32 would reach" in caplog.text) == (rank == 1)
+    assert ("sending 4 bits" in caplog.text) == (rank < 2)
+    assert "Mbit/s" not in caplog.text  # without a choice, the link is not timed
 
 
 def test_auto_keeps_the_zeros_of_a_pruned_layer_on_any_link(link):
