@@ -203,6 +203,7 @@ test-release: private BIN := $(CURDIR)/$(BIN)
 # A new warning breaks no program. The tests of PyTorch get processes of their own: once one has
 # started MPI, a test of a failing command would abort that process.
 test-release: PYTEST += -p expected_failures -W ignore -rfE --continue-on-collection-errors
+test-release: $(if $(MARKS),$(FRAMEWORKS) $(NVRTC))
 test-release: build $(VENV)/.torch  ## the last release's quick tests on today's package; also RELEASE=b1666b2, MARKS=slow
 	@git cat-file -e "$(RELEASE)^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
 	@rm -rf $(VENV)/release/$(RELEASE) && mkdir -p $(VENV)/release/$(RELEASE)
