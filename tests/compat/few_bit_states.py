@@ -62,6 +62,8 @@ BELOW_2_BITS = {
     3: {"1": Case(1)},
     4: {"1": Case(1)},
 }
+# From release c152d2b on. The Top-k entries of so wide a matrix arrive a step late.
+WIDE = Case(1, [(7,), (251, 263)], steps=105)
 
 
 def periodic(values: Tensor, shape: tuple[int, ...]) -> Tensor:
@@ -82,6 +84,8 @@ def gradients_of(case: Case, step: int, rank: int) -> list[Tensor]:
             left, right = (torch.arange(n).outer(torch.tensor([1.0, 2.0])).cos() for n in shape)
             strong = left @ (torch.rand(2, 2, generator=generator) - 0.5) @ right.T
             found.append(5 * strong + torch.rand(shape, generator=generator) - 0.5)
+        elif case == WIDE:  # a periodic matrix has so low a rank that no Top-k entries are left
+            found.append(size * (torch.rand(shape, generator=generator) - 0.5))
         else:
             found.append(size * periodic(torch.rand(PERIOD, generator=generator) - 0.5, shape))
     return found
@@ -148,10 +152,10 @@ class Training:
         pairs = zip(gradients, sizes_of(self.case.shapes), strict=True)
         return torch.cat([(gradient / size).flatten() for gradient, size in pairs])
 
-    def drained(self) -> dict[torch.Size, Tensor]:
-        """Return the sums of the gradients of many steps without a loss, by their shapes."""
+    def drained(self, steps: int = 600) -> dict[torch.Size, Tensor]:
+        """Return the sums of the gradients of steps without a loss, by their shapes."""
         sums = {one.shape: 0 for one in self.model.parameters()}
-        for _ in range(600):
+        for _ in range(steps):
             self.model.zero_grad()
             self.model([*map(torch.zeros, self.case.shapes)]).backward()
             for one in self.model.parameters():
@@ -160,6 +164,11 @@ class Training:
 
     def counters(self) -> list[float]:
         return [self.state.bits, self.state.bytes_sent, self.state.seconds_waited]
+
+
+def next_rows(training: Training) -> Tensor:
+    """Return some rows of two gradients without a loss: the late entries, then the residual's."""
+    return torch.stack([training.drained(1)[WIDE.shapes[1]][::16] for _ in range(2)])
 
 
 def write(case: Case, folder: Path) -> None:
@@ -175,6 +184,9 @@ def write(case: Case, folder: Path) -> None:
         checkpointer.close()
     dcp.save({"compression": training.state}, checkpoint_id=folder / "dcp")
     torch.save(training.state.state_dict(), folder / f"{rank}.pt")
+    if case == WIDE:
+        torch.save(next_rows(training), folder / f"{rank}.next")
+        return
     then = {"counters": training.counters(), "error": training.step(case.steps)}
     (folder / f"{rank}.json").write_text(json.dumps(then))
 
@@ -242,6 +254,22 @@ def check_residual(case: Case, folder: Path) -> None:
         assert not any(map(has_said, ["afresh", "repeated"])), (folder, way)
 
 
+def check_late_entries(folder: Path) -> None:
+    then = torch.load(folder / f"{dist.get_rank()}.next")
+
+    def error(training: Training) -> Tensor:
+        return ((next_rows(training) - then).norm(dim=(1, 2)) / then.norm(dim=(1, 2))).max()
+
+    for way in "state_dict", "dcp", "checkpointer":
+        assert error(loaded(WIDE, folder, way)) < 0.05, (folder, way)
+    state, without = torch.load(folder / f"{dist.get_rank()}.pt"), Training(WIDE)
+    ((record,),) = state.values()
+    for chunk in record["top_k"]["parts"].values():
+        chunk.pop("late", None)
+    without.state.load_state_dict(state)
+    assert error(without) > 0.5, "the state has no late entries"
+
+
 def check_other_ranks(case: Case, folder: Path) -> None:
     """The checkpoint of another number of ranks opens too, without the state of the rounding."""
     said.flush()
@@ -283,6 +311,11 @@ if __name__ == "__main__":
             write(case, folder)
         elif not writes and sys.argv[2] != "b1666b2":
             check_residual(case, folder)
+    wide = Path(f"states/{size}-ranks/1-wide")
+    if writes and not slow:
+        write(WIDE, wide)
+    elif not writes and sys.argv[2] not in ("b1666b2", "ecbb87e"):
+        check_late_entries(wide)
     if size == 3 and not writes:
         check_other_ranks(CASES[2]["2"], Path("states/2-ranks/2"))
     dist.destroy_process_group()

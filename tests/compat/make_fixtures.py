@@ -46,6 +46,9 @@ WITH_FEW_BITS = {
 WITH_TOP_K = {
     "few-bits-1": LARGE + "exchange.name='few-bits' exchange.bits=1 exchange.start_steps=5"
 }
+WITH_QUANTIZED_GOSSIP = {
+    "gossip-4-bits": LARGE + "strategy.name='gossip' strategy.bits=4 strategy.overlap=true"
+}
 BEFORE_EXCHANGE = {
     "float16": "strategy.wire='float16' strategy.loss_scale_period=3",
     "reselect": TOPK + "strategy.sparse_scheme='reselect' compress.min_entries=2000 "
@@ -61,6 +64,7 @@ axes.ranks = [2]
 HAS_EXCHANGE = "exchange" in Config.model_fields
 HAS_FEW_BITS = HAS_EXCHANGE and find_spec("paropt_hpc.exchange.few_bits") is not None
 HAS_TOP_K = HAS_FEW_BITS and find_spec("paropt_hpc.exchange.top_k") is not None
+HAS_QUANTIZED_GOSSIP = bool(find_spec("paropt_hpc.train.strategies").submodule_search_locations)
 HAS_TABLES = find_spec("paropt_hpc.train.data.tables") is not None
 HOUSES = "id,area,town,built,price,kind\n" + "".join(
     f"{i},{'' if i % 41 == 0 else i % 97 + 0.5},{('Ulm', 'Köln', 'Graz')[i % 3]},"
@@ -79,6 +83,7 @@ TABLES = {
 def write_settings():
     trainings = TRAININGS | (WITH_EXCHANGE if HAS_EXCHANGE else BEFORE_EXCHANGE)
     trainings |= WITH_TOP_K if HAS_TOP_K else {}
+    trainings |= WITH_QUANTIZED_GOSSIP if HAS_QUANTIZED_GOSSIP else {}
     for name, own in (trainings | (WITH_FEW_BITS if HAS_FEW_BITS else {})).items():
         lines = f"model.hidden=[4] train.epochs=3 train.batch=128 train.lr=0.05 {own}".split()
         values = dict(line.split("=") for line in lines)

@@ -13,7 +13,7 @@ HERE = Path(__file__).parent
 SCRIPT = runpy.run_path(str(HERE / "make_few_bits_fixtures.py"))
 
 
-@pytest.fixture(autouse=True, params=["b1666b2", "ecbb87e"])
+@pytest.fixture(autouse=True, params=["b1666b2", "ecbb87e", "c152d2b"])
 def release(request, unpack_release):
     unpack_release(request.param, "few_bits")
     return request.param
@@ -32,7 +32,15 @@ def test_messages_are_read_and_written_to_the_bit(bits):
 
 @pytest.mark.slow
 @pytest.mark.torch
-@pytest.mark.parametrize("ranks", ["2", "3", "4"])
+@pytest.mark.parametrize(
+    ("release", "ranks"),
+    [
+        *((release, ranks) for release in ("b1666b2", "ecbb87e") for ranks in "234"),
+        *(pytest.param("c152d2b", ranks, marks=pytest.mark.full) for ranks in "23"),
+        ("c152d2b", "4"),
+    ],
+    indirect=["release"],
+)
 def test_states_and_checkpoints_load_whole_and_go_on(release, ranks):
     mpiexec = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
     command = [*mpiexec, "-n", ranks, sys.executable, HERE / "few_bit_states.py", "check", release]

@@ -57,6 +57,7 @@ CHANGED = {
     "2e68fe8": DIVERGED,
     "b1666b2": DIVERGED,
     "ecbb87e": DIVERGED,
+    "c152d2b": set(),
 }
 
 
@@ -121,9 +122,10 @@ def test_settings(release):
     now = surface.all_settings({"train": "paropt_hpc._compat.settings:OldTables"})
     now |= surface.settings(OldKeys, "tune tune.")
     now |= {f"tune tune.sampler={name}": None for name in SAMPLERS}
-    now |= surface.all_settings(surface.SETTINGS)
+    now |= (current := surface.all_settings(surface.SETTINGS))
     for old, new in MOVED_SETTINGS.items():
         now |= {key.replace(new, old): now[key] for key in now if new in key}
+    now |= current  # an old name may be in use again
     assert sorted(differences(RELEASES[release]["settings"], now) - CHANGED[release]) == []
 
 

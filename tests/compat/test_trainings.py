@@ -25,11 +25,10 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :Deprecati
 RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 EXAMPLES = RELEASES / "2dad7c3" / "examples"
 MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
-first_only = pytest.mark.parametrize("names", ["2dad7c3"], indirect=True)
-from_second = pytest.mark.parametrize(
-    "names", ["9670a7c", "2e68fe8", "b1666b2", "ecbb87e"], indirect=True
-)
-from_third = pytest.mark.parametrize("names", ["2e68fe8", "b1666b2", "ecbb87e"], indirect=True)
+COMMITS = ["2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e", "c152d2b"]
+first_only = pytest.mark.parametrize("names", COMMITS[:1], indirect=True)
+from_second = pytest.mark.parametrize("names", COMMITS[1:], indirect=True)
+from_third = pytest.mark.parametrize("names", COMMITS[2:], indirect=True)
 # Stopped once more, so that the second start reads what the migration has left.
 REQUEUE = """
 import sys
@@ -48,7 +47,7 @@ with world() as comm:
 """
 
 
-@pytest.fixture(params=["2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e"])
+@pytest.fixture(params=COMMITS)
 def names(request, unpack_release):
     """Unpack the folders of a release into the working folder; return its trainings."""
     unpack_release(request.param, "training")
@@ -83,6 +82,7 @@ def test_a_requeued_job_ends_as_it_would_have(names):
         assert now["steps"] == then["steps"]
         # Few bits may be rounded otherwise than by their release.
         close = {"async-gossip": 0.2, "few-bits": 0.01, "few-bits-2": 0.03, "few-bits-1": 0.05}
+        close["gossip-4-bits"] = 0.01
         assert now["final_loss"] == pytest.approx(then["final_loss"], rel=close.get(name, 1e-4)), (
             name
         )
@@ -145,6 +145,13 @@ def test_the_command_of_an_old_job_array(names):
     (folder / "summary.json").unlink()
     python("-m", "paropt_hpc", "experiment", "sweep.toml", "--dir", "runs/sweep", "--cell", "1")
     assert read_summary(folder)["final_loss"] == pytest.approx(then["final_loss"], rel=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", COMMITS[5:])
+def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, commit):
+    unpack_release(commit, "replica")
+    python(Path(__file__).with_name("make_replica_fixtures.py"), launcher=(*MPIEXEC, "-n", "4"))
 
 
 @from_second

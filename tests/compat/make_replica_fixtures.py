@@ -1,0 +1,124 @@
+"""Let a release write the states of `Replica` that the tests open; on 4 ranks.
+
+    mpiexec -n 4 python tests/compat/make_replica_fixtures.py tests/fixture/releases/COMMIT
+
+In the archive, ``NAME/RANK.pickle`` has the parameters and the state amid a training, and the
+parameters with which the release has ended it. Without an argument, the script continues the
+states in the working folder. The gradients are periodic, so that the archive is small.
+"""
+
+import copyreg
+import io
+import pickle
+import sys
+import tarfile
+from pathlib import Path
+
+import numpy as np
+
+from paropt_hpc.comm import topology, world
+from paropt_hpc.compress import TopK
+from paropt_hpc.exchange import FewBits
+from paropt_hpc.train import (
+    SGD,
+    Adam,
+    AllReduce,
+    ChocoGossip,
+    Gossip,
+    LocalSGD,
+    ParameterServer,
+    PushSum,
+    Replica,
+)
+
+SHAPES = [(70, 61), (61,)]  # just enough parameters to be compressed
+BEFORE, AFTER = range(7), range(7, 10)
+RING = topology.ring(4)
+STRATEGIES = {
+    "gossip": lambda comm: Gossip(comm, Adam(0.1), topology.one_peer_exponential(4)),
+    "gossip-tracking": lambda comm: Gossip(comm, SGD(0.1), RING, tracking=True),
+    "gossip-overlap": lambda comm: Gossip(comm, None, RING, overlap=True),
+    "gossip-2-bits": lambda comm: Gossip(comm, SGD(0.1), RING, bits=2),
+    "gossip-4-bits-overlap": lambda comm: Gossip(comm, None, RING, bits=4, overlap=True),
+    "push-sum": lambda comm: PushSum(comm, None, topology.star(4)),
+    "choco": lambda comm: ChocoGossip(comm, None, RING, TopK(0.25)),
+    "local-sgd": lambda comm: LocalSGD(comm, None, period=4),
+    "server": lambda comm: ParameterServer(comm, SGD(0.1, momentum=0.9), 2, group=3),
+    "two-servers-top-k": lambda comm: ParameterServer(
+        comm, Adam(0.1), 2, TopK(0.25), servers=2, group=2
+    ),
+    "4-bits": lambda comm: AllReduce(comm, SGD(0.1), exchange=FewBits(comm, 4)),
+    "2-bits": lambda comm: AllReduce(comm, SGD(0.1), exchange=FewBits(comm, 2)),
+}
+
+
+class Training:
+    """A new replica, whose parameters follow another target on each rank and in each step."""
+
+    def __init__(self, comm, name):
+        self.strategy = STRATEGIES[name](comm)
+        self.params = [np.zeros(shape, np.float32) for shape in SHAPES]
+        self.replica = Replica(self.strategy, self.params)
+
+    def train(self, steps):
+        """Take some steps; return a copy of the parameters as a vector."""
+        for step in steps:
+            target = np.arange(1, 14) * (5 * step + self.strategy.comm.rank + 1) % 53 / 26 - 1
+            gradients = [one - np.resize(np.float32(target), one.shape) for one in self.params]
+            if not isinstance(self.strategy.optimizer, SGD | Adam):
+                for one, gradient in zip(self.params, gradients, strict=True):
+                    one -= 0.1 * gradient
+            if getattr(self.strategy, "works", True):
+                self.replica.step(gradients)
+            if isinstance(self.strategy, ParameterServer):
+                self.replica.flush(gradients)  # so that the order of arrival does not matter
+        return np.concatenate(self.params, axis=None)
+
+
+def stored(comm, name):
+    training = Training(comm, name)
+    training.train(BEFORE)
+    then = {"params": [*map(np.copy, training.params)], "state": training.replica.state_dict()}
+    then["end"] = training.train(AFTER)
+    training.replica.finish()
+    return pickle.dumps(then)
+
+
+def write(comm, target):
+    # NumPy 1.26.0 cannot read the pickles of NumPy 2.
+    copyreg.pickle(np.ndarray, lambda one: (np.array, (one.tolist(), one.dtype.str)))
+    files = {}
+    for name in STRATEGIES:
+        parts = comm.allgather_bytes(np.frombuffer(stored(comm, name), np.uint8))
+        files |= {f"{name}/{rank}.pickle": bytes(part) for rank, part in enumerate(parts)}
+    if comm.rank == 0:
+        with tarfile.open(target / "replica.tar.xz", "w:xz") as archive:
+            for name, data in files.items():
+                member = tarfile.TarInfo(name)
+                member.size = len(data)
+                archive.addfile(member, io.BytesIO(data))
+
+
+def deviation(comm, name, *, with_state):
+    """Continue a training; return its largest difference from the release's, over all ranks."""
+    then = pickle.loads(Path(name, f"{comm.rank}.pickle").read_bytes())
+    training = Training(comm, name)
+    for one, values in zip(training.params, then["params"], strict=True):
+        one[...] = values
+    if with_state:
+        training.replica.load_state_dict(then["state"])
+    end = training.train(AFTER)
+    training.replica.finish()
+    return comm.gather_scalars(np.abs(end - then["end"]).max()).max()
+
+
+def check(comm):
+    for name in STRATEGIES:
+        # Sums may be taken in another order than by the release.
+        assert deviation(comm, name, with_state=True) < 1e-5, name
+        assert deviation(comm, name, with_state=False) > 1e-3, name
+
+
+if __name__ == "__main__":
+    with world() as ranks:
+        write(ranks, Path(sys.argv[1])) if sys.argv[1:] else check(ranks)
