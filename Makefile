@@ -409,7 +409,7 @@ $(VENV)/.installed: $(VENV)/.dependencies $(VENV)/.wheel
 
 # The other MPI wheel, and _mpi built against it, in a separate folder.
 $(VENV)/.other-mpi: PREFIX := $(CURDIR)/$(VENV)/other-mpi
-$(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/collectives/* csrc/bindings/mpi.cpp)
+$(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/collectives/* csrc/bindings/mpi*)
 	@rm -rf $(VENV)/other-mpi && mkdir $(VENV)/other-mpi
 	@echo "building _mpi against the other MPI"
 	@$(INSTALL) --no-deps --ignore-installed --no-warn-script-location --prefix $(PREFIX) \

@@ -52,7 +52,7 @@ SOURCES = {
         "kernels/*.cpp",
         "search/*.cpp",
     ],
-    "_mpi": ["bindings/mpi.cpp", "base/*.cpp", "collectives/*.cpp"],
+    "_mpi": ["bindings/mpi*.cpp", "base/*.cpp", "collectives/*.cpp"],
 }
 # The package keeps these, for NVRTC to compile where `_cuda` is not built.
 RUN_TIME_SOURCES = [

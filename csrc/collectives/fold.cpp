@@ -1,9 +1,11 @@
 #include "fold.hpp"
 
+#include <algorithm>
 #include <cstring>
 #include <type_traits>
 
 #include "base/common.hpp"
+#include "counts.hpp"
 
 namespace paropt {
 namespace {
@@ -38,39 +40,6 @@ struct Wrapping<T, true> {
   using type = std::make_unsigned_t<T>;
 };
 
-}  // namespace
-
-template <class T>
-void fold(Op op, T* own, const T* received, std::size_t n) {
-  using W = typename Wrapping<T>::type;
-  if (op == Op::min) return PAROPT_DISPATCH(fold_all<Op::min>(own, received, n));
-  if (op == Op::max) return PAROPT_DISPATCH(fold_all<Op::max>(own, received, n));
-  W* const to = reinterpret_cast<W*>(own);
-  PAROPT_DISPATCH(fold_all<Op::sum>(to, reinterpret_cast<const W*>(received), n));
-}
-
-template <class T>
-void fold_wide(Op op, float* own, const T* received, std::size_t n) {
-  if (op == Op::min) return PAROPT_DISPATCH(fold_all<Op::min>(own, received, n));
-  if (op == Op::max) return PAROPT_DISPATCH(fold_all<Op::max>(own, received, n));
-  PAROPT_DISPATCH(fold_all<Op::sum>(own, received, n));
-}
-
-template <class T>
-void divide(T* data, std::size_t n, int divisor) {
-  PAROPT_DISPATCH(divide_all(data, n, static_cast<T>(divisor)));
-}
-
-template <class T>
-void widen(float* out, const T* in, std::size_t n) {
-  PAROPT_DISPATCH(widen_all(out, in, n));
-}
-
-template <class T>
-void narrow(T* out, const float* in, std::size_t n) {
-  PAROPT_DISPATCH(narrow_all(out, in, n));
-}
-
 template <class T>
 void reduce(Op op, const void* const* in, int inputs, void* const* out, int outputs, std::size_t n,
             int divisor) {
@@ -90,8 +59,51 @@ void reduce(Op op, const void* const* in, int inputs, void* const* out, int outp
   }
 }
 
+// Call f with a null pointer of the 16-bit type.
+template <class F>
+void with_narrow_type(Dtype dtype, F f) {
+  dtype == Dtype::float16 ? f(static_cast<Float16*>(nullptr)) : f(static_cast<BFloat16*>(nullptr));
+}
+
+}  // namespace
+
+void Fold::operator()(const void* const* in, int inputs, void* const* out, int outputs,
+                      std::size_t bytes) const {
+  counts().touched += (inputs + outputs) * bytes;
+  with_type(dtype, [&](auto* type) {
+    using T = std::remove_pointer_t<decltype(type)>;
+    reduce<T>(op, in, inputs, out, outputs, bytes / sizeof(T), divisor);
+  });
+}
+
+void Fold::widen(float* wide, const void* in, std::size_t n) const {
+  counts().touched += 6 * n;
+  with_narrow_type(dtype, [&](auto* type) {
+    using T = std::remove_pointer_t<decltype(type)>;
+    PAROPT_DISPATCH(widen_all(wide, static_cast<const T*>(in), n));
+  });
+}
+
+void Fold::into_wide(float* wide, const void* in, std::size_t n) const {
+  counts().touched += 10 * n;
+  with_narrow_type(dtype, [&](auto* type) {
+    const auto* from = static_cast<const std::remove_pointer_t<decltype(type)>*>(in);
+    if (op == Op::min) return PAROPT_DISPATCH(fold_all<Op::min>(wide, from, n));
+    if (op == Op::max) return PAROPT_DISPATCH(fold_all<Op::max>(wide, from, n));
+    PAROPT_DISPATCH(fold_all<Op::sum>(wide, from, n));
+  });
+}
+
+void Fold::narrow(void* out, const float* wide, std::size_t n) const {
+  counts().touched += 6 * n;
+  with_narrow_type(dtype, [&](auto* type) {
+    PAROPT_DISPATCH(narrow_all(static_cast<decltype(type)>(out), wide, n, divisor));
+  });
+}
+
 template <class T>
 void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n) {
+  counts().touched += 3 * n * sizeof(T);
   PAROPT_DISPATCH(weigh_all(out, a, x, b, y, n));
 }
 
@@ -99,26 +111,14 @@ template void weighted_sum(float*, float, const float*, float, const float*, std
 template void weighted_sum(double*, double, const double*, double, const double*, std::size_t);
 
 void copy_between(void* out, const void* in, std::size_t bytes) {
+  counts().touched += 2 * bytes;
   PAROPT_DISPATCH(copy_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }
 
-#define PAROPT_INSTANTIATE_REDUCE(T) \
-  template void reduce<T>(Op, const void* const*, int, void* const*, int, std::size_t, int)
-#define PAROPT_INSTANTIATE(T)                        \
-  template void fold(Op, T*, const T*, std::size_t); \
-  template void divide(T*, std::size_t, int);        \
-  PAROPT_INSTANTIATE_REDUCE(T)
-#define PAROPT_INSTANTIATE_NARROW(T)                          \
-  template void fold_wide(Op, float*, const T*, std::size_t); \
-  template void widen(float*, const T*, std::size_t);         \
-  template void narrow(T*, const float*, std::size_t);        \
-  PAROPT_INSTANTIATE_REDUCE(T)
-
-PAROPT_INSTANTIATE(float);
-PAROPT_INSTANTIATE(double);
-PAROPT_INSTANTIATE(std::int32_t);
-PAROPT_INSTANTIATE(std::int64_t);
-PAROPT_INSTANTIATE_NARROW(Float16);
-PAROPT_INSTANTIATE_NARROW(BFloat16);
+void copy_own(void* out, const void* in, std::size_t bytes) {
+  if (out == in || bytes == 0) return;
+  counts().touched += 2 * bytes;
+  std::memcpy(out, in, bytes);
+}
 
 }  // namespace paropt

@@ -59,38 +59,42 @@ decltype(auto) with_type(Dtype dtype, F f) {
   return f(static_cast<std::int64_t*>(nullptr));
 }
 
-// own[i] = received[i] op own[i]; T is float, double, int32_t or int64_t. No overlap.
-template <class T>
-void fold(Op op, T* own, const T* received, std::size_t n);
+// The arithmetic of one reduction.
+struct Fold {
+  Dtype dtype;
+  Op op;
+  int divisor;  // of the result; 1 except for a mean
 
-// The same for T a 16-bit float.
-template <class T>
-void fold_wide(Op op, float* own, const T* received, std::size_t n);
+  std::size_t item() const { return item_bytes(dtype); }
+  bool is_narrow() const { return item() == 2; }
+  // The same for sums to which more will be added.
+  Fold partial() const { return {dtype, op, 1}; }
 
-template <class T>
-void divide(T* data, std::size_t n, int divisor);
+  // Fold the vectors in[0..inputs) in this order, divide, and store the result to every
+  // out[0..outputs). An output may be one of the inputs; otherwise no overlap.
+  void operator()(const void* const* in, int inputs, void* const* out, int outputs,
+                  std::size_t bytes) const;
 
-// Convert 16-bit floats to float32 and back, rounding to nearest.
-template <class T>
-void widen(float* out, const T* in, std::size_t n);
-template <class T>
-void narrow(T* out, const float* in, std::size_t n);
+  void operator()(const void* first, const void* second, void* out, std::size_t bytes) const {
+    const void* const in[] = {first, second};
+    (*this)(in, 2, &out, 1, bytes);
+  }
 
-// Fold the vectors in[0..inputs) of T in this order, divide by `divisor` if it is not 1, and store
-// the result to every out[0..outputs). An output may be one of the inputs; otherwise no overlap.
-//
-// The main cost is the transfer of cache lines that another core has written or will write. Folding
-// two places of the vectors in turns keeps more transfers in flight.
-template <class T>
-void reduce(Op op, const void* const* in, int inputs, void* const* out, int outputs, std::size_t n,
-            int divisor);
+  // For n 16-bit floats: convert them to float32, fold them into float32, and divide and round.
+  void widen(float* wide, const void* in, std::size_t n) const;
+  void into_wide(float* wide, const void* in, std::size_t n) const;
+  void narrow(void* out, const float* wide, std::size_t n) const;
+};
 
 // out[i] = a * x[i] + b * y[i], with rounded products; T is float or double. `out` may be x.
 template <class T>
 void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n);
 
-// memcpy by cache lines, at two places in turns; see reduce(). The C library copies long buffers in
+// memcpy by cache lines, at two places in turns, which keeps more of them in flight. The C library copies long buffers in
 // another way, which takes up to twice as long where another core has touched `out` last.
 void copy_between(void* out, const void* in, std::size_t bytes);
+
+// memcpy within this rank's memory; nothing if both places are the same.
+void copy_own(void* out, const void* in, std::size_t bytes);
 
 }  // namespace paropt

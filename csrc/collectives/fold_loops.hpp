@@ -55,18 +55,13 @@ PAROPT_TARGET void weigh_all(T* out, T a, const T* x, T b, const T* y, std::size
 }
 
 template <class T>
-PAROPT_TARGET void divide_all(T* data, std::size_t n, T divisor) {
-  for (std::size_t i = 0; i < n; ++i) data[i] /= divisor;
-}
-
-template <class T>
 PAROPT_TARGET void widen_all(float* out, const T* in, std::size_t n) {
   for (std::size_t i = 0; i < n; ++i) out[i] = widened(in[i]);
 }
 
 template <class T>
-PAROPT_TARGET void narrow_all(T* out, const float* in, std::size_t n) {
-  for (std::size_t i = 0; i < n; ++i) out[i] = rounded<T>(in[i]);
+PAROPT_TARGET void narrow_all(T* out, const float* in, std::size_t n, float divisor) {
+  for (std::size_t i = 0; i < n; ++i) out[i] = rounded<T>(in[i] / divisor);
 }
 
 template <class A, class T>

@@ -1,13 +1,10 @@
-// Shared by all sources that call MPI: checked calls, error codes instead of aborts, datatypes.
+// Shared by all sources that call MPI: checked calls, error codes instead of aborts.
 #pragma once
 
 #include <mpi.h>
 
-#include <cstdint>
 #include <stdexcept>
 #include <string>
-
-#include "base/half.hpp"
 
 namespace paropt {
 
@@ -40,13 +37,5 @@ class ErrorsReturn {
   MPI_Comm comm_;
   MPI_Errhandler previous_ = MPI_ERRHANDLER_NULL;
 };
-
-inline MPI_Datatype datatype(const float*) { return MPI_FLOAT; }
-inline MPI_Datatype datatype(const double*) { return MPI_DOUBLE; }
-inline MPI_Datatype datatype(const std::int32_t*) { return MPI_INT32_T; }
-inline MPI_Datatype datatype(const std::int64_t*) { return MPI_INT64_T; }
-// MPI has no 16-bit floats; it only transports their bits.
-inline MPI_Datatype datatype(const Float16*) { return MPI_UINT16_T; }
-inline MPI_Datatype datatype(const BFloat16*) { return MPI_UINT16_T; }
 
 }  // namespace paropt

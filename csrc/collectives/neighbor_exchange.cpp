@@ -3,80 +3,46 @@
 
 #include <algorithm>
 
-#include "mpi_common.hpp"
-#include "transfer.hpp"
-
 namespace paropt {
-namespace {
-
-constexpr int kTag = 7305;
-
-// The messages of one segment, to and from all neighbours.
-class Slot {
- public:
-  explicit Slot(const Neighborhood& neighborhood)
-      : neighborhood_(neighborhood),
-        sends_(neighborhood.targets.size()),
-        receives_(neighborhood.sources.size()) {}
-
-  // Source j's part arrives at scratch + j * stride.
-  template <class T>
-  void start(MPI_Comm comm, const T* data, std::size_t count, T* scratch, std::size_t stride) {
-    for (std::size_t j = 0; j < receives_.size(); ++j) {
-      receives_[j].receive(comm, neighborhood_.sources[j], kTag, scratch + j * stride, count);
-    }
-    for (std::size_t j = 0; j < sends_.size(); ++j) {
-      sends_[j].send(comm, neighborhood_.targets[j], kTag, data, count);
-    }
-  }
-
-  // Wait for the sends too: mixing in place overwrites the memory that they read.
-  void wait(Waiting* waiting) {
-    for (Transfer& receive : receives_) receive.wait(waiting);
-    for (Transfer& send : sends_) send.wait(waiting);
-  }
-
- private:
-  const Neighborhood& neighborhood_;
-  std::vector<Transfer> sends_;
-  std::vector<Transfer> receives_;
-};
-
-}  // namespace
-
-std::size_t neighbor_exchange_workspace(std::size_t n, std::size_t sources, std::size_t segment) {
-  return 2 * sources * std::min(segment, n);
-}
 
 template <class T>
-std::size_t neighbor_exchange(MPI_Comm comm, const T* in, T* out, std::size_t n,
-                              const Neighborhood& neighborhood, std::size_t segment, T* workspace,
-                              Waiting* waiting) {
-  const ErrorsReturn errors_return(comm);
-  const std::size_t stride = std::min(segment, n);
-  const std::size_t items = (n + segment - 1) / segment;
-  Slot slots[2] = {Slot(neighborhood), Slot(neighborhood)};
-  const auto length = [&](std::size_t item) { return std::min(segment, n - item * segment); };
-  const auto scratch = [&](std::size_t item) {
-    return workspace + item % 2 * neighborhood.sources.size() * stride;
+void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
+                       const Neighborhood& neighborhood) {
+  constexpr int kTag = 7305;
+  constexpr std::size_t kMaxScratch = 8 * 1024 * 1024;
+  const std::vector<int>&sources = neighborhood.sources, &targets = neighborhood.targets;
+  const std::size_t limit = std::min(neighborhood.segment_bytes, channel.segment(sizeof(T)));
+  const std::size_t stride = std::max<std::size_t>(1, std::min(n, limit / sizeof(T)));
+  const std::size_t items = ceil_div(n, stride), edges = sources.size() + targets.size();
+  const std::size_t row = sources.size() * stride * sizeof(T);
+  const std::size_t window = std::min(
+      {items, window_for(stride * sizeof(T)), std::max<std::size_t>(2, kMaxScratch / (row + 1))});
+  T* const scratch = reinterpret_cast<T*>(channel.scratch(window * row));
+  std::vector<Transfer> transfers(window * edges);
+  const auto length = [&](std::size_t t) { return std::min(stride, n - t * stride); };
+  const auto slot = [&](std::size_t t, std::size_t j) {
+    return scratch + (t % window * sources.size() + j) * stride;
   };
-  const auto start = [&](std::size_t item) {
-    if (item == items) return;
-    slots[item % 2].start(comm, in + item * segment, length(item), scratch(item), stride);
-  };
-  start(0);
-  for (std::size_t item = 0; item < items; ++item) {
-    start(item + 1);
-    slots[item % 2].wait(waiting);
-    mix(neighborhood, in + item * segment, out + item * segment, length(item),
-        [&](std::size_t j) { return scratch(item) + j * stride; });
+  for (std::size_t t = 0, next = 0; t < items; ++t) {
+    for (; next < std::min(items, t + window); ++next) {
+      Transfer* transfer = transfers.data() + next % window * edges;
+      const std::size_t bytes = length(next) * sizeof(T);
+      for (const int target : targets) {
+        transfer++->send(channel.comm, target, kTag, in + next * stride, bytes);
+      }
+      for (std::size_t j = 0; j < sources.size(); ++j) {
+        transfer++->receive(channel.comm, sources[j], kTag, slot(next, j), bytes);
+      }
+    }
+    // The sends too: mixing in place overwrites the memory that they read.
+    for (std::size_t j = edges; j-- > 0;) transfers[t % window * edges + j].wait(channel.waiting);
+    mix(neighborhood, in + t * stride, out + t * stride, length(t),
+        [&](std::size_t j) { return slot(t, j); });
   }
-  return neighborhood.targets.size() * n * sizeof(T);
+  counts().rounds += 1;
 }
 
-template std::size_t neighbor_exchange(MPI_Comm, const float*, float*, std::size_t,
-                                       const Neighborhood&, std::size_t, float*, Waiting*);
-template std::size_t neighbor_exchange(MPI_Comm, const double*, double*, std::size_t,
-                                       const Neighborhood&, std::size_t, double*, Waiting*);
+template void neighbor_exchange(Channel&, const float*, float*, std::size_t, const Neighborhood&);
+template void neighbor_exchange(Channel&, const double*, double*, std::size_t, const Neighborhood&);
 
 }  // namespace paropt

@@ -4,7 +4,7 @@
 //
 // as D-PSGD does (X. Lian et al., "Can decentralized algorithms outperform centralized
 // algorithms?", NeurIPS 2017). The buffer is sent in segments of equal length, the last one
-// shorter. Two are in flight at any time, so that one is mixed in while the next one arrives.
+// shorter. Several are in flight, so that one is mixed in while the next ones arrive.
 #pragma once
 
 #include <mpi.h>
@@ -12,8 +12,8 @@
 #include <cstddef>
 #include <vector>
 
+#include "channel.hpp"
 #include "fold.hpp"
-#include "waiting.hpp"
 
 namespace paropt {
 
@@ -42,21 +42,13 @@ void mix(const Neighborhood& neighborhood, const T* in, T* out, std::size_t coun
   }
 }
 
-// Elements of workspace: two segments for every source, never more than two buffers.
-std::size_t neighbor_exchange_workspace(std::size_t n, std::size_t sources, std::size_t segment);
-
-// Mix in[0..n) into out[0..n), which may be the same memory but not overlap otherwise; return the
-// bytes this rank has sent.
+// Mix in[0..n) into out[0..n), which may be the same memory but not overlap otherwise.
 //
-// Collective among neighbours over the intra-communicator `comm`: they pass the same n and segment
-// (in [1, INT_MAX]). Weights are converted to T; every product is rounded before it is added. The
-// caller owns the buffers; a call allocates only one request per edge and slot. Throws
-// std::runtime_error on an MPI error or a message of unexpected length, and TimedOut if none
-// arrives before the deadline of `waiting` (null: MPI_Wait, without a deadline); `out` is then
-// undefined. Uses tag 7305 on `comm` and leaves no request behind. T is float or double.
+// Collective among neighbours, which pass the same n. Weights are converted to T, float or double;
+// every product is rounded before it is added. Throws as Transfer::wait does; `out` is then
+// undefined.
 template <class T>
-std::size_t neighbor_exchange(MPI_Comm comm, const T* in, T* out, std::size_t n,
-                              const Neighborhood& neighborhood, std::size_t segment, T* workspace,
-                              Waiting* waiting = nullptr);
+void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
+                       const Neighborhood& neighborhood);
 
 }  // namespace paropt

@@ -1,105 +1,160 @@
 // The contract is in recursive_doubling.hpp.
 #include "recursive_doubling.hpp"
 
-#include <algorithm>
-
-#include "mpi_common.hpp"
-#include "transfer.hpp"
-
 namespace paropt {
 namespace {
 
-constexpr int kTag = 7302;
-
-// `place` numbers the ranks that take part in the steps, 0..2^d - 1; it is -1 for the other ranks.
-struct Doubling {
-  MPI_Comm comm;
-  Waiting* waiting;
-  int rank = 0;
-  int size = 1;
-  int active = 1;  // 2^d
-  int extra = 0;   // P - 2^d, the number of pairs
-  int place = 0;
-
-  Doubling(MPI_Comm comm, Waiting* waiting) : comm(comm), waiting(waiting) {
-    MPI_CHECK(MPI_Comm_rank(comm, &rank));
-    MPI_CHECK(MPI_Comm_size(comm, &size));
-    while (2 * active <= size) active *= 2;
-    extra = size - active;
-    place = rank >= 2 * extra ? rank - extra : rank % 2 == 1 ? rank / 2 : -1;
+// A corner is one of the 2^d ranks that take part in the steps, with the rank that it stands for.
+class Hypercube {
+ public:
+  Hypercube(Channel& channel, const Team& team) : channel_(channel), team_(team) {
+    while (2 * corners <= team.size()) corners *= 2;
+    pairs_ = team.size() - corners;
+    paired = team.own < 2 * pairs_;
+    rests = paired && team.own % 2 == 0;
+    corner = paired ? team.own / 2 : team.own - pairs_;
   }
 
-  int rank_at(int other) const { return other < extra ? 2 * other + 1 : other + extra; }
+  int corners = 1;
+  int corner;
+  bool paired;
+  bool rests;  // its mate stands for it
+
+  int mate() const { return team_.own ^ 1; }
+  int partner(int distance) const { return first_of((corner ^ distance) + 1) - 1; }
+
+  // A chunk for each rank, such that all corners have the same share.
+  Ranges even_chunks(Range whole, std::size_t item) const {
+    Ranges chunks(team_.size());
+    for (int each = 0; each < corners; ++each) {
+      chunks[first_of(each)] = whole.chunk(each, corners, item);
+    }
+    return packed(std::move(chunks), whole.begin);
+  }
+
+  // The chunks of the aligned block of `count` corners that includes `member`.
+  Range block(const Ranges& chunks, int member, int count) const {
+    const int first = member / count * count;
+    const std::size_t begin = chunks[first_of(first)].begin;
+    return {begin, chunks[first_of(first + count) - 1].end() - begin};
+  }
+
+  // Send a range of `from`, and receive one of `to`.
+  void swap(int other, const char* from, Range given, char* to, Range taken) const {
+    const bool both = given.bytes > 0 && taken.bytes > 0;
+    const std::size_t length = both ? channel_.duplex() : channel_.one_way();
+    const std::size_t items = ceil_div(std::max(given.bytes, taken.bytes), length);
+    Pipeline{items, kMaxWindow, items, false}.run(
+        channel_, [&](std::size_t t) { return outgoing(other, from, given.segment(t, length)); },
+        [&](std::size_t t) {
+          const Range piece = taken.segment(t, length);
+          return Incoming{team_.ranks[other], to + piece.begin, piece.bytes};
+        },
+        [](std::size_t) {});
+  }
+
+  // Send one range of `in`, and fold another with what arrives. That sum begins at `sum`.
+  void swap_and_fold(int other, const Fold& fold, const char* in, Range given, Range kept,
+                     char* sum) const {
+    const std::size_t most = std::max({given.bytes, kept.bytes, fold.item()});
+    const std::size_t length = std::min(most, channel_.segment(fold.item()));
+    const std::size_t items = ceil_div(most, length), window = std::min(items, window_for(length));
+    char* const scratch = channel_.scratch(window * length);
+    const auto slot = [&](std::size_t t) { return scratch + t % window * length; };
+    Pipeline{items, window, items, sum == in + given.begin}.run(
+        channel_, [&](std::size_t t) { return outgoing(other, in, given.segment(t, length)); },
+        [&](std::size_t t) {
+          return Incoming{team_.ranks[other], slot(t), kept.segment(t, length).bytes};
+        },
+        [&](std::size_t t) {
+          const Range piece = kept.segment(t, length);
+          const char *first = in + piece.begin, *second = slot(t);
+          if (other < team_.own) std::swap(first, second);
+          fold(first, second, sum + (piece.begin - kept.begin), piece.bytes);
+        });
+  }
+
+  // Fold the vectors of a pair, and return where this rank's vector then is.
+  const char* fold_pair(const Fold& fold, Range whole, const char* in, char* out) const {
+    if (!paired) return in;
+    swap_and_fold(mate(), fold.partial(), in, rests ? whole : Range{}, rests ? Range{} : whole,
+                  out + whole.begin);
+    return out;
+  }
+
+  void pass_to_resting(Range range, char* data) const {
+    if (paired) swap(mate(), data, rests ? Range{} : range, data, rests ? range : Range{});
+  }
+
+  // The chunks of this corner end at `result`, if that is not null, and else in `sums`.
+  void halve(const Ranges& chunks, const Fold& fold, const char* in, char* sums,
+             char* result) const {
+    in = fold_pair(fold, block(chunks, 0, corners), in, sums);
+    for (int distance = corners / 2; distance > 0 && !rests; distance /= 2, in = sums) {
+      const Range kept = block(chunks, corner, distance);
+      swap_and_fold(partner(distance), distance == 1 ? fold : fold.partial(), in,
+                    block(chunks, corner ^ distance, distance), kept,
+                    distance == 1 && result ? result : sums + kept.begin);
+    }
+  }
+
+  void gather(const Ranges& chunks, char* data) const {
+    for (int distance = 1; distance < corners && !rests; distance *= 2) {
+      swap(partner(distance), data, block(chunks, corner, distance), data,
+           block(chunks, corner ^ distance, distance));
+    }
+    pass_to_resting(block(chunks, 0, corners), data);
+  }
+
+ private:
+  int first_of(int any_corner) const { return any_corner + std::min(any_corner, pairs_); }
+  Outgoing outgoing(int other, const char* data, Range piece) const {
+    return {team_.ranks[other], data + piece.begin, piece.bytes};
+  }
+
+  Channel& channel_;
+  const Team& team_;
+  int pairs_;
 };
-
-template <class T>
-void swap_and_fold(const Doubling& ranks, int partner, T* data, std::size_t n, Op op,
-                   T* workspace) {
-  Transfer incoming;
-  Transfer outgoing;
-  incoming.receive(ranks.comm, partner, kTag, workspace, n);
-  outgoing.send(ranks.comm, partner, kTag, data, n);
-  incoming.wait(ranks.waiting);
-  outgoing.wait(ranks.waiting);
-  if (partner > ranks.rank) {
-    fold(op, data, workspace, n);
-  } else {
-    fold(op, workspace, data, n);
-    std::copy(workspace, workspace + n, data);
-  }
-}
-
-// Reduce a piece of at most max_count elements; return the number of elements sent.
-template <class T>
-std::size_t reduce_piece(const Doubling& ranks, T* data, std::size_t n, Op op, T* workspace) {
-  std::size_t sent = 0;
-  Transfer pair;
-  if (ranks.place < 0) {
-    pair.send(ranks.comm, ranks.rank + 1, kTag, data, n);
-    pair.wait(ranks.waiting);
-    pair.receive(ranks.comm, ranks.rank + 1, kTag, data, n);
-    pair.wait(ranks.waiting);
-    return n;
-  }
-  const bool paired = ranks.rank < 2 * ranks.extra;
-  if (paired) {
-    pair.receive(ranks.comm, ranks.rank - 1, kTag, workspace, n);
-    pair.wait(ranks.waiting);
-    fold(op, workspace, data, n);
-    std::copy(workspace, workspace + n, data);
-  }
-  for (int distance = 1; distance < ranks.active; distance *= 2) {
-    swap_and_fold(ranks, ranks.rank_at(ranks.place ^ distance), data, n, op, workspace);
-    sent += n;
-  }
-  if (op == Op::mean) divide(data, n, ranks.size);
-  if (paired) {
-    pair.send(ranks.comm, ranks.rank - 1, kTag, data, n);
-    pair.wait(ranks.waiting);
-    sent += n;
-  }
-  return sent;
-}
 
 }  // namespace
 
-template <class T>
-std::size_t recursive_doubling(MPI_Comm comm, T* data, std::size_t n, Op op, std::size_t max_count,
-                               T* workspace, Waiting* waiting) {
-  const ErrorsReturn errors_return(comm);
-  const Doubling ranks(comm, waiting);
-  std::size_t sent = 0;
-  for (std::size_t begin = 0; ranks.size > 1 && begin < n; begin += max_count) {
-    sent += reduce_piece(ranks, data + begin, std::min(max_count, n - begin), op, workspace);
+void recursive_doubling(Channel& channel, const Team& team, Range whole, const Fold& fold,
+                        const char* in, char* out) {
+  const Hypercube cube(channel, team);
+  in = cube.fold_pair(fold, whole, in, out);
+  for (int distance = cube.corners / 2; distance > 0 && !cube.rests; distance /= 2, in = out) {
+    cube.swap_and_fold(cube.partner(distance), distance == 1 ? fold : fold.partial(), in, whole,
+                       whole, out + whole.begin);
   }
-  return sent * sizeof(T);
+  cube.pass_to_resting(whole, out);
 }
 
-#define PAROPT_INSTANTIATE(T) \
-  template std::size_t recursive_doubling(MPI_Comm, T*, std::size_t, Op, std::size_t, T*, Waiting*)
-PAROPT_INSTANTIATE(float);
-PAROPT_INSTANTIATE(double);
-PAROPT_INSTANTIATE(std::int32_t);
-PAROPT_INSTANTIATE(std::int64_t);
+void halving_doubling(Channel& channel, const Team& team, Range whole, const Fold& fold,
+                      const char* in, char* out) {
+  const Hypercube cube(channel, team);
+  const Ranges chunks = cube.even_chunks(whole, fold.item());
+  cube.halve(chunks, fold, in, out, nullptr);
+  cube.gather(chunks, out);
+}
+
+void halving_reduce_scatter(Channel& channel, const Team& team, const Ranges& chunks,
+                            const Fold& fold, const char* in, char* sums, char* result) {
+  const Hypercube cube(channel, team);
+  const Range own = chunks[team.own];
+  cube.halve(chunks, fold, in, sums, cube.paired ? nullptr : result);
+  if (!cube.paired) return;
+  cube.pass_to_resting(chunks[team.own & ~1], sums);
+  copy_own(result, sums + own.begin, own.bytes);
+}
+
+void doubling_allgather(Channel& channel, const Team& team, const Ranges& chunks, char* data) {
+  const Hypercube cube(channel, team);
+  if (cube.paired) {
+    const Range even = chunks[team.own & ~1];
+    cube.swap(cube.mate(), data, cube.rests ? even : Range{}, data, cube.rests ? Range{} : even);
+  }
+  cube.gather(chunks, data);
+}
 
 }  // namespace paropt

@@ -2,8 +2,7 @@
 // clusters of workstations", J. Parallel Distrib. Comput. 69(2), 2009.
 //
 // Terms used here and in the code:
-//   chunk    the part of the buffer that one rank owns. Chunk c has floor(n/P) elements, one more
-//            if c < n mod P, and the chunks are stored in the order of the ranks.
+//   chunk    the part of the buffer that one rank owns.
 //   segment  the content of one message: a chunk is sent as segments of equal length, the last one
 //            shorter.
 //   step     in one step every rank sends one chunk to its right neighbour (rank + 1) and receives
@@ -16,8 +15,7 @@
 // so all ranks end with the same bits.
 //
 // One rank sends 2n elements less its own chunk and its right neighbour's, about 2(P-1)/P n: the
-// lower bound. Two segments are in flight at any time, so that one is folded in while the next one
-// arrives; there is no pause between steps.
+// lower bound. A segment is passed on as soon as it is folded; there is no pause between steps.
 //
 // 16-bit floats: the ring would round partial sums at every hop, or have to send them as float32.
 // Their reduce-scatter therefore sends directly to the owners: in step s rank r sends chunk r+s to
@@ -25,41 +23,24 @@
 // first, and rounds once. The volume is the same, 16 bits for every element.
 #pragma once
 
-#include <mpi.h>
+#include <functional>
 
-#include <cstddef>
-
+#include "channel.hpp"
 #include "fold.hpp"
-#include "waiting.hpp"
+#include "team.hpp"
 
 namespace paropt {
 
-// Elements in one segment: as many as fit into `segment_bytes`, at least 1 and at most `max_count`,
-// the largest count given to MPI (at most INT_MAX).
-std::size_t ring_segment(std::size_t item_bytes, std::size_t segment_bytes, std::size_t max_count);
+// Both are collective over a team of at least two ranks, which pass the same chunks, one for each.
+// They throw as Transfer::wait does; the output is then undefined.
 
-// Bytes of workspace that ring_allreduce<T> needs: two segments, never more than two chunks, and
-// for a 16-bit T another segment of float32.
-template <class T>
-std::size_t ring_workspace(MPI_Comm comm, std::size_t n, std::size_t segment);
+// sums(c) is where this rank's sum of chunk c goes, which for its own chunk is the result. It may
+// be that chunk of `in`. The other chunks may all use the same memory.
+void ring_reduce_scatter(Channel& channel, const Team& team, const Ranges& chunks, const Fold& fold,
+                         const char* in, const std::function<char*(int)>& sums);
 
-// Reduce data[0..n) over all ranks of `comm`, in place; return the bytes this rank has sent.
-//
-// Collective over the intra-communicator `comm`: every rank passes the same n (may be 0), op and
-// segment (at least 1). `data` and `workspace` (of ring_workspace, aligned for float and T) belong
-// to the caller and do not overlap; nothing is allocated. T is any type of fold.hpp. Throws
-// std::runtime_error on an MPI error or a message of unexpected length, and TimedOut on the
-// deadline of `waiting`; `data` is then undefined. Uses tag 7301 on `comm` and leaves no request
-// behind. With MPI_THREAD_MULTIPLE, threads may call it at the same time on different
-// communicators.
-template <class T>
-std::size_t ring_allreduce(MPI_Comm comm, T* data, std::size_t n, Op op, std::size_t segment,
-                           void* workspace, Waiting* waiting = nullptr);
-
-// The same bits and bytes for two ranks in one message each, which saves a latency: both fold both
-// chunks. T has at least 32 bits, `workspace` has n elements, and `comm` returns its errors.
-template <class T>
-std::size_t ring_of_two(MPI_Comm comm, int rank, T* data, std::size_t n, Op op, T* workspace,
-                        Waiting* waiting);
+// Give all ranks the chunks of their owners. Segments consist of items of so many bytes.
+void ring_allgather(Channel& channel, const Team& team, const Ranges& chunks, std::size_t item,
+                    char* data);
 
 }  // namespace paropt

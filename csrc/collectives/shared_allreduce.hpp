@@ -22,11 +22,11 @@
 #pragma once
 
 #include <cstdint>
-#include <functional>
 #include <vector>
 
 #include "fold.hpp"
 #include "shared_group.hpp"
+#include "team.hpp"
 
 namespace paropt {
 
@@ -35,59 +35,33 @@ class SharedAllreduce {
   // Local; the group must outlive it.
   explicit SharedAllreduce(SharedGroup& group);
 
-  // Collective: reduce in[0..n) of all ranks into out[0..n) of every rank. `in` and `out` are the
-  // same or do not overlap; aligned for their type. n, dtype and op must be the same on all ranks,
-  // else Mismatch is thrown on all of them before anything is written. Throws TimedOut on the
-  // deadline; the group is unusable after that.
-  void run(const void* in, void* out, std::size_t n, Dtype dtype, Op op);
+  // Collective: reduce `in` of all ranks into `out` of every rank. They are the same or do not
+  // overlap; aligned for their type. Bytes, dtype and op must be the same on all ranks, else
+  // Mismatch is thrown on all of them before anything is written. Throws TimedOut on the deadline;
+  // the group is unusable after that.
+  void run(const char* in, char* out, std::size_t bytes, const Fold& fold);
 
-  // Collective: reduce in[0..size*n) of all ranks as run() does, and write this rank's part, the n
-  // elements from rank*n on, to `out`. `out` may be that part of `in`, and does not overlap `in`
-  // otherwise. Short vectors are reduced in one shot, others in chunks.
-  void reduce_scatter(const void* in, void* out, std::size_t n, Dtype dtype, Op op);
-
-  // As run, with a reduction between nodes: in each round, each of the first `owners` ranks folds
-  // its part over this node and passes it to between(part, count), which may change it. Then all
-  // ranks take it. `op` is sum, min or max. Rounds and parts depend only on n, T and `owners`, so
-  // that ranks at the same place on different nodes make the same calls.
-  template <class T>
-  void run_between(const T* in, T* out, std::size_t n, Op op, int owners,
-                   const std::function<void(T*, std::size_t)>& between);
+  // Collective: as run(), but each rank gets only its share of the result. That is `packed` into
+  // `out`, or else has the places that it has in `in`. It may overwrite itself there.
+  void reduce_scatter(const char* in, char* out, std::size_t bytes, const Fold& fold,
+                      const Shares& shares, bool packed);
 
   // Bytes of the longest one-shot vector, the same on all ranks. In one shot every rank reads all
   // vectors. The chunked method reads less but waits twice more, which is cheap on separate cores.
   std::size_t one_shot_bytes() const { return one_shot_bytes_; }
 
  private:
-  struct Part {
-    std::size_t begin;
-    std::size_t count;
-  };
-  template <class T>
-  struct Round;
+  struct Rounds;
 
-  template <class T>
-  void choose(const T* in, T* out, std::size_t n, Op op);
-  template <class T>
-  void scatter(const T* in, T* out, std::size_t n, Op op);
-  template <class T>
-  void scatter_one_shot(std::uint64_t asked, const T* in, T* out, std::size_t n, Op op);
-  template <class T>
-  void scatter_chunked(const T* in, T* out, std::size_t n, Op op);
-  template <class T>
-  void one_shot(const T* in, T* out, std::size_t n, Op op);
-  template <class T>
-  void zero_copy(BufferPlaces places, std::size_t n, Op op);
-  template <class T>
-  Round<T> rounds(const T* in, T* out, std::size_t n, Op op, int owners) const;
-  template <class T>
-  void chunked(const Round<T>& round);
-  template <class T>
-  void stage(const Round<T>& round, std::size_t index);
-  template <class T>
-  void reduce_own(const Round<T>& round, std::size_t index);
-  template <class T>
-  void take(const Round<T>& round, std::size_t index);
+  void one_shot(const char* in, std::size_t bytes, Range range, char* out, const Fold& fold);
+  void zero_copy(BufferPlaces places, std::size_t bytes, const Fold& fold);
+  Rounds rounds_of(const char* in, char* out, std::size_t bytes) const;
+  char* slot(int rank, std::size_t round) const;
+  void stage(const Rounds& rounds, std::size_t index);
+  void reduce_own(const Rounds& rounds, std::size_t index, const Fold& fold);
+  void take(const Rounds& rounds, std::size_t index);
+  void scatter_chunked(const char* in, char* out, const Fold& fold, const Shares& shares,
+                       bool packed);
 
   SharedGroup& group_;
   int rank_;

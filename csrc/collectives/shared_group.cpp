@@ -2,12 +2,9 @@
 #include "shared_group.hpp"
 
 #include <sched.h>
-#include <sys/uio.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
-#include <cerrno>
 #include <cstring>
 
 #include "mpi_common.hpp"
@@ -20,16 +17,19 @@ constexpr std::size_t kLine = 64;
 constexpr int kOffsetBits = 40;
 constexpr std::size_t kMinShared = 64 * 1024;
 
-// Bytes per rank that are gathered at a time: the slots of two ranks then stay in the caches.
-constexpr std::size_t kGathered = 128 * 1024;
-
 std::string described(std::uint64_t asked) {
   constexpr const char* kOps[] = {"sum", "mean", "min", "max"};
   constexpr const char* kDtypes[] = {"float32", "float64", "float16", "bfloat16", "int32", "int64"};
   const auto request = static_cast<Request>(asked & 15);
-  const std::string n = std::to_string(asked >> 8);
+  const std::string n = std::to_string(asked % rooted(0, 1) >> 8);
+  const std::string root = "local rank " + std::to_string(asked >> kRootShift);
   if (request == Request::share) return "messages to be shared";
   if (request == Request::gather) return n + " bytes to be gathered";
+  if (request == Request::barrier) return "nothing to a barrier";
+  if (request == Request::broadcast) return n + " bytes to be broadcast by " + root;
+  if (request == Request::to_root) return n + " bytes to be gathered by " + root;
+  if (request == Request::from_root) return n + " bytes to be scattered by " + root;
+  if (request == Request::alltoall) return "parts for an all-to-all";
   const std::string kind = request < Request::reduce_scatter ? "" : "reduce-scatter, ";
   return kind + kOps[asked & 3] + " of " + n + " " + kDtypes[(asked >> 4 & 15) % 6];
 }
@@ -76,50 +76,6 @@ SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, std::vector<std:
   own_core_ = usable_cores(node) >= size_;
   waiting.spins = own_core_ ? kSpins : kSpinsSharedCores;
   segment_ = std::make_unique<SharedSegment>(node, kControl + 2 * kCarried + scratch_bytes());
-  find_processes();
-}
-
-// Test whether every rank can read a secret number of the next rank. In separate containers the
-// process id of that rank may belong to another process here.
-void SharedGroup::find_processes() {
-  struct Trial {
-    std::uint64_t secret;
-    std::uint64_t address;
-    std::int64_t process;
-  };
-  const std::uint64_t secret =
-      static_cast<std::uint64_t>(Clock::now().time_since_epoch().count()) ^ 0x9e3779b97f4a7c15u;
-  const Trial own{secret, reinterpret_cast<std::uint64_t>(&secret), getpid()};
-  std::vector<Trial> trials(static_cast<std::size_t>(size_));
-  MPI_CHECK(MPI_Allgather(&own, sizeof own, MPI_BYTE, trials.data(), sizeof own, MPI_BYTE, node_));
-  for (const Trial& trial : trials) processes_.push_back(static_cast<pid_t>(trial.process));
-  const int next = (rank_ + 1) % size_;
-  std::uint64_t found = 0;
-  int works = 1;
-  try {
-    read(next, &found, trials[next].address, sizeof found);
-  } catch (const std::runtime_error&) {
-    works = 0;
-  }
-  works = works != 0 && found == trials[next].secret;
-  MPI_CHECK(MPI_Allreduce(MPI_IN_PLACE, &works, 1, MPI_INT, MPI_MIN, node_));
-  if (works == 0) processes_.clear();
-}
-
-void SharedGroup::read(int other, void* to, std::uint64_t address, std::size_t bytes) const {
-  char* place = static_cast<char*>(to);
-  while (bytes > 0) {
-    const iovec here{place, bytes};
-    const iovec there{reinterpret_cast<void*>(address), bytes};
-    const ssize_t count = process_vm_readv(processes_[other], &here, 1, &there, 1, 0);
-    if (count <= 0) {
-      throw std::runtime_error("the memory of rank " + std::to_string(ranks_[other]) +
-                               " cannot be read: " + std::strerror(errno));
-    }
-    place += count;
-    address += static_cast<std::uint64_t>(count);
-    bytes -= static_cast<std::size_t>(count);
-  }
 }
 
 std::size_t SharedGroup::memory() const {
@@ -171,36 +127,58 @@ char* SharedGroup::at(std::uint64_t place, int rank) const {
 
 // ---- records and flags -----------------------------------------------------------------------
 
-void SharedGroup::publish(std::uint64_t asked, BufferPlaces places, const void* payload,
-                          std::size_t bytes) {
-  if (broken_) {
-    throw std::runtime_error("the communicator has failed or is freed; make a new one");
-  }
+char* SharedGroup::claim(std::size_t bytes) {
+  await_records();
   ++calls_;
+  all_arrived_ = false;
+  return const_cast<char*>(payload(rank_, bytes));
+}
+
+void SharedGroup::publish(std::uint64_t asked, BufferPlaces places) {
   SharedControl::Record& record = control(rank_).records[calls_ % 2];
   record.asked = asked;
   record.places = places;
-  char* const place = const_cast<char*>(this->payload(rank_, bytes));
-  if (bytes > kInline) {
-    copy_between(place, payload, bytes);
-  } else if (bytes > 0) {
-    std::memcpy(place, payload, bytes);
-  }
   record.call.store(calls_, std::memory_order_release);
 }
 
+void SharedGroup::publish(std::uint64_t asked, BufferPlaces places, const void* payload,
+                          std::size_t bytes) {
+  char* const place = claim(bytes);
+  if (bytes > 0) copy_between(place, payload, bytes);
+  publish(asked, places);
+}
+
+void SharedGroup::await_record(int other) {
+  if (!wait_for(waiting, control(other).records[calls_ % 2].call, calls_)) {
+    throw TimedOut(missing());
+  }
+}
+
+void SharedGroup::await_records() {
+  constexpr int kAhead = 8;  // so that the cache misses overlap
+  for (int other = 0; other < size_ && !all_arrived_; ++other) {
+    if (other + kAhead < size_) __builtin_prefetch(&control(other + kAhead).records[calls_ % 2]);
+    if (other != rank_) await_record(other);
+  }
+  all_arrived_ = true;
+}
+
+void SharedGroup::compare_with(int other, std::uint64_t asked) {
+  await_record(other);
+  if (control(other).records[calls_ % 2].asked == asked) return;
+  await_records();
+  throw std::runtime_error(disagreement());
+}
+
 bool SharedGroup::compare(std::uint64_t asked, BufferPlaces places) {
-  bool same_call = true;
+  await_records();
   bool same_place = true;
   for (int other = 0; other < size_; ++other) {
+    if (other == rank_) continue;
     const SharedControl::Record& record = control(other).records[calls_ % 2];
-    wait_until(
-        waiting, [&] { return record.call.load(std::memory_order_acquire) == calls_; },
-        [&] { return late(); });
-    same_call = same_call && record.asked == asked;
+    if (record.asked != asked) throw Mismatch(disagreement());
     same_place = same_place && record.places == places;
   }
-  if (!same_call) disagree();
   return same_place;
 }
 
@@ -213,13 +191,13 @@ const char* SharedGroup::payload(int rank, std::size_t bytes) const {
   return slots(rank) + calls_ % 2 * kCarried;
 }
 
-void SharedGroup::disagree() const {
+std::string SharedGroup::disagreement() const {
   std::string text = "the ranks disagree:";
   for (int other = 0; other < size_; ++other) {
     text += (other == 0 ? " rank " : ", rank ") + std::to_string(ranks_[other]) + " passed " +
             described(control(other).records[calls_ % 2].asked);
   }
-  throw Mismatch(text + "; all ranks must pass the same size, dtype and op");
+  return text + "; all ranks must pass the same size, dtype and op";
 }
 
 void SharedGroup::signal(Flag flag, std::uint64_t value) {
@@ -228,9 +206,7 @@ void SharedGroup::signal(Flag flag, std::uint64_t value) {
 
 void SharedGroup::await(Flag flag, int other, std::uint64_t value) {
   const auto& raised = control(other).flags[static_cast<int>(flag)].value;
-  wait_until(
-      waiting, [&] { return raised.load(std::memory_order_acquire) >= value; },
-      [&] { return late(); });
+  if (!wait_for(waiting, raised, value)) throw TimedOut(missing());
 }
 
 void SharedGroup::await_all(Flag flag, std::uint64_t value) {
@@ -239,42 +215,7 @@ void SharedGroup::await_all(Flag flag, std::uint64_t value) {
   }
 }
 
-// ---- gather and share ------------------------------------------------------------------------
-
-void SharedGroup::gather(const void* own, std::size_t bytes, void* out) {
-  const std::uint64_t asked = fingerprint(Request::gather, Dtype::float32, bytes);
-  const char* const from = static_cast<const char*>(own);
-  char* const to = static_cast<char*>(out);
-  if (!reads_others() || bytes < kReadBytes) return gather_in_slots(asked, from, bytes, to);
-  const BufferPlaces here{reinterpret_cast<std::uint64_t>(own), 0};
-  publish(asked, here, nullptr, 0);
-  compare(asked, here);
-  for (int step = 1; step < size_; ++step) {
-    const int other = (rank_ + step) % size_;
-    read(other, to + static_cast<std::size_t>(other) * bytes, places_of(other).in, bytes);
-  }
-  char* const place = to + static_cast<std::size_t>(rank_) * bytes;
-  if (place != from) std::memcpy(place, from, bytes);
-  signal(Flag::read, calls_);
-  await_all(Flag::read, calls_);  // before the caller may change what the others read
-}
-
-void SharedGroup::gather_in_slots(std::uint64_t asked, const char* own, std::size_t bytes,
-                                  char* out) {
-  std::size_t begin = 0;
-  do {
-    const std::size_t count = std::min(bytes - begin, kGathered);
-    publish(asked, BufferPlaces{}, own + begin, count);
-    compare(asked, BufferPlaces{});
-    for (int step = 0; step < size_; ++step) {
-      const int other = (rank_ + step) % size_;
-      char* const place = out + static_cast<std::size_t>(other) * bytes + begin;
-      const char* const source = other == rank_ ? own + begin : payload(other, count);
-      if (place != source) copy_between(place, source, count);
-    }
-    begin += count;
-  } while (begin < bytes);
-}
+// ---- share -----------------------------------------------------------------------------------
 
 std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
   const std::uint64_t asked = fingerprint(Request::share, Dtype::float32, 0);
@@ -301,13 +242,7 @@ std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
 
 // ---- the board -------------------------------------------------------------------------------
 
-std::string SharedGroup::late() const {
-  const_cast<SharedGroup*>(this)->broken_ = true;
-  return missing();
-}
-
 void SharedGroup::enter(int operation) {
-  if (broken_) return;  // ranks that still wait see where this one gave up
   SharedControl::Board& board = control(rank_).board;
   board.operation.store(static_cast<std::uint32_t>(operation), std::memory_order_relaxed);
   board.entered.store(++entered_, std::memory_order_release);

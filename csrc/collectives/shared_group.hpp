@@ -3,11 +3,11 @@
 // Every collective in this memory begins in the same way: each rank publishes a record of its
 // arguments (and of the places of its buffers, if these are in shared segments), waits for the
 // records of the others and compares them. If they differ, all ranks throw. The record can carry
-// some data: to gather a few bytes takes no further step.
+// some data: to gather a few bytes takes no further step. A rank that needs nothing from the others
+// may leave at once; it then waits for their records before it publishes its next one.
 #pragma once
 
 #include <mpi.h>
-#include <sys/types.h>
 
 #include <cstdint>
 #include <memory>
@@ -23,7 +23,7 @@ namespace paropt {
 struct SharedControl;
 
 // The kind of a call. The first two have one value for each Op; see with_op().
-enum class Request { reduce = 0, reduce_scatter = 4, gather = 8, share };
+enum class Request { reduce = 0, reduce_scatter = 4, gather = 8, share, barrier, broadcast, to_root, from_root, alltoall };
 
 inline Request with_op(Request request, Op op) {
   return static_cast<Request>(static_cast<int>(request) + static_cast<int>(op));
@@ -33,6 +33,12 @@ inline Request with_op(Request request, Op op) {
 inline std::uint64_t fingerprint(Request request, Dtype dtype, std::size_t n) {
   return static_cast<std::uint64_t>(n) << 8 | static_cast<std::uint64_t>(dtype) << 4 |
          static_cast<std::uint64_t>(request);
+}
+
+// The same with a root, in bits that no size needs.
+constexpr int kRootShift = 52;
+inline std::uint64_t rooted(std::uint64_t asked, int root) {
+  return asked | static_cast<std::uint64_t>(root) << kRootShift;
 }
 
 // Where a rank's buffers are; 0: not in a shared segment.
@@ -57,9 +63,6 @@ class SharedGroup {
   // Bytes that a record can carry: up to kInline are in its cache line, more are in a slot.
   static constexpr std::size_t kCarried = 256 * 1024;
   static constexpr std::size_t kInline = 32;
-  // From this number of bytes per rank on, reading the other ranks' memory beats copying it through
-  // slots.
-  static constexpr std::size_t kReadBytes = 256 * 1024;
   // Bytes of scratch(). If ranks share cores, each round of a reduction waits until all of them
   // have run, so that few long rounds are faster.
   static constexpr std::size_t kScratch = 1024 * 1024;
@@ -80,10 +83,6 @@ class SharedGroup {
   // Throws NoSharedMemory on every rank or on none.
   std::shared_ptr<char> allocate(std::size_t bytes);
 
-  // Collective: copy the same number of bytes from every rank to `out`, in the order of the ranks.
-  // `own` may be this rank's part of `out`, and does not overlap `out` otherwise.
-  void gather(const void* own, std::size_t bytes, void* out);
-
   // Collective: let all ranks read own[0..bytes); the lengths may differ. The result, by rank, is
   // valid until this rank's next share(). Throws NoSharedMemory on every rank or on none.
   std::vector<Shared> share(const void* own, std::size_t bytes);
@@ -91,10 +90,6 @@ class SharedGroup {
   // Record that this rank enters or leaves an operation, for missing() of the other ranks.
   void enter(int operation);
   void leave();
-
-  // Local: refuse all later calls, after a collective outside this group has failed.
-  void fail() { broken_ = true; }
-  bool failed() const { return broken_; }
 
   // The ranks that have not arrived at this rank's operation, and where they were last seen.
   std::string missing() const;
@@ -109,12 +104,17 @@ class SharedGroup {
 
   // Begin a call: publish its record, which carries `bytes` of payload.
   void publish(std::uint64_t asked, BufferPlaces places, const void* payload, std::size_t bytes);
+  // The same in two steps, between which the caller writes the payload.
+  char* claim(std::size_t bytes);
+  void publish(std::uint64_t asked, BufferPlaces places = {});
+  // Wait for the record of one rank. Throws std::runtime_error here only, if `asked` differs.
+  void compare_with(int other, std::uint64_t asked);
   // Wait for the records of this call; true if all buffers are at the same place. Throws Mismatch
   // on all ranks if `asked` differs.
-  bool compare(std::uint64_t asked, BufferPlaces places);
+  bool compare(std::uint64_t asked, BufferPlaces places = {});
   // Number of calls so far, the same on all ranks. Only tests set it, to a larger number.
   std::uint64_t calls() const { return calls_; }
-  void set_calls(std::uint64_t calls) { calls_ = calls; }
+  void set_calls(std::uint64_t calls) { await_records(), calls_ = calls; }
   BufferPlaces places_of(int rank) const;
   const char* payload(int rank, std::size_t bytes) const;
 
@@ -125,11 +125,6 @@ class SharedGroup {
   // Scratch memory of each rank, which the current call alone uses.
   char* scratch(int rank) const { return slots(rank) + 2 * kCarried; }
   std::size_t scratch_bytes() const { return own_core_ ? kScratch : kScratchSharedCores; }
-
-  // Whether every rank can read the ordinary memory of the others; containers may forbid it.
-  bool reads_others() const { return !processes_.empty(); }
-  // Copy from the memory of another rank, which must not change it meanwhile.
-  void read(int other, void* to, std::uint64_t address, std::size_t bytes) const;
 
   // Raise a flag of this rank to `value`; wait until that of another rank, or of all, has reached
   // it.
@@ -150,10 +145,9 @@ class SharedGroup {
   SharedControl& control(int rank) const;
   char* slots(int rank) const { return segment_->base(rank) + kControl; }
   std::uint64_t place(const void* data, std::size_t bytes) const;
-  [[noreturn]] void disagree() const;
-  std::string late() const;
-  void find_processes();
-  void gather_in_slots(std::uint64_t asked, const char* own, std::size_t bytes, char* out);
+  std::string disagreement() const;
+  void await_record(int other);
+  void await_records();
 
   MPI_Comm node_;
   int rank_ = 0;
@@ -163,13 +157,12 @@ class SharedGroup {
   // The control block, two slots for payloads, the scratch memory.
   std::unique_ptr<SharedSegment> segment_;
   std::shared_ptr<SharedSegment> shared_;
-  std::vector<pid_t> processes_;  // by rank; empty where they cannot read one another's memory
   std::vector<Buffer> buffers_;
   std::uint64_t allocated_ = 0;
   bool own_core_ = true;
   std::uint64_t calls_ = 0;
   std::uint64_t entered_ = 0;
-  bool broken_ = false;
+  bool all_arrived_ = true;  // at call `calls_`
 };
 
 }  // namespace paropt

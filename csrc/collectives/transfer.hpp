@@ -3,9 +3,13 @@
 
 #include <mpi.h>
 
+
 #include <atomic>
 #include <cstddef>
+#include <cstdio>
+#include <string>
 
+#include "counts.hpp"
 #include "mpi_common.hpp"
 #include "waiting.hpp"
 
@@ -21,72 +25,79 @@ class Transfer {
   Transfer(const Transfer&) = delete;
   Transfer& operator=(const Transfer&) = delete;
   ~Transfer() {
-    if (request_ == MPI_REQUEST_NULL || (receives_ && cancelled())) return;
-    MPI_Request_free(&request_);
-    ++transfers_left;
+    if (request_ != MPI_REQUEST_NULL) give_up();
   }
 
-  // A message without elements is neither sent nor received.
-  template <class T>
-  void send(MPI_Comm comm, int to, int tag, const T* data, std::size_t count) {
-    receives_ = false;
-    if (count == 0) return;
-    MPI_CHECK(MPI_Isend(data, static_cast<int>(count), datatype(data), to, tag, comm, &request_));
+  // `bytes` fits an int.
+  void send(MPI_Comm comm, int to, int tag, const void* data, std::size_t bytes) {
+    comm_ = comm, peer_ = to, expected_ = kSends;
+    MPI_CHECK(MPI_Isend(data, static_cast<int>(bytes), MPI_BYTE, to, tag, comm, &request_));
+    counts().sent += bytes, counts().messages += 1;
   }
 
-  template <class T>
-  void receive(MPI_Comm comm, int from, int tag, T* data, std::size_t count) {
-    receives_ = true;
-    expected_ = static_cast<int>(count);
-    type_ = datatype(data);
-    if (count == 0) return;
-    MPI_CHECK(MPI_Irecv(data, expected_, type_, from, tag, comm, &request_));
+  void receive(MPI_Comm comm, int from, int tag, void* data, std::size_t bytes) {
+    comm_ = comm, peer_ = from, expected_ = static_cast<int>(bytes);
+    MPI_CHECK(MPI_Irecv(data, expected_, MPI_BYTE, from, tag, comm, &request_));
+    counts().received += bytes;
   }
 
-  // If `waiting` is null, this is MPI_Wait, without a deadline.
-  void wait(Waiting* waiting) {
+  // Throws TimedOut, or std::runtime_error on an MPI error or a message of another length.
+  void wait(Waiting& waiting) {
     if (request_ == MPI_REQUEST_NULL) return;
     MPI_Status status;
-    if (waiting == nullptr) {
-      MPI_CHECK(MPI_Wait(&request_, &status));
-    } else {
-      poll(*waiting, &status);
-    }
-    if (!receives_) return;
-    int count = 0;
-    MPI_CHECK(MPI_Get_count(&status, type_, &count));
-    if (count == expected_) return;
-    throw std::runtime_error("a segment of " + std::to_string(count) + " elements arrived where " +
-                             std::to_string(expected_) +
+    waiting.peer = peer_;
+    if (!wait_for(waiting, &request_, &status)) throw TimedOut(late(waiting.timeout));
+    waiting.peer = -1;
+    if (expected_ == kSends) return;
+    int bytes = 0;
+    MPI_CHECK(MPI_Get_count(&status, MPI_BYTE, &bytes));
+    peer_ = status.MPI_SOURCE;
+    if (bytes == expected_) return;
+    throw std::runtime_error("rank " + std::to_string(peer_) + " sent " + std::to_string(bytes) +
+                             " bytes where " + std::to_string(expected_) +
                              " were expected; all ranks must pass the same size, dtype, "
                              "segment_bytes and max_count");
   }
 
+  MPI_Request request() const { return request_; }
+  int peer() const { return peer_; }
+
  private:
-  // Cancel a receive, and return whether it has ended after a second. A message that has begun to
-  // arrive cannot be cancelled, and never ends if its sender is gone.
-  bool cancelled() {
-    int ended = 0;
-    MPI_Cancel(&request_);
-    for (const auto start = Clock::now(); ended == 0 && seconds_since(start) < 1; sched_yield()) {
-      MPI_Test(&request_, &ended, MPI_STATUS_IGNORE);
-    }
-    return ended != 0;
+  static constexpr int kSends = -1;
+
+  std::string late(double timeout) const {
+    int rank = 0;
+    MPI_Comm_rank(comm_, &rank);
+    const std::string peer = "rank " + std::to_string(peer_);
+    const std::string fault = expected_ == kSends       ? peer + " did not receive a message from"
+                              : peer_ == MPI_ANY_SOURCE ? "no rank has sent to"
+                                                        : peer + " did not send to";
+    char rest[64];
+    std::snprintf(rest, sizeof rest, " rank %d within %g s", rank, timeout);
+    return fault + rest + "; raise PAROPT_TIMEOUT if it is only slow";
   }
 
-  void poll(Waiting& waiting, MPI_Status* status) {
-    const auto done = [&] {
-      int flag = 0;
-      MPI_CHECK(MPI_Test(&request_, &flag, status));
-      return flag != 0;
-    };
-    wait_until(waiting, done, [] { return std::string("a message did not arrive"); });
+  // A message that has begun to arrive cannot be cancelled, and never ends if its sender is gone.
+  // Once any transfer is left, the buffers are kept anyway.
+  void give_up() {
+    int ended = 0;
+    MPI_Finalized(&ended);
+    if (!ended && expected_ != kSends) {
+      MPI_Cancel(&request_);
+      const double patience = transfers_left ? 1e-3 : 1;
+      for (const auto start = Clock::now(); !ended && seconds_since(start) < patience;) {
+        MPI_Test(&request_, &ended, MPI_STATUS_IGNORE);
+      }
+    }
+    if (ended) return;
+    MPI_Request_free(&request_);
+    ++transfers_left;
   }
 
   MPI_Request request_ = MPI_REQUEST_NULL;
-  MPI_Datatype type_ = MPI_DATATYPE_NULL;
-  int expected_ = 0;
-  bool receives_ = false;
+  MPI_Comm comm_;
+  int peer_;
+  int expected_;  // bytes, or kSends
 };
 
 }  // namespace paropt

@@ -1,19 +1,17 @@
-// How a rank waits for another: it spins for about the duration of a message, then yields its core,
-// and throws after a deadline. If another thread ran while it yielded, two ranks may share the
-// core. The next wait then hardly spins, since the other rank needs the core to arrive.
+// How a rank waits for another. It spins for about the duration of a message, then yields its core
+// between polls, and sleeps between them only after nothing has moved for a while.
+//
+// MPI moves bytes only while it is called, often one fragment per call, and does not say whether it
+// has. Only the duration of a poll tells. So each poll that has found work earns time awake.
 #pragma once
 
-#include <sched.h>
+#include <mpi.h>
 
-#include <algorithm>
 #include <atomic>
 #include <chrono>
+#include <cstdint>
 #include <functional>
 #include <stdexcept>
-#include <string>
-#include <thread>
-
-#include "base/common.hpp"
 
 namespace paropt {
 
@@ -33,69 +31,37 @@ inline double seconds_since(Clock::time_point start) {
   return std::chrono::duration<double>(Clock::now() - start).count();
 }
 
-inline void pause_core() {
-#if PAROPT_X86
-  _mm_pause();
-#else
-  std::this_thread::yield();
-#endif
-}
-
 // If ranks share cores, a rank that spins delays the rank that it waits for.
 constexpr int kSpins = 2000;
 constexpr int kSpinsSharedCores = 50;
-constexpr double kQuickYield = 3e-6;  // seconds; if yielding takes less, no other thread ran
 
 // Seconds between two calls of Waiting::look.
 constexpr double kLookSeconds = 0.005;
 
+// Seconds awake after anything has moved. A background thread shares its core with the training.
+constexpr double kAwake = 0.01;
+constexpr double kAwakeInBackground = 3e-4;
+
 // The limits of a wait, and the time of all waits so far. One per thread that waits.
 struct Waiting {
-  double timeout = 0;           // seconds until TimedOut is thrown; 0: never
-  int spins = kSpins;           // polls before the core is yielded
-  double yield_seconds = 0.01;  // time of yielding before the thread starts to sleep between polls
-  double seconds = 0;           // waited so far
-  bool alone = true;            // no other thread ran when the core was last yielded
+  double timeout = 0;  // seconds; 0: none
+  int spins = kSpins;  // polls of memory before the core is yielded
+  double awake = kAwake;
+  double seconds = 0;                  // waited so far
+  int peer = -1;  // the rank whose message is awaited now, if there is one
+  bool alone = true;                   // no other thread ran when the core was last yielded
   std::atomic<bool> cancelled{false};  // set by another thread: the wait ends as on a timeout
   std::function<void()> look;          // throws where waiting has become pointless; may be empty
+  // A wait for memory probes this, if it is set: the other rank may first need a pending message.
+  MPI_Comm probed = MPI_COMM_NULL;
 };
 
-// Poll until ready() is true. On the deadline, throw TimedOut with the text of late().
-template <class Ready, class Late>
-void wait_until(Waiting& waiting, Ready ready, Late late) {
-  // A few polls that cost less than reading the clock.
-  for (int poll = 0; poll < 20; ++poll) {
-    if (ready()) return;
-  }
-  const Clock::time_point start = Clock::now();
-  const int spins = waiting.alone ? waiting.spins : std::min(waiting.spins, kSpinsSharedCores);
-  for (int spin = 0; spin < spins; ++spin) {
-    if (ready()) {
-      waiting.seconds += seconds_since(start);
-      return;
-    }
-    pause_core();
-  }
-  double looked = 0;
-  while (!ready()) {
-    const double waited = seconds_since(start);
-    const bool late_now = waiting.timeout > 0 && waited > waiting.timeout;
-    if (late_now || waiting.cancelled.load(std::memory_order_relaxed)) {
-      waiting.seconds += waited;
-      throw TimedOut(late());
-    }
-    if (waiting.look && waited > looked + kLookSeconds) {
-      looked = waited;
-      waiting.look();
-    }
-    if (waited < waiting.yield_seconds) {
-      sched_yield();
-      waiting.alone = seconds_since(start) - waited < kQuickYield;
-    } else {
-      std::this_thread::sleep_for(std::chrono::microseconds(50));
-    }
-  }
-  waiting.seconds += seconds_since(start);
-}
+// Both return false on the deadline.
+bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status);
+bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least);
+
+// Poll until the request is complete, which gives true, or until MPI has nothing to do. The request
+// stays active, so that its owner gets the status or the error.
+bool make_progress(MPI_Request request);
 
 }  // namespace paropt

@@ -10,7 +10,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import point_to_point
+from paropt_hpc.comm._batch import Batch
 from paropt_hpc.comm.buffers import as_bytes
 from paropt_hpc.comm.polling import Background
 from paropt_hpc.comm.transport import Transport
@@ -42,11 +42,8 @@ class NeighborTransfer:
 
         began, own = transport.begin(), as_bytes(payload)
         self.transport = transport
-        self._messages = [
-            point_to_point._incoming(transport, as_bytes(buffer), rank, _TAG)
-            for rank, buffer in incoming.items()
-        ]
-        self._messages += [point_to_point._outgoing(transport, own, rank, _TAG) for rank in targets]
+        receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
+        self._batch = Batch(transport, _TAG, [(rank, own) for rank in targets], receives)
         if counted:
             volume = own.size * len(targets), own.size * len(incoming)
             transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
@@ -61,10 +58,7 @@ class NeighborTransfer:
     def wait(self) -> None:
         """Wait until all messages are sent and received, with the communicator's timeout."""
         self.stop_polling()
-        for message in self._messages:
-            if not message.Test():
-                message.sleeps = self.transport.module is not None
-                message.wait(_OPERATION)
+        self._batch.wait(_OPERATION)
         if self in _open:  # after a failure it stays, since MPI may still use its buffers
             _open.remove(self)
 
@@ -75,9 +69,8 @@ class NeighborTransfer:
             self._thread.join()
 
     def _poll(self) -> None:
-        with suppress(Exception):  # the message keeps its error for `wait`
-            for message in self._messages:
-                message.poll_in_background(self._idle)
+        with suppress(Exception):  # the batch keeps its error for `wait`
+            self._batch.advance(self._idle)
 
 
 @atexit.register

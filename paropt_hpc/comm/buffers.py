@@ -145,7 +145,9 @@ def _as_vector(
     _check_dtype(array.dtype, name, dtypes)
     if writable:
         _check_writable(array, name)
-    return array.reshape(-1)
+    flat = array.reshape(-1)
+    # A dtype may spell out the native byte order, which the buffer protocol then passes on.
+    return flat if flat.dtype.byteorder in "=|" else flat.view(flat.dtype.newbyteorder("="))
 
 
 def _check_dtype(dtype: np.dtype[Any], name: str, dtypes: tuple[np.dtype[Any], ...]) -> None:

@@ -7,9 +7,9 @@ implements the dense all-reduces.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,15 +29,6 @@ if TYPE_CHECKING:
     from mpi4py import MPI
 
 __all__ = ["Collectives"]
-
-
-class FastPaths(NamedTuple):
-    """Native functions for the common cases; for all others they do nothing and return False."""
-
-    allreduce: Callable[[object, object, bool], bool]
-    allgather: Callable[[object, object], bool]
-    reduce_scatter: Callable[[object, object, object], bool]
-    neighbor_exchange: Callable[[object, object, object, float], bool]
 
 
 class Collectives(Messages):
@@ -65,17 +56,6 @@ class Collectives(Messages):
         self.choice = choice
         self._dense = DenseReducer(transport, choice)
         self._neighborhoods = transport.cached(neighbor_exchange.Neighborhoods)
-        self._fast = self._fast_paths()
-
-    def _fast_paths(self) -> FastPaths | None:
-        """Return the fast paths: except in checking mode and over an emulated link."""
-        transport = self._transport
-        if transport.group is None or transport.checks or transport.options.link is not None:
-            return None
-        assert transport.lane is not None
-        lane = transport.lane.native
-        lane.short_bytes = self.choice.shared_reach() if self.shape.nodes == 1 else 0
-        return FastPaths(*lane.fast_paths())
 
     @spelled
     def allreduce(
@@ -84,8 +64,8 @@ class Collectives(Messages):
         op: str | MPI.Op = "sum",
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
-    ) -> None:
-        """Reduce a buffer over all ranks, in place or into `out`.
+    ) -> NDArray[Any]:
+        """Reduce a buffer over all ranks, in place or into `out`, and return the result.
 
         All ranks get bitwise identical results, in every run on the same ranks, with every
         algorithm but ``"mpi"`` and ``"nccl"``. float16 and bfloat16 are summed in float32 and
@@ -108,16 +88,22 @@ class Collectives(Messages):
             ``"auto"``: the fastest for this size as measured by ``paropt tune-comm``, else as
             predicted by :class:`paropt_hpc.comm.cost_model.CostModel`. Beyond 8 KiB it sends
             16-bit floats between nodes in 16 bits, and so rounds the sum of a node once more.
-            ``"ring"``, ``"recursive_doubling"``: messages between all ranks. The ring sends 16-bit
-            floats as they are, the others as float32.
+            ``"ring"``, ``"recursive_doubling"``, ``"halving_doubling"``: messages between all
+            ranks. The ring sends 16-bit floats as they are, the others as float32.
             ``"shared"``: through shared memory, if all ranks are on one node.
-            ``"hierarchical"``: through shared memory inside each node, messages between leaders.
-            ``"mpi"``: the all-reduce of the MPI library, which guarantees neither the same bits on
-            all ranks nor the result of min and max with a NaN.
+            ``"hierarchical"``: through shared memory inside each node, messages between nodes.
+            ``"mpi"``: the blocking all-reduce of the MPI library, which guarantees neither the
+            same bits on all ranks nor the result of min and max with a NaN. It cannot be cancelled:
+            if a rank stops in the middle of it, the timeout ends the job.
             ``"nccl"``: NCCL through CuPy, for arrays on GPUs, one GPU per rank; with the guarantees
             of ``"mpi"`` and without a timeout.
         out : ndarray, optional
             Writable, of the size and dtype of `buffer`; the same memory or no overlap.
+
+        Returns
+        -------
+        ndarray
+            `out` if given, else `buffer`.
 
         Raises
         ------
@@ -133,12 +119,11 @@ class Collectives(Messages):
         RuntimeError
             MPI failed, or a neighbour passed another size; the result is then undefined.
         """
-        name = op if type(op) is str else op_name(op, buffer)
-        # For a few bytes the overhead of Python would dominate.
-        ring = algorithm == "ring"
-        fast = self._fast if out is None and (ring or algorithm == "auto") else None
-        if fast is not None and self._transport.natively(fast.allreduce, buffer, name, ring):
-            return
+        if not self._fast.allreduce(buffer, op, algorithm, out):
+            self._allreduce(buffer, op_name(op, buffer), algorithm, out)
+        return buffer if out is None else out
+
+    def _allreduce(self, buffer: Any, name: str, algorithm: str, out: Any) -> None:
         if device.is_device(buffer):
             on_host = partial(self._dense.run, op=name, algorithm=algorithm)
             gpu_collectives.allreduce(self._transport, buffer, name, algorithm, out, on_host)
@@ -209,9 +194,8 @@ class Collectives(Messages):
         CollectiveMismatch, CollectiveTimeout, RuntimeError
             As :meth:`allreduce`.
         """
-        fast, name = self._fast, op if type(op) is str else op_name(op, buffer)
-        if fast is None or not self._transport.natively(fast.reduce_scatter, buffer, out, name):
-            self._dense.reduce_scatter(buffer, out, name)
+        if not self._fast.reduce_scatter(buffer, out, op):
+            self._dense.reduce_scatter(buffer, out, op_name(op, buffer))
 
     def empty(self, n: int, dtype: Any = np.float32) -> NDArray[Any]:
         """Return a vector of zeros in shared memory, which is reduced inside a node without a copy.
@@ -267,8 +251,7 @@ class Collectives(Messages):
         CollectiveTimeout
             A rank did not arrive.
         """
-        fast = self._fast
-        if fast is None or not self._transport.natively(fast.allgather, buffer, out):
+        if not self._fast.allgather(buffer, out, None):
             data_movement.allgather(self._transport, buffer, out)
 
     def gather_scalars(self, value: float) -> NDArray[np.float64]:
@@ -314,7 +297,8 @@ class Collectives(Messages):
         TypeError, ValueError, CollectiveMismatch, CollectiveTimeout
             As :meth:`allgather`.
         """
-        data_movement.gather(self._transport, buffer, out, root)
+        if not self._fast.gather(buffer, out, root):
+            data_movement.gather(self._transport, buffer, out, root)
 
     @spelled
     def scatter(self, buffer: NDArray[Any] | None, out: NDArray[Any], root: int = 0) -> None:
@@ -336,7 +320,8 @@ class Collectives(Messages):
         TypeError, ValueError, CollectiveMismatch, CollectiveTimeout
             As :meth:`allgather`.
         """
-        data_movement.scatter(self._transport, buffer, out, root)
+        if not self._fast.scatter(buffer, out, root):
+            data_movement.scatter(self._transport, buffer, out, root)
 
     @spelled
     def alltoall(
@@ -368,7 +353,8 @@ class Collectives(Messages):
         CollectiveTimeout
             A rank did not arrive.
         """
-        data_movement.alltoall(self._transport, buffer, out, send_counts, recv_counts)
+        if not self._fast.alltoall(buffer, out, send_counts, recv_counts):
+            data_movement.alltoall(self._transport, buffer, out, send_counts, recv_counts)
 
     def broadcast(self, buffer: NDArray[Any], root: int = 0) -> None:
         """Overwrite a buffer on every rank with that of `root`, in place.
@@ -385,6 +371,8 @@ class Collectives(Messages):
         TypeError, ValueError
             An argument is invalid; nothing has been sent.
         """
+        if self._fast.broadcast(buffer, root):
+            return
         if device.is_device(buffer):
             on_host = partial(data_movement.broadcast, self._transport, root=root)
             gpu_collectives.broadcast(self._transport, buffer, root, on_host)
@@ -393,6 +381,8 @@ class Collectives(Messages):
 
     def barrier(self) -> None:
         """Wait until every rank has called this method."""
+        if self._fast.barrier():
+            return
         transport = self._transport
         start = transport.begin()
         transport.check_same_call("barrier")
@@ -445,11 +435,10 @@ class Collectives(Messages):
         As in D-PSGD: X. Lian et al., "Can decentralized algorithms outperform centralized
         algorithms?", NeurIPS 2017.
         """
-        transport, fast, result = self._transport, self._fast, buffer if out is None else out
-        if fast is not None and step >= 0 and neighbor_exchange.is_periodic(topology):
+        result = buffer if out is None else out
+        if step >= 0 and neighbor_exchange.is_periodic(topology):
             known = self._neighborhoods.get((topology, step % topology.period))
-            arguments = buffer, result, known, transport.options.timeout
-            if known is not None and transport.natively(fast.neighbor_exchange, *arguments):
+            if known is not None and self._fast.neighbor_exchange(buffer, result, known):
                 return result
         on_host = partial(neighbor_exchange.mix, self._transport, topology=topology, step=step)
         if device.is_device(buffer):

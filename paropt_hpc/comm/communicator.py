@@ -15,8 +15,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, Self, cast
 
 from paropt_hpc._deprecation import old_members
-from paropt_hpc.comm import native
+from paropt_hpc.comm import _batch, native
 from paropt_hpc.comm._arrival import await_ranks
+from paropt_hpc.comm._duplex import duplex_bytes
+from paropt_hpc.comm._entries import NO_ENTRIES
 from paropt_hpc.comm._neighbor_transfer import settle
 from paropt_hpc.comm._spelling import no_attribute
 from paropt_hpc.comm.collectives import Collectives
@@ -63,8 +65,8 @@ class Communicator(Collectives):
     node_size : int, optional
         Split each machine into nodes of this many ranks (for tests and NUMA domains).
     leaders : int
-        Number of ranks per node that communicate with other nodes in a hierarchical all-reduce,
-        each for a part of the buffer; limited by the node with the fewest ranks.
+        In a hierarchical all-reduce, at least this many ranks of each node communicate with other
+        nodes, if the smallest node has so many. For long buffers all ranks do.
     timeout : float, optional
         Seconds that a collective may wait for a rank; 0 waits for ever. Default: the
         environment variable ``PAROPT_TIMEOUT``, else 300.
@@ -115,10 +117,13 @@ class Communicator(Collectives):
         link = agreed_link(mpi_comm)
         if link is not None:
             node_size = 1
-        options = LaneOptions(segment_bytes, max_count, timeout, node_size, leaders, link)
+        duplex = duplex_bytes(mpi_comm)
+        options = LaneOptions(segment_bytes, max_count, timeout, node_size, leaders, link, duplex)
         transport = Transport(options, mpi_comm, module, check=check)
         table = agreed_table(mpi_comm) if link is None else link.table(transport.shape)
-        super().__init__(transport, Choice(transport.shape, table, native=module is not None))
+        smallest = min(map(len, transport.nodes))
+        choice = Choice(transport.shape, table, native=module is not None, smallest=smallest)
+        super().__init__(transport, choice)
 
     @property
     def timeout(self) -> float:
@@ -130,10 +135,7 @@ class Communicator(Collectives):
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:
-        transport = self._transport
-        transport.options = transport.options._replace(timeout=seconds)
-        if transport.lane is not None:
-            transport.lane.native.set_timeout(seconds)
+        self._transport.set_timeout(seconds)
         self._dense.set_timeout(seconds)
 
     @property
@@ -157,8 +159,8 @@ class Communicator(Collectives):
         duration in seconds.
         """
         self.traffic.listener = listener
-        # The fast paths only keep the total time, not that of each call.
-        self._fast = self._fast_paths() if listener is None else None
+        # The fast entries only keep the total time, not that of each call.
+        self._fast = self._fast_entries() if listener is None else NO_ENTRIES
 
     @property
     def memory_bytes(self) -> int:
@@ -173,16 +175,14 @@ class Communicator(Collectives):
     def patience(self, seconds: float) -> Iterator[None]:
         """Raise the timeout to at least `seconds` inside the block, for work that takes long.
 
-        Local: use it on every rank. All-reduces through shared memory and by the native module keep
-        their timeout.
+        Local: use it on every rank. Reductions in the background keep their timeout.
         """
-        transport, before = self._transport, self._transport.options
-        if before.timeout:
-            transport.options = before._replace(timeout=max(before.timeout, seconds))
+        before = self.timeout
+        self._transport.set_timeout(before and max(before, seconds))
         try:
             yield
         finally:
-            transport.options = before
+            self._transport.set_timeout(before)
 
     def report_waits(self, seconds: float, among: str = "") -> None:
         """Log a warning that names the missing ranks whenever a wait has lasted `seconds`; local.
@@ -299,12 +299,13 @@ class Communicator(Collectives):
         unless a message is unfinished or a collective has failed.
         """
         settle(self._transport)
-        if unfinished(self._transport):
+        batches = any(one.transport is self._transport for one in _batch.pending.copy())
+        if batches or unfinished(self._transport):
             self._transport.fail()
         self._free()
 
     def _free(self) -> None:
-        self._fast = None
+        self._fast = NO_ENTRIES
         self._dense.free()
         abandoned.extend(unfinished(self._transport))
         self._transport.free()

@@ -26,6 +26,7 @@ import math
 import os
 import sys
 from dataclasses import asdict, dataclass, field, replace
+from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -47,9 +48,11 @@ __all__ = [
     "table_path",
 ]
 
-ALGORITHMS = ("mpi", "ring", "recursive_doubling", "shared", "hierarchical")
+ALGORITHMS = ("mpi", "ring", "recursive_doubling", "halving_doubling", "shared", "hierarchical")
 
 _VERSION = 1
+_FLAT = ("recursive_doubling", "ring", "halving_doubling")
+_SHORT = 8 * 1024  # bytes; for fewer, latency counts and not bytes
 
 
 class Shape(NamedTuple):
@@ -63,7 +66,7 @@ class Shape(NamedTuple):
 
     def algorithms(self) -> tuple[str, ...]:
         """Return the names of our algorithms that work here."""
-        names = ["ring", "recursive_doubling"]
+        names = list(_FLAT)
         if self.shares_memory:
             names.append("shared" if self.nodes == 1 else "hierarchical")
         return tuple(names)
@@ -96,12 +99,18 @@ class CostModel:
             return self._ring(nbytes, shape)
         if algorithm == "recursive_doubling":
             return self._doubling(nbytes, shape)
+        if algorithm == "halving_doubling":
+            steps = shape.ranks.bit_length() - 1
+            link = self.link(shape)
+            pairs = bool(shape.ranks & (shape.ranks - 1))
+            volume = 2 * nbytes * (1.02 - 0.5**steps + pairs)
+            return 2 * (steps + pairs) * link.latency + volume / link.bandwidth
         memory = 3 * self.memory_latency + 4 * nbytes / self.memory_bandwidth
         if algorithm == "shared":
             return memory
         if algorithm == "hierarchical":
             leaders = Shape(shape.nodes, shape.nodes, 1, 1, shares_memory=False)
-            return memory + min(way(nbytes, leaders) for way in (self._ring, self._doubling))
+            return memory + min(self.seconds(name, nbytes, leaders) for name in _FLAT)
         raise ValueError(f"algorithm must have a cost model, got {algorithm!r}")
 
     def _ring(self, nbytes: int, shape: Shape) -> float:
@@ -214,6 +223,16 @@ def table_path() -> Path:
     return Path(cache) / "paropt-hpc" / "collectives.json"
 
 
+class SizeRange(NamedTuple):
+    """How vectors of up to `limit` bytes are reduced."""
+
+    limit: int
+    algorithm: str
+    narrow: str  # the algorithm for 16-bit floats
+    between: str  # the algorithm between the nodes of a hierarchical all-reduce
+    stripes: int  # of that; the ring has one for each rank of the largest node
+
+
 class Choice:
     """Chooses the algorithm for each size on one communicator; local, the same on all ranks.
 
@@ -226,7 +245,7 @@ class Choice:
         Whether the native module is available; without it only ``"ring"`` and ``"mpi"`` work.
     """
 
-    def __init__(self, shape: Shape, table: Table | None = None, *, native: bool = True) -> None:
+    def __init__(self, shape: Shape, table: Table | None = None, *, native: bool = True, smallest: int | None = None) -> None:
         self._shape = shape
         self._table = table
         self._native = native
@@ -234,8 +253,24 @@ class Choice:
         self._measured = measured is not None or shape.nodes == 1
         model = CostModel()
         self._model = model if measured is None else model.measured(measured, shape)
+        self._smallest = smallest or shape.node_size
+        rows = [] if table is None else table.choices.get(shape_key(shape), [])
+        limits = sorted({*(1 << power for power in range(4, 36)), *(max(0, n) for n, _ in rows)})
+        ranges = [self._range(limit) for limit in limits] if native and shape.ranks > 1 else []
+        self.plan = [[*same][-1] for _, same in groupby(ranges, lambda one: one[1:])]
 
-    def choose(self, algorithm: str, nbytes: int) -> str:
+    def _range(self, nbytes: int) -> SizeRange:
+        shape = self._shape
+        measured = self._table.choose(nbytes, shape) if self._table else None
+        algorithm = narrow = measured or self._model.choose(nbytes, shape)
+        if shape.nodes > 1 and nbytes > _SHORT:
+            narrow = "hierarchical_narrow" if shape.node_size > 1 and shape.shares_memory else "ring"
+        between = self._model.choose(nbytes, Shape(shape.nodes, shape.nodes, 1, 1, False))
+        at_once = min(self._smallest, nbytes // _SHORT)
+        in_turns = min(shape.node_size, nbytes // (shape.nodes << 18))
+        return SizeRange(nbytes, algorithm, narrow, between, max(shape.leaders, at_once, in_turns))
+
+    def choose(self, algorithm: str, nbytes: int, *, narrow: bool = False) -> str:
         """Return `algorithm`, or for ``"auto"`` the fastest for a buffer of `nbytes`.
 
         Raises
@@ -258,8 +293,8 @@ class Choice:
         if algorithm == "auto":
             if not self._native:
                 return "ring"
-            measured = self._table.choose(nbytes, self._shape) if self._table else None
-            return measured or self._model.choose(nbytes, self._shape)
+            found = next((one for one in self.plan if nbytes <= one.limit), self.plan[-1])
+            return found.narrow if narrow else found.algorithm
         self._check(algorithm)
         return algorithm
 
@@ -295,7 +330,7 @@ class Choice:
             return
         if not self._native:
             raise ConfigError(f"algorithm {algorithm!r} needs the native module; use 'ring'")
-        if algorithm != "recursive_doubling" and not self._shape.shares_memory:
+        if algorithm not in _FLAT and not self._shape.shares_memory:
             raise ConfigError(f"algorithm {algorithm!r} needs shared memory; use 'ring'")
         if algorithm == "shared" and self._shape.nodes > 1:
             raise ConfigError("algorithm 'shared' works inside one node; use 'hierarchical'")

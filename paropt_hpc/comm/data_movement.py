@@ -36,9 +36,8 @@ def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> 
     own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
     place = check_parts(transport, ("buffer", buffer), ("out", out))
     transport.check_same_call("allgather", f"{buffer.size} {buffer.dtype} of each rank")
-    if transport.in_memory:
-        assert transport.lane is not None
-        transport.natively(transport.lane.native.gather, own, result)
+    if transport.lane is not None:
+        transport.entries.allgather(own, result, None)
     else:
         _copy(own, place)
         _by_library(
@@ -83,15 +82,18 @@ def gather(
         place = check_parts(transport, ("buffer", buffer), ("out", out))
         sent, received = 0, result.size - own.size
     transport.check_same_call("gather", f"{buffer.size} {buffer.dtype} of each rank to {root}")
-    if result is not None:
-        _copy(own, place)
 
     def begin(kind: MPI.Datatype) -> MPI.Request:
         if result is None:
             return transport.mpi.Igather([own, kind], None, root)
         return transport.mpi.Igather(_in_place(), [result, kind], root)
 
-    _by_library(transport, "gather", own.size, begin)
+    if transport.lane is not None:
+        transport.entries.gather(own, result, root)
+    else:
+        if result is not None:
+            _copy(own, place)
+        _by_library(transport, "gather", own.size, begin)
     transport.finish("gather", began, sent, received)
 
 
@@ -109,15 +111,18 @@ def scatter(
         place = check_parts(transport, ("out", out), ("buffer", buffer))
         sent, received = whole.size - result.size, 0
     transport.check_same_call("scatter", f"{out.size} {out.dtype} to each rank from {root}")
-    if whole is not None:
-        _copy(place, result)
 
     def begin(kind: MPI.Datatype) -> MPI.Request:
         if whole is None:
             return transport.mpi.Iscatter(None, [result, kind], root)
         return transport.mpi.Iscatter([whole, kind], _in_place(), root)
 
-    _by_library(transport, "scatter", result.size, begin)
+    if transport.lane is not None:
+        transport.entries.scatter(whole, result, root)
+    else:
+        if whole is not None:
+            _copy(place, result)
+        _by_library(transport, "scatter", result.size, begin)
     transport.finish("scatter", began, sent, received)
 
 
@@ -132,8 +137,9 @@ def alltoall(
     began = transport.begin()
     buffer, out = in_memory_order(buffer, out)
     _check_dtypes(("buffer", buffer), ("out", out))
-    outgoing = _cut(as_bytes(buffer, writable=False), buffer, "buffer", send_counts, transport.size)
-    incoming = _cut(as_bytes(out, "out"), out, "out", recv_counts, transport.size)
+    own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
+    outgoing = _cut(own, buffer, "buffer", send_counts, transport.size)
+    incoming = _cut(result, out, "out", recv_counts, transport.size)
     if np.may_share_memory(buffer, out):
         raise ValueError("out must not overlap buffer; pass a copy")
     mine = transport.rank
@@ -144,8 +150,12 @@ def alltoall(
         )
     transport.check_same_call("alltoall", str(buffer.dtype))
     _compare_counts(transport, outgoing, incoming)
-    _copy(outgoing[mine], incoming[mine])
-    transport.complete(_swap(transport, outgoing, incoming), "alltoall")
+    if transport.lane is not None:
+        counts = (list(map(len, parts)) for parts in (outgoing, incoming))
+        transport.call(transport.entries.alltoall, "alltoall", own, result, *counts)
+    else:
+        _copy(outgoing[mine], incoming[mine])
+        transport.complete(_swap(transport, outgoing, incoming), "alltoall")
     sent, received = (sum(map(len, parts)) - len(parts[mine]) for parts in (outgoing, incoming))
     transport.finish("alltoall", began, sent, received)
 
@@ -244,7 +254,7 @@ def _compare_counts(transport: Transport, outgoing: list[Bytes], incoming: list[
     if not transport.checks:
         return
     own = np.array([[part.size for part in parts] for parts in (outgoing, incoming)])
-    gathered = transport.gather_rows(own.reshape(-1), "alltoall").reshape(-1, 2, transport.size)
+    gathered = transport.gather_to_check(own.reshape(-1), "alltoall").reshape(-1, 2, transport.size)
     sent, expected = gathered[:, 0], gathered[:, 1].T
     if (sent != expected).any():
         source, target = np.argwhere(sent != expected)[0]

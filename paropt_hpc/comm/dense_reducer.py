@@ -27,9 +27,6 @@ from paropt_hpc.comm.transport import Transport
 
 __all__ = ["DenseReducer"]
 
-_SHORT = 8 * 1024  # bytes; for fewer, latency counts and not bytes
-_COUNTED = ("recursive_doubling", "hierarchical", "hierarchical_narrow")  # return the bytes sent
-
 
 class _Reduction(NamedTuple):
     """The checked arguments of one reduction."""
@@ -54,6 +51,8 @@ class DenseReducer:
         self._library = LibraryReducer(transport)
         self._whole = np.empty(0, dtype=np.uint8)  # scratch memory of reduce-scatters
         self._moving = 0.0  # start of the last reduction's transfer over an emulated link
+        if transport.lane is not None:
+            transport.lane.native.set_plan(choice.plan)
 
     def run(
         self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None = None
@@ -105,16 +104,21 @@ class DenseReducer:
         algorithm = self._chosen("auto", op, source)
         transport.check_same_call("reduce_scatter", f"{op} of {source.size} {source.dtype}")
         reduction = _Reduction(began, source, source, op, algorithm)
-        if algorithm == "shared" and transport.size > 1:
-            assert transport.lane is not None
-            transport.natively(transport.lane.native.reduce_scatter, source, out, op)
+        volume = 0 if algorithm.startswith("hierarchical") else source.nbytes - place.size
+        self._await_link()
+        if transport.lane is not None and algorithm != "mpi":
+            transport.entries.reduce_scatter(source, out, op)
         else:
             self._whole = grown(self._whole, source.nbytes)
             whole = self._whole[: source.nbytes].view(source.dtype)
-            self._reduce(reduction._replace(target=whole))
+            self._without_lane(reduction._replace(target=whole), gather=False)
             begin = transport.rank * out.size
             out[:] = whole[begin : begin + out.size]
-        self._finish("reduce_scatter", reduction, *2 * (source.nbytes - place.size,))
+        if algorithm == "mpi":  # only its whole all-reduce has the promised bits
+            self._finish("reduce_scatter", reduction, *self._volume(reduction, 0))
+        else:
+            way = algorithm if algorithm == "ring" else "halving_doubling"
+            self._finish("reduce_scatter", reduction._replace(algorithm=way), volume, volume, 0.5)
 
     @property
     def memory_bytes(self) -> int:
@@ -156,9 +160,9 @@ class DenseReducer:
 
     def _chosen(self, algorithm: str, op: str, source: NDArray[Any]) -> str:
         """Return the algorithm for `source`: ``"mpi"`` if there is no kernel of ours."""
-        chosen = self._choice.choose(algorithm, source.nbytes)
+        chosen = self._choice.choose(algorithm, source.nbytes, narrow=source.itemsize == 2)
         if has_kernel(op, source.dtype):
-            return self._narrow(chosen, source) if algorithm == "auto" else chosen
+            return chosen
         if algorithm not in ("auto", "mpi"):
             raise ValueError(
                 f"algorithm {algorithm!r} has no {op!r} of {source.dtype}; use 'auto', which "
@@ -166,24 +170,25 @@ class DenseReducer:
             )
         return "mpi"
 
-    def _narrow(self, chosen: str, source: NDArray[Any]) -> str:
-        """Replace an algorithm that would send many 16-bit floats between nodes as float32."""
-        shape = self._transport.shape
-        if source.itemsize > 2 or shape.nodes == 1 or source.nbytes <= _SHORT:
-            return chosen
-        in_nodes = shape.node_size > 1 and shape.shares_memory and self._transport.lane is not None
-        return "hierarchical_narrow" if in_nodes else "ring"
-
     def _reduce(self, reduction: _Reduction) -> int:
         """Reduce in the foreground; return the bytes sent, without those of the MPI library."""
         transport = self._transport
         _, source, target, op, algorithm = reduction
-        if transport.options.link is not None:  # the transfer begins when all ranks have arrived
-            transport.barrier("allreduce")
-            self._moving = time.perf_counter()
+        self._await_link()
         if transport.size > 1 and algorithm != "mpi" and transport.lane is not None:
             reduce = transport.lane.native.allreduce
             return int(transport.natively(reduce, algorithm, source, target, op))
+        return self._without_lane(reduction)
+
+    def _await_link(self) -> None:
+        """Begin the transfer over an emulated link when all ranks have arrived."""
+        if self._transport.options.link is not None:
+            self._transport.barrier("allreduce")
+            self._moving = time.perf_counter()
+
+    def _without_lane(self, reduction: _Reduction, *, gather: bool = True) -> int:
+        transport = self._transport
+        _, source, target, op, algorithm = reduction
         if source is not target:
             target[:] = source
         if transport.size == 1:
@@ -192,27 +197,28 @@ class DenseReducer:
             self._library.reduce(target, op)
             return 0
         options, wait = transport.options, partial(transport.wait, "allreduce")
-        return run_reference(
-            transport.mpi, target, op, options.segment_bytes, options.max_count, wait
-        )
+        limits = min(options.segment_bytes, options.duplex_bytes), options.max_count
+        return run_reference(transport.mpi, target, op, *limits, wait, gather=gather)
 
-    def _finish(self, operation: str, reduction: _Reduction, sent: int, received: int) -> None:
-        """Count a reduction; over an emulated link it takes the time of the cost model."""
+    def _finish(
+        self, operation: str, reduction: _Reduction, sent: int, received: int, share: float = 1.0
+    ) -> None:
+        """Count a reduction; over an emulated link it takes a share of an all-reduce's time."""
         transfer = None
         if self._transport.options.link is not None:
             seconds = self._choice.seconds(reduction.algorithm, reduction.source.nbytes)
-            transfer = self._moving, seconds
+            transfer = self._moving, share * seconds
         self._transport.finish(operation, reduction.began, sent, received, transfer)
 
     def _volume(self, reduction: _Reduction, sent: int) -> tuple[int, int]:
         """Return the bytes sent and received, counted as in :mod:`paropt_hpc.comm.traffic`."""
         transport, source = self._transport, reduction.source
-        volume = ring_volume(source.size, source.dtype.itemsize, transport.rank, transport.size)
-        if transport.size > 1 and reduction.algorithm in _COUNTED:
-            return sent, sent
-        if transport.size > 1 and reduction.algorithm == "ring":
+        volume = ring_volume(source.size, source.itemsize, transport.rank, transport.size)
+        if transport.size == 1 or reduction.algorithm in ("shared", "mpi"):
+            return volume
+        if reduction.algorithm == "ring":
             return sent, volume[1] * sent // max(1, volume[0])
-        return volume
+        return sent, sent
 
     def _runs_in_background(self, algorithm: str) -> bool:
         if self._transport.size == 1 or self._transport.module is None or algorithm == "mpi":
@@ -232,6 +238,7 @@ class DenseReducer:
                 None if options.link is None else PacedThread(options.link, self._choice.seconds)
             )
             self._progress = Progress(transport.module, transport.mpi.Dup(), options, paced)
+            self._progress.lane.native.set_plan(self._choice.plan)
         return self._progress
 
 

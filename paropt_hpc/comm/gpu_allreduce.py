@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._watchdog import blocking
 from paropt_hpc.comm.gpu_mpi import through_mpi
 from paropt_hpc.comm.ring_allreduce import ring_sum, segment_length
 from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
@@ -186,10 +187,9 @@ class Gpu:
         device.synchronize(v)
         mpi_op = {"min": MPI.MIN, "max": MPI.MAX}.get(op, MPI.SUM)
         step = transport.options.max_count
-        # Open MPI's Iallreduce takes no memory of a GPU, and the blocking call has no timeout.
-        transport.barrier("allreduce")
-        for begin in range(0, flat.size, step):
-            transport.mpi.Allreduce(MPI.IN_PLACE, flat[begin : begin + step], op=mpi_op)
+        with blocking(transport, "allreduce"):
+            for begin in range(0, flat.size, step):
+                transport.mpi.Allreduce(MPI.IN_PLACE, flat[begin : begin + step], op=mpi_op)
         if op == "mean":
             device.divide(array, transport.size)
         return "mpi", 0

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import native
+from paropt_hpc.comm._duplex import UNLIMITED
 from paropt_hpc.comm.emulated_link import EmulatedLink
 from paropt_hpc.comm.layout import Layout, lay_out, ranks_text
 from paropt_hpc.comm.pacing import PacedThread
@@ -54,14 +55,14 @@ OPERATIONS = (
     "allgather",
     "reduce_scatter",
     "neighbor_exchange",
-    "iallreduce",
-    "allgather_bytes",
-    "gather_scalars",
     "broadcast",
     "alltoall",
     "gather",
     "scatter",
     "barrier",
+    "iallreduce",
+    "allgather_bytes",
+    "gather_scalars",
     "raise_on_all_ranks",
     "empty",
     "neighbor_exchange_bytes",
@@ -70,7 +71,7 @@ OPERATIONS = (
     "free",
     "another collective",
 )
-"""Names of the operations in timeout texts; those with a native fast path come first."""
+"""Names of the operations in timeout texts; those with a native entry come first."""
 
 
 class LaneOptions(NamedTuple):
@@ -82,6 +83,12 @@ class LaneOptions(NamedTuple):
     node_size: int | None
     leaders: int
     link: EmulatedLink | None = None
+    duplex_bytes: int = UNLIMITED  # see `paropt_hpc.comm._duplex`
+
+    @property
+    def piece_bytes(self) -> int:
+        """Bytes of the longest message while others travel in the opposite direction."""
+        return min(self.max_count, self.duplex_bytes)
 
 
 class Lane:
@@ -101,15 +108,12 @@ class Lane:
         self.comm = comm
         self.layout: Layout = lay_out(comm, options.node_size, options.leaders)
         self.group = self._share(module)
-        across = self.layout.across
         self.native = module.Lane(
             comm.handle,
-            None if across is None else across.handle,
+            self.layout.nodes,
             self.group,
-            options.segment_bytes,
-            options.max_count,
+            (options.segment_bytes, options.duplex_bytes, options.max_count),
             options.timeout,
-            self.layout.leaders,
             ranks_text(self.layout.elsewhere),
             look is None,
             look,
@@ -155,7 +159,7 @@ class Lane:
 
         After a collective has `failed`, communicators with unfinished messages are kept.
         """
-        if not failed or (self.layout.nodes == 1 and not _keeps_all()):
+        if not failed or (len(self.layout.nodes) == 1 and not _keeps_all()):
             self.layout.free()
 
 
@@ -238,7 +242,7 @@ def _keeps_all() -> bool:
 
     Open MPI reuses its number, and aborts the process if a late message arrives for the new one.
     """
-    return "Open MPI" in native.library()
+    return native.is_open_mpi()
 
 
 def warn_of_private_memory(fault: str) -> None:

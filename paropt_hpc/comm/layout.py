@@ -1,4 +1,4 @@
-"""The nodes of a communicator, and their leaders, which communicate with other nodes."""
+"""The nodes of a communicator."""
 
 from __future__ import annotations
 
@@ -16,10 +16,9 @@ class Layout:
     """The nodes of a communicator, and the position of this rank."""
 
     node: MPI.Intracomm  # the ranks of this node
-    across: MPI.Intracomm | None  # one leader per node, those with this `rank`; None: no leader
     members: tuple[int, ...]  # the ranks of this node, by their rank in `node`
     rank: int  # of this process in `node`
-    nodes: int  # number of nodes
+    nodes: tuple[tuple[int, ...], ...]  # the ranks of every node
     largest: int  # largest number of ranks on a node
     leaders: int  # per node
     elsewhere: tuple[int, ...]  # the ranks of other nodes
@@ -30,9 +29,7 @@ class Layout:
         return len(self.members)
 
     def free(self) -> None:
-        """Free the communicators; collective."""
-        if self.across is not None:
-            self.across.Free()
+        """Free the communicator; collective."""
         self.node.Free()
 
 
@@ -45,8 +42,7 @@ def lay_out(comm: MPI.Intracomm, node_size: int | None = None, leaders: int = 1)
     node_size : int, optional
         Split each machine into nodes of at most this many ranks, for tests or NUMA domains.
     leaders : int
-        Number of ranks per node that communicate with other nodes; limited by the node with the
-        fewest ranks.
+        See :class:`paropt_hpc.comm.Communicator`.
 
     Raises
     ------
@@ -64,16 +60,16 @@ def lay_out(comm: MPI.Intracomm, node_size: int | None = None, leaders: int = 1)
         node = machine.Split(machine.Get_rank() // node_size, machine.Get_rank())
         machine.Free()
     members = tuple(node.allgather(comm.Get_rank()))
-    nodes = sorted(set(comm.allgather(members)))
+    by_first: dict[int, list[int]] = {}
+    for rank, first in enumerate(comm.allgather(members[0])):
+        by_first.setdefault(first, []).append(rank)
+    nodes = tuple(map(tuple, by_first.values()))
     leaders = min(leaders, *map(len, nodes))
-    place = node.Get_rank()
-    across: Any = comm.Split(place if place < leaders else MPI.UNDEFINED, comm.Get_rank())
     return Layout(
         node,
-        across if place < leaders else None,
         members,
-        place,
-        len(nodes),
+        node.Get_rank(),
+        nodes,
         max(map(len, nodes)),
         leaders,
         tuple(sorted(set(range(comm.Get_size())) - set(members))),

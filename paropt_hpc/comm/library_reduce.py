@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._watchdog import blocking
 from paropt_hpc.comm.buffers import DTYPES, grown
 from paropt_hpc.comm.ring_allreduce import OPS
 from paropt_hpc.comm.transport import Transport
@@ -60,13 +61,17 @@ class LibraryReducer:
         return self._wide.size
 
     def reduce(self, flat: NDArray[Any], op: str) -> None:
-        """Reduce a vector in place."""
+        """Reduce a vector in place, by the blocking calls, which are those that sites tune."""
+        with blocking(self._transport, "allreduce"):
+            self._reduce_pieces(flat, op)
+
+    def _reduce_pieces(self, flat: NDArray[Any], op: str) -> None:
         if flat.dtype == np.bool_:
             flat, op = flat.view(np.uint8), _OF_TRUTH.get(op, op)
         if flat.dtype.kind == "u" and op in ("min", "max"):
             # Some libraries compare them as signed numbers. Flipping the top bit keeps the order.
             flat ^= (top := flat.dtype.type(1 << 8 * flat.itemsize - 1))
-            self.reduce(flat.view(f"i{flat.itemsize}"), op)
+            self._reduce_pieces(flat.view(f"i{flat.itemsize}"), op)
             flat ^= top
             return
         # MPI has no 16-bit floats, and their sum could overflow. Sums of short integers must wrap
@@ -91,14 +96,13 @@ class LibraryReducer:
         names = {"mean": "SUM", "and": "BAND", "or": "BOR", "xor": "BXOR"}
         mpi_op = getattr(MPI, names.get(op, op.upper()))
         if op != "prod":
-            request = transport.mpi.Iallreduce(MPI.IN_PLACE, piece, op=mpi_op)
-            transport.complete([request], "allreduce")
+            transport.mpi.Allreduce(MPI.IN_PLACE, piece, op=mpi_op)
             return
         # One rank computes the product, because ranks might round differently.
         own = MPI.IN_PLACE if transport.rank == 0 else piece
         target = piece if transport.rank == 0 else None
-        transport.complete([transport.mpi.Ireduce(own, target, op=mpi_op)], "allreduce")
-        transport.complete([transport.mpi.Ibcast(piece)], "allreduce")
+        transport.mpi.Reduce(own, target, op=mpi_op)
+        transport.mpi.Bcast(piece)
 
     def _widened(self, piece: NDArray[Any]) -> NDArray[Any]:
         """Copy to a buffer of int32 or float32, which the next call overwrites."""

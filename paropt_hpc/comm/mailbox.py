@@ -122,7 +122,7 @@ class Mailbox:
         count = status.Get_count(MPI.BYTE)
         self._bytes = grown(self._bytes, count)
         view = self._bytes[:count]
-        self._mpi.Recv(view, source, tag)
+        self.receive(source, tag, view)
         if self._link is not None:  # messages of several senders pass the link one after the other
             seconds = self._link.seconds(count, 0)
             sleep_until(self._link.incoming.occupy(seconds, time.perf_counter() - seconds))

@@ -10,7 +10,8 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import agreement, gpu_collectives, neighbor_exchange, point_to_point
+from paropt_hpc.comm import _batch, agreement, gpu_collectives, neighbor_exchange, point_to_point
+from paropt_hpc.comm._entries import NO_ENTRIES, Entries
 from paropt_hpc.comm._spelling import spelled
 from paropt_hpc.comm.buffers import as_bytes, host_array
 from paropt_hpc.comm.neighbor_exchange import NeighborMessage
@@ -33,6 +34,12 @@ class Messages:
     def __init__(self, transport: Transport) -> None:
         self.rank, self.size = transport.rank, transport.size
         self._transport = transport
+        self._fast = self._fast_entries()
+
+    def _fast_entries(self) -> Entries:
+        """Return the native entries, unless checking mode or an emulated link must see each call."""
+        transport = self._transport
+        return NO_ENTRIES if transport.checks or transport.options.link else transport.fast
 
     def isend(self, buffer: NDArray[Any], dest: int, tag: int = 0) -> Request:
         """Begin to send a buffer to one rank; local.
@@ -113,7 +120,7 @@ class Messages:
         idle: Callable[[], bool] | None,
     ) -> None:
         if self.size > 1:
-            point_to_point.swap(self._transport, outgoing, incoming, operation, idle)
+            _batch.swap(self._transport, outgoing, incoming, operation, idle)
 
     @spelled
     def irecv(
@@ -150,7 +157,8 @@ class Messages:
         buffer, dest, tag
             As for :meth:`isend`.
         """
-        self.isend(buffer, dest, tag).wait()
+        if self._fast.send(buffer, dest, tag) is None:
+            self.isend(buffer, dest, tag).wait()
 
     @spelled
     def recv(self, buffer: NDArray[Any], source: int | None = None, tag: int = 0) -> int:
@@ -161,6 +169,8 @@ class Messages:
         buffer, source, tag
             As for :meth:`irecv`.
         """
+        if (sender := self._fast.recv(buffer, source, tag)) is not None:
+            return sender
         request = self.irecv(buffer, source, tag)
         request.wait()
         assert request.source is not None
@@ -256,7 +266,7 @@ class Messages:
         """Run a block on every rank; if it fails on one, raise on all at its end.
 
         The block must not contain another collective: a rank that fails before it would leave the
-        others waiting there. The cost is a message of 8 bytes to every rank.
+        others waiting there. The cost is an all-reduce of one number.
 
         Raises
         ------
@@ -275,11 +285,12 @@ class Messages:
             error = caught
         start = transport.begin()
         transport.check_same_call("raise_on_all_ranks")
-        codes = transport.gather_rows(
-            np.array([agreement.fingerprint(error)]), "raise_on_all_ranks"
-        )[:, 0]
+        codes = None
+        if transport.on_any_rank(error is not None, "raise_on_all_ranks"):
+            own = np.array([agreement.fingerprint(error)])
+            codes = transport.gather_rows(own, "raise_on_all_ranks")[:, 0]
         transport.finish("raise_on_all_ranks", start, *2 * (8 * (self.size - 1),))
-        if codes.any():
+        if codes is not None:
             self._raise_agreed(error, codes)
 
     def neighbor_exchange_bytes(

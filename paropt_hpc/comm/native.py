@@ -187,3 +187,7 @@ def _family(name: str) -> str:
     if any(vendor in lower for vendor in ("mpich", "intel(r) mpi", "mvapich")):
         return "MPICH"
     return name
+
+
+def is_open_mpi() -> bool:
+    return "Open MPI" in library()

@@ -82,9 +82,7 @@ def mix(
         _mix_in_python(transport, source, target, neighbors, topology.max_degree(step))
     else:
         native = _neighborhood(transport, topology, step)
-        transport.natively(
-            transport.lane.native.mix, source, target, native, transport.options.timeout
-        )
+        transport.entries.neighbor_exchange(source, target, native)
     store()
     sent, received = (
         source.nbytes * len(ranks) for ranks in (neighbors.targets, neighbors.sources)
@@ -149,7 +147,7 @@ def _checked_neighbors(
 
 def _segment_bytes(options: LaneOptions, degree: int) -> int:
     """Return the bytes per message, the same on all ranks; `degree` is the largest of all."""
-    return min(options.segment_bytes, _MAX_WORKSPACE_BYTES // (2 * degree))
+    return min(options.segment_bytes, options.duplex_bytes, _MAX_WORKSPACE_BYTES // (2 * degree))
 
 
 def _neighborhood(transport: Transport, topology: Topology | PushTopology, step: int) -> Any:
@@ -255,11 +253,11 @@ def _add_up(
 
 
 def _send_pieces(transport: Transport, own: NDArray[np.uint8], rank: int) -> list[MPI.Request]:
-    """Send a message in pieces of `max_count` bytes; the last one is shorter, possibly empty.
+    """Send a message in pieces of `piece_bytes`; the last one is shorter, possibly empty.
 
     The receiver thus detects the end without a separate message for the length.
     """
-    step = transport.options.max_count
+    step = transport.options.piece_bytes
     return [
         transport.mpi.Isend(own[begin : begin + step], rank, _BYTES_TAG)
         for begin in range(0, own.size + 1, step)
@@ -289,8 +287,8 @@ def _receive_pieces(
 
     `sends` are the open requests of this rank, see `Transport.complete`.
     """
-    length, count = 0, transport.options.max_count
-    while count == transport.options.max_count:
+    length, count = 0, transport.options.piece_bytes
+    while count == transport.options.piece_bytes:
         probe = _Probe(transport, rank)
         transport.complete([probe], "neighbor_exchange_bytes", sends)
         assert probe.message is not None
@@ -299,7 +297,8 @@ def _receive_pieces(
         if larger is not kept:
             larger[:length] = kept[:length]
             kept = larger
-        probe.message.Recv(kept[length : length + count])
+        request = probe.message.Irecv(kept[length : length + count])
+        transport.complete([request], "neighbor_exchange_bytes", sends)
         length += count
     return kept, length
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._entries import FIRST_TAG, last_tag
 from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm.emulated_link import EmulatedLink
 from paropt_hpc.comm.pacing import DelayedSend, send_over
-from paropt_hpc.comm.polling import Background
 from paropt_hpc.comm.request import Request
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveTimeout
@@ -34,13 +35,10 @@ __all__ = [
     "irecv",
     "isend",
     "make_subgroup",
-    "swap",
     "unfinished",
 ]
 
-_SUBGROUP_TAG, _SWAP_TAG = 7309, 7310
-_POLLS, _REST_SECONDS = 16, 0.02  # the latter between two looks for ranks that have failed
-_FIRST_TAG = 24576  # smaller tags are for collectives and mailboxes
+_SUBGROUP_TAG = 7309
 
 
 class ReceiveRequest(Request):
@@ -87,10 +85,10 @@ class Message:
         self._transport = transport
         self._request = request
         self._status = MPI.Status()  # made once, since a message may be tested thousands of times
-        self.fault, self.sleeps = fault, False  # the latter: whether its wait is native
+        self.fault = fault
         self._expected = expected
         self._ended = False
-        self._polling = threading.Lock()  # a test would free the request under a native wait
+        self._polling = threading.Lock()  # two threads must not test one request
         self._error: Exception | None = None
         self.source: int | None = None
 
@@ -105,26 +103,6 @@ class Message:
                 self._polling.release()
         return self._ended
 
-    def sleep(self, waited: float = 0.0, idle: Background | None = None) -> None:
-        """Wait natively for the end: for a moment, or with `idle` until the training waits."""
-        module, own = self._transport.module, self._request
-        request = own.posted(_REST_SECONDS) if isinstance(own, DelayedSend) else own
-        with self._polling:
-            if module and request and idle:
-                module.wait_in_background(request.handle, idle.bell, idle.interval)
-            elif module and request:
-                module.wait_in_foreground(request.handle, waited, _REST_SECONDS)
-
-    def poll_in_background(self, idle: Callable[[], bool]) -> None:
-        """Poll until the end, or until `idle` says that the training waits."""
-        if isinstance(idle, Background) and idle.bell:
-            while not (self.Test() or idle.awaited.is_set()):
-                idle.resting.set()
-                self.sleep(idle=idle)
-        else:  # MPI moves bytes only while it is called, over TCP some kilobytes each time
-            while not any(self.Test() for _ in range(_POLLS)) and idle():
-                pass
-
     def Test(self) -> bool:
         """Return whether the message has been sent or received; raise if it has failed."""
         if self.ended() and self._error is not None:
@@ -132,17 +110,22 @@ class Message:
         return self._ended
 
     def wait(self, operation: str) -> None:
+        """Wait until the message has been sent or received, and count the time."""
+        began = time.perf_counter()
+        self.complete()
+        seconds = time.perf_counter() - began
+        self._transport.traffic.record(operation, 0, 0, seconds, seconds, calls=0, begun=began)
+
+    def complete(self) -> None:
         """Wait until the message has been sent or received."""
-        began, transport = time.perf_counter(), self._transport
+        transport = self._transport
         try:
-            transport.complete([self], operation)
+            transport.complete([self], "a message")
         except CollectiveTimeout as error:
             raise CollectiveTimeout(
                 f"{self.fault} within {transport.options.timeout:g} s; raise PAROPT_TIMEOUT if it "
                 "is only slow"
             ) from error
-        seconds = time.perf_counter() - began
-        transport.traffic.record(operation, 0, 0, seconds, seconds, calls=0, begun=began)
 
     def _ask(self) -> bool:
         if not self._request.Test(status := self._status):
@@ -193,50 +176,28 @@ def irecv(
     return ReceiveRequest(message, "recv")
 
 
-def swap(
-    transport: Transport,
-    outgoing: Sequence[NDArray[np.uint8]],
-    incoming: Sequence[NDArray[np.uint8]],
-    operation: str,
-    idle: Callable[[], bool] | None,
-) -> None:
-    """Carry out :meth:`.Communicator.swap`, for the other ranks."""
-    began = transport.begin()
-    others = [(transport.rank + shift) % transport.size for shift in range(1, transport.size)]
-    sources = [rank for rank in reversed(others) if incoming[rank].size]
-    targets = [rank for rank in others if outgoing[rank].size]
-    messages = [_receive(transport, incoming[rank], rank, _SWAP_TAG) for rank in sources]
-    messages += [_send(transport, outgoing[rank], rank, _SWAP_TAG) for rank in targets]
-    transport.cached(_UnderWay).add(*messages)
-    sent, received = (sum(each[rank].size for rank in others) for each in (outgoing, incoming))
-    transport.traffic.record(operation, sent, received, time.perf_counter() - began, begun=began)
-    for message in messages:
-        if idle is not None:
-            message.poll_in_background(idle)
-        if not message.Test():
-            message.sleeps = transport.module is not None
-            message.wait(operation)
-
-
 def _outgoing(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int) -> Message:
-    transport.cached(_UnderWay).add(message := _send(transport, own, dest, tag))
+    message = sending(transport, own, dest, tag, transport.options.link)
+    transport.cached(_UnderWay).add(message)
     return message
 
 
-def _send(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int) -> Message:
+def sending(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int, link: EmulatedLink | None = None) -> Message:
+    """Begin to send a message, which the caller keeps."""
     fault = f"rank {dest} did not receive a message from rank {transport.rank}"
     send = partial(post_send, transport, own, dest, tag)
-    return Message(transport, send_over(transport.options.link, own.size, send), fault)
+    return Message(transport, send_over(link, own.size, send), fault)
 
 
 def _incoming(
     transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int
 ) -> Message:
-    transport.cached(_UnderWay).add(message := _receive(transport, own, source, tag))
+    transport.cached(_UnderWay).add(message := receiving(transport, own, source, tag))
     return message
 
 
-def _receive(transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int) -> Message:
+def receiving(transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int) -> Message:
+    """Begin to receive a message, which the caller keeps."""
     from mpi4py import MPI
 
     sender = "no rank has sent" if source is None else f"rank {source} did not send"
@@ -253,7 +214,7 @@ def unfinished(transport: Transport) -> list[Message]:
 def make_subgroup(transport: Transport, members: Sequence[int]) -> MPI.Intracomm:
     """Return an MPI communicator of `members`, in this order; collective over them only."""
     _wait_for(transport, members)
-    tag = zlib.crc32(repr(members).encode()) % _FIRST_TAG
+    tag = zlib.crc32(repr(members).encode()) % FIRST_TAG
     everybody = transport.mpi.Get_group()
     group = everybody.Incl(members)
     try:
@@ -309,13 +270,10 @@ def bytes_of(nbytes: int, max_count: int) -> Iterator[MPI.Datatype]:
 
 def _tag(transport: Transport, tag: int) -> int:
     """Return the MPI tag for a tag of the caller."""
-    from mpi4py import MPI
-
-    # The standard gives this attribute to the world only, and so does Open MPI 4.1.
-    limit = (MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767) - _FIRST_TAG
+    limit = last_tag() - FIRST_TAG
     if not 0 <= tag <= limit:
         raise ValueError(f"tag must be in [0, {limit}], got {tag}")
-    return _FIRST_TAG + tag
+    return FIRST_TAG + tag
 
 
 def _check_partner(transport: Transport, name: str, rank: int | None) -> None:

@@ -1,12 +1,15 @@
 """Wait for other ranks by polling, at short intervals first and longer ones later.
 
-An MPI library makes progress only while it is called, so a rank cannot block. For 2 ms it yields
-the core between polls. Then it sleeps for 2 % of the time already waited, up to 1 ms. So a wait
-ends soon after its condition is true, and a long wait uses almost no processor time.
+An MPI library moves bytes only while it is called, so a rank cannot block. It yields the core
+between polls until nothing has moved for some milliseconds. Then it sleeps for a small share of the
+time since, up to 1 ms. So a long wait uses almost no processor time. ``csrc/collectives/waiting.cpp``
+does the same for native waits, and explains the constants.
 """
 
 import math
 import os
+import resource
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -18,7 +21,11 @@ __all__ = ["Testable", "poll", "wait_until"]
 
 _T = TypeVar("_T")
 _EAGER = 100  # polls before the first look at the clock
-_AWAKE = 2e-3  # seconds without sleep: a long message needs both sides to poll
+_AWAKE, _LOOK_SECONDS = 4e-3, 2e-3
+_SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 1e-3
+_EARNED, _MIN_WORK, _MAX_IDLE_POLLS = 16, 7e-7, 6
+_UNUSED_TAG = 7300
+_idle_seconds = 5e-7  # of a poll that finds no work
 
 
 class Testable(Protocol):
@@ -56,7 +63,6 @@ def poll(
     ask: Callable[[], _T],
     seconds: float = math.inf,
     look: Callable[[], None] | None = None,
-    rest: Callable[[float], None] | None = None,
 ) -> _T | None:
     """Call `ask` until its result is true, and return it; None after `seconds`.
 
@@ -67,25 +73,54 @@ def poll(
         0 calls it once.
     look : callable, optional
         Called repeatedly during long waits; raises to end the wait, for instance if a rank failed.
-    rest : callable, optional
-        Waits natively for a while; it gets the seconds waited so far.
     """
-    for _ in range(_EAGER if seconds and not rest else 1):
+    for _ in range(_EAGER if seconds else 1):
         if answer := ask():
             return answer
-    begun = time.perf_counter()
+    begun, awake, before, looked, moved = time.perf_counter(), _AWAKE, 0.0, 0.0, 0.0
     while (waited := time.perf_counter() - begun) < seconds:
-        if look is not None and waited >= _AWAKE:
+        if look is not None and waited >= looked + _LOOK_SECONDS:
+            looked = waited
             look()
-        if rest is not None:
-            rest(waited)
-        elif waited < _AWAKE:
+        work = drive_mpi() if awake < _AWAKE / 2 else 0.0
+        awake = max(0.0, awake - min(waited - before, _MAX_SLEEP))
+        awake, before = min(_AWAKE, awake + _EARNED * work), waited
+        if work and awake >= _AWAKE / 2:
+            moved = waited
+        if awake:
             os.sched_yield()
         else:
-            time.sleep(min(1e-3, waited / 50))
+            time.sleep(min(_SLEEP_SHARE * (waited - moved), _MAX_SLEEP))
         if answer := ask():
             return answer
     return None
+
+
+def drive_mpi() -> float:
+    """Call MPI, if it is running, for as long as it finds work; return the seconds of that work."""
+    global _idle_seconds
+    mpi = sys.modules.get("mpi4py.MPI")
+    if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
+        return 0.0
+    probe, rank, clock = mpi.COMM_WORLD.Iprobe, mpi.COMM_WORLD.rank, time.perf_counter
+    work, idle, switches, cold = 0.0, 0, _context_switches(), True
+    while idle < _MAX_IDLE_POLLS and work < _LOOK_SECONDS:
+        begun = clock()
+        probe(rank, _UNUSED_TAG)
+        seconds = clock() - begun
+        _idle_seconds = max(1e-8, min(seconds, _idle_seconds * (1 + 2 * seconds)))
+        if cold or seconds < 2 * _idle_seconds + _MIN_WORK:
+            idle, cold = idle + 1, False
+        elif _context_switches() != switches:
+            break
+        else:
+            idle, work = 0, work + seconds
+    return work
+
+
+def _context_switches() -> int:
+    usage = resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF))
+    return usage.ru_nvcsw + usage.ru_nivcsw
 
 
 def wait_until(

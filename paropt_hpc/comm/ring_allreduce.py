@@ -18,7 +18,6 @@ installations without the native module.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import pairwise
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -26,6 +25,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import native
 from paropt_hpc.comm._array_order import in_c_order
+from paropt_hpc.comm._duplex import duplex_bytes
 from paropt_hpc.comm._spelling import op_name
 from paropt_hpc.comm.buffers import DTYPES, as_numbers, for_kernel
 from paropt_hpc.kernels import device
@@ -76,7 +76,8 @@ def ring_allreduce(
     op : {"mean", "sum", "min", "max"}
         A NaN on any rank gives NaN.
     segment_bytes : int
-        Size in bytes of one message, for 16-bit floats half of it. Two messages are open at a time.
+        Maximum size in bytes of one message, for 16-bit floats half of it. Where Open MPI sends
+        by TCP, messages also stay below its eager limit.
     max_count : int
         Maximum number of elements in one message, at most 2**31 - 1.
     backend : {"auto", "native", "reference"}, optional
@@ -103,10 +104,10 @@ def ring_allreduce(
     segment_length(flat.itemsize, segment_bytes, max_count)
     check_communicator(comm)
     module = native.select(backend)
-    if module is not None:
-        lane = module.Lane(
-            comm.handle, None, None, segment_bytes, max_count, 0.0, 1, "", False, None
-        )
+    segment_bytes = min(segment_bytes, duplex_bytes(comm))
+    if module is not None and comm.Get_size() > 1:
+        limits = segment_bytes, segment_bytes, max_count
+        lane = module.Lane(comm.handle, [range(comm.Get_size())], None, limits, 0.0, "", False, None)
         sent = int(lane.allreduce("ring", flat, flat, op))
     else:
         sent = run_reference(comm, flat, op, segment_bytes, max_count)
@@ -130,16 +131,23 @@ def run_reference(
     segment_bytes: int,
     max_count: int,
     wait: Wait = wait_for_ever,
+    *,
+    gather: bool = True,
 ) -> int:
-    """Run :func:`ring_allreduce` without the native module, on checked arguments."""
+    """Run :func:`ring_allreduce` without the native module, on checked arguments.
+
+    Without `gather` it ends after the reduce-scatter.
+    """
     if comm.Get_size() == 1:
         return 0
     segment = segment_length(max(4, flat.itemsize), segment_bytes, max_count)
     # The caller may have turned NumPy's warnings into errors, but no rank may stop half way.
     with np.errstate(all="ignore"):
-        if flat.itemsize == 2:
-            return _narrow_reference(comm, flat, op, segment, wait)
-        return _reference(comm, flat, op, segment, wait)
+        scatter = _narrow_reference if flat.itemsize == 2 else _reference
+        sent = scatter(comm, flat, op, segment, wait)
+    if gather:
+        sent += _gather(comm, flat.view(f"u{flat.itemsize}"), segment, wait)
+    return sent * flat.itemsize
 
 
 def ring_volume(n: int, itemsize: int, rank: int, size: int) -> tuple[int, int]:
@@ -272,31 +280,23 @@ def _reference(comm: MPI.Intracomm, flat: NDArray[Any], op: str, segment: int, w
         if op == "mean" and item.last_step:
             own /= flat.dtype.type(size)
 
-    sent = _walk(comm, flat, segment, 1, slot, arrived, wait)
-    return (sent + _gather(comm, flat, segment, wait)) * flat.itemsize
+    return _walk(comm, flat, segment, 1, slot, arrived, wait)
 
 
 def _narrow_reference(
     comm: MPI.Intracomm, flat: NDArray[Any], op: str, segment: int, wait: Wait
 ) -> int:
     """Reduce 16-bit floats: chunks go directly to their owners, see ``ring_allreduce.hpp``."""
-    size = comm.Get_size()
-    length = max(1, min(segment, chunk_begin(flat.size, size, 1)))
-    sent = 0
-    for begin in range(0, flat.size, length * size):
-        piece = flat[begin : begin + length * size]
-        sent += _scatter(comm, piece, op, wait)
-        sent += _gather(comm, piece.view(np.uint16), length, wait)
-    return sent * flat.itemsize
+    chunks = np.array_split(flat, comm.Get_size())
+    starts = range(0, chunks[0].size, segment)
+    return sum(_scatter(comm, [one[at : at + segment] for one in chunks], op, wait) for at in starts)
 
 
-def _scatter(comm: MPI.Intracomm, piece: NDArray[Any], op: str, wait: Wait) -> int:
+def _scatter(comm: MPI.Intracomm, chunks: list[NDArray[Any]], op: str, wait: Wait) -> int:
     """Send each rank its chunk, and reduce that of this rank in float32; return elements sent."""
     from mpi4py import MPI
 
     rank, size, status, sent = comm.Get_rank(), comm.Get_size(), MPI.Status(), 0
-    ends = [chunk_begin(piece.size, size, chunk) for chunk in range(size + 1)]
-    chunks = [piece[low:high] for low, high in pairwise(ends)]
     wide = chunks[rank].astype(np.float32)
     received = np.empty_like(chunks[rank])
     for step in range(1, size):

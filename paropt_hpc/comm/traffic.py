@@ -22,9 +22,10 @@ send, recv             the buffer                              the buffer
 neighbor_…             n for every target                      n from every source
 =====================  ======================================  =================================
 
-For ``algorithm="mpi"``, and for all-reduces through shared memory, the optimal volume is counted.
-Ring, recursive doubling and hierarchical count the bytes that they have sent. With one rank all
-bytes are 0.
+A rank whose messages have more bytes, because it passes data on for others, counts those instead.
+Reductions by messages always count the bytes of these, so a hierarchical one counts only what
+leaves the node. What ``algorithm="mpi"`` really sends is known only to the library. The messages of
+checking mode are not counted. With one rank all bytes are 0.
 
 ``waiting`` is the part of the seconds in which this rank only waited for others. In collectives of
 the MPI library all time counts as waiting.

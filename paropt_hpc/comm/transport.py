@@ -1,8 +1,9 @@
 """The base of all collectives of a communicator: its private duplicate, timeout and counters.
 
 A collective calls :meth:`Transport.begin`, checks its arguments, announces itself by
-:meth:`Transport.check_same_call`, waits for MPI requests by :meth:`Transport.complete`, and ends
-with :meth:`Transport.finish`.
+:meth:`Transport.check_same_call`, calls a native entry or waits for MPI requests by
+:meth:`Transport.complete`, and ends with :meth:`Transport.finish`. For usual arguments the entries
+of `Transport.fast` do all of that themselves.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import agreement
+from paropt_hpc.comm._entries import NO_ENTRIES, entries_of
 from paropt_hpc.comm.buffers import grown
 from paropt_hpc.comm.cost_model import Shape
 from paropt_hpc.comm.emulated_link import sleep_until
@@ -83,6 +85,10 @@ class Transport:
     module : module or None
     lane : Lane or None
         The lane of the caller's thread; None without the native module.
+    nodes : tuple of tuple of int
+        The ranks of every node.
+    entries, fast : Entries
+        The native entries of that lane. The fast ones announce and count their calls.
     checks : bool
         Whether checking mode is on.
     failed : bool
@@ -104,6 +110,8 @@ class Transport:
         self.lane: Lane | None = None
         self.rank, self.size, self.node_rank, self.node_size = 0, 1, 0, 1
         self.node_ranks: tuple[int, ...] = (0,)
+        self.nodes: tuple[tuple[int, ...], ...] = ((0,),)
+        self.entries = self.fast = NO_ENTRIES
         self.shape = Shape(1, 1, 1, 1, shares_memory=False)
         self.failed = False
         self.waited = 0.0
@@ -111,6 +119,7 @@ class Transport:
         self._comm: MPI.Intracomm | None = None
         self._traffic = Traffic()
         self._waited_before = 0.0
+        self._moved_before = 0, 0
         self._calls = 0
         self._rounds = 0  # number of consecutive transfers in the current collective
         self._received = np.empty(0, dtype=np.uint8)
@@ -135,15 +144,17 @@ class Transport:
         else:
             weak = weakref.proxy(self)  # Python cannot collect a cycle through the native lane
             self.lane = Lane(self.module, comm, self.options, partial(Transport.look, weak))
-            layout = self.lane.layout
+            layout, on_error = self.lane.layout, partial(Transport._note_error, weak)
+            self.entries = entries_of(self.module, self.lane.native, on_error, counted=False)
+            self.fast = entries_of(self.module, self.lane.native, on_error, counted=True)
         self.node_rank, self.node_size = layout.rank, layout.size
-        self.node_ranks = layout.members
+        self.node_ranks, self.nodes = layout.members, layout.nodes
         if self.options.link is not None:  # ranks still share the cores and GPUs of the machine
             machine = lay_out(comm)
             self.node_rank, self.node_size = machine.rank, machine.size
             machine.free()
         shares = self.group is not None
-        self.shape = Shape(self.size, layout.nodes, layout.largest, layout.leaders, shares)
+        self.shape = Shape(self.size, len(self.nodes), layout.largest, layout.leaders, shares)
 
     @property
     def mpi(self) -> MPI.Intracomm:
@@ -160,6 +171,12 @@ class Transport:
     def has_mpi(self) -> bool:
         """Whether this communicator uses MPI."""
         return self._comm is not None
+
+    def set_timeout(self, seconds: float) -> None:
+        """Set the timeout of later waits of the caller's thread; 0 for no limit."""
+        self.options = self.options._replace(timeout=seconds)
+        if self.lane is not None:
+            self.lane.native.set_timeout(seconds)
 
     def report_waits(self, seconds: float, among: str) -> None:
         """Carry out :meth:`.Communicator.report_waits`."""
@@ -202,13 +219,8 @@ class Transport:
     @property
     def traffic(self) -> Traffic:
         """Bytes sent and received by this rank, and its waiting time, by operation."""
-        if self.lane is not None and self.lane.group is not None:
-            counted = self.lane.native.take_traffic()
-            for name, (calls, sent, received, seconds, waited) in zip(
-                OPERATIONS, counted, strict=False
-            ):
-                if calls:
-                    self._traffic.record(name, sent, received, seconds, waited, calls)
+        for counted in self.fast.take_traffic() or ():
+            self._traffic.record(*counted)
         return self._traffic
 
     @property
@@ -241,11 +253,12 @@ class Transport:
         self._traffic = self.traffic  # read the lane's counters before it is freed
         self._freed = True
         if self.lane is not None:
+            self.lane.native.fail()
             self.lane.free(failed=self.failed)
         if self._comm is not None and not self.failed:
             self._comm.Free()
             self._comm = None
-        self.lane = None
+        self.lane, self.entries, self.fast = None, NO_ENTRIES, NO_ENTRIES
 
     def begin(self) -> float:
         """Begin a collective; return the start time for :meth:`finish`."""
@@ -253,7 +266,7 @@ class Transport:
             raise ValueError("the communicator is freed; make a new one")
         if self.failed:
             raise RuntimeError("a collective of this communicator has failed; make a new one")
-        self._waited_before = self._waiting()
+        self._waited_before, self._moved_before = self._waiting(), self._moved()
         self._rounds = 0
         return time.perf_counter()
 
@@ -268,23 +281,33 @@ class Transport:
             On every rank, if the calls differ; the text has the call of each rank.
         """
         self._calls += 1
+        self.announce(operation)
+        if self.checks:
+            self._compare_calls(operation, detail)
+
+    def announce(self, operation: str) -> None:
+        """Tell the ranks of this node which operation this rank is in, until `leave`."""
         if self.group is not None:
             code = OPERATIONS.index(operation) if operation in OPERATIONS else len(OPERATIONS) - 1
             self.group.enter(code)
-        if self.checks:
-            self._compare_calls(operation, detail)
 
     def _compare_calls(self, operation: str, detail: str) -> None:
         text = f"call {self._calls}, {operation}{detail and f' ({detail})'}"
         own = np.zeros(_CALL_BYTES, dtype=np.uint8)
         encoded = np.frombuffer(text.encode()[:_CALL_BYTES], dtype=np.uint8)
         own[: encoded.size] = encoded
-        rows = self.gather_rows(own, operation)
+        rows = self.gather_to_check(own, operation)
         calls = [row.tobytes().rstrip(b"\0").decode(errors="replace") for row in rows]
         found = agreement.differences(calls)
         if found is not None:
             self.leave()
             raise on_every_rank(CollectiveMismatch(found))
+
+    def gather_to_check(self, own: NDArray[Any], operation: str) -> NDArray[Any]:
+        """As :meth:`gather_rows`, for checking mode, which leaves the counted bytes as they are."""
+        rows = self.gather_rows(own, operation)
+        self._moved_before = self._moved()
+        return rows
 
     def leave(self) -> None:
         """Withdraw the announcement of `check_same_call`."""
@@ -293,8 +316,18 @@ class Transport:
 
     def barrier(self, operation: str) -> None:
         """Wait for all ranks, with a timeout: for use before MPI calls that have none."""
-        if self.size > 1:
+        if self.lane is not None:
+            self.call(self.entries.barrier, operation)
+        elif self.size > 1:
             self.complete([self.mpi.Ibarrier()], operation)
+
+    def call(self, entry: Callable[..., object], operation: str, *arguments: object) -> None:
+        """Call one of `entries` as a part of an operation, which a timeout then names."""
+        self._rounds += 1
+        try:
+            entry(*arguments)
+        except CollectiveTimeout:
+            raise CollectiveTimeout(self.explain(f"{operation} did not end")) from None
 
     def finish(
         self,
@@ -304,7 +337,7 @@ class Transport:
         received: int,
         transfer: tuple[float, float] | None = None,
     ) -> None:
-        """End a collective, and count it.
+        """End a collective, and count these bytes, or those of its native messages if more.
 
         `transfer` has the start and the duration in seconds of the transfer over an emulated link.
         Default: now, and the time for these bytes.
@@ -314,6 +347,8 @@ class Transport:
         self.leave()
         seconds = time.perf_counter() - start
         waiting = min(seconds, self._waiting() - self._waited_before)
+        now, before = self._moved(), self._moved_before
+        sent, received = max(sent, now[0] - before[0]), max(received, now[1] - before[1])
         self._traffic.record(operation, sent, received, seconds, waiting, begun=start)
 
     def _pace(self, begun: float, seconds: float) -> None:
@@ -361,8 +396,7 @@ class Transport:
             return
         start = time.perf_counter()
         look = partial(self.look, getattr(request, "fault", ""))  # a message knows its partner
-        rest = getattr(request, "sleep", None) if getattr(request, "sleeps", False) else None
-        if not poll(request.Test, self.options.timeout or math.inf, look, rest):
+        if not poll(request.Test, self.options.timeout or math.inf, look):
             raise CollectiveTimeout(self.explain(f"{operation} did not end"))
         self.waited += time.perf_counter() - start
 
@@ -380,8 +414,23 @@ class Transport:
         if self.size == 1:
             return own[None]
         rows = np.empty((self.size, own.size), dtype=own.dtype)
-        self.complete([self.mpi.Iallgather(own, rows)], operation)
+        if self.lane is not None:
+            self.call(self.entries.allgather, operation, own, rows, None)
+        else:
+            self.complete([self.mpi.Iallgather(own, rows)], operation)
         return rows
+
+    def on_any_rank(self, flag: bool, operation: str) -> bool:
+        """Return whether any rank has set the flag."""
+        count = np.array([flag], np.int32)
+        if self.lane is not None:
+            algorithm = "hierarchical" if self.shape.shares_memory else "recursive_doubling"
+            self.call(self.entries.allreduce, operation, count, "sum", algorithm, None)
+        elif self.has_mpi:
+            self.complete([self.mpi.Iallreduce(count.copy(), count)], operation)
+        else:
+            count = self.gather_rows(count, operation)
+        return bool(count.any())
 
     def gather_messages(
         self, own: NDArray[np.uint8], lengths: NDArray[np.int64], operation: str
@@ -396,8 +445,12 @@ class Transport:
         total = int(ends[-1])
         self._received = grown(self._received, total)
         views = [self._received[end - n : end] for end, n in zip(ends, lengths, strict=True)]
+        counts = [view.size for view in views]
+        if self.lane is not None:
+            own = own.copy() if np.may_share_memory(own, self._received) else own
+            self.call(self.entries.allgather, operation, own, self._received[:total], counts)
+            return views
         if total <= self.options.max_count:
-            counts = [view.size for view in views]
             request = self.mpi.Iallgatherv(own, [self._received, counts, MPI.BYTE])
             self.complete([request], operation)
             return views
@@ -416,10 +469,17 @@ class Transport:
         """
         sizes = np.array([payload.size for payload in payloads], dtype=np.int64)
         lengths = np.empty_like(sizes)
-        self.complete([self.mpi.Ialltoall(sizes, lengths)], operation)
+        if self.lane is not None:
+            self.call(self.entries.alltoall, operation, sizes, lengths, None, None)
+        else:
+            self.complete([self.mpi.Ialltoall(sizes, lengths)], operation)
         ends = np.cumsum(lengths)
         self._received = grown(self._received, int(ends[-1]))
         arrived = [self._received[end - n : end] for end, n in zip(ends, lengths, strict=True)]
+        if self.lane is not None:
+            buffers = np.concatenate(payloads), self._received[: ends[-1]]
+            self.call(self.entries.alltoall, operation, *buffers, sizes.tolist(), lengths.tolist())
+            return arrived
         arrived[self.rank][:] = payloads[self.rank]
         requests = []
         # Start after this rank, so that the ranks do not all send to the same one first.
@@ -435,16 +495,8 @@ class Transport:
         return arrived
 
     def _cut(self, data: NDArray[np.uint8]) -> list[NDArray[np.uint8]]:
-        step = self.options.max_count
+        step = self.options.piece_bytes
         return [data[at : at + step] for at in range(0, data.size, step)]
-
-    def share_rows(self, own: NDArray[Any], operation: str) -> NDArray[Any]:
-        """As :meth:`gather_rows`, but through shared memory if all ranks are on one node."""
-        if self.lane is None or not self.in_memory:
-            return self.gather_rows(own, operation)
-        rows = np.empty((self.size, own.size), dtype=own.dtype)
-        self.natively(self.lane.native.gather, own, rows)
-        return rows
 
     def share_messages(
         self, own: NDArray[np.uint8], lengths: NDArray[np.int64], operation: str
@@ -472,23 +524,33 @@ class Transport:
         try:
             return call(*arguments)
         except (*GIVEN_UP, RuntimeError) as error:
-            assert self.module is not None
-            abandon(self.module, call, arguments)
-            if isinstance(error, GIVEN_UP):
-                self.fail()
+            self._note_error(error, (call, arguments))
             raise
 
+    def _note_error(self, error: BaseException, arguments: object) -> None:
+        if self.module is not None:
+            abandon(self.module, self.lane, arguments)
+        if isinstance(error, GIVEN_UP):
+            self.fail()
+
     def fail(self) -> None:
-        """Forbid further collectives, including the fast paths."""
+        """Forbid further collectives, including those by native entries."""
         self.failed = True
-        if self.group is not None:
-            self.group.fail()
+        if self.lane is not None:
+            self.lane.native.fail()
 
     def broadcast(self, flat: NDArray[np.uint8], root: int, operation: str) -> None:
         """Overwrite bytes on every rank with those of `root`."""
+        if self.lane is not None:
+            self.call(self.entries.broadcast, operation, flat, root)
+            return
         step = self.options.max_count
         for begin in range(0, flat.size, step):
             self.complete([self.mpi.Ibcast(flat[begin : begin + step], root)], operation)
 
     def _waiting(self) -> float:
         return self.waited + (0.0 if self.lane is None else self.lane.native.waited())
+
+    def _moved(self) -> tuple[int, int]:
+        """Return the bytes that this thread's native messages have sent and received so far."""
+        return (0, 0) if self.module is None else self.module.counts()[:2]

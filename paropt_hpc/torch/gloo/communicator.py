@@ -12,7 +12,6 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator, agreement, emulated_link
-from paropt_hpc.comm._spelling import op_name
 from paropt_hpc.comm.buffers import as_bytes
 from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.cost_model import Choice
@@ -61,21 +60,14 @@ class GlooCommunicator(Communicator):
         check_parts(self._transport, ("buffer", buffer), ("out", out))
         self.swap([own] * self.size, np.split(result, self.size), "allgather")
 
-    def allreduce(
-        self,
-        buffer: NDArray[Any],
-        op: Any = "sum",
-        algorithm: str = "auto",
-        out: NDArray[Any] | None = None,
-    ) -> None:
+    def _allreduce(self, buffer: Any, name: str, algorithm: str, out: Any) -> None:
         """Reduce a buffer over all ranks; one on a GPU through the host."""
-        op = op_name(op, buffer)
         if device.is_device(buffer):
             on_host = device.as_host(buffer).reshape(-1)
-            self._dense.run(on_host, op, algorithm)
+            self._dense.run(on_host, name, algorithm)
             device.put(on_host, buffer if out is None else out)
         else:
-            self._dense.run(buffer, op, algorithm, out)
+            self._dense.run(buffer, name, algorithm, out)
 
     def split(self, color: int, key: int | None = None) -> Communicator:
         """Return a new communicator of the ranks that pass the same `color`, ordered by `key`."""

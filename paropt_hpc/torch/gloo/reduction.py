@@ -61,9 +61,11 @@ def _fold(rows: NDArray[Any], op: str, algorithm: str, owner: int) -> NDArray[An
     terms = list(rows.astype(np.float32) if narrow else rows)
     if algorithm == "ring":
         terms = terms[owner + 1 :] + terms[: owner + 1]
-    while algorithm == "recursive_doubling" and len(terms) > 1:
-        paired = 2 * len(terms) - (1 << (len(terms) - 1).bit_length())  # leaves a power of two
+    if algorithm in ("recursive_doubling", "halving_doubling"):
+        paired = 2 * len(terms) - (1 << len(terms).bit_length())  # leaves a power of two
         terms[:paired] = map(fold, terms[:paired:2], terms[1:paired:2])
+        while half := len(terms) // 2:
+            terms = list(map(fold, terms[:half], terms[half:]))
     result: NDArray[Any] = functools.reduce(fold, terms)
     if op == "mean":
         result /= len(rows)

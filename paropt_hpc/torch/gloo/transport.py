@@ -4,7 +4,6 @@ import contextlib
 import os
 import socket
 import time
-from collections import Counter
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any
@@ -55,9 +54,13 @@ class GlooTransport(Transport):
         nodes = [name.tobytes() for name in arrived]
         self.node_ranks = tuple(rank for rank, node in enumerate(nodes) if node == own)
         self.node_rank, self.node_size = self.node_ranks.index(self.rank), len(self.node_ranks)
-        sizes = list(Counter(nodes).values())
+        members: dict[object, list[int]] = {}
+        for rank, node in enumerate(nodes):
+            members.setdefault(rank if self.options.link else node, []).append(rank)
+        self.nodes = tuple(map(tuple, members.values()))
+        sizes = list(map(len, self.nodes))
         if self.options.link is not None:
-            self.node_ranks, sizes = (self.rank,), [1] * self.size
+            self.node_ranks = (self.rank,)
         # As under MPI, so that the same algorithms are chosen, and sums have the same order.
         self.shape = Shape(self.size, len(sizes), max(sizes), 1, shares_memory=True)
 

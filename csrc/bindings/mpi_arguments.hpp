@@ -1,0 +1,144 @@
+// The Python objects that collectives take, as pointers, sizes and codes. Nothing here raises: what
+// cannot be used directly gives an empty result, and Python then converts it or explains why not.
+#pragma once
+
+#include <pybind11/numpy.h>
+#include <pybind11/pybind11.h>
+
+#include <cstring>
+#include <optional>
+
+#include "collectives/lane.hpp"
+
+namespace paropt::bindings {
+
+namespace py = pybind11;
+
+// NumPy's type number of ml_dtypes.bfloat16, which is assigned at run time.
+inline int bfloat16_number = -1;
+
+// In the order of the enumerations.
+constexpr const char* kOps[] = {"sum", "mean", "min", "max"};
+constexpr const char* kAlgorithms[] = {
+    "ring", "recursive_doubling", "halving_doubling", "shared", "hierarchical", "hierarchical_narrow", "mpi"};
+
+// Empty for any other object than a string.
+inline const char* text_of(py::handle object) {
+  const char* const text = PyUnicode_Check(object.ptr()) ? PyUnicode_AsUTF8(object.ptr()) : "";
+  if (text == nullptr) PyErr_Clear();
+  return text ? text : "";
+}
+
+template <class Enum, std::size_t kCount>
+std::optional<Enum> named(const char* const (&names)[kCount], py::handle name) {
+  const char* const text = text_of(name);
+  for (std::size_t i = 0; i < kCount; ++i) {
+    if (std::strcmp(text, names[i]) == 0) return static_cast<Enum>(i);
+  }
+  return {};
+}
+
+// An integer in [0, end).
+inline std::optional<std::size_t> below(std::size_t end, py::handle object) {
+  const Py_ssize_t value = PyNumber_AsSsize_t(object.ptr(), nullptr);
+  if (value == -1) PyErr_Clear();
+  if (value < 0 || static_cast<std::size_t>(value) >= end) return {};
+  return value;
+}
+
+// An aligned NumPy array of plain numbers in C order; false for anything else.
+class Array {
+ public:
+  Array() = default;
+  Array(py::handle object, bool writable) {
+    constexpr int kLaidOut = py::array::c_style | py::detail::npy_api::NPY_ARRAY_ALIGNED_;
+    constexpr int kHasObjects = 1;
+    if (!py::isinstance<py::array>(object)) return;
+    auto array = py::reinterpret_borrow<py::array>(object);
+    if ((array.flags() & kLaidOut) != kLaidOut || (writable && !array.writeable())) return;
+    dtype_ = array.dtype();
+    item = static_cast<std::size_t>(dtype_.itemsize());
+    if (dtype_.flags() & kHasObjects || item == 0) return;
+    data = static_cast<char*>(const_cast<void*>(array.data()));
+    bytes = static_cast<std::size_t>(array.size()) * item;
+    array_ = std::move(array);
+  }
+
+  char* data = nullptr;
+  std::size_t bytes = 0;
+  std::size_t item = 0;
+
+  explicit operator bool() const { return static_cast<bool>(array_); }
+
+  // Whether both can be used, and have the same dtype.
+  bool is_like(const Array& other) const {
+    return *this && other && (dtype_.is(other.dtype_) || dtype_.equal(other.dtype_));
+  }
+  bool has_shape_of(const Array& other) const {
+    const auto *a = py::detail::array_proxy(array_.ptr()), *b = py::detail::array_proxy(other.array_.ptr());
+    return std::equal(a->dimensions, a->dimensions + a->nd, b->dimensions, b->dimensions + b->nd);
+  }
+  bool is_apart_from(const Array& other) const {
+    return data + bytes <= other.data || other.data + other.bytes <= data;
+  }
+  // Whether it is as long as one of so many parts of `whole`, and is that part or outside `whole`.
+  bool fits(const Array& whole, int part = 0, int parts = 1) const {
+    return is_like(whole) && whole.bytes == parts * bytes &&
+           (data == whole.data + part * bytes || is_apart_from(whole));
+  }
+
+  // The type as which a kernel reduces it. Complex numbers add as reals, and unsigned as signed.
+  std::optional<Dtype> reduced_as(Op op) const {
+    constexpr char kSwapped = PY_LITTLE_ENDIAN ? '>' : '<';
+    if (!*this || dtype_.byteorder() == kSwapped) return {};
+    if (dtype_.num() == bfloat16_number) return Dtype::bfloat16;
+    const char kind = dtype_.kind();
+    if (kind == 'f' || (kind == 'c' && op <= Op::mean)) {
+      const std::size_t real = kind == 'c' ? item / 2 : item;
+      if (real == 4) return Dtype::float32;
+      if (real == 8) return Dtype::float64;
+      if (real == 2 && kind == 'f') return Dtype::float16;
+    } else if ((kind == 'i' && op != Op::mean) || (kind == 'u' && op == Op::sum)) {
+      if (item == 4) return Dtype::int32;
+      if (item == 8) return Dtype::int64;
+    }
+    return {};
+  }
+
+ private:
+  py::object array_;
+  py::dtype dtype_;
+};
+
+// Consecutive parts of an array, from a list of their elements, or from None for equal parts.
+inline std::optional<Ranges> parts_of(const Array& array, py::handle counts, int parts) {
+  if (counts.is_none()) {
+    if (array.bytes % (parts * array.item) != 0) return {};
+    return chunks_of({0, array.bytes}, parts, array.item);
+  }
+  const bool listed = PyList_Check(counts.ptr()) || PyTuple_Check(counts.ptr());
+  if (!listed || PySequence_Fast_GET_SIZE(counts.ptr()) != parts) return {};
+  Ranges ranges(parts);
+  for (int i = 0; i < parts; ++i) {
+    const auto count = below(array.bytes + 1, PySequence_Fast_GET_ITEM(counts.ptr(), i));
+    if (!count) return {};
+    ranges[i].bytes = *count * array.item;
+  }
+  if (total(ranges) != array.bytes) return {};
+  return packed(std::move(ranges));
+}
+
+// A Python object that holds a shared_ptr.
+template <class T>
+py::capsule keeper(std::shared_ptr<T> owned) {
+  auto kept = std::make_unique<std::shared_ptr<T>>(std::move(owned));
+  return py::capsule(kept.release(),
+                     [](void* kept) { delete static_cast<std::shared_ptr<T>*>(kept); });
+}
+
+// In mpi_entries.cpp.
+void bind_entries(py::module_& m);
+// Set Python's exception for a TimedOut or a Mismatch; throw any other again.
+void translate(std::exception_ptr thrown);
+
+}  // namespace paropt::bindings

@@ -1,0 +1,115 @@
+// The messages of a lane: how long they may be, and how many are in flight.
+//
+// Long buffers travel in segments, so that one is folded while the next ones arrive. The shorter
+// the segments, the more are in flight.
+#pragma once
+
+#include <algorithm>
+#include <memory>
+
+#include "base/common.hpp"
+#include "transfer.hpp"
+
+namespace paropt {
+
+// Memory that only grows, and keeps no content when it does.
+class Buffer {
+ public:
+  char* take(std::size_t bytes) {
+    if (bytes > bytes_ || !lines_) lines_.reset(new Line[bytes / 64 + 1]), bytes_ = bytes;
+    return lines_[0].bytes;
+  }
+  std::size_t bytes() const { return bytes_; }
+
+ private:
+  struct alignas(64) Line {
+    char bytes[64];
+  };
+  std::unique_ptr<Line[]> lines_;
+  std::size_t bytes_ = 0;
+};
+
+constexpr int kCollectiveTag = 7301;
+constexpr std::size_t kMaxMessage = 1 << 30;
+constexpr std::size_t kMaxWindow = 16;
+
+struct MessageLimits {
+  std::size_t segment_bytes;  // of a message that is folded or passed on
+  std::size_t duplex_bytes;   // of any message while others travel in the opposite direction
+  std::size_t max_count;      // elements of any message
+};
+
+struct Channel {
+  MPI_Comm comm;
+  Waiting& waiting;
+  MessageLimits limits;
+  char* lent = nullptr;  // memory that is free while messages travel
+  std::size_t lent_bytes = 0;
+  Buffer own = {};
+
+  // Bytes of a segment. That of 16-bit floats has half as many, to leave room for float32 sums.
+  std::size_t segment(std::size_t item) const {
+    const std::size_t bytes = std::min({limits.segment_bytes, limits.duplex_bytes, kMaxMessage});
+    return std::clamp<std::size_t>(bytes / (item == 2 ? 4 : item), 1, limits.max_count) * item;
+  }
+  // Bytes of the longest message that is only moved.
+  std::size_t one_way() const { return std::min(limits.max_count, kMaxMessage); }
+  std::size_t duplex() const { return std::min(one_way(), limits.duplex_bytes); }
+
+  char* scratch(std::size_t bytes) { return bytes <= lent_bytes ? lent : own.take(bytes); }
+};
+
+// The number of segments in flight in each direction.
+inline std::size_t window_for(std::size_t segment) {
+  constexpr std::size_t kInFlight = 1024 * 1024;
+  return segment * kMaxWindow <= kInFlight ? kMaxWindow
+                                           : std::max<std::size_t>(2, kInFlight / segment);
+}
+
+struct Outgoing {
+  int rank;
+  const char* data;
+  std::size_t bytes;
+};
+
+struct Incoming {
+  int rank;
+  char* data;
+  std::size_t bytes;
+};
+
+// A sequence of items, in each of which a rank sends one segment and receives one. Sender and
+// receiver give a segment the same number. Empty segments do not travel.
+struct Pipeline {
+  std::size_t items;
+  std::size_t window;  // item t may arrive where item t - window did
+  std::size_t lead;    // item t may send what arrived(t - lead) has written
+  bool overwrites;     // whether arrived(t) writes to what item t sends
+
+  // outgoing(t) and incoming(t) describe the segments; arrived(t) is called in order.
+  template <class Out, class In, class Arrived>
+  void run(Channel& channel, Out outgoing, In incoming, Arrived arrived) const {
+    Transfer receives[kMaxWindow], sends[kMaxWindow];
+    for (std::size_t t = 0, sent = 0, expected = 0; t < items; ++t) {
+      // Sends come first: their handshake would otherwise queue behind the other rank's data.
+      for (; sent < std::min(items, t + std::min(window, lead)); ++sent) {
+        const Outgoing out = outgoing(sent);
+        Transfer& send = sends[sent % kMaxWindow];
+        send.wait(channel.waiting);
+        if (out.bytes) send.send(channel.comm, out.rank, kCollectiveTag, out.data, out.bytes);
+      }
+      for (; expected < std::min(items, t + window); ++expected) {
+        const Incoming in = incoming(expected);
+        Transfer& receive = receives[expected % kMaxWindow];
+        if (in.bytes) receive.receive(channel.comm, in.rank, kCollectiveTag, in.data, in.bytes);
+      }
+      receives[t % kMaxWindow].wait(channel.waiting);
+      if (overwrites) sends[t % kMaxWindow].wait(channel.waiting);
+      arrived(t);
+    }
+    for (Transfer& send : sends) send.wait(channel.waiting);
+    if (items) counts().rounds += ceil_div(items, lead);
+  }
+};
+
+}  // namespace paropt

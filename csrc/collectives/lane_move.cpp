@@ -1,0 +1,114 @@
+// The collectives of a lane that only move bytes; the contract is in lane.hpp.
+//
+// What all ranks need crosses the link of a node once, and reaches its ranks through shared memory.
+#include "batch.hpp"
+#include "lane.hpp"
+#include "recursive_doubling.hpp"
+#include "ring_allreduce.hpp"
+#include "shared_moves.hpp"
+#include "trees.hpp"
+
+namespace paropt {
+namespace {
+
+// Bytes per rank from which the latencies of a ring no longer count.
+constexpr std::size_t kLongPart = 32 * 1024;
+
+}  // namespace
+
+void Lane::barrier() {
+  if (!on_one_node() && !has_levels()) return dissemination_barrier(channel_, all_);
+  shared_barrier(*group_);
+  if (on_one_node()) return;
+  if (group_->rank() == 0) dissemination_barrier(channel_, nodes_.team_of(0));
+  shared_barrier(*group_);
+}
+
+void Lane::broadcast(char* data, std::size_t bytes, int root) {
+  if (on_one_node()) return shared_broadcast(*group_, root, data, bytes);
+  if (!has_levels()) return tree_broadcast(channel_, all_, root, data, bytes);
+  const Nodes::Place source = nodes_.place_of(root);
+  const int leader = source.local % group_->size();
+  if (group_->rank() == leader) {
+    tree_broadcast(channel_, nodes_.team_of(source.local), source.node, data, bytes);
+  }
+  shared_broadcast(*group_, leader, data, bytes);
+}
+
+void Lane::gather_among(const Team& team, const Ranges& chunks, char* data) {
+  // Three ranks take fewer steps in a ring.
+  const bool ring = team.size() == 3 || (team.size() > 3 && total(chunks) >= kLongPart * team.size());
+  ring ? ring_allgather(channel_, team, chunks, 1, data)
+       : doubling_allgather(channel_, team, chunks, data);
+}
+
+// Short parts are sorted by node, so that those of a node travel in one message.
+void Lane::gather_by_leaders(const char* own, char* all, const Ranges& parts) {
+  Ranges sorted, of_nodes, here;
+  std::size_t bytes = 0;
+  for (int node = 0; node < nodes_.count(); ++node) {
+    of_nodes.push_back({bytes, 0});
+    for (const int member : nodes_.members(node)) {
+      sorted.push_back(parts[member]);
+      if (node == nodes_.own().node) here.push_back({bytes, parts[member].bytes});
+      bytes += parts[member].bytes, of_nodes.back().bytes += parts[member].bytes;
+    }
+  }
+  const bool in_order = std::equal(sorted.begin(), sorted.end(), parts.begin(), [](Range a, Range b) {
+    return a.begin == b.begin && a.bytes == b.bytes;
+  });
+  char* const data = in_order ? all : sums_.take(bytes);
+  shared_allgather(*group_, as_shares(here), own, data, longest(parts));
+  if (group_->rank() == 0) gather_among(nodes_.team_of(0), of_nodes, data);
+  shared_broadcast(*group_, 0, data, bytes);
+  for_window(sorted, {0, bytes}, [&](Range part, std::size_t at) {
+    copy_own(all + part.begin, data + at, part.bytes);
+  });
+}
+
+void Lane::allgather(const char* own, char* all, const Ranges& parts) {
+  if (on_one_node()) return shared_allgather(*group_, as_shares(parts), own, all, longest(parts));
+  if (has_levels() && total(parts) < kLongPart * size()) return gather_by_leaders(own, all, parts);
+  copy_own(all + parts[rank()].begin, own, parts[rank()].bytes);
+  if (!has_levels()) return gather_among(all_, parts, all);
+  const Striping striping = nodes_.by_parts(parts);
+  for (const Stripe& stripe : striping.own) {
+    ring_allgather(channel_, stripe.team, stripe.ranges, 1, all);
+  }
+  shared_allgather(*group_, striping.shares, nullptr, all, longest(parts));
+}
+
+void Lane::gather(const char* own, char* all, std::size_t bytes, int root) {
+  if (on_one_node()) return shared_gather(*group_, root, own, all, bytes);
+  tree_gather(channel_, all_, root, own, all, bytes);
+}
+
+void Lane::scatter(const char* all, char* own, std::size_t bytes, int root) {
+  if (on_one_node()) return shared_scatter(*group_, root, all, own, bytes);
+  tree_scatter(channel_, all_, root, all, own, bytes);
+}
+
+void Lane::alltoall(const char* in, const Ranges& given, char* out, const Ranges& taken) {
+  const auto keep_own = [&] {
+    copy_own(out + taken[rank()].begin, in + given[rank()].begin, given[rank()].bytes);
+  };
+  const std::size_t shortest_message = on_one_node() ? shared_part_limit(*group_) + 1 : 0;
+  if (on_one_node()) shared_alltoall(*group_, in, given, out, taken);
+  if (std::max(longest(given), longest(taken)) < shortest_message) return keep_own();
+  Batch batch(channel_.comm, channel_.duplex());
+  // Each starts after itself, so that the ranks do not all send to the same one first.
+  for (int step = 1; step < size(); ++step) {
+    const int to = all_.after(step);
+    if (given[to].bytes >= shortest_message) batch.send(to, in + given[to].begin, given[to].bytes);
+  }
+  for (int step = 1; step < size(); ++step) {
+    const int from = all_.after(-step);
+    if (taken[from].bytes >= shortest_message) {
+      batch.receive(from, out + taken[from].begin, taken[from].bytes);
+    }
+  }
+  keep_own();
+  batch.wait(waiting());
+}
+
+}  // namespace paropt

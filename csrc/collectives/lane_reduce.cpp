@@ -1,0 +1,158 @@
+// The reductions of a lane; the contract is in lane.hpp.
+//
+// hierarchical: three steps, each once for the whole vector. All ranks of a node sum it through
+// shared memory. The team of each stripe (nodes.hpp) reduces that between the nodes. Then all ranks
+// of a node copy the stripes from each other. A reduce-scatter stops in the middle, with the same
+// bits: the ring has the same chunks in both, and the other orders of addition depend on no chunks.
+//
+// Algorithms that would round 16-bit floats at every hop widen them to float32, a piece at a time.
+// hierarchical_narrow rounds the sum of a node instead, which halves the bytes between nodes.
+#include "lane.hpp"
+#include "recursive_doubling.hpp"
+#include "ring_allreduce.hpp"
+#include "shared_gossip.hpp"
+#include "shared_moves.hpp"
+
+namespace paropt {
+namespace {
+
+// Elements widened at a time. It keeps the two lanes of a communicator below 8 MB in all.
+constexpr std::size_t kPiece = 64 * 1024;
+constexpr std::size_t kShort = 16 * 1024;  // bytes for which only latencies count
+
+bool is_hierarchical(Algorithm algorithm) { return algorithm >= Algorithm::hierarchical; }
+
+bool widens(Algorithm algorithm, const Fold& fold) {
+  return fold.is_narrow() && algorithm != Algorithm::ring && algorithm != Algorithm::shared &&
+         algorithm != Algorithm::hierarchical_narrow;
+}
+
+// A mean of 16-bit floats is divided in the node, or its sum could overflow float16.
+Fold in_node(const Fold& fold) { return fold.is_narrow() ? fold : fold.partial(); }
+Fold between_nodes(const Fold& fold) { return fold.is_narrow() ? fold.partial() : fold; }
+
+}  // namespace
+
+// The ring takes a range for each rank, and the others a single one.
+void Lane::reduce_among(const Team& team, Algorithm algorithm, const Ranges& ranges,
+                        const Fold& fold, const char* in, char* out) {
+  if (algorithm == Algorithm::ring) {
+    ring_reduce_scatter(channel_, team, ranges, fold, in,
+                        [&](int chunk) { return out + ranges[chunk].begin; });
+    ring_allgather(channel_, team, ranges, fold.item(), out);
+  } else if (algorithm == Algorithm::halving_doubling) {
+    halving_doubling(channel_, team, ranges[0], fold, in, out);
+  } else {
+    recursive_doubling(channel_, team, ranges[0], fold, in, out);
+  }
+}
+
+void Lane::reduce_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
+  const SizeRange& range = range_of(bytes);
+  const Algorithm between = fold.is_narrow() ? Algorithm::ring : range.between;
+  const Striping striping = between == Algorithm::ring
+                                ? nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()))
+                                : nodes_.consecutive({0, bytes}, range.stripes, fold.item());
+  // Ranks without a stripe share the sums too, by an all-reduce.
+  if (striping.shares.back().empty()) {
+    shared_->run(in, out, bytes, in_node(fold));
+  } else {
+    shared_->reduce_scatter(in, out, bytes, in_node(fold), striping.shares, false);
+  }
+  for (const Stripe& stripe : striping.own) {
+    reduce_among(stripe.team, between, stripe.ranges, between_nodes(fold), out, out);
+  }
+  shared_allgather(*group_, striping.shares, nullptr, out, bytes);
+}
+
+void Lane::reduce_widened(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
+                          const Fold& fold) {
+  const std::size_t n = bytes / 2;
+  char* const memory = wide_.take(std::min(n, kPiece) * sizeof(float));
+  float* const wide = reinterpret_cast<float*>(memory);
+  for (std::size_t begin = 0; begin < n; begin += kPiece) {
+    const std::size_t count = std::min(kPiece, n - begin);
+    fold.widen(wide, in + 2 * begin, count);
+    reduce(algorithm, memory, memory, count * sizeof(float), {Dtype::float32, fold.op, 1});
+    fold.narrow(out + 2 * begin, wide, count);
+  }
+}
+
+void Lane::reduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
+                  const Fold& fold) {
+  if (algorithm >= Algorithm::shared && on_one_node()) return shared_->run(in, out, bytes, fold);
+  if (widens(algorithm, fold)) return reduce_widened(algorithm, in, out, bytes, fold);
+  if (is_hierarchical(algorithm)) return reduce_by_levels(in, out, bytes, fold);
+  // Two ranks get the ring's sum from the ring's bytes in half its latencies. A lane without a
+  // group may meet the Python reference on the other rank.
+  const bool at_once =
+      size() == 2 && group_ && bytes <= kShort && fold.op <= Op::mean && !fold.is_narrow();
+  if (at_once || algorithm == Algorithm::recursive_doubling) {
+    return recursive_doubling(channel_, all_, {0, bytes}, fold, in, out);
+  }
+  const int chunks = algorithm == Algorithm::ring ? size() : 1;
+  reduce_among(all_, algorithm, chunks_of({0, bytes}, chunks, fold.item()), fold, in, out);
+}
+
+void Lane::allreduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes, Dtype dtype,
+                     Op op) {
+  reduce(algorithm, in, out, bytes, {dtype, op, op == Op::mean ? size() : 1});
+}
+
+void Lane::scatter_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
+  const Striping striping = nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()));
+  char* sums = sums_.take(total(striping.shares[group_->rank()]));
+  shared_->reduce_scatter(in, sums, bytes, in_node(fold), striping.shares, true);
+  for (const Stripe& stripe : striping.own) {
+    const Team& team = stripe.team;
+    const Ranges chunks = packed(stripe.ranges);
+    if (fold.is_narrow() || range_of(bytes).between == Algorithm::ring) {
+      ring_reduce_scatter(channel_, team, chunks, between_nodes(fold), sums, [&](int chunk) {
+        return chunk == team.own ? out : sums + chunks[chunk].begin;
+      });
+    } else {
+      halving_reduce_scatter(channel_, team, chunks, fold, sums, sums, out);
+    }
+    sums += total(chunks);
+  }
+}
+
+void Lane::reduce_scatter(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
+                          Dtype dtype, Op op) {
+  const Fold fold{dtype, op, op == Op::mean ? size() : 1};
+  const Ranges parts = chunks_of({0, bytes}, size(), fold.item());
+  const Range own = parts[rank()];
+  // The ranks of the smallest node pay the latencies for each of their stripes.
+  const bool is_short = bytes <= kShort * (nodes_.largest() / nodes_.smallest());
+  if (algorithm >= Algorithm::shared && on_one_node()) {
+    shared_->reduce_scatter(in, out, bytes, fold, as_shares(parts), true);
+  } else if (widens(algorithm, fold) || (is_hierarchical(algorithm) && is_short)) {
+    char* const whole = sums_.take(bytes);
+    reduce(algorithm, in, whole, bytes, fold);
+    copy_own(out, whole + own.begin, own.bytes);
+  } else if (is_hierarchical(algorithm)) {
+    scatter_by_levels(in, out, bytes, fold);
+  } else if (algorithm == Algorithm::ring) {
+    char* const passing = sums_.take(size() > 2 && !fold.is_narrow() ? own.bytes : 0);
+    ring_reduce_scatter(channel_, all_, parts, fold, in,
+                        [&](int chunk) { return chunk == rank() ? out : passing; });
+  } else {
+    halving_reduce_scatter(channel_, all_, parts, fold, in, sums_.take(size() > 2 ? bytes : 0), out);
+  }
+}
+
+void Lane::mix(const char* in, char* out, std::size_t n, Dtype dtype,
+               const Neighborhood& neighborhood) {
+  const auto run = [&](auto* to) {
+    const auto* from = reinterpret_cast<const std::remove_pointer_t<decltype(to)>*>(in);
+    if (neighborhood.shared && on_one_node()) {
+      shared_gossip(*group_, ++shared_mixes_, from, to, n, neighborhood);
+    } else {
+      neighbor_exchange(channel_, from, to, n, neighborhood);
+    }
+  };
+  dtype == Dtype::float32 ? run(reinterpret_cast<float*>(out))
+                          : run(reinterpret_cast<double*>(out));
+}
+
+}  // namespace paropt

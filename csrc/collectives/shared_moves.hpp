@@ -1,0 +1,34 @@
+// Collectives that move bytes among the ranks of a node, in the records of shared_group.hpp.
+//
+// A long buffer takes a record for each window. Since a rank has two records, it fills one while
+// the others read the other. No rank needs the right to read the memory of another process.
+//
+// All are collective over the group, and throw TimedOut, or Mismatch if the sizes differ. As with
+// MPI's short messages, a rank that only gives a few bytes does not wait for the others.
+#pragma once
+
+#include "shared_group.hpp"
+#include "team.hpp"
+
+namespace paropt {
+
+void shared_barrier(SharedGroup& group);
+
+void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t bytes);
+
+// Give every rank all shares of `data`. This rank's share is packed in `own`, or is in its place if
+// that is null. The ranks compare `checked`.
+void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, char* data,
+                      std::size_t checked);
+
+// As tree_gather and tree_scatter.
+void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes);
+void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes);
+
+// Move a range of `in` to each other rank, and one from each to `out`, but only parts of up to
+// shared_part_limit() bytes. Throws std::runtime_error where any part has an unexpected length.
+std::size_t shared_part_limit(const SharedGroup& group);
+void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, char* out,
+                     const Ranges& taken);
+
+}  // namespace paropt

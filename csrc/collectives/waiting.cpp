@@ -1,0 +1,144 @@
+// The contract is in waiting.hpp.
+#include "waiting.hpp"
+
+#include <sched.h>
+#include <sys/resource.h>
+
+#include <algorithm>
+#include <thread>
+
+#include "base/common.hpp"
+#include "mpi_common.hpp"
+
+namespace paropt {
+namespace {
+
+constexpr double kQuickYield = 3e-6;  // seconds; if yielding takes less, no other thread ran
+// Sleeping for a share of the wait so far lengthens it by at most that share.
+constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 1e-3;
+// Seconds awake per second of work. Interrupts look like work, but take a far smaller share.
+constexpr double kEarned = 16;
+constexpr int kMaxIdlePolls = 8;
+constexpr int kUnusedTag = 7300;
+
+void pause_core() {
+#if PAROPT_X86
+  _mm_pause();
+#else
+  std::this_thread::yield();
+#endif
+}
+
+long context_switches() {
+  rusage usage;
+  getrusage(RUSAGE_THREAD, &usage);
+  return usage.ru_nvcsw + usage.ru_nivcsw;
+}
+
+// Poll until it is done or finds no more work, or until it is time to look at the deadline. Return
+// the seconds of work. A poll is also slow if the library has yielded the core in it.
+template <class Poll>
+double poll_while_busy(const Poll& poll, bool* done) {
+  constexpr double kMinWork = 7e-7;
+  thread_local double idle_seconds = 2e-7;
+  double work = 0;
+  long switches = context_switches();
+  for (int idle = 0; idle < kMaxIdlePolls && work < kLookSeconds;) {
+    const Clock::time_point start = Clock::now();
+    if ((*done = poll())) break;
+    const double seconds = seconds_since(start);
+    // It slowly forgets, since idle polls get slower with more connections.
+    idle_seconds = std::clamp(seconds, 1e-8, idle_seconds * (1 + 2 * seconds));
+    if (seconds < 2 * idle_seconds + kMinWork) {
+      ++idle;
+    } else if (context_switches() != switches) {
+      break;
+    } else {
+      idle = 0, work += seconds;
+    }
+  }
+  return work;
+}
+
+template <class Poll>
+bool yield_then_sleep(Waiting& waiting, Clock::time_point start, const Poll& poll) {
+  double awake = waiting.awake, before = 0, looked = 0, moved = 0;
+  // This poll is not timed: after a sleep the caches are cold.
+  for (bool done = false; !poll();) {
+    const bool tired = awake < waiting.awake / 2;
+    const double work = tired ? poll_while_busy(poll, &done) : 0;
+    if (done) break;
+    const double waited = seconds_since(start);
+    // The cap keeps a rank awake that has lost its core for a while.
+    awake = std::max(0.0, awake - std::min(waited - before, kMaxSleep));
+    awake = std::min(waiting.awake, awake + kEarned * work);
+    if (work > 0 && awake >= waiting.awake / 2) moved = waited;
+    before = waited;
+    if (waiting.timeout > 0 && waited > waiting.timeout) return false;
+    if (waiting.cancelled.load(std::memory_order_relaxed)) return false;
+    if (waiting.look && waited > looked + kLookSeconds) {
+      looked = waited;
+      waiting.look();
+    }
+    if (awake > 0) {
+      sched_yield();
+      waiting.alone = seconds_since(start) - waited < kQuickYield;
+    } else {
+      const double pause = std::min(kSleepShare * (waited - moved), kMaxSleep);
+      std::this_thread::sleep_for(std::chrono::duration<double>(pause));
+    }
+  }
+  return true;
+}
+
+// Spin on ready(), whose `cost` is in polls of memory, and go on with poll(). If another thread ran
+// during the last yield, two ranks may share the core, and the other one needs it to arrive.
+template <class Ready, class Poll>
+bool wait(Waiting& waiting, int cost, const Ready& ready, const Poll& poll) {
+  if (ready()) return true;
+  const Clock::time_point start = Clock::now();
+  const int spins = waiting.alone ? waiting.spins : std::min(waiting.spins, kSpinsSharedCores);
+  bool done = false;
+  for (int spin = 0; spin < spins && !(done = ready()); spin += cost) pause_core();
+  done = done || yield_then_sleep(waiting, start, poll);
+  waiting.seconds += seconds_since(start);
+  return done;
+}
+
+}  // namespace
+
+bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status) {
+  const auto test = [&] {
+    int done = 0;
+    MPI_CHECK(MPI_Test(request, &done, status));
+    return done != 0;
+  };
+  return wait(waiting, 3, test, test);
+}
+
+bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least) {
+  const auto raised = [&] { return flag.load(std::memory_order_acquire) >= at_least; };
+  // A few polls that cost less than reading the clock.
+  for (int poll = 0; poll < 20; ++poll) {
+    if (raised()) return true;
+  }
+  return wait(waiting, 1, raised, [&] {
+    if (int found; !raised() && waiting.probed != MPI_COMM_NULL) {
+      MPI_Iprobe(0, kUnusedTag, waiting.probed, &found, MPI_STATUS_IGNORE);
+    }
+    return raised();
+  });
+}
+
+bool make_progress(MPI_Request request) {
+  const auto poll = [=] {
+    int done = 0;
+    return MPI_Request_get_status(request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS || done;
+  };
+  bool done = false;
+  while (poll_while_busy(poll, &done) >= kLookSeconds) {
+  }
+  return done;
+}
+
+}  // namespace paropt

@@ -1,0 +1,59 @@
+"""The two halves of an all-reduce inside a node, for exchanges that compress between nodes.
+
+Both are collective over the ranks of one node, and work in place. `shares` has a slice for each of
+these ranks, which may be empty. What stays in shared memory is not counted as traffic.
+"""
+
+from collections.abc import Sequence
+from functools import reduce
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.communicator import Communicator
+
+_OPERATION = "swap"
+
+
+def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
+    """Return the ranks of every node; local."""
+    return comm._transport.nodes
+
+
+def reduce_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[slice]) -> None:
+    """Replace this rank's share by its sum over the node, in the order of the ranks."""
+    if _in_memory(comm, vector, shares, reduces=True):
+        return
+    own = vector[shares[comm.node_ranks.index(comm.rank)]]
+    rows = np.empty((len(shares), own.size), own.dtype)
+    _swap(comm, [vector[share] for share in shares], list(rows))
+    with np.errstate(all="ignore"):
+        own[:] = reduce(np.add, rows.astype(np.float32) if own.itemsize == 2 else rows)
+
+
+def gather_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[slice]) -> None:
+    """Give every rank the shares of all."""
+    if not _in_memory(comm, vector, shares, reduces=False):
+        parts = [vector[share] for share in shares]
+        _swap(comm, [parts[comm.node_ranks.index(comm.rank)]] * len(parts), parts)
+
+
+def _in_memory(
+    comm: Communicator, vector: NDArray[Any], shares: Sequence[slice], *, reduces: bool
+) -> bool:
+    transport = comm._transport
+    if transport.lane is None or transport.group is None:
+        return len(shares) == 1
+    began = transport.begin()
+    transport.announce("allreduce")
+    transport.natively(transport.lane.native.in_node, vector, shares, reduces)
+    transport.finish(_OPERATION, began, 0, 0)
+    return True
+
+
+def _swap(comm: Communicator, *both: Sequence[NDArray[Any]]) -> None:
+    nothing = np.empty(0, np.uint8)
+    by_rank = (dict(zip(comm.node_ranks, parts, strict=True)) for parts in both)
+    outgoing, incoming = ([one.get(rank, nothing) for rank in range(comm.size)] for one in by_rank)
+    comm.swap(outgoing, incoming, _OPERATION)
