@@ -11,8 +11,7 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	done
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_sparse_allreduce.py \
 	  --json benchmarks/results/sparse_allreduce.json
-	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_collectives.py \
-	  --json benchmarks/results/collectives.json
+	@$(BIN)/python benchmarks/collectives/bench_collectives.py --places node
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_message_sizes.py \
 	  --json benchmarks/results/message_sizes.json
 	@$(MPIEXEC) -n 2 $(BIN)/python benchmarks/training/bench_torch.py --json benchmarks/results/torch.json

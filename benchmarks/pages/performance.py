@@ -34,8 +34,6 @@ WORKS = [
     Work("ring between hosts", "tuned Open MPI", "ring", theirs="openmpi", ours="ring, {}$"),
     Work("all-reduce, 2 ranks", "tuned MPI", "allreduce", ours="paropt, {}$"),
     Work("all-reduce, 4 ranks sharing cores", "tuned MPI", "allreduce_4", ours="paropt, {}$"),
-    Work("all-gather", "MPICH", "collectives", "allgather", ours="paropt"),
-    Work("reduce-scatter", "MPICH", "collectives", "reduce_scatter", ours="paropt"),
     Work(
         "sparse all-reduce, 1%, one size",
         "MPICH, dense",
@@ -82,14 +80,14 @@ def measured() -> dict[Work, list[float]]:
 
 
 def ring_seconds() -> dict[str, list[float]]:
-    """Return by case the floor, and the times of our ring, MPICH, Open MPI and gloo."""
+    """Return by case the floor, and the times of our ring over both libraries and of others."""
     rows, found = read("ring")["rows"], {}
     for case in dict.fromkeys(row["case"] for row in rows):
         own = [row for row in rows if row["case"] == case]
         ring = next(row for row in own if row["candidate"] == "ring, mpich default")
         found[case] = [ring["median_s"] * ring["share_of_bandwidth"], ring["median_s"]] + [
             min(row["median_s"] for row in own if row["candidate"].startswith(name))
-            for name in ("mpich", "openmpi", "gloo")
+            for name in ("ring, openmpi default", "mpich", "openmpi", "gloo")
         ]
     return found
 
@@ -97,7 +95,7 @@ def ring_seconds() -> dict[str, list[float]]:
 def ring_table() -> str:
     """Return these times in milliseconds."""
     rows = [(case, *(f"{1e3 * s:.0f}" for s in each)) for case, each in ring_seconds().items()]
-    return table(("link", "lower bound", "our ring", "MPICH", "Open MPI", "gloo"), rows)
+    return table(("link", "lower bound", "ring over MPICH", "ring over Open MPI", "MPICH", "Open MPI", "gloo"), rows)
 
 
 def texts() -> dict[str, str]:

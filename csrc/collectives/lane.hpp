@@ -118,6 +118,7 @@ class Lane {
                       const Fold& fold);
   void reduce_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold);
   void scatter_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold);
+  bool all_parts_are_short(const Ranges& given, const Ranges& taken);
   void gather_among(const Team& team, const Ranges& chunks, char* data);
   void gather_by_leaders(const char* own, char* all, const Ranges& parts);
 

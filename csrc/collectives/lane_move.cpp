@@ -13,6 +13,8 @@ namespace {
 
 // Bytes per rank from which the latencies of a ring no longer count.
 constexpr std::size_t kLongPart = 32 * 1024;
+// Beyond so many, a message to each rank takes longer than a logarithmic number of rounds.
+constexpr int kManyRanks = 32;
 
 }  // namespace
 
@@ -84,11 +86,30 @@ void Lane::gather(const char* own, char* all, std::size_t bytes, int root) {
 }
 
 void Lane::scatter(const char* all, char* own, std::size_t bytes, int root) {
-  if (on_one_node()) return shared_scatter(*group_, root, all, own, bytes);
+  // The root would copy all long parts itself, whereas a library may let their receivers fetch them.
+  if (on_one_node() && (size() <= 4 || bytes <= shared_part_limit(*group_))) {
+    return shared_scatter(*group_, root, all, own, bytes);
+  }
   tree_scatter(channel_, all_, root, all, own, bytes);
 }
 
+// Whether the parts of all ranks have one length, so short that only their number counts. No rank
+// can tell from its own parts.
+bool Lane::all_parts_are_short(const Ranges& given, const Ranges& taken) {
+  constexpr std::int64_t kShortPart = 256;
+  const std::int64_t bytes = std::max(longest(given), longest(taken));
+  const bool equal = total(given) + total(taken) == 2 * bytes * given.size();
+  std::int64_t bounds[] = {equal ? bytes : kShortPart + 1, -bytes};
+  char* const data = reinterpret_cast<char*>(bounds);
+  allreduce(has_levels() ? Algorithm::hierarchical : Algorithm::recursive_doubling, data, data,
+            sizeof bounds, Dtype::int64, Op::max);
+  return bounds[0] == -bounds[1] && bounds[0] <= kShortPart;
+}
+
 void Lane::alltoall(const char* in, const Ranges& given, char* out, const Ranges& taken) {
+  if (size() > kManyRanks && !on_one_node() && all_parts_are_short(given, taken)) {
+    return bruck_alltoall(channel_, all_, in, out, given[0].bytes);
+  }
   const auto keep_own = [&] {
     copy_own(out + taken[rank()].begin, in + given[rank()].begin, given[rank()].bytes);
   };

@@ -142,6 +142,31 @@ void tree_scatter(Channel& channel, const Team& team, int root, const char* all,
   batch.wait(channel.waiting);
 }
 
+void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* out, std::size_t bytes) {
+  const std::size_t all = team.size() * bytes;
+  char *const by_distance = channel.scratch(2 * all), *const given = by_distance + all;
+  std::rotate_copy(in, in + team.own * bytes, in + all, by_distance);
+  for (int hop = 1; hop < team.size(); hop *= 2) {
+    Ranges moving;
+    for (int run = 1; run * hop < team.size(); run += 2) {
+      moving.push_back(Range{0, all}.segment(run, hop * bytes));
+    }
+    for_window(moving, {0, all}, [&](Range run, std::size_t at) {
+      copy_own(given + at, by_distance + run.begin, run.bytes);
+    });
+    Batch batch(channel.comm, channel.duplex());
+    batch.send(team.ranks[team.after(hop)], given, total(moving));
+    batch.receive(team.ranks[team.after(-hop)], out, total(moving));
+    batch.wait(channel.waiting);
+    for_window(moving, {0, all}, [&](Range run, std::size_t at) {
+      copy_own(by_distance + run.begin, out + at, run.bytes);
+    });
+  }
+  for (int distance = 0; distance < team.size(); ++distance) {
+    copy_own(out + team.after(-distance) * bytes, by_distance + distance * bytes, bytes);
+  }
+}
+
 void dissemination_barrier(Channel& channel, const Team& team) {
   constexpr int kTag = 7302;  // a failed collective may have left messages with the usual tag
   for (int distance = 1; distance < team.size(); distance *= 2) {

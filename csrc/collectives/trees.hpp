@@ -1,4 +1,4 @@
-// Collectives with a root, and the barrier, by messages; see Thakur, Rabenseifner and Gropp (2005).
+// Collectives along trees of messages; see Thakur, Rabenseifner and Gropp (2005).
 //
 // All are collective over a team, in which `root` is an index, and throw as Transfer::wait does.
 #pragma once
@@ -18,6 +18,10 @@ void tree_gather(Channel& channel, const Team& team, int root, const char* own, 
                  std::size_t bytes);
 void tree_scatter(Channel& channel, const Team& team, int root, const char* all, char* own,
                   std::size_t bytes);
+
+// Bruck's all-to-all of equal parts. In round k, the parts whose distance to their receiver has
+// bit k set travel 2^k places together.
+void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* out, std::size_t bytes);
 
 // In round k, each rank tells the one 2^k places after it that it has arrived.
 void dissemination_barrier(Channel& channel, const Team& team);

@@ -4,11 +4,12 @@ import logging
 import math
 import sys
 import threading
+import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from paropt_hpc.comm.lanes import abandoned
-from paropt_hpc.comm.polling import poll
+from paropt_hpc.comm.polling import drive_mpi
 from paropt_hpc.errors import CollectiveTimeout
 
 if TYPE_CHECKING:
@@ -23,19 +24,22 @@ def await_ranks(mpi_comm: "MPI.Intracomm", timeout: float) -> None:
     Outside a pool, a rank may take any time to prepare its data.
     """
     seconds = max(timeout, _MIN_SECONDS) if timeout else math.inf
-    request = mpi_comm.Ibarrier()
-    if poll(request.Test, seconds):
-        return
-    text = (
-        f"not all {mpi_comm.Get_size()} ranks have made this call within {seconds:g} s; "
-        "to work on this rank alone, as under mpi4py.futures, pass comm=MPI.COMM_SELF; "
-        "if they are only slow, raise PAROPT_TIMEOUT"
-    )
-    if is_in_pool():
-        abandoned.append(request)
-        raise CollectiveTimeout(text)
-    logging.getLogger(__name__).warning("still waiting: %s", text)
-    poll(request.Test)
+    request, deadline = mpi_comm.Ibarrier(), time.monotonic() + seconds
+    pause = 5e-5
+    while not request.Test():
+        if not drive_mpi():
+            time.sleep(pause := min(1.03 * pause, 1e-3))
+        if time.monotonic() > deadline:
+            text = (
+                f"not all {mpi_comm.Get_size()} ranks have made this call within {seconds:g} s; "
+                "to work on this rank alone, as under mpi4py.futures, pass comm=MPI.COMM_SELF; "
+                "if they are only slow, raise PAROPT_TIMEOUT"
+            )
+            if is_in_pool():
+                abandoned.append(request)
+                raise CollectiveTimeout(text)
+            logging.getLogger(__name__).warning("still waiting: %s", text)
+            deadline = math.inf
 
 
 def is_in_pool() -> bool:
