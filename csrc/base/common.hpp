@@ -38,21 +38,6 @@ bool isa_supported(Isa isa);
 Isa isa();
 void set_isa(Isa isa);  // throws std::invalid_argument when this processor does not support it
 
-// Number of threads for a loop over `items` independent items, with at least `grain` items each; 1
-// without OpenMP.
-int threads_for(std::size_t items, std::size_t grain);
-
-// Number of threads for a loop over n array entries: one for every entries_per_thread(), by default
-// 2^20, since waking a thread takes as long as a few hundred thousand entries in the cache.
-// set_entries_per_thread is meant for tests.
-int threads_for_entries(std::size_t n);
-std::size_t entries_per_thread();
-void set_entries_per_thread(std::size_t entries);
-int openmp_max_threads();              // 1 in a forked process
-void set_openmp_threads(int threads);  // for kernels called from this thread
-int thread_number();
-bool in_parallel();  // inside a parallel region of several threads
-
 #if PAROPT_X86
 #define PAROPT_DISPATCH(...)                                      \
   (::paropt::isa() == ::paropt::Isa::avx512 ? avx512::__VA_ARGS__ \

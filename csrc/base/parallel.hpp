@@ -3,9 +3,9 @@
 
 #include <algorithm>
 #include <cstddef>
-#include <exception>
 
 #include "common.hpp"
+#include "threads.hpp"
 
 #if !PAROPT_X86
 #include <cfenv>
@@ -33,28 +33,38 @@ class StandardArithmetic {
 #endif
 };
 
-// Call task(0) to task(count - 1), which together take as long as a simple loop over `work`
-// entries. Inside another parallel loop they stay on its thread. A task may throw.
+// Call task(0) to task(count - 1), which may throw. `threads` is a result of threads_for.
 template <class Task>
-void parallel_for(std::size_t count, std::size_t work, const Task& task) {
-  const auto threads = in_parallel() ? 1 : std::min<std::size_t>(count, threads_for_entries(work));
-  if (threads <= 1) {
-    const StandardArithmetic standard;
+void parallel_tasks(std::size_t count, std::size_t threads, const Task& task,
+                    Schedule schedule = Schedule::dynamic) {
+  if (threads == 1 || count <= 1) {
     for (std::size_t i = 0; i < count; ++i) task(i);
     return;
   }
-  std::exception_ptr error;
-#pragma omp parallel for num_threads(threads) schedule(dynamic)
-  for (std::size_t i = 0; i < count; ++i) {
-    try {
-      const StandardArithmetic standard;
-      task(i);
-    } catch (...) {
-#pragma omp critical
-      error = std::current_exception();
-    }
-  }
-  if (error) std::rethrow_exception(error);
+  const auto call = [](const void* closure, std::size_t i) {
+    (*static_cast<const Task*>(closure))(i);
+  };
+  run_on_team(count, schedule, {&task, call});
+}
+
+// The same in standard arithmetic, for tasks that together take as long as a simple loop over
+// `work` entries. These loops may be nested.
+template <class Task>
+void parallel_for(std::size_t count, std::size_t work, const Task& task) {
+  const StandardArithmetic standard;
+  parallel_tasks(count, threads_for_nested(work), task);
+}
+
+// Call body(first, end) for each thread's equal share of [0, n), which begins at a multiple of
+// `unit`.
+template <class Body>
+void parallel_shares(std::size_t n, std::size_t unit, std::size_t threads, const Body& body) {
+  if (threads == 1) return n > 0 ? body(0, n) : void();
+  const std::size_t units = ceil_div(n, unit), shares = std::min(units, threads);
+  const auto share = [&](std::size_t i) {
+    body(units * i / shares * unit, std::min(n, units * (i + 1) / shares * unit));
+  };
+  parallel_tasks(shares, threads, share, Schedule::fixed);
 }
 
 }  // namespace paropt

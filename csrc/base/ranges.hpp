@@ -6,48 +6,28 @@
 
 #include <algorithm>
 #include <atomic>
-#include <cfenv>
 #include <exception>
 #include <optional>
 #include <thread>
 
-#include "common.hpp"
+#include "parallel.hpp"
 
 namespace paropt {
 
-inline int threads_for_ranges(std::size_t n, std::size_t unit, std::size_t work) {
-  if (n <= unit || work < 2 * entries_per_thread() || in_parallel()) return 1;
-  return static_cast<int>(std::min<std::size_t>(ceil_div(n, unit), threads_for_entries(work)));
+inline std::size_t threads_for_ranges(std::size_t n, std::size_t unit, std::size_t work) {
+  return n <= unit ? 1 : threads_for(work);
 }
 
 // Call body(first, end) for ranges that fit the caches, which start in ascending order. All
 // threads round and flush as the caller does. Throws what the lowest range has thrown.
 template <class Body>
 void parallel_ranges(std::size_t n, std::size_t unit, std::size_t work, const Body& body) {
-  const int threads = threads_for_ranges(n, unit, work);
+  const std::size_t threads = threads_for_ranges(n, unit, work);
   if (threads == 1) return n > 0 ? body(0, n) : void();
-  const std::size_t length = ceil_div(ceil_div(n, unit), 8 * (work / entries_per_thread())) * unit;
-  std::atomic<std::size_t> next{0};
-  std::size_t failed = n;
-  std::exception_ptr error;
-  std::fenv_t callers;
-  std::fegetenv(&callers);
-#pragma omp parallel num_threads(threads)
-  {
-    std::fenv_t own;
-    std::fegetenv(&own), std::fesetenv(&callers);
-    for (std::size_t first; (first = next.fetch_add(length)) < n;) {
-      try {
-        body(first, std::min(n, first + length));
-      } catch (...) {
-#pragma omp critical
-        if (first < failed) failed = first, error = std::current_exception();
-        break;
-      }
-    }
-    std::fesetenv(&own);
-  }
-  if (error) std::rethrow_exception(error);
+  const std::size_t ranges = std::max(8 * (work / entries_per_thread()), 2 * threads);
+  const std::size_t length = ceil_div(ceil_div(n, unit), ranges) * unit;
+  parallel_tasks(ceil_div(n, length), threads,
+                 [&](std::size_t i) { body(i * length, std::min(n, (i + 1) * length)); });
 }
 
 inline void parallel_copy(void* to, const void* from, std::size_t bytes) {

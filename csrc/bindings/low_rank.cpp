@@ -89,9 +89,7 @@ class Codec {
   void pack(const Format& format, std::optional<std::size_t> owned, py::array out) {
     auto* const bytes = entries<std::uint8_t>(out, format.bytes());
     const py::gil_scoped_release release;
-    for (std::size_t shard = 0; shard < format.shards(); ++shard) {
-      if (shard != owned) low_rank::pack(format, shard, bytes + format.start(shard));
-    }
+    low_rank::pack(format, owned, bytes);
   }
 
   void combine(const Format& format, std::size_t owned, py::array arrived, py::array out) {

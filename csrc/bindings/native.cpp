@@ -11,6 +11,7 @@
 #include <type_traits>
 
 #include "base/common.hpp"
+#include "base/threads.hpp"
 #include "block_sync.hpp"
 #include "few_bits.hpp"
 #include "kernels/adam.hpp"
@@ -558,6 +559,9 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
         "Set the threads of kernels that this thread calls.");
   m.def("entries_per_thread", &paropt::entries_per_thread);
   m.def("set_entries_per_thread", &paropt::set_entries_per_thread, py::arg("entries"));
+  m.def("start_loop_trace", &paropt::start_loop_trace);
+  m.def("stop_loop_trace", &paropt::stop_loop_trace,
+        "Return how many threads each parallel loop since the start had tasks for.");
   m.def("topk", &topk, py::arg("gradient"), py::arg("residual"), py::arg("k"), py::arg("indices"),
         py::arg("values"), py::arg("hint") = py::none());
   m.def("reach", &reach, py::arg("gradient"), py::arg("residual"), py::arg("key"));

@@ -1,9 +1,10 @@
 #include "block_sync.hpp"
 
 #include <algorithm>
+#include <atomic>
 #include <type_traits>
 
-#include "base/common.hpp"
+#include "base/parallel.hpp"
 #include "quantize.hpp"
 
 namespace paropt {
@@ -67,19 +68,18 @@ template <class Visit>
 bool all_blocks(std::size_t n, BlockCode code, const Visit& visit) {
   const BlockRecord whole(kSyncBlock, code), last(n % kSyncBlock, code);
   const std::size_t blocks = ceil_div(n, kSyncBlock);
-  [[maybe_unused]] const int threads = threads_for(blocks, kMinBlocksPerThread);
-  bool all = true;
-#pragma omp parallel num_threads(threads) if (threads > 1) reduction(&& : all)
-  {
+  const std::size_t threads = threads_for(blocks, kMinBlocksPerThread);
+  std::atomic<bool> all{true};
+  parallel_shares(blocks, 1, threads, [&](std::size_t first, std::size_t end) {
     Visit own = visit;
-#pragma omp for schedule(static) nowait
-    for (std::size_t b = 0; b < blocks; ++b) {
-      all &= own(Block{b, b * kSyncBlock, b * whole.bytes, b < n / kSyncBlock ? whole : last});
+    for (std::size_t b = first; b < end; ++b) {
+      const Block block = {b, b * kSyncBlock, b * whole.bytes, b < n / kSyncBlock ? whole : last};
+      if (!own(block)) all = false;
     }
 #if PAROPT_X86
     _mm_sfence();  // for the snapshot, which bypasses the caches
 #endif
-  }
+  });
   return all;
 }
 

@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "base/common.hpp"
+#include "base/parallel.hpp"
 
 namespace paropt::few_bits {
 
@@ -29,12 +29,7 @@ constexpr std::size_t kWorkPerEntry = 8;
 // Call visit(first, end) for one range of rows on each thread.
 template <class Visit>
 void share_rows(std::size_t rows, const Visit& visit) {
-  const int threads = threads_for_entries(rows * kRow * kWorkPerEntry);
-  if (threads == 1) return visit(0, rows);
-#pragma omp parallel for num_threads(threads) schedule(static)
-  for (int thread = 0; thread < threads; ++thread) {
-    visit(rows * thread / threads, rows * (thread + 1) / threads);
-  }
+  parallel_shares(rows, 1, threads_for(rows * kRow * kWorkPerEntry), visit);
 }
 
 template <class T>

@@ -32,6 +32,32 @@ void all_small(const Chunk& chunk, const Gradient<T>& gradient, const Visit& vis
   }
 }
 
+// Write the sums of the magnitudes in each row, and then in each column. visit(slice, measure)
+// calls measure(i) for its rows in order, and may write each just before.
+template <class T, class Visit>
+void measure_lines(const Matrix& matrix, const T* entries, float* out, const Visit& visit) {
+  const std::size_t n = matrix.columns.n;
+  const BandSums columns(matrix, n);
+  const bool splits = splits_bands(matrix);
+  all_slices(matrix, [&](Rows slice) {
+    const Scratch<float> discarded(splits ? n : 0);
+    float* const sums = splits ? discarded.data() : columns.of(slice);
+    std::fill_n(sums, n, 0.0f);
+    visit(slice,
+          [&](std::size_t i) { out[i] = PAROPT_DISPATCH(measure_row(entries + i * n, n, sums)); });
+  });
+  if (splits) {
+    all_strips(matrix, [&](Rows band, Columns strip) {
+      float* const sums = columns.of(band) + strip.first;
+      std::fill_n(sums, strip.count(), 0.0f);
+      for (std::size_t i = band.first; i < band.end; ++i) {
+        PAROPT_DISPATCH(measure_row(entries + i * n + strip.first, strip.count(), sums));
+      }
+    });
+  }
+  columns.add_up(out + matrix.rows.n);
+}
+
 // ---- project
 
 void rescale(const Side& side, float level) {
@@ -46,14 +72,9 @@ void rescale(const Side& side, float level) {
 template <class T>
 float flag_lines(const Matrix& matrix, const T* gradient, float* flags) {
   const std::size_t m = matrix.rows.n, n = matrix.columns.n;
-  const BandSums columns(matrix, n);
-  all_bands(matrix, [&](Rows band) {
-    float* const sums = columns.cleared(band);
-    for (std::size_t i = band.first; i < band.end; ++i) {
-      flags[i] = PAROPT_DISPATCH(measure_row(gradient + i * n, n, sums));
-    }
+  measure_lines(matrix, gradient, flags, [](Rows slice, const auto& measure) {
+    for (std::size_t i = slice.first; i < slice.end; ++i) measure(i);
   });
-  columns.add_up(flags + m);
   const float size = total(flags, m);
   for (std::size_t i = 0; i < m + n; ++i) flags[i] = flags[i] > 0 ? 1 : 0;
   return size;
@@ -68,8 +89,8 @@ void deflate(const Matrix& matrix, float* coefficients, float* residual) {
   multiply(dense(overlap, left.rows, right.rows), right, coefficients + right.rows * m, n,
            Mode::subtract);
   const LowRank component(matrix, coefficients);
-  all_bands(matrix, [&](Rows band) {
-    all_tiles(matrix, band, [&](Rows rows) {
+  all_slices(matrix, [&](Rows slice) {
+    all_tiles(matrix, slice, [&](Rows rows) {
       component.expand(rows, residual + rows.first * n, n, Mode::subtract,
                        next_tile(matrix, rows, residual));
     });
@@ -98,7 +119,11 @@ void project_matrix(const Chunk& chunk, const Matrix& matrix, const T* gradient)
     PAROPT_DISPATCH(accumulate_row(residual + i * n, {rows.change[i] * kept, columns.change},
                                    gradient + i * n, {weight / rows.unit[i], inverse}, row, n));
   };
-  project_both(matrix, basis_of(rows), basis_of(columns), fresh, gradient, residual, accumulate);
+  const auto reload = [&](std::size_t i, Columns strip, float* part) {
+    std::copy_n(residual + i * n + strip.first, strip.count(), part);
+  };
+  project_both(matrix, basis_of(rows), basis_of(columns), fresh, gradient, residual, accumulate,
+               reload);
   deflate(matrix, fresh, residual);
   float* const coefficients = chunk.values[kCoefficients] + matrix.first_coefficient;
   const float change = mean_of(rows.change, m) * kept;
@@ -211,13 +236,11 @@ void decode_matrix(const Arrival& arrival, const Matrix& matrix, T* gradient) {
   const bool holds = chunk.held != nullptr && (!used || *matrix.holding > 0);
   *matrix.holding = holds && !used;
   const LowRank component(matrix, chunk.summed + matrix.first_coefficient);
-  const BandSums columns(matrix, n);
-  all_bands(matrix, [&](Rows band) {
+  measure_lines(matrix, gradient, magnitudes, [&](Rows slice, const auto& measure) {
     const std::size_t stride = stride_for(matrix.columns);
     const Scratch<float> tile(tile_rows(matrix) * stride);
     SparseRows sparse(matrix, arrival.sparse);
-    float* const sums = columns.cleared(band);
-    all_tiles(matrix, band, [&](Rows rows) {
+    all_tiles(matrix, slice, [&](Rows rows) {
       component.expand(rows, tile, stride, Mode::assign,
                        {gradient + rows.first * n, rows.count() * n});
       for (std::size_t i = rows.first; i < rows.end; ++i) {
@@ -227,11 +250,10 @@ void decode_matrix(const Arrival& arrival, const Matrix& matrix, T* gradient) {
         if (holds)
           hold_or_release(row, chunk.held + matrix.first_entry + i * n, from_last, used, n);
         PAROPT_DISPATCH(scale_row(row, {units[i], units + m}, gradient + i * n, n));
-        magnitudes[i] = PAROPT_DISPATCH(measure_row(gradient + i * n, n, sums));
+        measure(i);
       }
     });
   });
-  columns.add_up(magnitudes + m);
   update_units(matrix, magnitudes, used, arrival.rate);
 }
 
@@ -274,10 +296,13 @@ void iterate_with_mean(const Matrix& matrix, float rate, const T* mean) {
   const std::size_t n = matrix.columns.n;
   const Scratch<float> inverse(n);
   for (std::size_t j = 0; j < n; ++j) inverse[j] = 1 / matrix.columns.unit[j];
+  const auto load_part = [&](std::size_t i, Columns strip, float* part) {
+    const Factors factors = {1 / matrix.rows.unit[i], inverse + strip.first};
+    PAROPT_DISPATCH(scale_row(mean + i * n + strip.first, factors, part, strip.count()));
+  };
+  const auto load = [&](std::size_t i, float* row) { load_part(i, {0, n}, row); };
   iterate(matrix, rate, [&](View left, View right, float* out) {
-    project_both(matrix, left, right, out, mean, nullptr, [&](std::size_t i, float* row) {
-      PAROPT_DISPATCH(scale_row(mean + i * n, {1 / matrix.rows.unit[i], inverse}, row, n));
-    });
+    project_both(matrix, left, right, out, mean, nullptr, load, load_part);
   });
 }
 

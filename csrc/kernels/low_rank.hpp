@@ -9,6 +9,7 @@
 #include <array>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <vector>
 
 #include "block_sync.hpp"
@@ -20,6 +21,7 @@ struct Matrix {
   Side rows, columns;
   float *level, *usable, *holding, *low, *high, *last;  // one number each
   std::size_t first_entry = 0, first_coefficient = 0, first_flag = 0, first_block = 0;
+  std::size_t chunk_entries = 0;  // of all matrices that share the threads with this one
 
   std::size_t entries() const { return rows.n * columns.n; }
   std::size_t coefficients() const { return columns.rank * rows.n + rows.rank * columns.n; }
@@ -82,8 +84,8 @@ struct Messages {
 template <class T>
 void project(const Chunk& chunk, const Gradient<T>& gradient);
 
-// Move what a shard can hold out of the streams, into its bytes at `out`.
-void pack(const Format& format, std::size_t shard, std::uint8_t* out);
+// Move what the shards can hold out of the streams, into the message at `out`; skip the owned one.
+void pack(const Format& format, std::optional<std::size_t> owned, std::uint8_t* out);
 
 // At the owner of a shard: add that shard of the other ranks to the streams, and pack it.
 void combine(const Format& format, std::size_t shard, const BlockMessages& arrived,

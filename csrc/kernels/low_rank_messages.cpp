@@ -13,16 +13,16 @@ namespace {
 
 using few_bits::kRow;
 
-constexpr std::size_t kBatch = 16;  // records of a task
+constexpr std::size_t kBatch = 16;  // the most records of a task
 constexpr std::size_t kRecordEntries[kStreams] = {kRow, kRow, kFlagWord, kSyncBlock};
 constexpr Stream kAllStreams[] = {kSmall, kCoefficients, kFlags, kResidual};
 
 int bits_in(Stream stream) { return stream == kSmall ? kSmallBits : kCoefficientBits; }
 
-// Consecutive records of a stream, and the offset of their bytes in the message.
+// Consecutive records of a stream in one shard, and the offset of their bytes in the message.
 struct Batch {
   Stream stream;
-  std::size_t first, end, offset;
+  std::size_t shard, first, end, offset;
 
   std::size_t first_entry() const { return first * kRecordEntries[stream]; }
   std::size_t entries(const Chunk& chunk) const {
@@ -30,13 +30,25 @@ struct Batch {
   }
 };
 
+// Visit the shards [first, end) in one loop: on many nodes, each is too short for the threads.
 template <class Visit>
-void all_batches(const Format& format, std::size_t shard, Stream stream, const Visit& visit) {
-  const std::size_t first = format.bounds[stream][shard], end = format.bounds[stream][shard + 1];
-  const std::size_t work = 16 * (end - first) * kRecordEntries[stream];
-  parallel_for(ceil_div(end - first, kBatch), work, [&](std::size_t i) {
-    const std::size_t at = first + i * kBatch;
-    visit(Batch{stream, at, std::min(end, at + kBatch), format.offset(stream, at)});
+void all_batches(const Format& format, std::size_t first, std::size_t end, Stream stream,
+                 const Visit& visit) {
+  const auto& bounds = format.bounds[stream];
+  const std::size_t records = bounds[end] - bounds[first],
+                    work = 16 * records * kRecordEntries[stream];
+  const std::size_t threads = threads_for(work);
+  const std::size_t length =
+      threads == 1 ? kBatch : std::clamp<std::size_t>(records / (2 * threads), 1, kBatch);
+  std::size_t longest = 0;
+  for (std::size_t shard = first; shard < end; ++shard) {
+    longest = std::max(longest, bounds[shard + 1] - bounds[shard]);
+  }
+  const std::size_t per_shard = ceil_div(longest, length);
+  parallel_for((end - first) * per_shard, work, [&](std::size_t i) {
+    const std::size_t shard = first + i / per_shard, at = bounds[shard] + i % per_shard * length;
+    const std::size_t stop = std::min(bounds[shard + 1], at + length);
+    if (at < stop) visit(Batch{stream, shard, at, stop, format.offset(stream, at)});
   });
 }
 
@@ -138,6 +150,7 @@ Chunk::Chunk(std::vector<Matrix> all, std::vector<std::size_t> others)
     one.first_flag = take(lengths[kFlags], one.flags());
     one.first_block = take(records[kResidual], ceil_div(one.entries(), kSyncBlock));
   }
+  for (Matrix& one : matrices) one.chunk_entries = lengths[kResidual];
   for (const std::size_t n : small) lengths[kSmall] += ceil_div(n, kRow) * kRow;
   lengths[kFlags] = ceil_div(lengths[kFlags], kFlagWord) * kFlagWord + 2 * kChecksumBits;
   for (const Stream stream : {kSmall, kCoefficients, kFlags}) {
@@ -180,14 +193,18 @@ std::size_t Format::offset(Stream stream, std::size_t record) const {
          bytes_before(stream, own[shard]);
 }
 
-void pack(const Format& format, std::size_t shard, std::uint8_t* out) {
-  combine(format, shard, {}, out);
+void pack(const Format& format, std::optional<std::size_t> owned, std::uint8_t* out) {
+  for (const Stream stream : kAllStreams) {
+    all_batches(format, 0, format.shards(), stream, [&](const Batch& batch) {
+      if (batch.shard != owned) pack_batch(format, batch, out);
+    });
+  }
 }
 
 void combine(const Format& format, std::size_t shard, const BlockMessages& arrived,
              std::uint8_t* out) {
   for (const Stream stream : kAllStreams) {
-    all_batches(format, shard, stream, [&](Batch batch) {
+    all_batches(format, shard, shard + 1, stream, [&](Batch batch) {
       batch.offset -= format.start(shard);
       if (!arrived.empty()) add_to_stream(format, batch, arrived);
       pack_batch(format, batch, out);
@@ -197,12 +214,10 @@ void combine(const Format& format, std::size_t shard, const BlockMessages& arriv
 
 void sum_stream(const Messages& messages, Stream stream, float* out) {
   const Format& format = *messages.format;
-  for (std::size_t shard = 0; shard < format.shards(); ++shard) {
-    all_batches(format, shard, stream, [&](const Batch& batch) {
-      std::fill_n(out + batch.first_entry(), batch.entries(format.chunk), 0.0f);
-      add_batch(format.chunk, batch, messages.bytes, out);
-    });
-  }
+  all_batches(format, 0, format.shards(), stream, [&](const Batch& batch) {
+    std::fill_n(out + batch.first_entry(), batch.entries(format.chunk), 0.0f);
+    add_batch(format.chunk, batch, messages.bytes, out);
+  });
 }
 
 }  // namespace paropt::low_rank

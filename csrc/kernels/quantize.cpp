@@ -114,21 +114,17 @@ std::uint64_t value_bytes(ValueType type, std::uint64_t count) {
 QuantizeCounts quantize(ValueType type, const float* values, float* residual, std::size_t count,
                         std::uint64_t seed, std::uint8_t* out) {
   const Job job = {type, values, residual, count, seed, out, out + scale_bytes(type, count)};
-  // Even a parallel region of one thread costs more than the values of a block record.
-  if (0 < count && count <= kBatch) return job.range(0, count);
-  const std::size_t chunks = ceil_div(count, kChunk);
-  std::size_t saturated = 0, nonfinite = 0;
-  const int threads = threads_for_entries(count);
+  const std::size_t threads = count <= kBatch ? 1 : threads_for(count);
   if (threads == 1 && 0 < count && count < kStreamFrom) return job.range(0, count);
-#pragma omp parallel for schedule(static) num_threads(threads) if (threads > 1) \
-    reduction(+ : saturated, nonfinite)
-  for (std::size_t chunk = 0; chunk < chunks; ++chunk) {
-    const std::size_t end = std::min(count, (chunk + 1) * kChunk);
-    const QuantizeCounts counts = job.range(chunk * kChunk, end);
-    saturated += counts.saturated;
-    nonfinite += counts.nonfinite;
+  std::atomic<std::size_t> saturated{0}, nonfinite{0};
+  parallel_shares(count, kBatch, threads, [&](std::size_t first, std::size_t end) {
+    for (; first < end; first += kChunk) {
+      const QuantizeCounts counts = job.range(first, std::min(end, first + kChunk));
+      if (counts.saturated > 0) saturated += counts.saturated;
+      if (counts.nonfinite > 0) nonfinite += counts.nonfinite;
+    }
     finish_streaming();
-  }
+  });
   return {saturated, nonfinite};
 }
 

@@ -11,7 +11,6 @@
 
 namespace paropt {
 
-constexpr std::size_t kAddBlock = 65536;
 // Bytes of a block of a sparse sum: it stays in the L1 cache while entries are added to it.
 constexpr std::size_t kBlock = 16384;
 constexpr std::size_t kPlaceSlack = 64;  // entries that may be written past a list of places
@@ -34,13 +33,9 @@ namespace paropt {
 
 template <class T>
 void add(T* out, const T* in, std::size_t n) {
-  const std::size_t blocks = ceil_div(n, kAddBlock);
-  [[maybe_unused]] const int threads = threads_for_entries(n);
-#pragma omp parallel for schedule(static) num_threads(threads) if (threads > 1)
-  for (std::size_t b = 0; b < blocks; ++b) {
-    const std::size_t first = b * kAddBlock;
-    PAROPT_DISPATCH(add_block(out + first, in + first, std::min(kAddBlock, n - first)));
-  }
+  parallel_shares(n, 64, threads_for(n), [=](std::size_t first, std::size_t end) {
+    PAROPT_DISPATCH(add_block(out + first, in + first, end - first));
+  });
 }
 
 template <class I>
@@ -195,15 +190,11 @@ std::size_t merge_sum(std::size_t n, const Sparse<T, I>* vectors, std::size_t co
 }
 
 float read_all(const float* in, std::size_t n) {
-  const std::size_t blocks = ceil_div(n, kAddBlock);
-  [[maybe_unused]] const int threads = threads_for_entries(n);
-  if (threads == 1) return PAROPT_DISPATCH(sum_all(in, n));
-  float total = 0;
-#pragma omp parallel for schedule(static) num_threads(threads) reduction(+ : total)
-  for (std::size_t b = 0; b < blocks; ++b) {
-    const std::size_t first = b * kAddBlock;
-    total += PAROPT_DISPATCH(sum_all(in + first, std::min(kAddBlock, n - first)));
-  }
+  std::atomic<float> total{0};
+  parallel_shares(n, 64, threads_for(n), [&](std::size_t first, std::size_t end) {
+    const float own = PAROPT_DISPATCH(sum_all(in + first, end - first));
+    for (float seen = total; !total.compare_exchange_weak(seen, seen + own);) continue;
+  });
   return total;
 }
 

@@ -1,8 +1,6 @@
 #include "sgd.hpp"
 
-#include <algorithm>
-
-#include "base/common.hpp"
+#include "base/parallel.hpp"
 
 #define PAROPT_LOOPS "kernels/sgd_loops.hpp"
 #include "base/foreach_isa.hpp"
@@ -11,8 +9,8 @@ namespace paropt {
 
 namespace {
 
-// Below two such blocks per thread, waking the threads costs more than they save.
-constexpr std::size_t kBlock = 65536;
+// Entries per thread below which waking a second one costs more than it saves.
+constexpr std::size_t kGrain = 3 << 15;
 
 template <class T, bool kDecay>
 void step_block(T* params, const T* gradient, T* velocity, std::size_t n, const SgdStep<T>& step) {
@@ -31,14 +29,10 @@ template <class T>
 void sgd_step(T* params, const T* gradient, T* velocity, std::size_t n, const SgdStep<T>& step) {
   // Without decay nothing is added: 0 * params is NaN for a parameter that is not finite.
   const auto run = step.decay != 0 ? step_block<T, true> : step_block<T, false>;
-  const std::size_t blocks = ceil_div(n, kBlock);
-  [[maybe_unused]] const int threads = threads_for(blocks, 2);
-#pragma omp parallel for schedule(static) num_threads(threads) if (threads > 1)
-  for (std::size_t b = 0; b < blocks; ++b) {
-    const std::size_t first = b * kBlock;
+  parallel_shares(n, 64, threads_for(n, kGrain), [&](std::size_t first, std::size_t end) {
     T* const v = velocity == nullptr ? nullptr : velocity + first;
-    run(params + first, gradient + first, v, std::min(kBlock, n - first), step);
-  }
+    run(params + first, gradient + first, v, end - first, step);
+  });
 }
 
 template void sgd_step(float*, const float*, float*, std::size_t, const SgdStep<float>&);

@@ -22,7 +22,6 @@
 #include <cmath>
 #include <limits>
 #include <memory>
-#include <mutex>
 #include <vector>
 
 #include "base/common.hpp"
@@ -61,6 +60,8 @@ namespace {
 constexpr std::size_t kLine = 16;  // neighbouring entries sampled together
 constexpr std::size_t kMaxLines = 1024;
 constexpr std::size_t kSampledFrom = 512;  // shorter vectors are not sampled
+constexpr std::size_t kTaskBlocks = 2;     // that a thread sweeps at a time
+constexpr std::size_t kFinishWork = 8;     // for a candidate, in entries of a simple loop
 
 // Divides memory into arrays; without memory it only measures the size needed.
 class Arena {
@@ -132,7 +133,7 @@ class Search {
         capacity_(std::min(n, std::max(2 * k, k + kBlock))),
         blocks_(ceil_div(n, kBlock)),
         list_(std::min(n, kBlock) + kSlack),
-        threads_(threads_for_entries(n)) {
+        threads_(threads_for_ranges(n, kTaskBlocks * kBlock, n)) {
     thread_local Workspace workspace;
     Arena measure(nullptr);
     carve(measure);
@@ -190,27 +191,29 @@ class Search {
   Key prune();
   void close_gaps();
   void put_back();
+  template <class Visit>
+  void for_each_list(std::size_t block, std::size_t end, const Visit& visit) const;
   void finish(Cut<T> cut, I* indices, T* values);
 
   const T* gradient_;
   T* residual_;
   std::size_t n_, k_, capacity_, blocks_;
   std::size_t list_;  // scratch entries per thread, for the candidates of a block
-  int threads_;
+  std::size_t threads_;
   List pool_, scratch_;
   Run* runs_;
   Key *keys_, *sample_;
   std::uint32_t* bins_;
-  std::mutex mutex_;
-  std::size_t used_ = 0;  // entries of the pool, guarded by mutex_ within a sweep
-  std::size_t nonfinite_ = 0;
   Key guess_ = 0;
   std::size_t strict_after_ = 0;  // entries of later blocks must exceed the bound
+  // All threads write these, so they have a cache line of their own.
+  alignas(64) std::atomic<std::size_t> used_{0};  // entries of the pool
+  std::atomic<std::size_t> nonfinite_{0};
 };
 
 template <class T, class I>
 void Search<T, I>::carve(Arena& arena) {
-  const std::size_t lists = static_cast<std::size_t>(threads_) * list_;
+  const std::size_t lists = threads_ * list_;
   pool_ = {arena.take<I>(capacity_ + kSlack), arena.take<T>(capacity_ + kSlack)};
   scratch_ = {arena.take<I>(lists), arena.take<T>(lists)};
   runs_ = arena.take<Run>(blocks_);
@@ -272,15 +275,16 @@ void Search<T, I>::gather(Bounds<T> bounds) {
 template <class T, class I>
 bool Search<T, I>::sweep(Key bound) {
   std::atomic<bool> full{false};
-  std::size_t nonfinite = 0;
-#pragma omp parallel for schedule(dynamic, 2) num_threads(threads_) if (threads_ > 1) \
-    reduction(+ : nonfinite)
-  for (std::size_t block = 0; block < blocks_; ++block) {
-    if (runs_[block].pooled || full.load(std::memory_order_relaxed)) continue;
-    const Key least = static_cast<Key>(bound + (block > strict_after_));
-    if (!collect_block(block, least, nonfinite)) full = true;
-  }
-  nonfinite_ += nonfinite;
+  parallel_tasks(ceil_div(blocks_, kTaskBlocks), threads_, [&](std::size_t task) {
+    const std::size_t end = std::min(blocks_, (task + 1) * kTaskBlocks);
+    std::size_t nonfinite = 0;
+    for (std::size_t block = task * kTaskBlocks; block < end; ++block) {
+      if (runs_[block].pooled || full.load(std::memory_order_relaxed)) continue;
+      const Key least = static_cast<Key>(bound + (block > strict_after_));
+      if (!collect_block(block, least, nonfinite)) full = true;
+    }
+    if (nonfinite > 0) nonfinite_ += nonfinite;
+  });
   return !full;
 }
 
@@ -292,7 +296,7 @@ bool Search<T, I>::collect_block(std::size_t block, Key bound, std::size_t& nonf
   const bool accumulate = residual != nullptr && !run.seen;
   // A single thread writes directly to the pool if a whole block fits.
   const bool direct = threads_ == 1 && capacity_ - used_ >= count;
-  const auto thread = static_cast<std::size_t>(thread_number());
+  const auto thread = static_cast<std::size_t>(threads_ == 1 ? 0 : thread_number());
   const List list = direct ? pool_.from(used_) : scratch_.from(thread * list_);
   const std::size_t found =
       PAROPT_DISPATCH(collect(gradient_ + first, residual, accumulate, count, static_cast<I>(first),
@@ -323,13 +327,13 @@ bool Search<T, I>::collect_block(std::size_t block, Key bound, std::size_t& nonf
 
 template <class T, class I>
 bool Search<T, I>::reserve(Run& run, std::size_t found) {
-  std::unique_lock<std::mutex> lock(mutex_, std::defer_lock);
-  if (threads_ > 1) lock.lock();
-  if (capacity_ - used_ < found) return false;
-  run.offset = used_;
+  std::size_t offset = used_;
+  do {
+    if (capacity_ - offset < found) return false;
+  } while (!used_.compare_exchange_weak(offset, offset + found));
+  run.offset = offset;
   run.count = static_cast<std::uint32_t>(found);
   run.pooled = true;
-  used_ += found;
   return true;
 }
 
@@ -373,28 +377,52 @@ void Search<T, I>::close_gaps() {
 // Empty the pool.
 template <class T, class I>
 void Search<T, I>::put_back() {
-  for (std::size_t i = 0; residual_ != nullptr && i < used_; ++i) {
-    residual_[pool_.positions[i]] = pool_.values[i];
-  }
+  const std::size_t moved = residual_ == nullptr ? 0 : used_.load();
+  parallel_ranges(moved, 1, kFinishWork * moved, [&](std::size_t first, std::size_t end) {
+    for (std::size_t i = first; i < end; ++i) residual_[pool_.positions[i]] = pool_.values[i];
+  });
   for (std::size_t block = 0; block < blocks_; ++block) {
     runs_[block].pooled = false, runs_[block].count = 0;
   }
   used_ = 0;
 }
 
+// Call visit(list, count) for the candidates of the blocks [block, end), in order.
 template <class T, class I>
-void Search<T, I>::finish(Cut<T> cut, I* indices, T* values) {
-  std::size_t kept = 0;
-  for (std::size_t block = 0; block < blocks_;) {
+template <class Visit>
+void Search<T, I>::for_each_list(std::size_t block, std::size_t end, const Visit& visit) const {
+  while (block < end) {
     // Most neighbouring blocks are neighbours in the pool too; handle them together.
     const List list = pool_.from(runs_[block].offset);
     std::size_t count = runs_[block].count;
-    while (++block < blocks_ && pool_.values + runs_[block].offset == list.values + count) {
+    while (++block < end && pool_.values + runs_[block].offset == list.values + count) {
       count += runs_[block].count;
     }
-    kept += PAROPT_DISPATCH(keep(list.positions, list.values, count, cut, residual_, guess_,
-                                 indices + kept, values + kept, k_ - kept));
+    visit(list, count);
   }
+}
+
+// Write the winners. A thread first counts those of its blocks, since the earlier blocks decide
+// where they go and how many ties still win.
+template <class T, class I>
+void Search<T, I>::finish(Cut<T> cut, I* indices, T* values) {
+  const auto write = [&](std::size_t first, std::size_t end, Cut<T> own, std::size_t at,
+                         std::size_t limit) {
+    for_each_list(first, end, [&](List list, std::size_t count) {
+      at += PAROPT_DISPATCH(keep(list.positions, list.values, count, own, residual_, guess_,
+                                 indices + at, values + at, limit - at));
+    });
+  };
+  const auto range = [&](std::size_t first, std::size_t end, auto& sum_before) {
+    std::size_t above = 0, tied = 0;
+    for_each_list(first, end, [&](List list, std::size_t count) {
+      PAROPT_DISPATCH(count_around(list.values, count, cut.key, above, tied));
+    });
+    const std::size_t taken = std::min<std::size_t>(cut.ties, sum_before(tied));
+    const std::size_t ties = std::min(tied, cut.ties - taken), at = sum_before(above + ties);
+    write(first, end, {cut.key, ties}, at, at + above + ties);
+  };
+  if (!try_parallel_scan(blocks_, 1, kFinishWork * used_, range)) write(0, blocks_, cut, 0, k_);
 }
 
 }  // namespace

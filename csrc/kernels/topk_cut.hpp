@@ -2,16 +2,56 @@
 #pragma once
 
 #include <algorithm>
+#include <atomic>
 #include <cmath>
 #include <cstddef>
 #include <cstdint>
+#include <mutex>
 #include <vector>
+
+#include "base/parallel.hpp"
+#include "base/scratch.hpp"
 
 namespace paropt {
 
 constexpr std::size_t kMaxKeys = 16384;  // in a list of keys
 constexpr std::size_t kGuide = 2048;     // sampled keys that narrow the search
 constexpr unsigned kBinBits = 11;
+// Listing or counting a key takes as long as so many entries of a simple loop.
+constexpr std::size_t kKeyWork = 2;
+
+// The loop `key_range` on all threads.
+template <class T>
+void parallel_key_range(const T* values, std::size_t m, KeyOf<T>& least, KeyOf<T>& most) {
+  least = most = key_of(values[0]);
+  std::mutex mutex;
+  parallel_shares(m, 64, threads_for(m), [&](std::size_t first, std::size_t end) {
+    KeyOf<T> low, high;
+    PAROPT_DISPATCH(key_range(values + first, end - first, low, high));
+    const std::lock_guard lock(mutex);
+    least = std::min(least, low), most = std::max(most, high);
+  });
+}
+
+// The loop `narrow` on all threads. Which keys a full list has depends on them, the cut does not.
+template <class T>
+std::size_t parallel_narrow(const T* values, std::size_t m, KeyOf<T> least, KeyOf<T> most,
+                            KeyOf<T>* keys, std::size_t& above) {
+  const std::size_t threads = threads_for(kKeyWork * m);
+  if (threads == 1) return PAROPT_DISPATCH(narrow(values, m, least, most, keys, kMaxKeys, above));
+  std::atomic<std::size_t> all_inside{0}, all_above{0};
+  parallel_shares(m, 64, threads, [&](std::size_t first, std::size_t end) {
+    const Scratch<KeyOf<T>> own(kMaxKeys + kSlack);
+    std::size_t higher = 0;
+    const std::size_t inside = PAROPT_DISPATCH(
+        narrow(values + first, end - first, least, most, own.data(), kMaxKeys, higher));
+    const std::size_t at = std::min(all_inside.fetch_add(inside), kMaxKeys);
+    std::copy_n(own.data(), std::min(inside, kMaxKeys - at), keys + at);
+    all_above += higher;
+  });
+  above += all_above;
+  return all_inside;
+}
 
 // The cut for the k largest of m keys, 0 < k <= m. Overwrites the list: each round counts its keys
 // in bins and keeps those of one bin.
@@ -42,13 +82,19 @@ template <class T>
 Cut<T> cut_in_rounds(const T* values, std::size_t m, std::size_t k) {
   using Key = KeyOf<T>;
   Key least, most;
-  PAROPT_DISPATCH(key_range(values, m, least, most));
+  parallel_key_range(values, m, least, most);
   std::vector<std::size_t> bins(std::size_t{1} << kBinBits);
   while (least < most) {
     const unsigned width = bit_width(static_cast<Key>(most - least));
     const unsigned shift = width > kBinBits ? width - kBinBits : 0;
     std::fill(bins.begin(), bins.end(), 0);
-    PAROPT_DISPATCH(histogram(values, m, least, most, shift, bins.data()));
+    std::mutex mutex;
+    parallel_shares(m, 64, threads_for(kKeyWork * m), [&](std::size_t first, std::size_t end) {
+      std::size_t own[std::size_t{1} << kBinBits] = {};
+      PAROPT_DISPATCH(histogram(values + first, end - first, least, most, shift, own));
+      const std::lock_guard lock(mutex);
+      for (std::size_t bin = 0; bin < bins.size(); ++bin) bins[bin] += own[bin];
+    });
     std::size_t bin = static_cast<std::size_t>((most - least) >> shift);
     while (bins[bin] < k) k -= bins[bin--];
     least = static_cast<Key>(least + (static_cast<Key>(bin) << shift));
@@ -81,7 +127,7 @@ Cut<T> find_cut(const T* values, std::size_t m, std::size_t k, KeyOf<T>* keys,
   using Key = KeyOf<T>;
   Key least = 0, most = FloatBits<T>::kMagnitude;
   if (k == m) {
-    PAROPT_DISPATCH(key_range(values, m, least, most));
+    parallel_key_range(values, m, least, most);
     return {least, m};
   }
   if (m > 2 * kGuide) {
@@ -90,8 +136,7 @@ Cut<T> find_cut(const T* values, std::size_t m, std::size_t k, KeyOf<T>* keys,
   }
   for (int round = 0; round < 3; ++round) {
     std::size_t above = 0;
-    const std::size_t inside =
-        PAROPT_DISPATCH(narrow(values, m, least, most, keys, kMaxKeys, above));
+    const std::size_t inside = parallel_narrow(values, m, least, most, keys, above);
     if (above >= k || above + inside < k) break;  // the sample was misleading
     if (least == most) return {least, k - above};
     if (inside <= kMaxKeys) {

@@ -282,6 +282,20 @@ PAROPT_TARGET void key_range(const T* values, std::size_t m, KeyOf<T>& least, Ke
   most = high;
 }
 
+// Add the number of keys above `key` to `above`, and that of equal ones to `tied`.
+template <class T>
+PAROPT_TARGET void count_around(const T* values, std::size_t m, KeyOf<T> key, std::size_t& above,
+                                std::size_t& tied) {
+  for (std::size_t first = 0; first < m; first += kBlock) {
+    KeyOf<T> higher = 0, equal = 0;  // as wide as the lanes, which suffices for a block
+    for (std::size_t i = first, end = std::min(m, first + kBlock); i < end; ++i) {
+      higher += key_of(values[i]) > key;
+      equal += key_of(values[i]) == key;
+    }
+    above += higher, tied += equal;
+  }
+}
+
 // Count the keys of [least, most] by (key - least) >> shift.
 template <class T>
 PAROPT_TARGET void histogram(const T* values, std::size_t m, KeyOf<T> least, KeyOf<T> most,

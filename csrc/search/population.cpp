@@ -7,7 +7,7 @@
 #include <limits>
 #include <utility>
 
-#include "base/common.hpp"
+#include "base/parallel.hpp"
 #include "random.hpp"
 
 namespace paropt {
@@ -106,19 +106,13 @@ namespace {
 // Numbers per thread below which waking it costs more than it saves.
 constexpr std::size_t kGrain = 1 << 17;
 constexpr std::size_t kGrainTime = 100'000;  // the same in nanoseconds, for a caller's function
-constexpr std::size_t kRows = 64;            // rows per thread and step
+constexpr std::size_t kRows = 64;            // a thread's rows are a multiple of these
 static_assert(kRows % kGroup == 0);
 
 // Call rows(first, last) for parts of m rows of d numbers, with a suitable number of threads.
 template <class Rows>
 void for_rows(std::size_t m, std::size_t d, Rows rows) {
-  const int threads = threads_for(m * d, kGrain);
-  if (threads == 1) return rows(std::size_t{0}, m);
-  const std::size_t parts = ceil_div(m, kRows);
-#pragma omp parallel for schedule(static) num_threads(threads)
-  for (std::size_t part = 0; part < parts; ++part) {
-    rows(part * kRows, std::min(m, (part + 1) * kRows));
-  }
+  parallel_shares(m, kRows, threads_for(m * d, kGrain), rows);
 }
 
 // Move the numbers for which fits(x) is true to the front, without branches; return their number.
@@ -182,15 +176,9 @@ bool call_rows(Function function, const double* x, std::size_t m, std::size_t d,
   f[0] = function(x, columns);
   const std::chrono::duration<double, std::nano> taken = std::chrono::steady_clock::now() - before;
   const double work = std::min(taken.count(), 1e9) * static_cast<double>(m);
-  [[maybe_unused]] const int threads = threads_for(static_cast<std::size_t>(work), kGrainTime);
-  double all_finite = 0.0 * f[0];
-#pragma omp parallel for schedule(dynamic) num_threads(threads) \
-    reduction(+ : all_finite) if (threads > 1)
-  for (std::size_t i = 1; i < m; ++i) {
-    f[i] = function(x + i * d, columns);
-    all_finite += 0.0 * f[i];
-  }
-  return all_finite == 0.0;
+  parallel_tasks(m - 1, threads_for(static_cast<std::size_t>(work), kGrainTime),
+                 [=](std::size_t i) { f[i + 1] = function(x + (i + 1) * d, columns); });
+  return std::all_of(f, f + m, [](double value) { return std::isfinite(value); });
 }
 
 std::uint32_t first_smallest(const double* f, std::size_t n) {

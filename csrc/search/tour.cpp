@@ -4,7 +4,7 @@
 #include <utility>
 #include <vector>
 
-#include "base/common.hpp"
+#include "base/parallel.hpp"
 #include "random.hpp"
 
 namespace paropt {
@@ -253,16 +253,14 @@ double tour_length(const double* distances, std::size_t n, const std::uint32_t* 
 void improve_tours(const double* distances, std::size_t n, const std::uint32_t* near, std::size_t k,
                    std::size_t kicks, std::uint64_t key, std::size_t m, std::uint32_t* tours) {
   if (n < 5) return;  // too short for a move
-  [[maybe_unused]] const int threads = threads_for(m, 1);
-#pragma omp parallel for schedule(dynamic) num_threads(threads) if (threads > 1)
-  for (std::size_t i = 0; i < m; ++i) {
+  parallel_tasks(m, threads_for(m, 1), [=](std::size_t i) {
     LocalSearch search(distances, n, near, k, tours + i * n);
     search.optimise();
     const Stream s(key, i);
     for (std::size_t kick = 0; n >= 8 && kick < kicks; ++kick) {
       search.kick(s, static_cast<std::uint32_t>(kick));
     }
-  }
+  });
 }
 
 void ant_tours(const double* attraction, std::size_t n, const std::uint32_t* near, std::size_t k,

@@ -49,8 +49,8 @@ struct TestChunk {
     const low::Gradient<T> gradient = {entries.data(), &entries[chunk.matrices[0].entries()]};
     const auto exchange = [&](const low::Format& form) {
       std::vector<std::uint8_t> bytes(form.bytes()), arrived(form.bytes(1));
-      low::pack(form, 0, bytes.data());
-      low::pack(form, 1, arrived.data());
+      low::pack(form, 1, bytes.data());
+      low::combine(form, 1, {}, arrived.data());
       spoil(arrived);
       low::combine(form, 1, {arrived.data()}, bytes.data() + form.start(1));
       spoil(bytes);

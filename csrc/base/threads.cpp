@@ -1,0 +1,166 @@
+#include "threads.hpp"
+
+#include <algorithm>
+#include <atomic>
+#include <cfenv>
+#include <cstdio>
+#include <cstring>
+#include <exception>
+#include <mutex>
+#include <utility>
+
+#ifdef _OPENMP
+#include <omp.h>
+#include <pthread.h>
+#endif
+
+namespace paropt {
+namespace {
+
+#ifdef _OPENMP
+// GNU OpenMP waits for ever for the threads that a process had before a fork. Another library may
+// have started them, and this module may be loaded only in the child, so Linux is asked too.
+bool was_forked() {
+  constexpr unsigned kForkedWithoutExec = 0x40;  // PF_FORKNOEXEC, in the ninth field
+  char line[256] = {};
+  if (std::FILE* file = std::fopen("/proc/self/stat", "re")) {
+    line[std::fread(line, 1, sizeof line - 1, file)] = 0;
+    std::fclose(file);
+  }
+  const char* name_end = std::strrchr(line, ')');
+  unsigned flags = 0;
+  if (name_end != nullptr) std::sscanf(name_end, ") %*c %*d %*d %*d %*d %*d %u", &flags);
+  return (flags & kForkedWithoutExec) != 0;
+}
+
+bool forked = (pthread_atfork(nullptr, nullptr, [] { forked = true; }), was_forked());
+
+bool in_parallel() { return omp_in_parallel() != 0; }
+std::size_t threads_in_region() { return static_cast<std::size_t>(omp_get_num_threads()); }
+#else
+bool in_parallel() { return false; }
+std::size_t threads_in_region() { return 1; }
+#endif
+
+std::atomic<std::size_t> default_grain{std::size_t{1} << 20};
+
+// The size of the team for which this thread runs a task, or 0. Other libraries' teams do not
+// count.
+thread_local std::size_t team_size = 0;
+
+struct {
+  std::atomic<bool> enabled{false};
+  std::mutex mutex;
+  std::vector<std::size_t> threads;
+} trace;
+
+// What the threads of one loop share.
+class Loop {
+ public:
+  Loop(std::size_t count, Schedule schedule, TaskRef task)
+      : count_(count), schedule_(schedule), task_(task), failed_(count) {
+    std::fegetenv(&callers_);
+  }
+
+  // Run tasks until none is left for this one of the workers.
+  void work(std::size_t worker, std::size_t workers) noexcept {
+    const std::size_t outer = std::exchange(team_size, threads_in_region());
+    std::fenv_t own;
+    std::fegetenv(&own), std::fesetenv(&callers_);
+    const bool fixed = schedule_ == Schedule::fixed;
+    std::size_t i = fixed ? worker : next_++;
+    try {
+      for (; i < count_; i = fixed ? i + workers : next_++) task_.call(task_.closure, i);
+    } catch (...) {
+      const std::lock_guard lock(mutex_);
+      if (i < failed_) failed_ = i, error_ = std::current_exception();
+    }
+    std::fesetenv(&own);
+    team_size = outer;
+    ++workers_;
+  }
+
+  void finish() const {
+    if (error_) std::rethrow_exception(error_);
+    if (!trace.enabled) return;
+    const std::lock_guard lock(trace.mutex);
+    trace.threads.push_back(workers_);
+  }
+
+ private:
+  const std::size_t count_;
+  const Schedule schedule_;
+  const TaskRef task_;
+  std::fenv_t callers_;
+  std::mutex mutex_;
+  std::size_t failed_;
+  std::exception_ptr error_;
+  alignas(64) std::atomic<std::size_t> next_{0};
+  std::atomic<std::size_t> workers_{0};
+};
+
+// Few tasks always go to the same threads, so that only these keep scratch memory for them. The
+// others wait at the end of the region, where they help with nested loops.
+void run_region(Loop& loop, std::size_t count) {
+#pragma omp parallel
+  {
+    const auto thread = static_cast<std::size_t>(thread_number());
+    if (thread < count) loop.work(thread, threads_in_region());
+  }
+}
+
+// A nested region would start threads. OpenMP's tasks go to those of the team that are idle.
+void run_nested(Loop& loop, std::size_t workers) {
+#pragma omp taskgroup
+  {
+    for (std::size_t worker = 1; worker < workers; ++worker) {
+#pragma omp task shared(loop)
+      loop.work(worker, workers);
+    }
+    loop.work(0, workers);
+  }
+}
+
+}  // namespace
+
+#ifdef _OPENMP
+int openmp_max_threads() { return forked ? 1 : omp_get_max_threads(); }
+void set_openmp_threads(int threads) { omp_set_num_threads(threads); }
+int thread_number() { return omp_get_thread_num(); }
+#else
+int openmp_max_threads() { return 1; }
+void set_openmp_threads(int) {}
+int thread_number() { return 0; }
+#endif
+
+std::size_t entries_per_thread() { return default_grain.load(std::memory_order_relaxed); }
+
+void set_entries_per_thread(std::size_t entries) {
+  default_grain.store(std::max<std::size_t>(entries, 1), std::memory_order_relaxed);
+}
+
+std::size_t threads_for(std::size_t work, std::size_t grain) {
+  if (work / 2 < grain || team_size > 0 || in_parallel()) return 1;
+  return static_cast<std::size_t>(openmp_max_threads());
+}
+
+std::size_t threads_for_nested(std::size_t work) {
+  if (work / 2 < entries_per_thread()) return 1;
+  return team_size > 0 ? team_size : threads_for(work);
+}
+
+void run_on_team(std::size_t count, Schedule schedule, TaskRef task) {
+  Loop loop(count, schedule, task);
+  team_size > 0 ? run_nested(loop, std::min(count, team_size)) : run_region(loop, count);
+  loop.finish();
+}
+
+void start_loop_trace() { trace.enabled = true; }
+
+std::vector<std::size_t> stop_loop_trace() {
+  const std::lock_guard lock(trace.mutex);
+  trace.enabled = false;
+  return std::exchange(trace.threads, {});
+}
+
+}  // namespace paropt
