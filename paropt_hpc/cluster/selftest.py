@@ -1,4 +1,7 @@
-"""Self-test: every kernel against its reference, every collective on these ranks."""
+"""Self-test: every kernel against its reference, every collective on these ranks.
+
+The results of the collectives have closed forms, so no rank builds the inputs of the others.
+"""
 
 import importlib.util
 import os
@@ -12,15 +15,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator, native, topology
+from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import sparse_allreduce
-from paropt_hpc.kernels import backend, cuda_driver, index_codec, message, reduce, rng, topk
+from paropt_hpc.kernels import backend, cuda_driver, device, index_codec, message, reduce, rng, topk
 
 __all__ = ["Check", "run_selftest"]
 
-# Around the boundaries of vectors and blocks, and large enough for several threads.
+# Around the boundaries of vectors and blocks.
 SIZES = (0, 1, 7, 64, 1000, 4097, 300_001)
 DTYPES = ("float32", "float64")
+_ENTRIES_PER_THREAD = 4096
+_MAX_GATHERED = 1 << 20  # bytes from all ranks together
+_MAX_GRAPH = 64  # ranks of a topology, since each of them stores all edges
+_MAX_ROOTS = 8
 
 
 class Check(NamedTuple):
@@ -33,17 +41,14 @@ class Check(NamedTuple):
 
 def run_selftest(comm: Communicator) -> list[Check]:
     """Test every kernel and collective; collective, with the same result on every rank."""
-    checks = [
+    checks: list[tuple[str, Callable[[], None]]] = [
         ("topk", _check_topk),
         ("index_codec", _check_index_codec),
         ("message", _check_message),
         ("reduce", _check_reduce),
         ("compress: residual", _check_residual),
     ]
-    algorithms = ["mpi", "ring"]
-    if comm.size == 1 or native.select() is not None:
-        algorithms += ["recursive_doubling", "hierarchical"]
-        algorithms += ["shared"] if comm.shape.nodes == 1 else []
+    algorithms = _algorithms(comm)
     collectives: list[tuple[str, Callable[[], None]]] = [
         *((f"allreduce {name}", partial(_check_allreduce, comm, name)) for name in algorithms),
         ("sparse_allreduce", lambda: _check_sparse_allreduce(comm)),
@@ -52,7 +57,18 @@ def run_selftest(comm: Communicator) -> list[Check]:
         ("gather_scalars", lambda: _check_scalars(comm)),
         ("broadcast", lambda: _check_broadcast(comm)),
     ]
+    if comm.gather_scalars(device.count() > 0).all():
+        checks.append(("CUDA: topk, index_codec, reduce", partial(_check_cuda_module, comm)))
     return [_run(comm, name, check) for name, check in [*checks, *collectives, *_on_gpu(comm)]]
+
+
+def _algorithms(comm: Communicator) -> list[str]:
+    """Return the all-reduce algorithms that can run on these ranks."""
+    names = ["auto", "mpi", "ring"]
+    if comm.size == 1 or native.select() is not None:
+        names += [*comm.shape.algorithms(), "hierarchical"]  # that one runs on any layout
+        names += ["shared"] if comm.size == 1 else []
+    return list(dict.fromkeys(names))
 
 
 def _on_gpu(comm: Communicator) -> list[tuple[str, Callable[[], object]]]:
@@ -113,11 +129,27 @@ def _reference() -> Iterator[None]:
         backend.implementation.cache_clear()
 
 
+@contextmanager
+def _threaded() -> Iterator[None]:
+    """Let the kernels use the rank's threads for short vectors too; long ones would take long."""
+    module = backend.native_module()
+    if module is None:
+        yield
+        return
+    before = module.entries_per_thread()
+    module.set_entries_per_thread(_ENTRIES_PER_THREAD)
+    try:
+        yield
+    finally:
+        module.set_entries_per_thread(before)
+
+
 def _same(what: str, got: Any, expected: Any) -> None:
     if not np.array_equal(np.asarray(got), np.asarray(expected)):
         raise ArithmeticError(f"{what} differs from the reference")
 
 
+@_threaded()
 def _check_topk() -> None:
     for gradient in _gradients():
         k = gradient.size // 10
@@ -130,6 +162,7 @@ def _check_topk() -> None:
         _same("residual", residual, expected_residual)
 
 
+@_threaded()
 def _check_index_codec() -> None:
     for indices, _, n in _messages():
         codecs = set(index_codec.Codec)
@@ -142,6 +175,7 @@ def _check_index_codec() -> None:
                 _same(f"{codec.name} bytes", data, index_codec.encode(indices, n, codec))
 
 
+@_threaded()
 def _check_message() -> None:
     for indices, values, n in _messages():
         data = message.encode(indices, values, n)
@@ -152,6 +186,7 @@ def _check_message() -> None:
             _same("bytes", data, message.encode(indices, values, n))
 
 
+@_threaded()
 def _check_reduce() -> None:
     for gradient in _gradients():
         total, expected = gradient.copy(), gradient.copy()
@@ -176,27 +211,71 @@ def _check_residual() -> None:
             _same("residual + sent", kept, expected)
 
 
+def _check_cuda_module(comm: Communicator) -> None:
+    """Check the kernels for GPU arrays, which need neither PyTorch nor CuPy."""
+    module = device.required()
+    before = module.current_device()
+    module.set_device(local_device(comm, device.count()))
+    try:
+        for gradient in _gradients():
+            got = _sparse_step(gradient, device.as_device)
+            with _reference():
+                expected = _sparse_step(gradient, np.copy)
+            for name, array in got.items():
+                _same(name, device.as_host(array), expected[name])
+    finally:
+        module.set_device(before)
+
+
+def _sparse_step(gradient: NDArray[Any], copy: Callable[[NDArray[Any]], Any]) -> dict[str, Any]:
+    """Select, encode, decode and sum, in the memory that `copy` allocates; return all results."""
+    n, k = gradient.size, gradient.size // 10
+    total, residual = copy(gradient), copy(gradient[::-1].copy())
+    indices, values, _ = topk.select(total, k, residual)
+    reduce.add(total, residual)
+    reduce.scatter_add(total, indices, values)
+    found = {"indices": indices, "values": values, "residual": residual, "sum": total}
+    for name in ("RICE", "ELIAS_FANO", "BITMAP", "RAW"):
+        codec = index_codec.Codec[name]
+        data = index_codec.encode(indices, n, codec)
+        found |= {f"{name} bytes": data, name: index_codec.decode(data, n, k, codec)}
+    return found
+
+
+def _offsets_and_places(comm: Communicator, n: int) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return per entry a number common to all ranks, and this rank's place in a random rotation."""
+    generator = rng.philox(1, "selftest", n)
+    offsets = generator.integers(-9, 10, n)
+    return offsets, (generator.integers(0, comm.size, n) + comm.rank) % comm.size
+
+
 def _check_allreduce(comm: Communicator, algorithm: str) -> None:
-    for dtype in DTYPES:
-        for n in SIZES:
-            # Small whole numbers: every sum is exact, whatever the order.
-            parts = rng.philox(1, "selftest", n).integers(-9, 10, (comm.size, n)).astype(dtype)
-            for op in ("sum", "mean", "min", "max"):
-                buffer = parts[comm.rank].copy()
+    # Small whole numbers: every sum is exact, whatever the order. The minimum and the maximum of an
+    # entry come from one rank each.
+    terms = 1 + np.arange(comm.size) % 7
+    terms[0], terms[-1] = 0, 9
+    for n in SIZES:
+        offsets, places = _offsets_and_places(comm, n)
+        total = comm.size * offsets + terms.sum()
+        results = {"sum": total, "mean": total / comm.size}
+        results |= {"min": offsets + terms.min(), "max": offsets + terms.max()}
+        for dtype in DTYPES:
+            for op, expected in results.items():
+                buffer = (offsets + terms[places]).astype(dtype)
                 comm.allreduce(buffer, op, algorithm=algorithm)
-                if not np.allclose(buffer, getattr(parts, op)(axis=0), rtol=1e-6, atol=0):
+                if not np.allclose(buffer, expected, rtol=1e-6, atol=0):
                     raise ArithmeticError(f"{op} of {n} {dtype} is wrong")
 
 
 def _check_sparse_allreduce(comm: Communicator) -> None:
-    for dtype in DTYPES:
-        for n in SIZES:
-            parts = rng.philox(1, "selftest", n).integers(-9, 10, (comm.size, n)).astype(dtype)
-            kept = [topk.select(part, n // 10) for part in parts]
-            expected = np.zeros(n, dtype)
-            for indices, values, _ in kept:
-                reduce.scatter_add(expected, indices, values)
-            own = message.encode(kept[comm.rank].indices, kept[comm.rank].values, n)
+    for n in SIZES:
+        offsets, places = _offsets_and_places(comm, n)
+        # At most two ranks send an entry, so all messages together do not grow with the ranks.
+        senders = np.clip(offsets - 6, 0, min(2, comm.size))
+        indices = np.flatnonzero(places < senders).astype(np.uint32)
+        expected = senders * offsets + senders * (senders - 1) // 2
+        for dtype in DTYPES:
+            own = message.encode(indices, (offsets + places)[indices].astype(dtype), n)
             for scheme in ("allgather", "split"):
                 total = np.empty(n, dtype)
                 sparse_allreduce(comm, own, total, scheme)
@@ -204,6 +283,12 @@ def _check_sparse_allreduce(comm: Communicator) -> None:
 
 
 def _check_neighbor_exchange(comm: Communicator) -> None:
+    if comm.size > _MAX_GRAPH:
+        groups = -(-comm.size // _MAX_GRAPH)
+        for color in (comm.rank // _MAX_GRAPH, comm.rank % groups):  # near ranks, then far ones
+            with comm.split(color) as group:
+                _check_neighbor_exchange(group)
+        return
     for graph in (topology.ring(comm.size), topology.exponential(comm.size)):
         buffer = np.full(1000, float(comm.rank))
         comm.neighbor_exchange(buffer, graph)
@@ -213,10 +298,15 @@ def _check_neighbor_exchange(comm: Communicator) -> None:
 
 
 def _check_allgather(comm: Communicator) -> None:
+    limit = 2 + _MAX_GATHERED // comm.size
+
+    def part_of(rank: int, n: int) -> NDArray[np.uint8]:
+        return np.full((n + rank) % limit, rank % 251, np.uint8)
+
     for n in SIZES:
-        parts = [np.full((n + rank) % 5000, rank, np.uint8) for rank in range(comm.size)]
-        for part, expected in zip(comm.allgather_bytes(parts[comm.rank]), parts, strict=True):
-            _same("allgather_bytes", part, expected)
+        parts = comm.allgather_bytes(part_of(comm.rank, n))
+        for rank, part in zip(range(comm.size), parts, strict=True):
+            _same("allgather_bytes", part, part_of(rank, n))
 
 
 def _check_scalars(comm: Communicator) -> None:
@@ -224,7 +314,8 @@ def _check_scalars(comm: Communicator) -> None:
 
 
 def _check_broadcast(comm: Communicator) -> None:
-    for root in range(comm.size):
-        buffer = np.full(1000, float(comm.rank))
-        comm.broadcast(buffer, root)
-        _same("broadcast", buffer, np.full(1000, float(root)))
+    for root in np.linspace(0, comm.size - 1, min(comm.size, _MAX_ROOTS), dtype=int).tolist():
+        for n in SIZES:
+            buffer = np.arange(n, dtype=float) + comm.rank
+            comm.broadcast(buffer, root)
+            _same("broadcast", buffer, np.arange(n) + root)

@@ -6,6 +6,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from paropt_hpc.cluster import selftest
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, MessageError
 from paropt_hpc.kernels import cuda, device, index_codec, message, quantize, reduce, reference, topk
 from paropt_hpc.kernels.device import as_device, as_host
@@ -450,3 +452,8 @@ def test_a_kernel_refuses_memory_of_the_host(gpu):
     here = np.ones(4, np.float32)
     with pytest.raises(ValueError, match="must be in memory of the GPU"):
         gpu.add("f", here.ctypes.data, here.ctypes.data, 4, 0)
+
+
+def test_paropt_selftest_passes(monkeypatch):
+    monkeypatch.setattr(selftest, "SIZES", (0, 1, 1000))
+    selftest._check_cuda_module(SerialCommunicator())
