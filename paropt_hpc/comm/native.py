@@ -2,7 +2,8 @@
 
 Passing a handle of one MPI library to another one crashes the process. So the module first returns
 the MPI that it was compiled against, without calling MPI, then whether MPI is initialised. Only
-then does it get a communicator.
+then does it get a communicator. The loaded library is recognized by its symbols and handles, since
+vendors replace the version text.
 
 A manylinux wheel has one module per ABI instead, ``paropt_hpc._abi.<name>._mpi``.
 """
@@ -21,11 +22,12 @@ import numpy as np
 from paropt_hpc.errors import ConfigError, MPIMismatchError, install_hint
 from paropt_hpc.kernels.backend import import_extension
 
-__all__ = ["library", "load", "select"]
+__all__ = ["is_open_mpi", "library", "load", "select"]
 
 _MODULE = "paropt_hpc._mpi"
 _ABIS = "paropt_hpc._abi"
 _BACKENDS = ("auto", "native", "reference")
+_MPICH_COMM_WORLD = 0x44000000  # fixed by the ABI that Intel MPI, MVAPICH, Cray and HPE share
 
 
 def select(backend: str | None = None) -> ModuleType | None:
@@ -90,12 +92,9 @@ def load() -> ModuleType | None:
         module = import_extension("_mpi")
     except ImportError as error:
         raise _mismatch(f"an MPI that cannot be loaded ({error})") from error
-    built = module.built_with()
     # The order matters: a module built for another family of MPI must not call MPI.
-    if _family(built) != _loaded_family() or (
-        MPI.Is_initialized() and not module.mpi_initialized()
-    ):
-        raise _mismatch(built)
+    if not _has_loaded_abi(module) or (MPI.Is_initialized() and not module.mpi_initialized()):
+        raise _mismatch(module.built_with())
     module.set_bfloat16(np.dtype(ml_dtypes.bfloat16))
     return module
 
@@ -104,9 +103,17 @@ def library() -> str:
     """Return name and version of the MPI library that mpi4py has loaded; starts MPI."""
     from mpi4py import MPI
 
-    first_line = MPI.Get_library_version().splitlines()[0]
+    first_line = MPI.Get_library_version().strip().partition("\n")[0]
     words = first_line.replace("\0", "").split(",")[0].split()
     return " ".join(word for word in words if word != "Version:")
+
+
+@functools.cache
+def is_open_mpi() -> bool:
+    """Return whether mpi4py has loaded Open MPI or a vendor's build of it; starts MPI."""
+    from mpi4py import MPI
+
+    return _address(MPI, "ompi_mpi_comm_world") is not None
 
 
 def wheel_mismatch() -> str:
@@ -147,8 +154,9 @@ def _import_for_abi() -> ModuleType:
 
 
 def _wheel_abi(family: str, name: str) -> str | None:
-    if family == "Open MPI" and re.match(r"Open MPI v[345]\.", name):  # these are libmpi.so.40
-        return "openmpi"
+    if family == "Open MPI":
+        # Versions 3 to 5 are libmpi.so.40. The version numbers of vendors say nothing about that.
+        return None if re.match(r"Open MPI v(?![345]\.)\d+\.", name) else "openmpi"
     return "mpich" if family == "MPICH" else None
 
 
@@ -169,25 +177,29 @@ def _mismatch(built: str) -> MPIMismatchError:
     )
 
 
+def _has_loaded_abi(module: ModuleType) -> bool:
+    """Return whether a module was compiled for the ABI of the loaded library; it calls no MPI."""
+    from mpi4py import MPI
+
+    if family := re.match("MPICH|Open MPI|MPI ABI", module.built_with()):
+        return family[0] == _loaded_family()
+    # Nothing is known of other headers, so both must be linked to the very same library.
+    return _address(module, "PMPI_Init") == _address(MPI, "PMPI_Init")
+
+
 def _loaded_family() -> str:
+    """Return the name of the loaded library's binary interface; empty for an unknown one."""
     from mpi4py import MPI
 
     # (-1, -1) unless mpi4py itself was built against the standard ABI of MPI 5.
-    return "MPI ABI" if MPI.Get_abi_version()[0] > 0 else _family(library())
-
-
-def _family(name: str) -> str:
-    """Return the name of a library's binary interface; for an unknown library its own name."""
-    lower = name.lower()
-    if "mpi abi" in lower:
+    if MPI.Get_abi_version()[0] > 0:
         return "MPI ABI"
-    if "open mpi" in lower or "spectrum mpi" in lower:
-        return "Open MPI"
-    # Intel MPI, MVAPICH and Cray MPICH share MPICH's binary interface.
-    if any(vendor in lower for vendor in ("mpich", "intel(r) mpi", "mvapich")):
+    if MPI.COMM_WORLD.handle == _MPICH_COMM_WORLD:
         return "MPICH"
-    return name
+    return "Open MPI" if is_open_mpi() else ""
 
 
-def is_open_mpi() -> bool:
-    return "Open MPI" in library()
+def _address(module: ModuleType, symbol: str) -> int | None:
+    """Return the address of a symbol in the libraries that an extension module is linked to."""
+    found = getattr(ctypes.CDLL(module.__file__, os.RTLD_NOLOAD), symbol, None)
+    return None if found is None else ctypes.cast(found, ctypes.c_void_p).value

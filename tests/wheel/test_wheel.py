@@ -30,6 +30,8 @@ NOTICE = "the slower Python collectives are used"
 PAROPT_WITH_UNKNOWN_MPI = """
 from mpi4py import MPI
 MPI.Get_library_version = lambda: "Other MPI 1.0"
+from paropt_hpc.comm import native
+native._loaded_family = lambda: ""
 from paropt_hpc.cli import main
 main()
 """
@@ -152,8 +154,13 @@ def test_an_unknown_library_gets_the_python_collectives_and_one_notice(mpich: En
     assert "backend is 'native', but this wheel's" in refusal
 
 
+def test_a_vendors_name_for_a_known_abi_does_not_matter(mpich: Environment) -> None:
+    script = PAROPT_WITH_UNKNOWN_MPI.replace('native._loaded_family = lambda: ""', "")
+    assert "native, built with MPICH" in mpich.run("python", "-c", script, "info", ranks=2)
+
+
 def test_a_library_without_the_symbols_of_its_abi_is_not_called(mpich: Environment) -> None:
-    script = PAROPT_WITH_UNKNOWN_MPI.replace("Other MPI 1.0", "Open MPI v5.0.0")
+    script = PAROPT_WITH_UNKNOWN_MPI.replace('lambda: ""', 'lambda: "Open MPI"')
     output = mpich.run("python", "-c", script, "info", ranks=2)
     assert output.count(NOTICE) == 1
     assert "undefined symbol" in output

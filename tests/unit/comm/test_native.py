@@ -117,20 +117,42 @@ def test_reference_needs_no_module(monkeypatch):
     assert native.select("reference") is None
 
 
-@pytest.mark.parametrize(
-    ("name", "family"),
-    [
-        ("MPICH 5.0.2", "MPICH"),
-        ("Intel(R) MPI Library 2021.13 for Linux", "MPICH"),
-        ("MPI VERSION : CRAY MPICH version 8.1.29", "MPICH"),
-        ("MVAPICH Version : 4.0", "MPICH"),
-        ("Open MPI v5.0.11", "Open MPI"),
-        ("MPI ABI 1.0", "MPI ABI"),
-        ("Fujitsu MPI 4", "Fujitsu MPI 4"),
-    ],
-)
-def test_family(name, family):
-    assert native._family(name) == family
+RENAMED = """
+from mpi4py import MPI
+from paropt_hpc.comm import native
+for text in "HPE HMPT 2.23", "FUJITSU MPI Library 4.0.0", "Open MPI v5.0.0", "MPICH 4.0", "":
+    MPI.Get_library_version = lambda: text
+    native.load.cache_clear()
+    native.is_open_mpi.cache_clear()
+    assert native.library() == text
+    assert native.load().built_with().startswith("Open MPI") == native.is_open_mpi()
+"""
+
+
+def test_the_version_text_does_not_matter(run_python):
+    done = run_python(RENAMED + RING, PAROPT_BACKEND="native")
+    assert done.stdout == "sum 1.0\n", done.stderr
+
+
+OTHER_HEADERS = """
+import numpy.random.mtrand, unittest
+from paropt_hpc.comm import native
+from paropt_hpc.errors import MPIMismatchError
+module, load = native.load(), native.load.__wrapped__
+module.built_with = lambda: "MPI 3.1"
+assert load() is module
+del module.mpi_initialized  # must not be called from here on
+for built in "MPI ABI 1.0", "MPICH 5.0" if native.is_open_mpi() else "Open MPI 5.0.0":
+    module.built_with = lambda: built
+    unittest.TestCase().assertRaises(MPIMismatchError, load)
+module.built_with, module.__file__ = lambda: "MPI 3.1", numpy.random.mtrand.__file__
+unittest.TestCase().assertRaises(MPIMismatchError, load)
+"""
+
+
+def test_known_headers_need_their_abi_and_unknown_ones_the_same_library(run_python):
+    done = run_python(OTHER_HEADERS)
+    assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize(
@@ -138,6 +160,8 @@ def test_family(name, family):
     [
         ("MPICH", "Intel(R) MPI Library 2021.13 for Linux", "mpich"),
         ("Open MPI", "Open MPI v4.1.4", "openmpi"),
+        ("Open MPI", "FUJITSU MPI Library 4.0.0", "openmpi"),
+        ("", "HPE MPT 2.23", None),
         ("Open MPI", "Open MPI v2.1.1", None),
         ("Open MPI", "Open MPI v6.0.0", None),
         ("MPI ABI", "MPICH 5.0.2", None),
