@@ -3,7 +3,7 @@
 import os
 from collections.abc import MutableMapping
 
-from paropt_hpc.launchers import local_size
+from paropt_hpc._cores import cores_per_rank
 
 __all__ = ["share_cores"]
 
@@ -19,12 +19,8 @@ def share_cores(environ: MutableMapping[str, str]) -> None:
     """
     if not hasattr(os, "sched_getaffinity"):
         return
-    ranks = local_size(environ) or 1
-    bound = len(os.sched_getaffinity(0))
-    cores = os.cpu_count() or 1
-    if ranks > cores:
+    cores = cores_per_rank(environ=environ)
+    if not cores:
         for variable, value in _YIELD.items():
             environ.setdefault(variable, value)
-    # No other rank uses the cores that the launcher has bound this one to.
-    threads = bound if bound < cores else max(1, cores // ranks)
-    environ.setdefault("OMP_NUM_THREADS", str(threads))
+    environ.setdefault("OMP_NUM_THREADS", str(max(1, cores)))

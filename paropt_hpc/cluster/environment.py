@@ -7,7 +7,7 @@ from importlib.metadata import PackageNotFoundError, version
 from types import ModuleType
 from typing import NamedTuple
 
-from paropt_hpc import CORES
+from paropt_hpc._cores import cores_per_rank
 from paropt_hpc._mpi_import import BrokenLibraryError
 from paropt_hpc.comm import Communicator, gpu_mpi, native
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
@@ -63,13 +63,14 @@ def _ranks(comm: Communicator, hosts: list[str]) -> Fact:
 
 
 def _cores(comm: Communicator) -> Fact:
-    cores = len(CORES)
+    cores = cores_per_rank(comm.node_size)
     threads = os.environ.get("OMP_NUM_THREADS", "not set")
-    asked = comm.node_size * (int(threads) if threads.isdecimal() else 1)
+    asked = int(threads) if threads.isdecimal() else 1
     remedy = ""
     if asked > cores:
         remedy = "more ranks times threads than cores: start fewer, or lower OMP_NUM_THREADS"
-    return Fact("cores", f"{cores} for this rank, OMP_NUM_THREADS {threads}", not remedy, remedy)
+    own = cores or "less than 1"
+    return Fact("cores", f"{own} for this rank, OMP_NUM_THREADS {threads}", not remedy, remedy)
 
 
 def _native() -> Fact:

@@ -5,14 +5,13 @@ thread reduces them while the backward pass continues.
 """
 
 import math
-import os
 from itertools import pairwise
 from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field
 
-from paropt_hpc import CORES
+from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm.request import Request
@@ -129,11 +128,7 @@ class Dense(Exchange):
 
 def _has_spare_core(comm: Communicator) -> bool:
     """Return whether every rank has a second core, for the background thread; collective."""
-    cores = os.cpu_count() or 1
-    bound = len(CORES)
-    # Ranks that are not bound to cores share all cores of their node.
-    own = bound if bound < cores else cores // comm.node_size
-    return bool((comm.gather_scalars(own) >= 2).all())
+    return bool((comm.gather_scalars(cores_per_rank(comm.node_size)) >= 2).all())
 
 
 class DenseConfig(ExchangeConfig):

@@ -5,19 +5,17 @@ it has saved. So they move to a group whose leader, the *guard*, kills them when
 Only daemonic processes move unasked: Python ends those at exit, but would wait for the others.
 """
 
-import ctypes
 import multiprocessing as mp
 import os
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing import context, reduction, util
-from pathlib import Path
 from typing import Any
 
-from paropt_hpc import CORES
+from paropt_hpc._cores import usable_cores
 
-_BINDING = {"OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"}
+__all__ = ["WORKERS", "usable_cores"]
+
 _GUARD = "trap '' HUP INT TERM USR1 USR2; exec >&- 2>&-; read -r _; kill -s KILL 0"
 
 
@@ -80,19 +78,3 @@ def _move(pid: int, group: int) -> None:
 
 
 WORKERS = _Group()
-
-
-def usable_cores() -> set[int]:
-    """Return the cores of this thread, and those that it had before OpenMP pinned it."""
-    cores = os.sched_getaffinity(0)
-    if not _BINDING & os.environ.keys():
-        return cores
-    # GCC's runtime pins when it is loaded, which another package may do before `CORES` is read.
-    for path in {*re.findall(r"(?m)/.*/libgomp\S*$", Path("/proc/self/maps").read_text())}:
-        with suppress(OSError, AttributeError):
-            openmp = ctypes.CDLL(path)
-            for place in range(openmp.omp_get_num_places()):
-                numbers = (ctypes.c_int * openmp.omp_get_place_num_procs(place))()
-                openmp.omp_get_place_proc_ids(place, numbers)
-                cores.update(numbers)
-    return cores | CORES

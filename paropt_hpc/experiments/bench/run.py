@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator, native
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.experiments.bench.cases import Cases, using_threads
@@ -155,7 +156,7 @@ def _notes(comm: Communicator) -> list[str]:
     cores = os.cpu_count() or 1
     if os.getloadavg()[0] > cores + 1:
         notes.append("The node is busy, so the times say little; measure on a quiet one.")
-    if comm.node_size > cores:
+    if not cores_per_rank(comm.node_size):
         notes.append("There are more ranks than cores, so the times say little; start fewer ranks.")
     if backend.name() != "native":
         notes.append("These are the slow reference kernels; see paropt info.")

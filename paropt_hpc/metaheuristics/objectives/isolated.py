@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._cores import usable_cores
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
-from paropt_hpc.runs._workers import usable_cores
 
 __all__ = ["Isolated", "without_launcher"]
 

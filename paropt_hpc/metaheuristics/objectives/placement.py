@@ -14,11 +14,11 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from typing import NamedTuple, Protocol
 
+from paropt_hpc._cores import usable_cores
 from paropt_hpc.comm.launcher import launched_size, mpiexec
 from paropt_hpc.launchers import per_node
 from paropt_hpc.metaheuristics.objectives.mpi_programs import Library, mpiexec_for, srun_for
 from paropt_hpc.runs._memory import memory_limit
-from paropt_hpc.runs._workers import usable_cores
 
 __all__ = ["JobSteps", "Machine", "Place", "Placement", "Shares", "find_placement"]
 

@@ -134,8 +134,8 @@ def minimize(
     rng : int or numpy.random.Generator, optional
         Another name of `seed`.
     workers : int or callable
-        Processes that share the evaluations of each rank, -1 for one on each core; or a function
-        like `map`.
+        Processes that share the evaluations of each rank, -1 for one on each of its cores; or a
+        function like `map`.
     vectorized : bool
         `f` and the constraints take x of shape (n, m), and return m values. Not with `workers`.
     updating : {"deferred", "immediate"}

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._cores import cores_per_rank, usable_cores
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -25,7 +26,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 )
 from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Rows, Space
-from paropt_hpc.runs._workers import WORKERS, usable_cores
+from paropt_hpc.runs._workers import WORKERS
 from paropt_hpc.runs.signals import stop_signal
 
 __all__ = ["UserFunction"]
@@ -121,7 +122,7 @@ class UserFunction:
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
-        count = len(usable_cores()) if workers == -1 else int(workers)
+        count = max(1, cores_per_rank()) if workers == -1 else int(workers)
         # Forked processes need no importable function, and do not start MPI again.
         with ProcessPoolExecutor(count, mp.get_context("fork"), _adopt, (single,)) as pool:
             try:

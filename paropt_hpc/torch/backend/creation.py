@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.elastic.multiprocessing.errors import record
 
-from paropt_hpc import CORES
+from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed, on_every_rank
 from paropt_hpc.torch.backend import timeouts
@@ -85,7 +85,7 @@ def _initialise(rank: int, size: int) -> None:
     _all_ranks[:] = [ranks if given == list(range(size)) else ranks.split(0, rank)]
     _threads()
     if "OMP_NUM_THREADS" not in os.environ:  # by default each rank uses all cores of the node
-        torch.set_num_threads(min(torch.get_num_threads(), max(1, _own_cores())))
+        torch.set_num_threads(min(torch.get_num_threads(), max(1, cores_per_rank(job().node_size))))
     if size > 1:
         end_all_after_exceptions()
         atexit.unregister(_announce_exit)  # of an earlier start
@@ -136,14 +136,8 @@ def _threads() -> Threads:
 
     if MPI.Query_thread() < MPI.THREAD_MULTIPLE:
         return Threads.NONE
-    spare = (job().gather_scalars(_own_cores()) >= 2).all()
+    spare = (job().gather_scalars(cores_per_rank(job().node_size)) >= 2).all()
     return Threads.SPARE_CORE if spare else Threads.SHARED_CORE
-
-
-def _own_cores() -> int:
-    """Return this rank's share of the cores of its node."""
-    cores = len(CORES)  # all of the node, unless the launcher has bound the rank
-    return cores if cores < (os.cpu_count() or 1) else cores // job().node_size
 
 
 def _announce_exit() -> None:

@@ -2,12 +2,14 @@ import os
 
 import pytest
 
+from paropt_hpc import _cores
 from paropt_hpc.cli.threads import share_cores
 
 
 @pytest.fixture
 def eight_cores(monkeypatch):
     monkeypatch.setattr(os, "cpu_count", lambda: 8)
+    monkeypatch.setattr(_cores, "_cpuset", lambda: set(range(8)))
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(8)))
 
 
@@ -28,7 +30,7 @@ def test_ranks_of_a_node_share_its_cores(eight_cores, environ, threads):
 
 def test_a_bound_rank_uses_its_cores(eight_cores, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda process: {2, 3, 4})
-    environ = {"MPI_LOCALNRANKS": "8"}
+    environ = {"MPI_LOCALNRANKS": "2"}
     share_cores(environ)
     assert environ["OMP_NUM_THREADS"] == "3"
 

@@ -1,0 +1,108 @@
+"""Which cores a process may run on, and how many of them are its own.
+
+It imports neither NumPy nor MPI, which read their thread counts when they load. So it cannot ask
+the other ranks for their affinity masks.
+"""
+
+import ctypes
+import math
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from paropt_hpc import CORES, launchers
+
+_BINDING = {"OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"}
+_PROC, _CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
+# The processes that start the ranks of a node, for MPICH, Intel MPI and Open MPI.
+_DAEMONS = ("hydra_pmi_proxy", "pmi_proxy", "mpiexec", "mpirun", "orte", "prte")
+
+
+def cores_per_rank(local_ranks: int = 1, environ: Mapping[str, str] = os.environ) -> int:
+    """Return how many cores this rank can use without taking those of another; local.
+
+    An affinity mask need not be private: Open MPI binds several ranks to one socket, and unbound
+    ranks share the cpuset of their job.
+
+    Parameters
+    ----------
+    local_ranks : int
+        The ranks that a communicator has on this node. The launcher may report more.
+    environ : mapping
+        Environment variables.
+
+    Returns
+    -------
+    int
+        0 if there are more ranks than cores.
+    """
+    mask = usable_cores()
+    ranks = max(local_ranks, launchers.local_size(environ) or 1)
+    if launchers.is_srun(environ) and (cpus := launchers.number(environ, ["SLURM_CPUS_PER_TASK"])):
+        own = min(len(mask), cpus, (os.cpu_count() or 1) // ranks)
+    else:
+        own = _share(len(mask), _cores_of_job(mask, environ), ranks) if ranks > 1 else len(mask)
+    if "TORCHELASTIC_RUN_ID" in environ:  # the workers of torchrun divide the cores of one task
+        own //= launchers.number(environ, ["LOCAL_WORLD_SIZE"]) or 1
+    return own
+
+
+def usable_cores() -> set[int]:
+    """Return the cores of this thread, and those that it had before OpenMP pinned it."""
+    if not hasattr(os, "sched_getaffinity"):
+        return set(CORES)
+    cores = os.sched_getaffinity(0)
+    if not _BINDING & os.environ.keys():
+        return cores
+    # GCC's runtime pins when it is loaded, which another package may do before `CORES` is read.
+    for path in {*re.findall(r"(?m)/.*/libgomp\S*$", Path("/proc/self/maps").read_text())}:
+        with suppress(OSError, AttributeError):
+            openmp = ctypes.CDLL(path)
+            for place in range(openmp.omp_get_num_places()):
+                numbers = (ctypes.c_int * openmp.omp_get_place_num_procs(place))()
+                openmp.omp_get_place_proc_ids(place, numbers)
+                cores.update(numbers)
+    return cores | CORES
+
+
+def _share(mask: int, job: int, ranks: int) -> int:
+    """Return the cores per rank, if masks of this size are spread over the cores of the job."""
+    domains, rest = divmod(job, mask)
+    # The fullest domain counts: of three ranks on two sockets, two share one.
+    return min(mask, job // ranks) if rest else mask // math.ceil(ranks / domains)
+
+
+def _cores_of_job(mask: set[int], environ: Mapping[str, str]) -> int:
+    """Return the number of cores that the ranks of this node have together."""
+    if _mask_of_launcher() == mask:  # all have inherited it, as under `taskset mpiexec`
+        return len(mask)
+    cpuset = _cpuset()
+    cores = len(cpuset) if mask <= cpuset else os.cpu_count() or 1
+    # Not every site confines its jobs by cgroups.
+    allocated = launchers.number(environ, ["SLURM_CPUS_ON_NODE"]) or cores
+    return max(len(mask), min(cores, allocated))
+
+
+def _mask_of_launcher() -> set[int] | None:
+    """Return the affinity mask of the mpiexec above this process and its wrappers, if any."""
+    pid = os.getppid()
+    with suppress(OSError):
+        while pid:
+            head, _, tail = (_PROC / f"{pid}/stat").read_text(errors="replace").rpartition(")")
+            if head.partition("(")[2].startswith(_DAEMONS):
+                return os.sched_getaffinity(pid)
+            pid = int(tail.split()[1])
+    return None
+
+
+def _cpuset() -> set[int]:
+    """Return the cores of this process's cgroup; empty if they cannot be read."""
+    # Version 2 of cgroups, version 1, and version 1 in a container, which sees only its own.
+    for file in ".{}/cpuset.cpus.effective", "cpuset{}/cpuset.cpus", "cpuset/cpuset.cpus":
+        with suppress(OSError):
+            group = os.fsdecode((_PROC / "self/cpuset").read_bytes().strip())
+            spans = re.findall(r"(\d+)-?(\d*)", (_CGROUPS / file.format(group)).read_text())
+            return {core for low, high in spans for core in range(int(low), int(high or low) + 1)}
+    return set()
