@@ -91,8 +91,10 @@ class Sparse(Exchange):
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Compress, sum over the ranks and divide; collective. See `Exchange.finish`."""
         # Before the gradient is added to the residual: subtracting it again would not be exact.
-        if check and not self.comm.gather_scalars(all_finite(gradient)).all():
-            return False
+        if check:
+            self.comm.allreduce(finite := np.array([all_finite(gradient)], np.float32), "min")
+            if not finite[0]:
+                return False
         if self.clip_norm is not None:
             clip(gradient, self.clip_norm)
         if isinstance(self._used, RandomK | Whole) and self._used.summable:

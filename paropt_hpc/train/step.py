@@ -1,6 +1,7 @@
 """One step of training on one rank, and where its time goes."""
 
 import math
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -181,13 +182,21 @@ class TrainingStep:
 
     def _exchange_losses(self, request: int, number: int, epoch: int) -> tuple[list[float], int]:
         """Sum the losses that ranks have not exchanged yet; collective."""
-        rows = self.strategy.comm.gather_vectors([*self._losses, request])
-        *losses, requests = np.add.reduce(rows).tolist()
+        comm = self.strategy.comm
+        # As a power of a base above the number of ranks, the highest request shows in a sum.
+        bits = comm.size.bit_length()
+        power = 2.0 ** (bits * request) if bits * request < sys.float_info.max_exp else math.inf
+        comm.allreduce(sums := np.array([*self._losses, power], np.float64))
+        *losses, powers = sums.tolist()
         if not (math.isfinite(sum(losses)) or self.strategy.skip_nonfinite):
-            for step, shares in enumerate(rows[:, :-1].T, number + 2 - len(self._losses)):
+            rows = comm.gather_vectors(self._losses)  # to name the rank
+            for step, shares in enumerate(rows.T, number + 2 - len(self._losses)):
                 check_finite(shares, f"at step {step} (epoch {epoch + 1})")
         self._losses.clear()
-        return losses, int(rows[:, -1].max()) if requests else 0
+        if math.isfinite(powers):
+            return losses, (math.frexp(powers)[1] - 1) // bits
+        comm.allreduce(highest := np.array([request], np.float64), "max")
+        return losses, int(highest[0])
 
 
 def check_finite(losses: NDArray[Any], when: str) -> None:

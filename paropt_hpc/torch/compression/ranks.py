@@ -3,6 +3,7 @@
 import logging
 from collections.abc import Sequence
 
+import numpy as np
 import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator
@@ -55,7 +56,8 @@ class Ranks:
 
     def largest(self, values: Sequence[float]) -> list[float]:
         """Return the largest of each value on any rank; collective."""
-        found: list[float] = self.agreeing().gather_vectors(values).max(0).tolist()
+        self.agreeing().allreduce(largest := np.array(values, np.float64), "max")
+        found: list[float] = largest.tolist()
         return found
 
     def layout(self) -> list[int]:

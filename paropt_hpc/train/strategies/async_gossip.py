@@ -32,7 +32,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Topology
 from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.comm.mailbox import AsyncAllgather, Mailbox
+from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.comm.polling import Testable, wait_until
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import rng
@@ -40,6 +40,7 @@ from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, pinn
 from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts
+from paropt_hpc.train.strategies._async_maximum import AsyncMaximum
 from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
 from paropt_hpc.train.strategies.gossip import Mixing, MixingConfig
 
@@ -160,35 +161,36 @@ class AsyncGossip(Mixing, Asynchronous):
     def phase(self, params: Array, tasks: range, last: bool) -> Iterator[int]:
         """Yield this rank's task of every batch; see `Asynchronous.phase`."""
         first, end = tasks.start // self.workers, -(-tasks.stop // self.workers)
-        gathering = AsyncAllgather(self.comm, 3)
-        self._sums = np.zeros(3)  # sum of losses, number of samples, highest signal
-        self._faulty = -1
+        flags = AsyncMaximum(self.comm)
+        sums = np.zeros(2)  # of this rank's losses, and its number of samples
+        self._highest_signal, self._faulty = 0, -1
         batch = first
         while batch < end:
             yield batch * self.workers + self.comm.rank
-            gathering.send([self._loss, self.signal(), self._samples])
+            loss = self._loss * self._samples if self._samples else 0.0
+            sums += loss, self._samples
+            # Counted from the end, so that the maximum names the lowest rank.
+            flags.send([self.signal(), 0 if np.isfinite(loss) else self.workers - self.comm.rank])
             batch += 1
-            while gathering.pending and (gathering.pending >= self.lead or gathering.arrived()):
-                self._wait(params, gathering.arrived, "a rank did not keep up")
-                if self._add_figures(gathering.take()):
-                    # Every rank gathers this step before it is `lead` steps further.
-                    end = min(end, first + gathering.taken - 1 + self.lead)
-        while gathering.pending:
-            self._wait(params, gathering.arrived, "a rank did not keep up")
-            self._add_figures(gathering.take())
+            while flags.pending and (flags.pending >= self.lead or flags.arrived()):
+                if self._take_flags(params, flags):
+                    # Every rank takes these flags before it is `lead` steps further.
+                    end = min(end, first + flags.taken - 1 + self.lead)
+        while flags.pending:
+            self._take_flags(params, flags)
         self.end_epoch(params)
-        loss, samples, signal = self._sums.tolist()
-        self.outcome = Outcome(batch * self.workers, loss / samples, int(signal), self._faulty)
+        self.comm.allreduce(sums)
+        mean = float(sums[0] / sums[1])
+        self.outcome = Outcome(batch * self.workers, mean, self._highest_signal, self._faulty)
 
-    def _add_figures(self, rows: Array) -> bool:
-        """Add the gathered figures of one step; return whether the phase must end."""
-        losses, signals, samples = rows.T
-        self._sums[:2] += losses[samples > 0] @ samples[samples > 0], samples.sum()
-        self._sums[2] = max(self._sums[2], signals.max())
-        faulty = np.flatnonzero(~np.isfinite(losses) & (samples > 0))
-        if faulty.size and self._faulty < 0:
-            self._faulty = int(faulty[0])
-        return bool(signals.max() > 0 or faulty.size)
+    def _take_flags(self, params: Array, flags: AsyncMaximum) -> bool:
+        """Wait for the flags of one step; return whether the phase must end."""
+        self._wait(params, flags.arrived, "a rank did not keep up")
+        signal, faulty = flags.take()
+        self._highest_signal = max(self._highest_signal, signal)
+        if faulty and self._faulty < 0:
+            self._faulty = self.workers - faulty
+        return bool(signal or faulty)
 
     def _post_receives(self) -> None:
         """Post a receive for the question of every neighbour."""

@@ -396,8 +396,9 @@ class ParameterServer(Asynchronous):
         """End a phase: all ranks get the same parameters and counters; collective."""
         sequencer = self.sequencer
         counters = flatten(sequencer.state_dict())
-        signal = self.comm.gather_scalars(self.signal()).max()  # also one that has just arrived
-        facts = [sequencer.reached, *self._total, max(self._signal, signal), self._faulty]
+        highest = np.array([self.signal()], np.float64)  # also a signal that has just arrived
+        self.comm.allreduce(highest, "max")
+        facts = [sequencer.reached, *self._total, max(self._signal, highest[0]), self._faulty]
         shared = np.concatenate([np.atleast_1d(v) for v in (facts, *counters.values())])
         shared = shared.astype(np.float64)
         self.comm.broadcast(params)  # rank 0 has pulled the last version

@@ -1,0 +1,51 @@
+"""Flags that reach all ranks without making one wait."""
+
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import Communicator
+
+
+class AsyncMaximum:
+    """A sequence of non-blocking maxima of integers; collective.
+
+    Every rank calls `send` equally often, and takes the results in order when they have arrived.
+    Unlike `Communicator.iallreduce`, it needs no thread and never blocks.
+
+    Attributes
+    ----------
+    taken : int
+        Number of results taken so far.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm, self.taken = comm, 0
+        self._pending: deque[tuple[Any, NDArray[np.int64], NDArray[np.int64]]] = deque()
+
+    @property
+    def pending(self) -> int:
+        """Number of results that have not been taken yet."""
+        return len(self._pending)
+
+    def send(self, numbers: Sequence[int]) -> None:
+        """Begin the reduction of the next numbers."""
+        request, own, largest = None, np.array(numbers, np.int64), np.array(numbers, np.int64)
+        if self._comm.size > 1:
+            from mpi4py import MPI
+
+            request = self._comm._transport.mpi.Iallreduce(own, largest, MPI.MAX)
+        self._pending.append((request, own, largest))
+
+    def arrived(self) -> bool:
+        """Return whether the oldest result has arrived."""
+        request = self._pending[0][0]
+        return request is None or bool(request.Test())
+
+    def take(self) -> list[int]:
+        """Return the oldest result; call it only if `arrived`."""
+        self.taken += 1
+        return [int(number) for number in self._pending.popleft()[2]]
