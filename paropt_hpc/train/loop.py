@@ -90,8 +90,8 @@ class Summary:
     samples_per_s: float  # over all ranks
     comm_share: float  # share of wall_s that rank 0 spent in communication, waiting included
     comm_variation: float  # standard deviation over mean of the communication time of a step
-    bytes_sent_per_rank: int  # all that rank 0 sent during the steps
-    dense_bytes_per_rank: int  # what dense gradients would have sent: 2 (P-1)/P n per step
+    bytes_sent_per_rank: int  # in the steps, by rank 0; on several nodes of several ranks, the mean
+    dense_bytes_per_rank: int  # what an all-reduce of dense gradients would have sent
     seconds: dict[str, float]  # mean over ranks, by kind: compute, compress, ..., other
     straggler: int  # rank whose steps take much longer to compute than the others', else -1
     straggler_factor: float  # by how much; 1 without a straggler
@@ -360,6 +360,7 @@ class Trainer:
 
     def _pause(self, epoch: int, batch: int, request: int) -> None:
         """Record an epoch that is over, and save a checkpoint that is due or requested."""
+        self.meter.average_bytes()
         due, over = request > 0 or self._is_due(self.meter.steps), False
         if batch == self.sampler.steps_per_epoch:
             self._record(epoch)
@@ -550,7 +551,7 @@ class Trainer:
             comm_share=meter.comm_s / meter.wall_s,
             comm_variation=self.comm.traffic.variation,
             bytes_sent_per_rank=meter.bytes_sent,
-            dense_bytes_per_rank=meter.steps * (2 * (size - 1) * n // size),
+            dense_bytes_per_rank=meter.dense_bytes(n),
             seconds=seconds,
             straggler=meter.straggler.rank if meter.straggler else -1,
             straggler_factor=meter.straggler.factor if meter.straggler else 1.0,

@@ -93,6 +93,18 @@ class Meter:
         self.wait_s += self._comm.traffic.waiting - waiting
         self.bytes_sent += self._comm.traffic.bytes_sent - sent
 
+    def average_bytes(self) -> None:
+        """Make `bytes_sent` the mean of all ranks if some send for their node; collective."""
+        if 1 < self._comm.shape.nodes < self._comm.size:
+            self._comm.allreduce(total := np.array([self.bytes_sent], np.int64))
+            self.bytes_sent = int(total[0]) // self._comm.size
+
+    def dense_bytes(self, nbytes: int) -> int:
+        """Return `bytes_sent` for as many all-reduces of a long gradient of this size."""
+        shape = self._comm.shape
+        senders = shape.nodes if shape.nodes > 1 and shape.shares_memory else shape.ranks
+        return self.steps * (2 * (senders - 1) * nbytes // shape.ranks)
+
     def tick(self, losses: Sequence[float], steps: int | None = None) -> None:
         """Count a step and add the losses that were exchanged in it.
 
