@@ -9,19 +9,22 @@ from functools import partial
 from typing import Annotated, Any, Literal
 
 import numpy as np
+from ml_dtypes import bfloat16
 from pydantic import Field
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.compress import CompressConfig, Compressor, why_whole
+from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange._by_nodes import ByNodes, Share, on_host
+from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
 from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k.exchange import DirectionsAndTopK
+from paropt_hpc.exchange.top_k.exchange import TopKShare
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.kernels import few_bits
-from paropt_hpc.kernels.arrays import Array, Scratch, all_finite
+from paropt_hpc.kernels.arrays import Array, Scratch, like
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
 
 __all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
@@ -103,6 +106,14 @@ class FewBitMean:
         self._passes.decode(messages, self.square, bits, rate, gradient, surge=SURGE)
         return bytes_sent(self._peers, sizes)
 
+    def unsent(self) -> Array:
+        """Return what this rank's residuals, which are NumPy's, still owe to the mean."""
+        found = self.residual.view(bfloat16).astype(np.float32) / self._peers.size
+        if len(self.owned):
+            owned = found[self._ranges[self._peers.rank]]
+            owned += self.owned[: len(owned)].view(bfloat16).astype(np.float32)
+        return found
+
     def _encode(self, gradient: Any, bits: int, _: int | None, out: Array) -> None:
         self._passes.encode(gradient, _if_any(self.residual), self.square, bits, out)
 
@@ -115,15 +126,56 @@ def _if_any(residual: Array) -> Array | None:
     return residual if len(residual) else None
 
 
-class FewBits(Exchange):
+class _QuantizedShare:
+    """A `Share` in one of `BITS`."""
+
+    needs_host = False
+    delay = 1
+
+    def __init__(self, nodes: Nodes, peers: Peers, n: int, bits: int, xp: Any) -> None:
+        self.shares, self._ranks, self.bits = nodes.shares_of(n), nodes.size, bits
+        own = self.shares[nodes.local_rank]
+        self._mean = FewBitMean(peers, Passes(xp), own.stop - own.start, nodes.local_rank)
+        self._mean.prepare(bits)
+
+    def average(self, own: Array) -> int:
+        return self._mean.average(own, self.bits) if len(self._mean.square) else 0
+
+    def state_dict(self) -> dict[str, Any]:
+        vectors = {name: getattr(self._mean, name) for name in VECTORS}
+        return {"few_bits": vectors | {"ranks": self._ranks, "steps": self._mean.steps}}
+
+    def load_state_dict(self, state: dict[str, Any]) -> bool:
+        saved = state.get("few_bits")
+        if not saved or int(saved["ranks"]) != self._ranks:
+            return False
+        self._mean.steps = int(saved["steps"])
+        for name in VECTORS:
+            # With other bits, or from release 0.4.0, only one side may have residuals.
+            if len(own := getattr(self._mean, name)) and len(saved[name]):
+                own[:] = like(on_host(saved[name]), own)
+        return True
+
+    def add_unsent(self, own: Array) -> None:
+        if len(self._mean.residual):
+            own += self._mean.unsent()[: len(own)]
+
+
+class FewBits(ByNodes):
     """Averages gradients that travel in 0.25 to 8 bits per entry.
 
     From 2 bits on they are quantized. Below that, they are sent as a low-rank part plus Top-k,
     which needs the `shapes` of the parameters; `paropt_hpc.train.Replica` sets them.
 
+    On several nodes, the ranks of each first sum their gradients uncompressed, on the host and in
+    float32. Each then compresses one share of the sum, so that a link carries one message per node.
+    On a single node, every rank compresses its own gradient.
+
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
-    are sent uncompressed. The state has 2 bytes per entry, and 4 with the error feedback of 2 and 3
-    bits. On another number of ranks it starts afresh.
+    are sent uncompressed. The state has 2 bytes per entry of a share, and 4 with the error feedback
+    of 2 and 3 bits. On another number of ranks it starts afresh. It also does if the same ranks
+    form other nodes, but the next steps then deliver the residuals. With a state of release 0.6.0
+    or earlier, every rank continues to count as a node.
 
     Parameters
     ----------
@@ -144,59 +196,21 @@ class FewBits(Exchange):
         if start_steps < 0:
             raise ConfigError(f"start_steps must be at least 0, got {start_steps}")
         self.bits: Any = int(bits) if bits >= 1 else float(bits)
-        self._top_k = DirectionsAndTopK(self.comm, self.bits, start_steps) if bits < 2 else None
-        self._mean: FewBitMean | None = None
-        self._narrow: Array | None = None
-
-    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate the state for gradients of `n` entries."""
-        super().start(n, dtype, xp)
-        self.sent_whole = why_whole(n, self.comm.size)
-        if self._top_k is not None:
-            self._top_k.shapes = self.shapes
-            self._top_k.start(n, dtype, xp)
-            return
-        self._mean = None if self.sent_whole else FewBitMean(self.comm, Passes(xp), n)
-        if self._mean is not None:
-            self._mean.prepare(self.bits)
-        self._narrow = xp.empty(n, np.float32) if dtype.itemsize > 4 else None
+        self._start_steps = start_steps
 
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Encode, combine and decode; collective. See `Exchange.finish`.
 
         A NaN on one rank reaches all, and leaves no trace in the state.
         """
-        if self._top_k is not None:
-            return self._top_k.finish(gradient, check=check)
-        if self._mean is None:
-            self.comm.allreduce(gradient, "mean")
-        elif self._narrow is None:
-            self._mean.average(gradient, self.bits)
-        else:
-            with np.errstate(over="ignore"):
-                self._narrow[:] = gradient
-            self._mean.average(self._narrow, self.bits)
-            gradient[:] = self._narrow
-        return not check or all_finite(gradient)
+        if isinstance(self._share, _QuantizedShare):
+            self._share.bits = self.bits  # a caller may change them between steps
+        return super().finish(gradient, check=check)
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank, without copies; local."""
-        if self._mean is None:
-            return {} if self._top_k is None else self._top_k.state_dict()
-        vectors = {name: getattr(self._mean, name) for name in VECTORS}
-        return {"few_bits": vectors | {"ranks": self.comm.size, "steps": self._mean.steps}}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state of this rank if it is that of as many ranks; local."""
-        if self._top_k is not None:
-            self._top_k.load_state_dict(state)
-        saved = state.get("few_bits")
-        if self._mean is not None and saved and int(saved["ranks"]) == self.comm.size:
-            self._mean.steps = int(saved["steps"])
-            for name in VECTORS:
-                # With other bits, or from release 0.4.0, only one side may have residuals.
-                if len(own := getattr(self._mean, name)) and len(saved[name]):
-                    own[:] = saved[name]
+    def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
+        if self.bits < 2:
+            return TopKShare(nodes, peers, self.shapes or [(n,)], self.bits, self._start_steps)
+        return _QuantizedShare(nodes, peers, n, self.bits, xp)
 
 
 class FewBitsConfig(ExchangeConfig):

@@ -315,8 +315,12 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     """Predict the best bits that need about the steps of the dense run, and the best of fewer."""
     latency = machine.message(0)
     passes = 2 * work.select_seconds if work.few_bits_seconds is None else work.few_bits_seconds
-    link = machine.ranks, 1e6 / (machine.message(1e6) - latency), latency
-    costs = Costs(plain.seconds, 0.0, passes, work.parameters, work.itemsize, *link)
+    # On several nodes, the ranks of each sum their gradients, and compress one share each.
+    shape, bandwidth = machine.shape, 1e6 / (machine.message(1e6) - latency)
+    nodes, shares = (shape.nodes, shape.node_size) if shape.nodes > 1 else (shape.ranks, 1)
+    in_node = machine.of(1, shares).allreduce(4 * work.parameters)
+    link = nodes, bandwidth, latency
+    costs = Costs(plain.seconds, 0.0, passes, work.parameters / shares, work.itemsize, *link)
     costs = costs._replace(top_k_passes=work.top_k_seconds)
     starting = min(1.0, WARM_UP_STEPS / work.updates) if work.updates else 0.0
 
@@ -325,10 +329,12 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
         if bits < 2:
             waiting += starting * (costs.waiting(2) - waiting / 2)  # if its warm-up is dense
             remark += f", by Top-k after a warm-up of {WARM_UP_STEPS} steps"
-        busy = plain.seconds + costs.work(bits), plain.losses, work.memory(machine.ranks, extra=1)
+        # Below 2 bits a share consists of whole matrices.
+        coding = costs.work(bits) / (min(shares, max(1, work.layers)) if bits < 2 else shares)
+        busy = plain.seconds + coding, plain.losses, work.memory(machine.ranks, extra=1)
         settings = f'exchange.name = "few-bits"\nexchange.bits = {bits}'
         remark += "; in PyTorch: compress_gradients"
-        return _Plain(*busy).way(_NAMES[bits], waiting, settings, remark)
+        return _Plain(*busy).way(_NAMES[bits], in_node + waiting, settings, remark)
 
     for among in (8, 4), (1, 0.5, 0.25):  # 2 bits can ruin an embedding
         yield min(map(way, among), key=lambda one: one.to_loss)

@@ -138,6 +138,14 @@ class Codec:
         for one, coefficients, views in zip(self.matrices, summed, means, strict=True):
             one.update_subspace(coefficients, views, rate)
 
+    def add_unsent(self, ranks: int, out: Sequence[Array]) -> None:
+        """Add what the residuals still owe to the mean of so many ranks."""
+        own = self._by_stack(self.coefficients.values, self.flags.values, self.residual.values)
+        each = zip(self.matrices, self._views(out)[0], own, strict=True)
+        for one, views, (coefficients, _, residual) in each:
+            for view, unsent in zip(views, one.unsent(coefficients, residual), strict=True):
+                view[:] += unsent.reshape(-1) / ranks
+
     def _pack(self, form: Format, first: int, shards: list[Array]) -> None:
         """Write consecutive shards together, so that more ranks need no more operations."""
         for stream, starts in form.starts.items():

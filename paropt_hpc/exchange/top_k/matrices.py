@@ -165,6 +165,11 @@ class Matrices:
         self.rows.follow([_t(one) for one in reversed(factors)], self.usable, rate)
         self.columns.follow(factors, self.usable, rate)
 
+    def unsent(self, coefficients: Array, residual: Array) -> Array:
+        """Return the gradients that these residuals stand for."""
+        x = self._ops.product(*self._factors(coefficients)) + residual.reshape(self._shape)
+        return _scale(x, *(one.unit * (one.idle < IDLE_STEPS) for one in (self.rows, self.columns)))
+
     def state(self) -> dict[str, Array]:
         """Return the state, without copies; all but "usual" is equal on all ranks."""
         found = {name: getattr(self, name) for name in ("level", "usable", "holding", "usual")}

@@ -71,6 +71,10 @@ class TopKMean:
             except Exception as error:
                 self._failure = error
 
+    def add_unsent(self, vector: Array) -> None:
+        """Add what the residuals of this rank still owe to the mean, without late entries."""
+        self._arrays.add_unsent(self._peers.size, [vector])
+
     def state(self) -> dict[str, Array]:
         """Return the state, without copies; call `exchange_late` first."""
         if self._failure is not None:  # no error: a script may be saving what it can

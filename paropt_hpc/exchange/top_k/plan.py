@@ -5,7 +5,7 @@ import math
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from paropt_hpc.kernels import few_bits
@@ -24,6 +24,7 @@ _DIRECTIONS_SHARE = 0.5  # of the bits of a matrix
 _MAX_DIRECTIONS = 32  # of both sides; the thin products cost in proportion to them
 _MIN_KEPT = 16  # of a block; with fewer, entries would wait for hundreds of steps
 _MIN_ENTRIES, _MIN_SIDE = 512, 4  # of a matrix; else its flags and one direction use up its bits
+_MAX_UNCUT = 25 << 18  # entries of a matrix that one rank compresses, as in `compress_gradients`
 _MIN_STACKED = 64  # sides from which the last two dimensions are matrices, and not a kernel
 _MIN_FOLDED, _FOLD = 1 << 14, 256  # a long vector counts as a matrix with this many columns
 
@@ -95,6 +96,35 @@ def consecutive(shapes: Sequence[tuple[int, ...]]) -> list[Region]:
     sizes = list(map(math.prod, shapes))
     places = zip(accumulate(sizes, initial=0), shapes, sizes, strict=False)
     return [Region(at, shape, 0, size) for at, shape, size in places]
+
+
+def shares_of(regions: Sequence[Region], count: int) -> list[slice]:
+    """Divide consecutive regions into at most `count` ranges of similar length, none empty.
+
+    Only huge matrices are cut, since each part needs directions of its own.
+    """
+    cuts: list[int] = []
+    for at, shape, _, size in regions:
+        rows, n = matrix_shape(shape)
+        step = n * math.ceil(rows / math.ceil(rows * n / _MAX_UNCUT))
+        for first in range(0, size, rows * n):
+            cuts += range(at + first, at + min(first + rows * n, size), step)
+    cuts.append(total := sum(one.stop for one in regions))
+    bounds = {0, total}
+    for number in range(1, count):
+        after = bisect.bisect(cuts, ideal := total * number // count)
+        low, high = cuts[after - 1 : after + 1]
+        bounds.add(low if ideal - low < high - ideal else high)
+    return [slice(*ends) for ends in pairwise(sorted(bounds))]
+
+
+def within(regions: Iterable[Region], share: slice) -> list[Region]:
+    """Return the parts of whole parameters in a range, as they lie in that range."""
+    found = []
+    for at, shape, _, size in regions:
+        if (start := max(share.start - at, 0)) < (stop := min(share.stop - at, size)):
+            found.append(Region(at + start - share.start, shape, start, stop))
+    return found
 
 
 def layout_of(regions: Iterable[Region], bits: float) -> Layout:

@@ -1,12 +1,9 @@
 """Lanes average the chunks of a gradient in the background, one after the other.
 
-The ranks of a node sum a chunk uncompressed. Each then takes one share of it, and averages that in
-few bits with its *peers*, the ranks with the same local rank in the other nodes. At last the node
-gathers the shares. If nodes differ in size, the smallest sets the number of shares.
+`paropt_hpc.exchange._nodes` describes how the ranks of a node share a chunk.
 """
 
 import contextlib
-import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
@@ -18,8 +15,9 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange import _nodes
 from paropt_hpc.exchange.few_bits import FewBitMean
-from paropt_hpc.exchange.owners import Peers, ranges_of
+from paropt_hpc.exchange.owners import Peers
 from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
@@ -46,40 +44,11 @@ class Job(NamedTuple):
     afterwards: Callable[[], None] | None = None  # for the lane, once all chunks have their mean
 
 
-class Nodes:
-    """Where the ranks of a communicator are; creation is collective.
-
-    Attributes
-    ----------
-    leaders, local_ranks : tuple of int
-        For each rank the first rank of its node, and its own number within that node.
-    count, shares : int
-        The number of nodes, and of ranks in the smallest.
-    """
+class Nodes(_nodes.Nodes):
+    """Where the ranks of a communicator are, over MPI or gloo; creation is collective."""
 
     def __init__(self, comm: Communicator) -> None:
-        own = comm.node_ranks[0], comm.node_ranks.index(comm.rank)
-        self.leaders, self.local_ranks = map(tuple, comm.gather_vectors(own).astype(int).T.tolist())
-        self.rank, self.size, self.local_rank = comm.rank, comm.size, own[1]
-        self.local_size, self.count = len(comm.node_ranks), len(set(self.leaders))
-        self.shares = min(map(self.leaders.count, set(self.leaders)))
-
-    def alike(self, labels: Sequence[int]) -> list[int]:
-        """Return the ranks that have the label of this one."""
-        return [rank for rank, label in enumerate(labels) if label == labels[self.rank]]
-
-    def shares_of(self, n: int, sender: int | None = None) -> list[slice]:
-        """Return, for each rank of this node, the range of n entries that it sends to others.
-
-        A `sender` has all of them.
-        """
-        if sender is not None:
-            return [slice(0, n * (rank == sender)) for rank in range(self.local_size)]
-        return ranges_of(n, self.shares, ROW) + [slice(0, 0)] * (self.local_size - self.shares)
-
-    def share_of(self, n: int) -> slice:
-        """Return the range of n entries that this rank sends to other nodes."""
-        return self.shares_of(n)[self.local_rank]
+        super().__init__(comm.gather_scalars(comm.node_ranks[0]).astype(int).tolist(), comm.rank)
 
 
 class Lane(ABC):
@@ -106,25 +75,14 @@ class Lane(ABC):
         return sent
 
     def _average_vector(self, job: Job, vector: Tensor) -> int:
-        nodes = self.nodes
-        shares = [vector[one] for one in nodes.shares_of(len(vector), job.sender)]
-        own, weight = shares[nodes.local_rank], nodes.count / nodes.size
-        # With this weight the mean of the nodes' sums is that of the ranks. It is cheaper on the
-        # share, but a sum of float16 numbers could overflow.
-        if weight != 1 and vector.dtype == torch.float16:
-            vector, weight = vector.mul_(weight), 1
-        if nodes.local_size > 1:
-            self._sum_in_node(vector)
-        if weight != 1:
-            own.mul_(weight)
-        try:
-            return 0 if job.mean is None else job.mean.average([self.view(own)], job.setting)
-        except Exception:
-            own.fill_(math.nan)  # for the node's other ranks, which must neither wait nor go on
-            raise
-        finally:
-            if nodes.local_size > 1:
-                self._gather_in_node(shares)
+        return self.nodes.average(
+            vector,
+            self.nodes.shares_of(len(vector), job.sender),
+            lambda whole, _: self._sum_in_node(whole),
+            lambda own: 0 if job.mean is None else job.mean.average([self.view(own)], job.setting),
+            lambda whole, shares: self._gather_in_node([whole[one] for one in shares]),
+            may_overflow=vector.dtype == torch.float16,
+        )
 
     @abstractmethod
     def view(self, tensor: Tensor) -> Any:

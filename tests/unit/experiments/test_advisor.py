@@ -36,6 +36,13 @@ def named(found, name):
     return next(way for way in found if way.name == name)
 
 
+@pytest.mark.parametrize("name", ["4 bits", "0.25 bits"])
+def test_few_bits_take_the_time_of_one_message_per_node(name):
+    thin = machine(1e5, ranks=2)
+    one, eight = (named(ways(WORK, nodes), name).seconds for nodes in (thin, thin.of(2, 8)))
+    assert eight == pytest.approx(one, rel=0.05)
+
+
 def test_a_dense_step_is_computing_and_the_ring():
     way = named(ways(WORK, machine(125e6)), "all-reduce")
     ring = 2 * 3 * (1e-5 + 40e6 / (4 * 125e6))

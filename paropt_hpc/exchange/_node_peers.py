@@ -1,0 +1,79 @@
+"""The collectives of `Nodes.average` on one communicator, which thus keeps timeout and traffic."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import gather_in_node, nodes_of, reduce_in_node
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.exchange._nodes import Nodes
+from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.few_bits import ROW
+
+_NOTHING = np.empty(0, np.uint8)
+_TIMED_OUT = "its exchange timed out: "
+_GRACE_SECONDS = 1.5  # in which `Communicator.interrupt` reaches all ranks
+
+
+def leaders_of(comm: Communicator) -> list[int]:
+    """Return the first rank of each rank's node; on a single node, every rank counts as one."""
+    leaders = list(range(comm.size))
+    if 1 < comm.shape.nodes < comm.size and comm._transport.has_mpi:
+        for node in nodes_of(comm):
+            for rank in node:
+                leaders[rank] = node[0]
+    return leaders
+
+
+class NodePeers:
+    """The ranks of a communicator that have the local rank of this one, as `owners.Peers`."""
+
+    def __init__(self, comm: Communicator, nodes: Nodes) -> None:
+        self._comm, self._nodes, self._ranks = comm, nodes, nodes.alike(nodes.local_ranks)
+        self.rank, self.size = self._ranks.index(comm.rank), len(self._ranks)
+
+    def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+        """Send bytes to each peer, and fill a buffer from each; collective over the peers."""
+        sent, filled = [_NOTHING] * self._comm.size, [_NOTHING] * self._comm.size
+        for rank, one, other in zip(self._ranks, outgoing, incoming, strict=True):
+            sent[rank], filled[rank] = one, other
+        with self._outlasting(stages=1):
+            self._comm.swap(sent, filled)
+
+    def average(
+        self, vector: Array, shares: Sequence[slice], between_nodes: Callable[[Array], int]
+    ) -> None:
+        """Run `Nodes.average` on a NumPy vector; collective over the communicator.
+
+        Only the node of a missing rank knows who it is, while the others would blame their peers.
+        So the first timeout is passed on to all ranks.
+        """
+        try:
+            self._nodes.average(vector, shares, self._reduce, between_nodes, self._gather)
+        except CollectiveTimeout as error:
+            self._comm.interrupt(f"{_TIMED_OUT}{error}")
+            raise
+        except RankFailed as error:
+            if timeout := str(error).partition(_TIMED_OUT)[2]:
+                raise CollectiveTimeout(timeout) from error
+            raise
+
+    def _outlasting(self, stages: int) -> AbstractContextManager[None]:
+        """Return a context whose waits end after those of so many earlier stages."""
+        return self._comm.patience(self._comm.timeout + stages * _GRACE_SECONDS)
+
+    def _reduce(self, vector: Array, shares: Sequence[slice]) -> None:
+        if max(one.stop - one.start for one in shares) * len(shares) <= 3 * len(vector):
+            reduce_in_node(self._comm, vector, shares)
+        else:  # a further copy costs less than leaving the sums to a few ranks
+            even = ranges_of(len(vector), len(shares), ROW)
+            reduce_in_node(self._comm, vector, even)
+            gather_in_node(self._comm, vector, even)
+
+    def _gather(self, vector: Array, shares: Sequence[slice]) -> None:
+        if not self._comm._transport.failed:  # else it would hide the error that is being raised
+            with self._outlasting(stages=2):
+                gather_in_node(self._comm, vector, shares)

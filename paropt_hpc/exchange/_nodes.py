@@ -1,0 +1,93 @@
+"""A compressed mean in which a link carries one message per node.
+
+The ranks of a node sum a vector uncompressed. Each then takes one share of it, and averages that in
+few bits with its *peers*, the ranks with the same local rank in the other nodes. At last the node
+gathers the shares. If nodes differ in size, the smallest sets the number of shares.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.few_bits import ROW
+
+InNode = Callable[[Array, Sequence[slice]], None]
+"""A collective of one node, in place on a vector of which each local rank has a share."""
+
+
+class Nodes:
+    """Where some ranks are, as `rank` sees it.
+
+    Attributes
+    ----------
+    leaders, local_ranks : tuple of int
+        For each rank the first rank of its node, and its own number within that node.
+    count, shares : int
+        The number of nodes, and of ranks in the smallest.
+    """
+
+    def __init__(self, leaders: Sequence[int], rank: int) -> None:
+        sizes: Counter[int] = Counter()
+        local_ranks = []
+        for leader in leaders:
+            local_ranks.append(sizes[leader])
+            sizes[leader] += 1
+        self.leaders, self.local_ranks = tuple(leaders), tuple(local_ranks)
+        self.rank, self.size = rank, len(leaders)
+        self.local_rank, self.local_size = local_ranks[rank], sizes[leaders[rank]]
+        self.count, self.shares = len(sizes), min(sizes.values())
+
+    def alike(self, labels: Sequence[int]) -> list[int]:
+        """Return the ranks that have the label of this one."""
+        return [rank for rank, label in enumerate(labels) if label == labels[self.rank]]
+
+    def shares_of(self, n: int, sender: int | None = None) -> list[slice]:
+        """Return, for each rank of this node, the range of n entries that it sends to others.
+
+        A `sender` has all of them.
+        """
+        if sender is not None:
+            return [slice(0, n * (rank == sender)) for rank in range(self.local_size)]
+        return self.padded(ranges_of(n, self.shares, ROW))
+
+    def share_of(self, n: int) -> slice:
+        """Return the range of n entries that this rank sends to other nodes."""
+        return self.shares_of(n)[self.local_rank]
+
+    def padded(self, shares: list[slice]) -> list[slice]:
+        """Return these shares, and an empty one for each further rank of this node."""
+        return shares + [slice(0, 0)] * (self.local_size - len(shares))
+
+    def average(
+        self,
+        vector: Array,
+        shares: Sequence[slice],
+        reduce: InNode,
+        between_nodes: Callable[[Array], int],
+        gather: InNode,
+        *,
+        may_overflow: bool = False,
+    ) -> int:
+        """Replace an array or a tensor by the mean of all ranks; return the bytes sent.
+
+        `between_nodes` averages this rank's share with its peers, and returns those bytes.
+        """
+        own, weight = vector[shares[self.local_rank]], self.count / self.size
+        # With this weight the mean of the nodes' sums is that of the ranks. It is cheaper on the
+        # share, but a sum of float16 numbers could overflow.
+        if weight != 1 and may_overflow:
+            vector *= weight
+        if self.local_size > 1:
+            reduce(vector, shares)
+        if weight != 1 and not may_overflow:
+            own *= weight
+        try:
+            return between_nodes(own)
+        except Exception:
+            own[:] = math.nan  # for the node's other ranks, which must neither wait nor go on
+            raise
+        finally:
+            if self.local_size > 1:
+                gather(vector, shares)
