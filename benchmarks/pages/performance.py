@@ -95,7 +95,18 @@ def ring_seconds() -> dict[str, list[float]]:
 def ring_table() -> str:
     """Return these times in milliseconds."""
     rows = [(case, *(f"{1e3 * s:.0f}" for s in each)) for case, each in ring_seconds().items()]
-    return table(("link", "lower bound", "ring over MPICH", "ring over Open MPI", "MPICH", "Open MPI", "gloo"), rows)
+    return table(
+        (
+            "link",
+            "lower bound",
+            "ring over MPICH",
+            "ring over Open MPI",
+            "MPICH",
+            "Open MPI",
+            "gloo",
+        ),
+        rows,
+    )
 
 
 def texts() -> dict[str, str]:

@@ -83,8 +83,9 @@ paropt::Algorithm algorithm_of(py::handle name) {
 }
 
 // Check an all-reduce. The result runs it, and returns the bytes that it has sent through MPI.
-std::function<std::size_t()> reduction(std::shared_ptr<paropt::Lane> lane, py::handle algorithm_name,
-                                       py::handle buffer, py::handle result, py::handle op_name) {
+std::function<std::size_t()> reduction(std::shared_ptr<paropt::Lane> lane,
+                                       py::handle algorithm_name, py::handle buffer,
+                                       py::handle result, py::handle op_name) {
   const Array in(buffer, false), out(result, true);
   const auto algorithm = algorithm_of(algorithm_name);
   const auto op = named<paropt::Op>(kOps, op_name);
@@ -109,8 +110,9 @@ std::size_t lane_allreduce(std::shared_ptr<paropt::Lane> lane, py::handle algori
 }
 
 std::shared_ptr<paropt::Job> progress_start(paropt::ProgressThread& thread,
-                                            std::shared_ptr<paropt::Lane> lane, py::handle algorithm,
-                                            py::handle buffer, py::handle result, py::handle op) {
+                                            std::shared_ptr<paropt::Lane> lane,
+                                            py::handle algorithm, py::handle buffer,
+                                            py::handle result, py::handle op) {
   return thread.start(reduction(lane, algorithm, buffer, result, op));
 }
 
@@ -162,7 +164,8 @@ py::list lane_share(paropt::Lane& lane, const py::array_t<std::uint8_t, py::arra
     const auto bytes = static_cast<std::size_t>(own.nbytes());
     py::gil_scoped_release release;
     lane.shared();
-    found = lane.explained("the sharing of messages", [&] { return lane.group()->share(from, bytes); });
+    found =
+        lane.explained("the sharing of messages", [&] { return lane.group()->share(from, bytes); });
   }
   py::list views;
   for (const paropt::Shared& shared : found) {
@@ -190,10 +193,12 @@ std::shared_ptr<paropt::Lane> make_lane(const py::int_& comm, std::vector<std::v
                                         std::array<std::size_t, 3> limits, double timeout,
                                         std::string elsewhere, bool background,
                                         const py::object& look) {
-  return std::make_shared<paropt::Lane>(
-      communicator(comm), std::move(nodes), std::move(group),
-      paropt::LaneOptions{{limits[0], limits[1], limits[2]}, timeout, std::move(elsewhere),
-                          background, looking(look)});
+  return std::make_shared<paropt::Lane>(communicator(comm), std::move(nodes), std::move(group),
+                                        paropt::LaneOptions{{limits[0], limits[1], limits[2]},
+                                                            timeout,
+                                                            std::move(elsewhere),
+                                                            background,
+                                                            looking(look)});
 }
 
 // ---- batches ---------------------------------------------------------------------------------
@@ -242,10 +247,14 @@ void bind_batches(py::module_& m) {
   py::class_<Doorbell>(m, "Doorbell").def(py::init<>()).def("set", &Doorbell::set);
   py::class_<Posted>(m, "Batch")
       .def(py::init<std::shared_ptr<paropt::Lane>, int, const Addressed&, const Addressed&>())
-      .def("advance", [](Posted& posted) { return posted.batch.advance(); }, released)
-      .def("advance_until", [](Posted& posted, Doorbell& bell, double interval) {
-        posted.batch.advance_until(bell, interval);
-      }, released)
+      .def(
+          "advance", [](Posted& posted) { return posted.batch.advance(); }, released)
+      .def(
+          "advance_until",
+          [](Posted& posted, Doorbell& bell, double interval) {
+            posted.batch.advance_until(bell, interval);
+          },
+          released)
       .def("wait", &Posted::wait, released);
 }
 
@@ -290,10 +299,14 @@ void bind_lanes(py::module_& m) {
       .def("in_node", &lane_in_node)
       .def("share", &lane_share, py::arg("own"),
            "Return the bytes of every rank, read-only, in memory that the next call overwrites.")
-      .def("set_timeout", [](Lane& lane, double seconds) { lane.waiting().timeout = seconds; }, py::arg("seconds"))
-      .def("cancel", [](Lane& lane) { lane.waiting().cancelled = true; },
-           "From any thread: end the current wait and every later one as on a timeout.")
-      .def("fail", [](Lane& lane) { lane.failed = true; }, "Refuse all later calls.")
+      .def(
+          "set_timeout", [](Lane& lane, double seconds) { lane.waiting().timeout = seconds; },
+          py::arg("seconds"))
+      .def(
+          "cancel", [](Lane& lane) { lane.waiting().cancelled = true; },
+          "From any thread: end the current wait and every later one as on a timeout.")
+      .def(
+          "fail", [](Lane& lane) { lane.failed = true; }, "Refuse all later calls.")
       .def("explain", &Lane::explain, py::arg("reason"))
       .def("memory", &Lane::memory)
       .def("waited", [](const Lane& lane) { return lane.waiting().seconds; })
@@ -323,10 +336,13 @@ PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
   m.def(
       "transfers_left", [] { return paropt::transfers_left.load(); },
       "Number of transfers that failed collectives have left pending in MPI.");
-  m.def("counts", [] {
-    const paropt::Counts& now = paropt::counts();
-    return py::make_tuple(now.sent, now.received, now.messages, now.rounds, now.touched);
-  }, "Of this thread so far: bytes sent and received, messages, rounds, and bytes touched.");
+  m.def(
+      "counts",
+      [] {
+        const paropt::Counts& now = paropt::counts();
+        return py::make_tuple(now.sent, now.received, now.messages, now.rounds, now.touched);
+      },
+      "Of this thread so far: bytes sent and received, messages, rounds, and bytes touched.");
   m.def("isa", [] { return paropt::isa_name(paropt::isa()); });
   m.def("set_isa", &set_isa, py::arg("name"), "Choose an instruction set; meant for tests.");
   py::register_exception_translator(&translate);

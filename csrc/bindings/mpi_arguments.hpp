@@ -19,8 +19,9 @@ inline int bfloat16_number = -1;
 
 // In the order of the enumerations.
 constexpr const char* kOps[] = {"sum", "mean", "min", "max"};
-constexpr const char* kAlgorithms[] = {
-    "ring", "recursive_doubling", "halving_doubling", "shared", "hierarchical", "hierarchical_narrow", "mpi"};
+constexpr const char* kAlgorithms[] = {"ring",   "recursive_doubling", "halving_doubling",
+                                       "shared", "hierarchical",       "hierarchical_narrow",
+                                       "mpi"};
 
 // Empty for any other object than a string.
 inline const char* text_of(py::handle object) {
@@ -75,7 +76,8 @@ class Array {
     return *this && other && (dtype_.is(other.dtype_) || dtype_.equal(other.dtype_));
   }
   bool has_shape_of(const Array& other) const {
-    const auto *a = py::detail::array_proxy(array_.ptr()), *b = py::detail::array_proxy(other.array_.ptr());
+    const auto *a = py::detail::array_proxy(array_.ptr()),
+               *b = py::detail::array_proxy(other.array_.ptr());
     return std::equal(a->dimensions, a->dimensions + a->nd, b->dimensions, b->dimensions + b->nd);
   }
   bool is_apart_from(const Array& other) const {

@@ -7,13 +7,28 @@
 #include <pybind11/stl.h>
 
 #include "bindings/mpi_arguments.hpp"
+#include "collectives/batch.hpp"
 
 namespace paropt::bindings {
 namespace {
 
 // The collectives have the numbers of paropt_hpc.comm.lanes.OPERATIONS.
-enum class Operation { allreduce, allgather, reduce_scatter, neighbor_exchange, broadcast, alltoall, gather, scatter, barrier, send, recv };
-constexpr int kOperations = 11;
+enum class Operation {
+  allreduce,
+  allgather,
+  reduce_scatter,
+  neighbor_exchange,
+  broadcast,
+  alltoall,
+  gather,
+  scatter,
+  barrier,
+  send,
+  recv,
+  swap
+};
+constexpr int kOperations = 12;
+constexpr int kSwapTag = 7310;  // as in paropt_hpc.comm._batch
 
 struct Volume {
   std::uint64_t sent = 0;
@@ -57,7 +72,8 @@ class Call {
     if (!dtype || !(in_place || (out.fits(in) && out.has_shape_of(in)))) return {};
     const auto algorithm = algorithm_at(2, in.bytes, *dtype);
     if (!algorithm) return {};
-    const Volume volume = *algorithm == Algorithm::shared ? ring_volume(in.bytes, *dtype) : Volume{};
+    const Volume volume =
+        *algorithm == Algorithm::shared ? ring_volume(in.bytes, *dtype) : Volume{};
     return run(Operation::allreduce, "the all-reduce", volume,
                [&] { lane_.allreduce(*algorithm, in.data, out.data, in.bytes, *dtype, *op); });
   }
@@ -137,7 +153,37 @@ class Call {
   Result send() { return message(Operation::send); }
   Result recv() { return message(Operation::recv); }
 
+  Result swap() {
+    const std::vector<Array> given = arrays(0, false), taken = arrays(1, true);
+    if (given.empty() || taken.empty() || given[rank_].bytes != taken[rank_].bytes) return {};
+    counted(Operation::swap, {}, [&] {
+      if (taken[rank_].data != given[rank_].data) {
+        std::memmove(taken[rank_].data, given[rank_].data, given[rank_].bytes);
+      }
+      Batch batch(lane_.channel().comm, lane_.channel().duplex(), kSwapTag);
+      for (int to = rank_; (to = (to + 1) % size_) != rank_;) {
+        if (given[to].bytes) batch.send(to, given[to].data, given[to].bytes);
+      }
+      for (int from = rank_; (from = (from + size_ - 1) % size_) != rank_;) {
+        if (taken[from].bytes) batch.receive(from, taken[from].data, taken[from].bytes);
+      }
+      batch.wait(lane_.waiting());
+    });
+    return 1;
+  }
+
  private:
+  // A list with an array for each rank; else empty.
+  std::vector<Array> arrays(int index, bool writable) const {
+    PyObject* const list = arguments_[index];
+    if (!PyList_Check(list) || PyList_GET_SIZE(list) != size_) return {};
+    std::vector<Array> found(size_);
+    for (int rank = 0; rank < size_; ++rank) {
+      if (!(found[rank] = Array(PyList_GET_ITEM(list, rank), writable))) return {};
+    }
+    return found;
+  }
+
   Result message(Operation operation) {
     const bool sends = operation == Operation::send, any = !sends && arguments_[1] == Py_None;
     const Array buffer = array(0, !sends);
@@ -299,6 +345,7 @@ PyMethodDef methods[kOperations] = {
     entry<&Call::barrier, 0>("barrier", "()"),
     entry<&Call::send, 3>("send", "(buffer, dest, tag)"),
     entry<&Call::recv, 3>("recv", "(buffer, source, tag)"),
+    entry<&Call::swap, 2>("swap", "(outgoing, incoming)"),
 };
 
 py::dict functions_of(std::shared_ptr<Entries> entries) {

@@ -80,7 +80,7 @@ void Fold::widen(float* wide, const void* in, std::size_t n) const {
   counts().touched += 6 * n;
   with_narrow_type(dtype, [&](auto* type) {
     using T = std::remove_pointer_t<decltype(type)>;
-    PAROPT_DISPATCH(widen_all(wide, static_cast<const T*>(in), n));
+    PAROPT_DISPATCH(convert_all(wide, static_cast<const T*>(in), n, 1));
   });
 }
 
@@ -97,7 +97,7 @@ void Fold::into_wide(float* wide, const void* in, std::size_t n) const {
 void Fold::narrow(void* out, const float* wide, std::size_t n) const {
   counts().touched += 6 * n;
   with_narrow_type(dtype, [&](auto* type) {
-    PAROPT_DISPATCH(narrow_all(static_cast<decltype(type)>(out), wide, n, divisor));
+    PAROPT_DISPATCH(convert_all(static_cast<decltype(type)>(out), wide, n, divisor));
   });
 }
 

@@ -90,8 +90,9 @@ struct Fold {
 template <class T>
 void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n);
 
-// memcpy by cache lines, at two places in turns, which keeps more of them in flight. The C library copies long buffers in
-// another way, which takes up to twice as long where another core has touched `out` last.
+// memcpy by cache lines, at two places in turns, which keeps more of them in flight. The C library
+// copies long buffers in another way, which takes up to twice as long where another core has
+// touched `out` last.
 void copy_between(void* out, const void* in, std::size_t bytes);
 
 // memcpy within this rank's memory; nothing if both places are the same.

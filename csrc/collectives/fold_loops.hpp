@@ -1,44 +1,124 @@
 // The loops of fold.cpp; see foreach_isa.hpp.
 
-// The unit of folding: one cache line of T, widened. It may take several registers.
-template <class T, class A>
-struct Line {
-  static constexpr std::size_t kItems = 64 / sizeof(T);
-  typedef A Wide __attribute__((vector_size(kItems * sizeof(A))));
+// One register of A. The compiler would keep a wider vector on the stack.
+template <class A>
+struct Register {
+  static constexpr std::size_t kItems = (16 << PAROPT_LEVEL) / sizeof(A);
+  typedef A Vector __attribute__((vector_size(kItems * sizeof(A))));
+  typedef std::uint32_t Bits __attribute__((vector_size(kItems * 4)));
+  typedef std::uint16_t Halves __attribute__((vector_size(kItems * 2)));
 };
+template <class A>
+using Vector = typename Register<typename Accumulator<A>::type>::Vector;
 
-PAROPT_TARGET PAROPT_ALWAYS_INLINE float widened(Float16 x) { return to_float(x); }
-PAROPT_TARGET PAROPT_ALWAYS_INLINE float widened(BFloat16 x) { return to_float(x); }
+// Load and store one register, with the conversions of base/half.hpp.
 template <class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE T widened(T x) {
-  return x;
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<T> load_wide(const T* from) {
+  Vector<T> values;
+  std::memcpy(&values, from, sizeof values);
+  return values;
 }
 
-template <class T, class A>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE T narrowed(A x) {
-  if constexpr (sizeof(T) == sizeof(A)) {
-    return x;
-  } else {
-    return rounded<T>(x);
-  }
+template <class T>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(T* to, Vector<T> values) {
+  std::memcpy(to, &values, sizeof values);
 }
 
-// own = received op own, for scalars and for vectors. Integer sums are unsigned: they wrap.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<float> load_wide(const BFloat16* from) {
+  Register<float>::Halves halves;
+  std::memcpy(&halves, from, sizeof halves);
+#if PAROPT_LEVEL == 1
+  return Vector<float>(_mm256_slli_epi32(_mm256_cvtepu16_epi32(__m128i(halves)), 16));
+#else
+  Register<float>::Bits bits;
+  for (std::size_t i = 0; i < Register<float>::kItems; ++i) bits[i] = halves[i];
+  return Vector<float>(bits << 16);
+#endif
+}
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(BFloat16* to, Vector<float> values) {
+  auto bits = Register<float>::Bits(values);
+  bits =
+      values != values ? (bits >> 16 & 0x8000) | 0x7fc0 : (bits + 0x7fff + (bits >> 16 & 1)) >> 16;
+  const auto halves = __builtin_convertvector(bits, Register<float>::Halves);
+  std::memcpy(to, &halves, sizeof halves);
+}
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<float> load_wide(const Float16* from) {
+#if PAROPT_LEVEL == 2
+  return _mm512_maskz_cvtph_ps(0xffff, _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from)));
+#elif PAROPT_LEVEL == 1
+  return _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(from)));
+#else
+  return Vector<float>{to_float(from[0]), to_float(from[1]), to_float(from[2]), to_float(from[3])};
+#endif
+}
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(Float16* to, Vector<float> values) {
+#if PAROPT_LEVEL == 2
+  const __m256i halves = _mm512_maskz_cvtps_ph(0xffff, values, _MM_FROUND_TO_NEAREST_INT);
+#elif PAROPT_LEVEL == 1
+  const __m128i halves = _mm256_cvtps_ph(values, _MM_FROUND_TO_NEAREST_INT);
+#else
+  Float16 halves[4];
+  for (int i = 0; i < 4; ++i) halves[i] = rounded<Float16>(values[i]);
+#endif
+  std::memcpy(to, &halves, sizeof halves);
+}
+
+// The same for the first n elements of a register.
+template <class A, class T>
+PAROPT_TARGET Vector<A> load_some(const T* from, std::size_t n) {
+  if (n >= Register<A>::kItems) return load_wide(from);
+  T padded[Register<A>::kItems] = {};
+  std::memcpy(padded, from, n * sizeof(T));
+  return load_wide(padded);
+}
+
+template <class A, class T>
+PAROPT_TARGET void store_some(T* to, Vector<A> values, std::size_t n) {
+  if (n >= Register<A>::kItems) return store_wide(to, values);
+  T padded[Register<A>::kItems];
+  store_wide(padded, values);
+  std::memcpy(to, padded, n * sizeof(T));
+}
+
+// Integer sums are unsigned: they wrap.
 template <Op kOp, class V>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void fold_in(V* own, const V& received) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE V folded(V own, V received) {
   if constexpr (kOp == Op::min) {
-    *own = (received < *own) | (received != received) ? received : *own;
+    return (received < own) | (received != received) ? received : own;
   } else if constexpr (kOp == Op::max) {
-    *own = (received > *own) | (received != received) ? received : *own;
+    return (received > own) | (received != received) ? received : own;
   } else {
-    *own = received + *own;
+    return received + own;
   }
 }
 
-template <Op kOp, class A, class T>
-PAROPT_TARGET void fold_all(A* own, const T* received, std::size_t n) {
-#pragma GCC ivdep
-  for (std::size_t i = 0; i < n; ++i) fold_in<kOp, A>(own + i, widened(received[i]));
+// At least one of `factor` and `divisor` is 1, and both are but for a mean.
+template <Op kOp, class A>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<A> scaled(Vector<A> values, A factor, A divisor) {
+  if constexpr (kOp == Op::sum && std::is_floating_point_v<A>) {
+    if (factor != A{1}) return values * factor;
+    if (divisor != A{1}) return values / divisor;
+  }
+  return values;
+}
+
+template <Op kOp, class T>
+PAROPT_TARGET void fold_all(float* own, const T* received, std::size_t n) {
+  for (std::size_t i = 0; i < n; i += Register<float>::kItems) {
+    const auto next = load_some<float>(received + i, n - i);
+    store_some<float>(own + i, folded<kOp>(load_some<float>(own + i, n - i), next), n - i);
+  }
+}
+
+template <class To, class From>
+PAROPT_TARGET void convert_all(To* out, const From* in, std::size_t n, float divisor) {
+  for (std::size_t i = 0; i < n; i += Register<float>::kItems) {
+    store_some<float>(out + i, scaled<Op::sum>(load_some<float>(in + i, n - i), 1.f, divisor),
+                      n - i);
+  }
 }
 
 template <class T>
@@ -54,108 +134,52 @@ PAROPT_TARGET void weigh_all(T* out, T a, const T* x, T b, const T* y, std::size
   for (; i < n; ++i) out[i] = a * x[i] + b * y[i];
 }
 
-template <class T>
-PAROPT_TARGET void widen_all(float* out, const T* in, std::size_t n) {
-  for (std::size_t i = 0; i < n; ++i) out[i] = widened(in[i]);
-}
-
-template <class T>
-PAROPT_TARGET void narrow_all(T* out, const float* in, std::size_t n, float divisor) {
-  for (std::size_t i = 0; i < n; ++i) out[i] = rounded<T>(in[i] / divisor);
-}
-
-template <class A, class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void load_line(typename Line<T, A>::Wide* wide, const T* from) {
-  if constexpr (sizeof(T) == sizeof(A)) {
-    std::memcpy(wide, from, sizeof *wide);
-  } else {
-    A values[Line<T, A>::kItems];
-    for (std::size_t i = 0; i < Line<T, A>::kItems; ++i) values[i] = widened(from[i]);
-    std::memcpy(wide, values, sizeof *wide);
-  }
-}
-
-template <class A, class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_line(T* to, typename Line<T, A>::Wide* wide) {
-  if constexpr (sizeof(T) == sizeof(A)) {
-    std::memcpy(to, wide, sizeof *wide);
-  } else {
-    A values[Line<T, A>::kItems];
-    std::memcpy(values, wide, sizeof *wide);
-    for (std::size_t i = 0; i < Line<T, A>::kItems; ++i) to[i] = rounded<T>(values[i]);
-  }
-}
-
-template <class A, class V>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void scale(V* folded, A factor, A divisor) {
-  if (factor != A{1}) *folded *= factor;
-  if (divisor != A{1}) *folded /= divisor;
-}
-
-// Fold one line of two inputs into two outputs.
-template <Op kOp, class A, class T>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE void reduce_line(const T* a, const T* b, T* x, T* y, A factor,
-                                                    A divisor) {
-  typename Line<T, A>::Wide folded, next;
-  load_line<A>(&folded, a);
-  load_line<A>(&next, b);
-  fold_in<kOp>(&folded, next);
-  scale(&folded, factor, divisor);
-  store_line<A>(x, &folded);
-  store_line<A>(y, &folded);
-}
-
-// Fold elements [0, whole) of two inputs, the case of two ranks; x and y may be the same.
-template <Op kOp, class A, class T>
-PAROPT_TARGET void reduce_pair(const T* a, const T* b, T* x, T* y, std::size_t whole, A factor,
-                               A divisor) {
-  constexpr std::size_t kItems = Line<T, A>::kItems;
-  const std::size_t apart = lines_apart(whole / kItems) * kItems;
-  for (std::size_t at = 0; at < apart; at += kItems) {
-    const std::size_t other = apart + at;
-    reduce_line<kOp, A>(a + at, b + at, x + at, y + at, factor, divisor);
-    reduce_line<kOp, A>(a + other, b + other, x + other, y + other, factor, divisor);
-  }
-  for (std::size_t at = 2 * apart; at < whole; at += kItems) {
-    reduce_line<kOp, A>(a + at, b + at, x + at, y + at, factor, divisor);
-  }
-}
-
-// The result is multiplied by `factor` and divided by `divisor`; at least one of them is 1.
+// Several registers are folded at a time, so that each visit to an input uses whole cache lines.
+// They are from two places of the vectors, which keeps more lines in flight between cores.
 template <Op kOp, class A, class T>
 PAROPT_TARGET void reduce_all(const void* const* in, int inputs, void* const* out, int outputs,
                               std::size_t n, A factor, A divisor) {
-  constexpr std::size_t kItems = Line<T, A>::kItems;
+  constexpr std::size_t kItems = Register<A>::kItems, kRegisters = 8,
+                        kRun = kRegisters / 2 * kItems;
   const auto input = [&](int i) { return static_cast<const T*>(in[i]); };
   const auto output = [&](int i) { return static_cast<T*>(out[i]); };
-  const std::size_t whole = n / kItems * kItems;
-  const bool pair = inputs == 2 && outputs <= 2;
-  if (pair) {
-    reduce_pair<kOp>(input(0), input(1), output(0), output(outputs - 1), whole, factor, divisor);
-  }
-  for (std::size_t at = pair ? whole : 0; at < whole; at += kItems) {
-    typename Line<T, A>::Wide folded, next;
-    load_line<A>(&folded, input(0) + at);
+  const std::size_t apart = n / (2 * kRun) * kRun;
+  const auto place = [=](std::size_t r) { return r / 4 * apart + r % 4 * kItems; };
+  for (std::size_t at = 0; at < apart; at += kRun) {
+    Vector<A> sums[kRegisters];
+#pragma GCC unroll 8
+    for (std::size_t r = 0; r < kRegisters; ++r) sums[r] = load_wide(input(0) + at + place(r));
     for (int i = 1; i < inputs; ++i) {
-      load_line<A>(&next, input(i) + at);
-      fold_in<kOp>(&folded, next);
+      const T* const from = input(i) + at;
+#pragma GCC unroll 8
+      for (std::size_t r = 0; r < kRegisters; ++r) {
+        sums[r] = folded<kOp>(sums[r], load_wide(from + place(r)));
+      }
     }
-    scale(&folded, factor, divisor);
-    for (int o = 0; o < outputs; ++o) store_line<A>(output(o) + at, &folded);
+#pragma GCC unroll 8
+    for (std::size_t r = 0; r < kRegisters; ++r) sums[r] = scaled<kOp>(sums[r], factor, divisor);
+    for (int o = 0; o < outputs; ++o) {
+      T* const to = output(o) + at;
+#pragma GCC unroll 8
+      for (std::size_t r = 0; r < kRegisters; ++r) store_wide(to + place(r), sums[r]);
+    }
   }
-  for (std::size_t at = whole; at < n; ++at) {
-    A folded = widened(input(0)[at]);
-    for (int i = 1; i < inputs; ++i) fold_in<kOp, A>(&folded, widened(input(i)[at]));
-    folded = folded * factor / divisor;
-    for (int o = 0; o < outputs; ++o) output(o)[at] = narrowed<T>(folded);
+  for (std::size_t at = 2 * apart; at < n; at += kItems) {
+    Vector<A> sum = load_some<A>(input(0) + at, n - at);
+    for (int i = 1; i < inputs; ++i) sum = folded<kOp>(sum, load_some<A>(input(i) + at, n - at));
+    sum = scaled<kOp>(sum, factor, divisor);
+    for (int o = 0; o < outputs; ++o) store_some<A>(output(o) + at, sum, n - at);
   }
 }
 
 PAROPT_TARGET inline void copy_bytes(char* out, const char* in, std::size_t bytes) {
   const std::size_t apart = lines_apart(bytes / kLine) * kLine;
   for (std::size_t at = 0; at < apart; at += kLine) {
-    std::memcpy(out + at, in + at, kLine);
-    std::memcpy(out + apart + at, in + apart + at, kLine);
+    for (const std::size_t line : {at, apart + at}) {
+      for (std::size_t i = 0; i < kLine; i += Register<char>::kItems) {
+        store_wide(out + line + i, load_wide(in + line + i));
+      }
+    }
   }
   std::memcpy(out + 2 * apart, in + 2 * apart, bytes - 2 * apart);
 }

@@ -39,7 +39,8 @@ void Lane::broadcast(char* data, std::size_t bytes, int root) {
 
 void Lane::gather_among(const Team& team, const Ranges& chunks, char* data) {
   // Three ranks take fewer steps in a ring.
-  const bool ring = team.size() == 3 || (team.size() > 3 && total(chunks) >= kLongPart * team.size());
+  const bool ring =
+      team.size() == 3 || (team.size() > 3 && total(chunks) >= kLongPart * team.size());
   ring ? ring_allgather(channel_, team, chunks, 1, data)
        : doubling_allgather(channel_, team, chunks, data);
 }
@@ -56,9 +57,9 @@ void Lane::gather_by_leaders(const char* own, char* all, const Ranges& parts) {
       bytes += parts[member].bytes, of_nodes.back().bytes += parts[member].bytes;
     }
   }
-  const bool in_order = std::equal(sorted.begin(), sorted.end(), parts.begin(), [](Range a, Range b) {
-    return a.begin == b.begin && a.bytes == b.bytes;
-  });
+  const bool in_order =
+      std::equal(sorted.begin(), sorted.end(), parts.begin(),
+                 [](Range a, Range b) { return a.begin == b.begin && a.bytes == b.bytes; });
   char* const data = in_order ? all : sums_.take(bytes);
   shared_allgather(*group_, as_shares(here), own, data, longest(parts));
   if (group_->rank() == 0) gather_among(nodes_.team_of(0), of_nodes, data);
@@ -86,7 +87,8 @@ void Lane::gather(const char* own, char* all, std::size_t bytes, int root) {
 }
 
 void Lane::scatter(const char* all, char* own, std::size_t bytes, int root) {
-  // The root would copy all long parts itself, whereas a library may let their receivers fetch them.
+  // The root would copy all long parts itself, whereas a library may let their receivers fetch
+  // them.
   if (on_one_node() && (size() <= 4 || bytes <= shared_part_limit(*group_))) {
     return shared_scatter(*group_, root, all, own, bytes);
   }

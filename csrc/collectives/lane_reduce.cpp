@@ -137,7 +137,8 @@ void Lane::reduce_scatter(Algorithm algorithm, const char* in, char* out, std::s
     ring_reduce_scatter(channel_, all_, parts, fold, in,
                         [&](int chunk) { return chunk == rank() ? out : passing; });
   } else {
-    halving_reduce_scatter(channel_, all_, parts, fold, in, sums_.take(size() > 2 ? bytes : 0), out);
+    halving_reduce_scatter(channel_, all_, parts, fold, in, sums_.take(size() > 2 ? bytes : 0),
+                           out);
   }
 }
 

@@ -79,7 +79,8 @@ void ring_reduce_scatter(Channel& channel, const Team& team, const Ranges& chunk
       channel,
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 1);
-        return Outgoing{ring.right(), t < ring.segments ? in + piece.begin : sum(t, 1), piece.bytes};
+        return Outgoing{ring.right(), t < ring.segments ? in + piece.begin : sum(t, 1),
+                        piece.bytes};
       },
       [&](std::size_t t) { return Incoming{ring.left(), slot(t), ring.piece(t, 2).bytes}; },
       [&](std::size_t t) {

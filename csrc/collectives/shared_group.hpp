@@ -23,7 +23,17 @@ namespace paropt {
 struct SharedControl;
 
 // The kind of a call. The first two have one value for each Op; see with_op().
-enum class Request { reduce = 0, reduce_scatter = 4, gather = 8, share, barrier, broadcast, to_root, from_root, alltoall };
+enum class Request {
+  reduce = 0,
+  reduce_scatter = 4,
+  gather = 8,
+  share,
+  barrier,
+  broadcast,
+  to_root,
+  from_root,
+  alltoall
+};
 
 inline Request with_op(Request request, Op op) {
   return static_cast<Request>(static_cast<int>(request) + static_cast<int>(op));

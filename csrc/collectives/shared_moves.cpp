@@ -7,7 +7,8 @@ namespace paropt {
 namespace {
 
 constexpr std::size_t kLine = 64;
-// Bytes of a window. The first and the last one overlap with nothing, and long ones leave the cache.
+// Bytes of a window. The first and the last one overlap with nothing, and long ones leave the
+// cache.
 constexpr std::size_t kMinWindow = 32 * 1024;
 constexpr std::size_t kMaxWindow = 128 * 1024;
 
@@ -147,7 +148,8 @@ void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, ch
   for (int other = 0; other < group.size(); ++other) {
     if (other == rank) continue;
     const std::size_t theirs = group.places_of(other).in;
-    const char* const cell = group.payload(other, others * theirs) + cell_index(other, rank) * theirs;
+    const char* const cell =
+        group.payload(other, others * theirs) + cell_index(other, rank) * theirs;
     std::uint64_t bytes;
     std::memcpy(&bytes, cell, kHeader);
     if (bytes != taken[other].bytes) {

@@ -3,7 +3,6 @@
 
 #include <mpi.h>
 
-
 #include <atomic>
 #include <cstddef>
 #include <cstdio>

@@ -142,7 +142,8 @@ void tree_scatter(Channel& channel, const Team& team, int root, const char* all,
   batch.wait(channel.waiting);
 }
 
-void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* out, std::size_t bytes) {
+void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* out,
+                    std::size_t bytes) {
   const std::size_t all = team.size() * bytes;
   char *const by_distance = channel.scratch(2 * all), *const given = by_distance + all;
   std::rotate_copy(in, in + team.own * bytes, in + all, by_distance);

@@ -48,7 +48,7 @@ struct Waiting {
   int spins = kSpins;  // polls of memory before the core is yielded
   double awake = kAwake;
   double seconds = 0;                  // waited so far
-  int peer = -1;  // the rank whose message is awaited now, if there is one
+  int peer = -1;                       // the rank whose message is awaited now, if there is one
   bool alone = true;                   // no other thread ran when the core was last yielded
   std::atomic<bool> cancelled{false};  // set by another thread: the wait ends as on a timeout
   std::function<void()> look;          // throws where waiting has become pointless; may be empty

@@ -27,8 +27,8 @@ def duplex_bytes(comm: MPI.Intracomm) -> int:
     """Return the limit for a communicator, the same on all ranks; the first call is collective."""
     from mpi4py import MPI
 
-    if not native.is_open_mpi():
-        return UNLIMITED
+    if comm.Get_attr(_key()) is None and not native.is_open_mpi():
+        comm.Set_attr(_key(), UNLIMITED)
     if comm.Get_attr(_key()) is None:
         host = comm.Split_type(MPI.COMM_TYPE_SHARED)
         own = UNLIMITED if host.Get_size() == comm.Get_size() else _limit_between_hosts()

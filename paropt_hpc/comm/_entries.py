@@ -28,6 +28,7 @@ class Entries:
     barrier: Entry
     send: Entry
     recv: Entry
+    swap: Entry
     take_traffic: Callable[[], Any]
 
 

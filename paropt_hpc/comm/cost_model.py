@@ -245,7 +245,14 @@ class Choice:
         Whether the native module is available; without it only ``"ring"`` and ``"mpi"`` work.
     """
 
-    def __init__(self, shape: Shape, table: Table | None = None, *, native: bool = True, smallest: int | None = None) -> None:
+    def __init__(
+        self,
+        shape: Shape,
+        table: Table | None = None,
+        *,
+        native: bool = True,
+        smallest: int | None = None,
+    ) -> None:
         self._shape = shape
         self._table = table
         self._native = native
@@ -264,7 +271,9 @@ class Choice:
         measured = self._table.choose(nbytes, shape) if self._table else None
         algorithm = narrow = measured or self._model.choose(nbytes, shape)
         if shape.nodes > 1 and nbytes > _SHORT:
-            narrow = "hierarchical_narrow" if shape.node_size > 1 and shape.shares_memory else "ring"
+            narrow = (
+                "hierarchical_narrow" if shape.node_size > 1 and shape.shares_memory else "ring"
+            )
         between = self._model.choose(nbytes, Shape(shape.nodes, shape.nodes, 1, 1, False))
         at_once = min(self._smallest, nbytes // _SHORT)
         in_turns = min(shape.node_size, nbytes // (shape.nodes << 18))

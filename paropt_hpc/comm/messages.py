@@ -37,7 +37,7 @@ class Messages:
         self._fast = self._fast_entries()
 
     def _fast_entries(self) -> Entries:
-        """Return the native entries, unless checking mode or an emulated link must see each call."""
+        """Return the native entries, unless checking mode or an emulated link needs Python."""
         transport = self._transport
         return NO_ENTRIES if transport.checks or transport.options.link else transport.fast
 
@@ -95,6 +95,8 @@ class Messages:
         TypeError, ValueError
             An argument is invalid; nothing has been sent.
         """
+        if idle is None and operation == "swap" and self._fast.swap(outgoing, incoming):
+            return
         if not len(outgoing) == len(incoming) == self.size:
             raise ValueError(
                 f"outgoing and incoming must have a buffer for each of {self.size} ranks, got "

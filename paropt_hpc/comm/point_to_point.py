@@ -182,7 +182,13 @@ def _outgoing(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int)
     return message
 
 
-def sending(transport: Transport, own: NDArray[np.uint8], dest: int, tag: int, link: EmulatedLink | None = None) -> Message:
+def sending(
+    transport: Transport,
+    own: NDArray[np.uint8],
+    dest: int,
+    tag: int,
+    link: EmulatedLink | None = None,
+) -> Message:
     """Begin to send a message, which the caller keeps."""
     fault = f"rank {dest} did not receive a message from rank {transport.rank}"
     send = partial(post_send, transport, own, dest, tag)
@@ -196,7 +202,9 @@ def _incoming(
     return message
 
 
-def receiving(transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int) -> Message:
+def receiving(
+    transport: Transport, own: NDArray[np.uint8], source: int | None, tag: int
+) -> Message:
     """Begin to receive a message, which the caller keeps."""
     from mpi4py import MPI
 

@@ -107,7 +107,9 @@ def ring_allreduce(
     segment_bytes = min(segment_bytes, duplex_bytes(comm))
     if module is not None and comm.Get_size() > 1:
         limits = segment_bytes, segment_bytes, max_count
-        lane = module.Lane(comm.handle, [range(comm.Get_size())], None, limits, 0.0, "", False, None)
+        lane = module.Lane(
+            comm.handle, [range(comm.Get_size())], None, limits, 0.0, "", False, None
+        )
         sent = int(lane.allreduce("ring", flat, flat, op))
     else:
         sent = run_reference(comm, flat, op, segment_bytes, max_count)
@@ -289,7 +291,9 @@ def _narrow_reference(
     """Reduce 16-bit floats: chunks go directly to their owners, see ``ring_allreduce.hpp``."""
     chunks = np.array_split(flat, comm.Get_size())
     starts = range(0, chunks[0].size, segment)
-    return sum(_scatter(comm, [one[at : at + segment] for one in chunks], op, wait) for at in starts)
+    return sum(
+        _scatter(comm, [one[at : at + segment] for one in chunks], op, wait) for at in starts
+    )
 
 
 def _scatter(comm: MPI.Intracomm, chunks: list[NDArray[Any]], op: str, wait: Wait) -> int:

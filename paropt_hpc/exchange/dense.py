@@ -25,7 +25,16 @@ from paropt_hpc.settings import PositiveFloat
 
 __all__ = ["BUCKET_BYTES", "Algorithm", "Dense", "DenseConfig"]
 
-Algorithm = Literal["auto", "mpi", "ring", "recursive_doubling", "shared", "hierarchical", "nccl"]
+Algorithm = Literal[
+    "auto",
+    "mpi",
+    "ring",
+    "recursive_doubling",
+    "halving_doubling",
+    "shared",
+    "hierarchical",
+    "nccl",
+]
 
 BUCKET_BYTES = 4 << 20
 """Size of a bucket: large enough for full bandwidth, small enough to overlap with computation."""

@@ -12,9 +12,7 @@ from contextlib import contextmanager, suppress
 from multiprocessing import context, reduction, util
 from typing import Any
 
-from paropt_hpc._cores import usable_cores
-
-__all__ = ["WORKERS", "usable_cores"]
+__all__ = ["WORKERS"]
 
 _GUARD = "trap '' HUP INT TERM USR1 USR2; exec >&- 2>&-; read -r _; kill -s KILL 0"
 

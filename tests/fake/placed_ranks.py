@@ -39,7 +39,9 @@ def reduction_faults(world, comm, n, dtype, op):
     rows = np.random.default_rng(n).standard_normal((comm.size, n)).astype(dtype)
     own, exact = rows[comm.rank].copy(), getattr(np, op)(rows.astype(np.float64), axis=0)
     result = comm.allreduce(own, op, out=np.empty_like(own))
-    tolerance = 8 * comm.size * float(ml_dtypes.finfo(dtype).eps) / (comm.size if op == "mean" else 1)
+    tolerance = (
+        8 * comm.size * float(ml_dtypes.finfo(dtype).eps) / (comm.size if op == "mean" else 1)
+    )
     part, whole = np.empty(n // comm.size, dtype), own[: n - n % comm.size].copy()
     comm.reduce_scatter(whole, part, op)
     comm.allreduce(whole, op)

@@ -45,6 +45,7 @@ def calls_of(comm, n):
         "gather": (part, whole),
         "scatter": (whole, part),
         "barrier": (),
+        "swap": ([part] * comm.size, np.split(whole, comm.size)),
     }
     return calls | {0: {"send": (part, 1)}, 1: {"recv": (part,)}}.get(comm.rank, {})
 
@@ -118,7 +119,11 @@ def test_no_message_of_an_exchange_exceeds_the_duplex_limit(world, monkeypatch):
 
 @pytest.mark.parametrize(
     ("state", "transports", "limit"),
-    [("1: DOWN", "", 63 << 10), ("4: ACTIVE", "^tcp", 1 << 30), ("4: ACTIVE", "tcp,self", 63 << 10)],
+    [
+        ("1: DOWN", "", 63 << 10),
+        ("4: ACTIVE", "^tcp", 1 << 30),
+        ("4: ACTIVE", "tcp,self", 63 << 10),
+    ],
 )
 def test_only_tcp_has_a_duplex_limit(world, monkeypatch, tmp_path, state, transports, limit):
     (port := tmp_path / "infiniband/mlx5_0/ports/1").mkdir(parents=True)

@@ -78,7 +78,9 @@ def test_a_long_vector_pays_the_latencies_once(run_ranks):
         assert found["rounds"] <= 2 * (5 - 1)
 
 
-@pytest.mark.parametrize(("ranks", "steps", "volume"), [(16, 8, 2 * 15 / 16), (11, 8, 1 + 2 * 7 / 8)])
+@pytest.mark.parametrize(
+    ("ranks", "steps", "volume"), [(16, 8, 2 * 15 / 16), (11, 8, 1 + 2 * 7 / 8)]
+)
 def test_halving_and_doubling_takes_few_rounds_and_few_bytes(run_ranks, ranks, steps, volume):
     (found,) = busiest(run_ranks, [1] * ranks, [32 << 10], "halving_doubling")
     assert found["messages"] <= found["rounds"] == steps

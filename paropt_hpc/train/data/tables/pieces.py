@@ -10,10 +10,10 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._cores import usable_cores
 from paropt_hpc.errors import DataError
 from paropt_hpc.kernels import rng
 from paropt_hpc.runs._memory import check_memory
-from paropt_hpc.runs._workers import usable_cores
 from paropt_hpc.train.data.config import DataConfig
 from paropt_hpc.train.data.files import TABLES, detect_format
 from paropt_hpc.train.data.tables.cells import Cells
