@@ -198,10 +198,10 @@ def timings(rows: list[tuple[int, dict[str, float]]]) -> None:
     table = Table("bytes", *rows[0][1], box=box.SIMPLE_HEAD)
     for nbytes, times in rows:
         best = min(times.values())
-        cells = (
-            f"[green]{1e6 * t:,.1f} us[/]" if t == best else f"{1e6 * t:,.1f} us"
-            for t in times.values()
-        )
+        texts = {
+            t: "skipped" if t == float("inf") else f"{1e6 * t:,.1f} us" for t in times.values()
+        }
+        cells = (f"[green]{texts[t]}[/]" if t == best else texts[t] for t in times.values())
         table.add_row(f"{nbytes:,}", *cells)
     _out().print(table, highlight=False)
 

@@ -1,36 +1,26 @@
 """Choose the fastest all-reduce, by a cost model or by a table measured on the machine.
 
-The model predicts the seconds for n bytes and P ranks on N nodes of up to R ranks. ``a`` is the
-latency of a message in seconds, ``b`` its bandwidth in bytes per second:
-
-==================  ============================================================================
-ring                ``2 (P-1) (a + n / (P b))``: ``a`` is the mean latency around the ring, which
-                    leaves each node once, ``b`` the bandwidth of the slowest link
-recursive_doubling  ``d (a + n / b)`` with ``d = floor(log2 P)``, plus ``2 (a + n / b)`` if P is
-                    not a power of two. The first ``log2 R`` steps are inside a node; in the others
-                    the ranks of a node share a link: ``n R`` for ``n``
-shared              ``3 s + 4 n / m``: three synchronisations, and four passes over memory
-hierarchical        shared, plus the faster of ring and recursive doubling between N leaders
-==================  ============================================================================
-
-``s`` is the latency and ``m`` the bandwidth per rank of a node's shared memory. The formulas of the
-first two are those of Thakur, Rabenseifner and Gropp (Int. J. High Perform. Comput. Appl. 19(1),
-2005) without the term for arithmetic, which is negligible beside memory access. For the sparse
-all-reduce see :func:`paropt_hpc.exchange.sparse_ranges.choose_scheme`.
+A communicator chooses once, for ranges of sizes. If its network was not measured, it takes the
+algorithm that loses least in the worse of two cases, 1 Gbit/s Ethernet and 100 Gbit/s InfiniBand.
+The formulas are in :mod:`paropt_hpc.comm._costs`. For the sparse all-reduce see
+:func:`paropt_hpc.exchange.sparse_ranges.choose_scheme`.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import os
 import sys
+from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from paropt_hpc._deprecation import old_members
+from paropt_hpc.comm._costs import FLAT, CostModel, Levels, Link, Shape, best_algorithm, best_levels
 from paropt_hpc.errors import ConfigError, on_every_rank
 
 if TYPE_CHECKING:
@@ -51,103 +41,14 @@ __all__ = [
 ALGORITHMS = ("mpi", "ring", "recursive_doubling", "halving_doubling", "shared", "hierarchical")
 
 _VERSION = 1
-_FLAT = ("recursive_doubling", "ring", "halving_doubling")
 _SHORT = 8 * 1024  # bytes; for fewer, latency counts and not bytes
-
-
-class Shape(NamedTuple):
-    """Numbers of ranks and nodes, from which algorithms are chosen; the same on all ranks."""
-
-    ranks: int
-    nodes: int
-    node_size: int  # largest number of ranks on a node
-    leaders: int  # per node
-    shares_memory: bool
-
-    def algorithms(self) -> tuple[str, ...]:
-        """Return the names of our algorithms that work here."""
-        names = list(_FLAT)
-        if self.shares_memory:
-            names.append("shared" if self.nodes == 1 else "hierarchical")
-        return tuple(names)
-
-
-class Link(NamedTuple):
-    """Latency and bandwidth of messages between ranks."""
-
-    latency: float  # seconds per message
-    bandwidth: float  # bytes per second and rank while all ranks send
-
+# The sizes at which the model's ranges may end: 32 in each octave, up to a terabyte.
+_LIMITS = tuple(nbytes << power for power in range(35) for nbytes in range(32, 64))
 
 _SLOW = Link(5e-5, 1.25e8)  # Ethernet of 1 Gbit/s
-
-
-@dataclass(frozen=True)
-class CostModel:
-    """The cost model: latencies in seconds, bandwidths in bytes per second; see the module."""
-
-    link_latency: float = 2e-6  # messages between nodes: 100 Gbit/s InfiniBand
-    link_bandwidth: float = 12.5e9
-    node_latency: float = 1e-6  # MPI messages inside a node
-    node_bandwidth: float = 2e9
-    memory_latency: float = 2e-7  # synchronisation of two cores through a cache line
-    memory_bandwidth: float = 6e10
-
-    def seconds(self, algorithm: str, nbytes: int, shape: Shape) -> float:
-        """Predict the seconds of an all-reduce of `nbytes`; ValueError for other algorithms."""
-        if algorithm == "ring":
-            return self._ring(nbytes, shape)
-        if algorithm == "recursive_doubling":
-            return self._doubling(nbytes, shape)
-        if algorithm == "halving_doubling":
-            steps = shape.ranks.bit_length() - 1
-            link = self.link(shape)
-            pairs = bool(shape.ranks & (shape.ranks - 1))
-            volume = 2 * nbytes * (1.02 - 0.5**steps + pairs)
-            return 2 * (steps + pairs) * link.latency + volume / link.bandwidth
-        memory = 3 * self.memory_latency + 4 * nbytes / self.memory_bandwidth
-        if algorithm == "shared":
-            return memory
-        if algorithm == "hierarchical":
-            leaders = Shape(shape.nodes, shape.nodes, 1, 1, shares_memory=False)
-            return memory + min(self.seconds(name, nbytes, leaders) for name in _FLAT)
-        raise ValueError(f"algorithm must have a cost model, got {algorithm!r}")
-
-    def _ring(self, nbytes: int, shape: Shape) -> float:
-        # Each chunk passes all links in turn, and ranks do not wait for each other between steps.
-        # So the mean latency and the smallest bandwidth count.
-        between = shape.nodes if shape.nodes > 1 else 0
-        inside = shape.ranks - between
-        latency = (between * self.link_latency + inside * self.node_latency) / shape.ranks
-        slowest = self.node_bandwidth if inside else math.inf
-        bandwidth = min(slowest, self.link_bandwidth if between else math.inf)
-        return 2 * (shape.ranks - 1) * (latency + nbytes / (shape.ranks * bandwidth))
-
-    def _doubling(self, nbytes: int, shape: Shape) -> float:
-        steps = shape.ranks.bit_length() - 1
-        if shape.ranks & (shape.ranks - 1):
-            steps += 2  # surplus ranks send their vector to a neighbour and receive the result
-        inside = steps if shape.nodes == 1 else shape.node_size.bit_length() - 1
-        step = self.node_latency + nbytes / self.node_bandwidth
-        across = self.link_latency + nbytes * shape.node_size / self.link_bandwidth
-        return inside * step + (steps - inside) * across
-
-    def link(self, shape: Shape) -> Link:
-        """Return latency and bandwidth per rank while all ranks send."""
-        if shape.nodes == 1:
-            return Link(self.node_latency, self.node_bandwidth)
-        return Link(self.link_latency, self.link_bandwidth / shape.node_size)
-
-    def measured(self, link: Link, shape: Shape) -> CostModel:
-        """Return this model with a measured link in place of the default."""
-        if shape.nodes == 1:
-            return replace(self, node_latency=link.latency, node_bandwidth=link.bandwidth)
-        bandwidth = link.bandwidth * shape.node_size
-        return replace(self, link_latency=link.latency, link_bandwidth=bandwidth)
-
-    def choose(self, nbytes: int, shape: Shape) -> str:
-        """Return the algorithm with the least predicted time."""
-        return min(shape.algorithms(), key=lambda name: self.seconds(name, nbytes, shape))
+# What an unknown network may be. Data that arrives from it is not in the core's cache.
+_FAST = CostModel(node_latency=7e-7, memory_bandwidth=3e10, nominal=True)
+_UNKNOWN = (replace(_FAST, link_latency=_SLOW.latency, link_bandwidth=_SLOW.bandwidth), _FAST)
 
 
 @dataclass(frozen=True)
@@ -233,6 +134,53 @@ class SizeRange(NamedTuple):
     stripes: int  # of that; the ring has one for each rank of the largest node
 
 
+@lru_cache(maxsize=256)
+def _modelled(models: tuple[CostModel, ...], shape: Shape, smallest: int) -> tuple[SizeRange, ...]:
+    """Return the plan for a network that may be any of `models`.
+
+    The formulas use only correctly rounded operations, so ranks on different processors agree.
+    """
+
+    def choose(nbytes: int) -> tuple[str, str, str, int]:
+        levels = best_levels(models, nbytes, shape, smallest)
+        algorithm = best_algorithm(models, nbytes, shape, levels)
+        between = levels.between if shape.node_size > 1 else algorithm
+        return algorithm, _narrow(algorithm, nbytes, shape), between, levels.stripes
+
+    def range_from(first: int) -> SizeRange:
+        chosen = choose(_LIMITS[first])
+        end = bisect_left(_LIMITS, True, first + 1, key=lambda nbytes: choose(nbytes) != chosen)
+        return SizeRange(_LIMITS[end - 1], *chosen)
+
+    plan = [range_from(0)]
+    while plan[-1].limit < _LIMITS[-1]:
+        plan.append(range_from(_LIMITS.index(plan[-1].limit) + 1))
+    return tuple(plan)
+
+
+def _tuned(plan: Sequence[SizeRange], table: Table, shape: Shape) -> list[SizeRange]:
+    """Return a plan with the algorithms of a table, where that has any."""
+    rows = table.choices.get(shape_key(shape), [])
+    limits = {one.limit for one in plan} | {_SHORT} | {n for n, _ in rows if 0 <= n < _LIMITS[-1]}
+    ranges = []
+    for limit in sorted(limits):
+        one = _range_of(plan, limit)
+        name = table.choose(limit, shape) or one.algorithm
+        ranges.append(one._replace(limit=limit, algorithm=name, narrow=_narrow(name, limit, shape)))
+    return [[*same][-1] for _, same in groupby(ranges, lambda one: one[1:])]
+
+
+def _narrow(algorithm: str, nbytes: int, shape: Shape) -> str:
+    """Return the algorithm for 16-bit floats: long vectors cross the network without widening."""
+    if shape.nodes == 1 or nbytes <= _SHORT:
+        return algorithm
+    return "hierarchical_narrow" if shape.has_levels else "ring"
+
+
+def _range_of(plan: Sequence[SizeRange], nbytes: int) -> SizeRange:
+    return next((one for one in plan if nbytes <= one.limit), plan[-1])
+
+
 class Choice:
     """Chooses the algorithm for each size on one communicator; local, the same on all ranks.
 
@@ -243,6 +191,13 @@ class Choice:
         Measurements for any shapes.
     native : bool
         Whether the native module is available; without it only ``"ring"`` and ``"mpi"`` work.
+    smallest : int, optional
+        Ranks of the smallest node; by default all nodes are equal.
+
+    Attributes
+    ----------
+    plan : list of SizeRange
+        By ascending limits; the last range is also for all larger sizes.
     """
 
     def __init__(
@@ -261,23 +216,9 @@ class Choice:
         model = CostModel()
         self._model = model if measured is None else model.measured(measured, shape)
         self._smallest = smallest or shape.node_size
-        rows = [] if table is None else table.choices.get(shape_key(shape), [])
-        limits = sorted({*(1 << power for power in range(4, 36)), *(max(0, n) for n, _ in rows)})
-        ranges = [self._range(limit) for limit in limits] if native and shape.ranks > 1 else []
-        self.plan = [[*same][-1] for _, same in groupby(ranges, lambda one: one[1:])]
-
-    def _range(self, nbytes: int) -> SizeRange:
-        shape = self._shape
-        measured = self._table.choose(nbytes, shape) if self._table else None
-        algorithm = narrow = measured or self._model.choose(nbytes, shape)
-        if shape.nodes > 1 and nbytes > _SHORT:
-            narrow = (
-                "hierarchical_narrow" if shape.node_size > 1 and shape.shares_memory else "ring"
-            )
-        between = self._model.choose(nbytes, Shape(shape.nodes, shape.nodes, 1, 1, False))
-        at_once = min(self._smallest, nbytes // _SHORT)
-        in_turns = min(shape.node_size, nbytes // (shape.nodes << 18))
-        return SizeRange(nbytes, algorithm, narrow, between, max(shape.leaders, at_once, in_turns))
+        models = (self._model,) if self._measured else _UNKNOWN
+        self._modelled = _modelled(models, shape, self._smallest)
+        self.plan = list(self._modelled) if table is None else _tuned(self._modelled, table, shape)
 
     def choose(self, algorithm: str, nbytes: int, *, narrow: bool = False) -> str:
         """Return `algorithm`, or for ``"auto"`` the fastest for a buffer of `nbytes`.
@@ -302,7 +243,7 @@ class Choice:
         if algorithm == "auto":
             if not self._native:
                 return "ring"
-            found = next((one for one in self.plan if nbytes <= one.limit), self.plan[-1])
+            found = _range_of(self.plan, nbytes)
             return found.narrow if narrow else found.algorithm
         self._check(algorithm)
         return algorithm
@@ -310,7 +251,7 @@ class Choice:
     def ours(self, nbytes: int) -> str:
         """Return the fastest of our algorithms, which give the same bits on all ranks."""
         chosen = self.choose("auto", nbytes)
-        return self._model.choose(nbytes, self._shape) if chosen == "mpi" else chosen
+        return _range_of(self._modelled, nbytes).algorithm if chosen == "mpi" else chosen
 
     def predicted(self, nbytes: int) -> tuple[Link, float]:
         """Return the link, and the predicted seconds of our dense all-reduce of `nbytes`.
@@ -319,15 +260,19 @@ class Choice:
         that was not measured is assumed to be Ethernet of 1 Gbit/s.
         """
         model = self._model if self._measured else self._model.measured(_SLOW, self._shape)
-        name = model.choose(nbytes, self._shape) if self._native else "ring"
-        return model.link(self._shape), model.seconds(name, nbytes, self._shape)
+        return model.link(self._shape), self.seconds(self.ours(nbytes), nbytes, model)
 
-    def seconds(self, algorithm: str, nbytes: int) -> float:
-        """Predict the seconds of an all-reduce; ``"mpi"`` is assumed to be as fast as the ring."""
+    def seconds(self, algorithm: str, nbytes: int, model: CostModel | None = None) -> float:
+        """Predict the seconds of an all-reduce by this plan, on its own network or on `model`.
+
+        ``"mpi"`` is assumed to be as fast as the ring.
+        """
         if self._shape.ranks == 1:
             return 0.0
         name = "ring" if algorithm == "mpi" else algorithm
-        return self._model.seconds(name, nbytes, self._shape)
+        found = _range_of(self.plan, nbytes)
+        levels = Levels(found.between, found.stripes, self._smallest)
+        return (model or self._model).seconds(name, nbytes, self._shape, levels)
 
     def shared_reach(self) -> int:
         """Return the size in bytes up to which ``"auto"`` is ``"shared"`` on one node."""
@@ -339,7 +284,7 @@ class Choice:
             return
         if not self._native:
             raise ConfigError(f"algorithm {algorithm!r} needs the native module; use 'ring'")
-        if algorithm not in _FLAT and not self._shape.shares_memory:
+        if algorithm not in FLAT and not self._shape.shares_memory:
             raise ConfigError(f"algorithm {algorithm!r} needs shared memory; use 'ring'")
         if algorithm == "shared" and self._shape.nodes > 1:
             raise ConfigError("algorithm 'shared' works inside one node; use 'hierarchical'")

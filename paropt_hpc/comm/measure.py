@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.cost_model import CostModel, Link, Shape, Table, shape_key
@@ -14,6 +15,9 @@ __all__ = ["measure"]
 
 DEFAULT_SIZES = tuple([4**power for power in range(1, 14)])
 """Default sizes of `measure` in bytes: 4 B to 64 MiB."""
+
+# A call that takes this many seconds, and this many times as long as the best, is not repeated.
+_SLOW, _FAR_BEHIND = 0.05, 4
 
 
 def measure(
@@ -31,9 +35,11 @@ def measure(
     sizes : sequence of int
         In bytes, multiples of 4.
     repeats : int
-        Calls per size and algorithm, interleaved; the buffer is rewritten before each.
+        Calls per size and algorithm, interleaved; the buffer is rewritten before each. An
+        algorithm that is slow and far behind is only called twice.
     report : callable, optional
         Called on every rank after each size, with the size and the seconds of each algorithm.
+        These are infinite for one that was given up at a smaller size.
 
     Returns
     -------
@@ -41,12 +47,13 @@ def measure(
         For the shape of `comm` only; the same on all ranks.
     """
     names = ("mpi", *comm.shape.algorithms())
-    rows = []
+    contenders, rows = list(names), []
     found: dict[int, dict[str, float]] = {}
     for nbytes in sorted(sizes):
-        times = found[nbytes] = _timed(comm, nbytes, names, repeats)
+        times = found[nbytes] = _timed(comm, nbytes, contenders, repeats)
+        contenders = [name for name in contenders if not _given_up(name, times)]
         if report is not None:
-            report(nbytes, times)
+            report(nbytes, dict.fromkeys(names, math.inf) | times)
         rows.append((nbytes, min(times, key=lambda name: times[name])))
     # Sizes between two measured ones use the nearer one: the limit is the geometric mean.
     limits = [math.isqrt(a[0] * b[0]) for a, b in pairwise(rows)]
@@ -56,33 +63,56 @@ def measure(
     return Table(choices, {key: _fitted(found, comm.shape)})
 
 
+def _hopeless(name: str, times: dict[str, float]) -> bool:
+    return times[name] > max(_SLOW, _FAR_BEHIND * min(times.values()))
+
+
+def _given_up(name: str, times: dict[str, float]) -> bool:
+    """Return whether to skip larger sizes: doubling has few latencies, so it loses by its bytes.
+
+    On full nodes, a single call of it for the largest size can take minutes.
+    """
+    return name in ("recursive_doubling", "halving_doubling") and _hopeless(name, times)
+
+
 def _fitted(found: dict[int, dict[str, float]], shape: Shape) -> Link:
     """Fit the model's link: latency from the shortest vector, bandwidth from the longest."""
     shortest, longest = min(found), max(found)
     # Subtract the predicted time inside the nodes. At least a tenth must remain for the link.
     none = CostModel().measured(Link(0.0, math.inf), shape)
     unit = CostModel().measured(Link(1.0, math.inf), shape)
-    doubling, base = found[shortest]["recursive_doubling"], none._doubling(0, shape)
-    latency = max(doubling - base, doubling / 10) / (unit._doubling(0, shape) - base)
+    name = "recursive_doubling"
+    doubling, base = found[shortest][name], none.seconds(name, 0, shape)
+    latency = max(doubling - base, doubling / 10) / (unit.seconds(name, 0, shape) - base)
     late = none.measured(Link(latency, math.inf), shape)
     ring = found[longest]["ring"]
-    rest = max(ring - late._ring(0, shape), ring / 10)
+    rest = max(ring - late.seconds("ring", 0, shape), ring / 10)
     bandwidth = 2 * (shape.ranks - 1) * longest / (shape.ranks * rest)
     sharing = 1 if shape.nodes == 1 else shape.node_size  # the ring leaves a node once
     return Link(latency, bandwidth / sharing)
 
 
 def _timed(comm: Communicator, nbytes: int, names: Sequence[str], repeats: int) -> dict[str, float]:
-    """Return the seconds of each algorithm: median over the calls, maximum over the ranks."""
+    """Return the seconds of each algorithm: the median over the calls, after two to warm up."""
+    times = dict(zip(names, _calls(comm, nbytes, names, 2).min(axis=1).tolist(), strict=True))
+    close = [name for name in names if not _hopeless(name, times)]
+    medians = np.median(_calls(comm, nbytes, close, repeats), axis=1)
+    return times | dict(zip(close, medians.tolist(), strict=True))
+
+
+def _calls(
+    comm: Communicator, nbytes: int, names: Sequence[str], turns: int
+) -> NDArray[np.float64]:
+    """Return the seconds of the slowest rank, by algorithm and turn; the same on all ranks."""
     values = np.arange(nbytes // 4, dtype=np.float32)
     buffer = np.empty_like(values)
-    seconds = np.empty((len(names), repeats))
-    for turn in range(-2, repeats):  # two turns to warm up
+    seconds = np.empty((len(names), turns))
+    for turn in range(turns):
         for row, name in enumerate(names):
             buffer[:] = values
             comm.barrier()
             start = time.perf_counter()
             comm.allreduce(buffer, "sum", name)
             seconds[row, turn] = time.perf_counter() - start
-    comm.allreduce(seconds, "max", "ring")
-    return dict(zip(names, np.median(seconds, axis=1).tolist(), strict=True))
+    comm.allreduce(seconds, "max")
+    return seconds

@@ -42,7 +42,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from paropt_hpc._deprecation import old_arguments
-from paropt_hpc.comm.cost_model import CostModel, Shape
+from paropt_hpc.comm.cost_model import Choice, CostModel, Shape
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
@@ -141,8 +141,10 @@ class Machine:
         nbytes = math.ceil(nbytes)
         if self.ranks == 1:
             return 0.0
-        chooser = self.costs if self.tuned else CostModel()
-        return self.costs.seconds(chooser.choose(nbytes, self.shape), nbytes, self.shape)
+        if self.tuned:
+            return self.best_allreduce(nbytes)[1]
+        choice = Choice(self.shape)
+        return choice.seconds(choice.ours(nbytes), nbytes, self.costs)
 
     def best_allreduce(self, nbytes: int) -> tuple[str, float]:
         """Return name and seconds of the fastest all-reduce; for more than one rank."""

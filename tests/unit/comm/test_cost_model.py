@@ -1,13 +1,17 @@
 """The latency-bandwidth model and the table that replaces it."""
 
 import json
-from itertools import pairwise
+import math
+from itertools import groupby
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from paropt_hpc.comm import measure
 from paropt_hpc.comm.cost_model import Choice, CostModel, Link, Shape, Table, table_path
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.experiments.advisor import Machine
 
 
 def shape(nodes, node_size=1, shares_memory=False):
@@ -25,6 +29,9 @@ MODEL = CostModel(link_latency=1e-5, link_bandwidth=1e9)
         (4, "recursive_doubling", 0, 2e-5),  # log2 P messages
         (4, "recursive_doubling", 10**9, 2e-5 + 2),
         (6, "recursive_doubling", 0, 4e-5),  # two steps among four, two messages of the pairs
+        (4, "halving_doubling", 10**9, 4e-5 + 1.5),  # the ring's bytes in 2 log2 P messages
+        (6, "halving_doubling", 0, 6e-5),
+        (6, "halving_doubling", 10**9, 6e-5 + 3.5),  # the pairs send whole vectors
         (2, "ring", 10**9, 2e-5 + 1),
         (2, "recursive_doubling", 10**9, 1e-5 + 1),
     ],
@@ -58,12 +65,68 @@ def test_a_link_is_recovered_from_predicted_times(here):
     assert fitted.bandwidth == pytest.approx(link.bandwidth, rel=0.01)
 
 
-def test_short_vectors_use_recursive_doubling_and_long_ones_the_ring():
-    assert MODEL.choose(8, shape(16)) == "recursive_doubling"
-    assert MODEL.choose(10**8, shape(16)) == "ring"
+def test_medium_vectors_are_halved_and_long_ones_use_the_ring():
+    expected = ["recursive_doubling", "halving_doubling", "ring"]
     choices = [MODEL.choose(2**power, shape(16)) for power in range(32)]
-    changes = sum(a != b for a, b in pairwise(choices))
-    assert changes == 1  # a single threshold
+    assert [name for name, _ in groupby(choices)] == expected
+    plan = Choice(shape(16, shares_memory=True)).plan
+    assert [name for name, _ in groupby(one.algorithm for one in plan)] == expected
+
+
+def test_the_ranks_of_a_node_share_its_memory_bandwidth():
+    model = CostModel(memory_latency=0, flag_seconds=0, memory_bandwidth=1e10)
+    assert model.seconds("shared", 10**9, shape(1, 2, True)) == pytest.approx(4 / 10)
+    assert model.seconds("shared", 10**9, shape(1, 100, True)) == pytest.approx(5.96 / 4)
+
+
+def test_a_small_node_pays_the_latencies_of_each_turn():
+    latencies = CostModel(link_latency=1e3)
+    choice = Choice(Shape(18, 3, 8, 1, shares_memory=True), smallest=2)
+    assert choice.seconds("hierarchical", 10**8, latencies) == pytest.approx(4 * 4e3, rel=1e-3)
+    assert max(one.stripes for one in choice.plan if one.limit < 10**4) <= 2
+
+
+@pytest.mark.parametrize("nodes", [3, 16, 100, 1024])
+@pytest.mark.parametrize("link", [(5e-5, 1.25e8), (1e-5, 1.25e9), (2e-6, 12.5e9)])
+def test_the_untuned_plan_suits_slow_and_fast_networks(nodes, link):
+    model, here = CostModel(*link, memory_bandwidth=3e10, nominal=True), shape(nodes)
+    choice = Choice(here)
+    for nbytes in (one.limit + more for one in choice.plan for more in (0, 1)):
+        seconds = {name: model.seconds(name, nbytes, here) for name in here.algorithms()}
+        assert seconds[choice.choose("auto", nbytes)] <= 1.25 * min(seconds.values())
+
+
+@pytest.mark.parametrize("nodes", [2, 3, 16])
+@pytest.mark.parametrize(("largest", "smallest"), [(2, 1), (8, 8), (48, 7), (128, 128)])
+def test_plans_are_short_and_use_all_ranks_for_long_vectors(nodes, largest, smallest):
+    here = Shape((nodes - 1) * largest + smallest, nodes, largest, 1, shares_memory=True)
+    plan = Choice(here, smallest=smallest).plan
+    assert len(plan) <= 10
+    long = {(one.algorithm, one.narrow, one.stripes) for one in plan if one.limit > 2**23}
+    assert long == {("hierarchical", "hierarchical_narrow", largest)}
+
+
+def test_the_advisor_predicts_the_untuned_plan():
+    costs = CostModel(link_latency=1e-3, link_bandwidth=1e9)
+    # It takes the ring between 12 nodes, although this network has too much latency for that.
+    seconds = Machine(shape(12, 8, True), costs).allreduce(10**6)
+    assert seconds == pytest.approx(costs.seconds("ring", 10**6, shape(12)), rel=0.01)
+
+
+def test_tuning_2048_ranks_on_ethernet_takes_minutes(monkeypatch):
+    here, model, spent = shape(16, 128, True), CostModel(5e-5, 1.25e8, nominal=True), []
+
+    def calls(comm, nbytes, names, turns):
+        seconds = np.array([[Choice(here).seconds(name, nbytes, model)] * turns for name in names])
+        spent.append(seconds.sum())
+        return seconds
+
+    monkeypatch.setattr(measure, "_calls", calls)
+    reported = {}
+    table = measure.measure(SimpleNamespace(shape=here), report=reported.__setitem__)
+    assert sum(spent) < 120  # of the model's seconds; all calls would take hours
+    assert table.choose(4**13, here) == "hierarchical"
+    assert reported[4**13]["recursive_doubling"] == math.inf
 
 
 def test_one_node_reduces_in_shared_memory():

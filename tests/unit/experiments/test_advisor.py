@@ -83,10 +83,10 @@ def test_a_server_is_bound_by_its_link_or_by_its_worker():
 
 
 def test_an_untuned_choice_is_predicted_and_reported():
-    """The default model assumes a fast network, and uses recursive doubling instead of the ring."""
-    small = replace(WORK, parameters=25_000)
+    """On a network below 1 Gbit/s, the untuned plan keeps recursive doubling for too long."""
+    small = replace(WORK, parameters=5_000)
     default, tuned = (machine(12.5e6, tuned=tuned) for tuned in (False, True))
-    assert default.allreduce(100_000) > 1.2 * tuned.allreduce(100_000)
+    assert default.allreduce(20_000) > 1.2 * tuned.allreduce(20_000)
     assert any("tune-comm" in text and "ring" in text for text in advise(small, default).answers)
     assert not any("tune-comm" in text for text in advise(small, tuned).answers)
 
