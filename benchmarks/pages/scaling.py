@@ -6,9 +6,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 from scale import agreement
-from scale import bench_scale as scale
-
-NEAR = 1.1  # a choice this near to the best one counts as right
 
 LENGTH, LINK = 1_000_000, "10 Gbit/s"  # of the table
 SCHEMES = {  # columns of the table
@@ -17,66 +14,84 @@ SCHEMES = {  # columns of the table
     "sparse-reselect": "reselect",
     "gossip-one-peer": "gossip, one peer",
 }
-
-
-def simulated() -> dict:
-    """Return the rows that have a time, by case."""
-    rows = read("scale")["rows"]
-    return {tuple(row[key] for key in scale.CASE): row for row in rows if row["seconds"]}
+DRAWN = (256, 262_144, 8_388_608)  # floats
 
 
 def texts() -> dict[str, str]:
-    """Return how well the model chooses, and the table of sparse sums."""
-    times = simulated()
-    ratios = [case.ratio for case in agreement.compare(times)]
+    """Return how well ``"auto"`` chooses, and the table of sparse sums."""
+    result = read("scale")
+    cases = list(agreement.compare(result["rows"]))
+    late = len(agreement.unfinished(result["rows"] + result["sparse"]))
     text = (
-        'The cost model of `algorithm="auto"` picks an algorithm '
-        f"within {NEAR - 1:.0%} of the fastest in "
-        f"{sum(ratio <= NEAR for ratio in ratios)} of {len(ratios)} simulations, "
-        f"and is at worst {max(ratios) - 1:.0%} slower."
+        f'Untuned, `algorithm="auto"` is within {agreement.NEAR - 1:.0%} of our fastest all-reduce '
+        f"in {sum(case.ratio <= agreement.NEAR for case in cases)} of {len(cases)} cases. "
+        "The table gives the worst ratio of their times. The figures in parentheses also compare "
+        "with variants of the hierarchical all-reduce that a caller cannot select: each algorithm "
+        "between the nodes, run by one rank of a node or by all."
     )
-    return {"scaling": wrapped(text), "scaling table": sparse_sums(times)}
+    text += f" In {late} cases a simulation did not finish." if late else ""
+    return {
+        "scaling": wrapped(text),
+        "scaling choice": worst_ratios(result["rows"]),
+        "scaling table": sparse_sums(result["sparse"]),
+    }
 
 
-def sparse_sums(times: dict) -> str:
-    """Return the milliseconds of the best dense all-reduce, of the sparse schemes and of gossip."""
+def worst_ratios(simulated: list[dict]) -> str:
+    """Return the worst ratio of ``"auto"`` to the best all-reduce, by layout and link."""
+    links = sorted({row["link"] for row in simulated})
+    groups: dict[tuple, list[dict]] = {}
+    for row in simulated:
+        rest = row["ranks"] % row["per_host"]
+        each = f"{row['per_host']}, but {rest} on the last" if rest else row["per_host"]
+        groups.setdefault((each, row["ranks"] == 2), []).append(row)
     rows = []
-    for ranks in sorted({case[1] for case in times}):
-        found = {s: times.get((LINK, ranks, 1, LENGTH, s)) for s in (*scale.DENSE, *SCHEMES)}
-        seconds = {scheme: row["seconds"] for scheme, row in found.items() if row}
-        dense = min(seconds[scheme] for scheme in scale.DENSE if scheme in seconds)
-        cells = [f"{1e3 * s:.2g}" for s in (dense, *(seconds[scheme] for scheme in SCHEMES))]
-        rows.append((ranks, *cells))
+    for (each, _), group in groups.items():
+        ranks = ", ".join(map(str, sorted({row["ranks"] for row in group})))
+        cells = [worst([row for row in group if row["link"] == link]) for link in links]
+        rows.append((each, ranks, *cells))
+    return table(("ranks per node", "ranks", *links), rows)
+
+
+def worst(rows: list[dict]) -> str:
+    """Return the worst ratio, and that with all variants if it differs."""
+    named = max(case.ratio for case in agreement.compare(rows))
+    every = max(case.ratio for case in agreement.compare(rows, variants=True))
+    return f"{named:.2f}" + (f" ({every:.2f})" if every > named else "")
+
+
+def sparse_sums(simulated: list[dict]) -> str:
+    """Return the milliseconds of the dense all-reduce, of the sparse schemes and of gossip."""
+    rows = []
+    for row in simulated:
+        if (row["link"], row["n"]) == (LINK, LENGTH):
+            times = [row["seconds"][scheme] for scheme in ("dense", *SCHEMES)]
+            rows.append((row["ranks"], *(f"{1e3 * s:.2g}" if s else "not finished" for s in times)))
     return table(("ranks", "dense", *SCHEMES.values()), rows)
 
 
 def draw() -> None:
-    """Draw the time of the dense all-reduces against the ranks: one panel for each length."""
-    times = simulated()
-    lengths = sorted({case[3] for case in times})
-    figure = Figure(figsize=(8, 3.4), layout="constrained")
-    panels = figure.subplots(1, len(lengths))
-    for panel, n in zip(panels, lengths, strict=True):
-        draw_panel(panel, times, n)
+    """Draw the time of the default all-reduce against the ranks: one panel for each length."""
+    rows = [row for row in read("scale")["rows"] if row["ranks"] % row["per_host"] == 0]
+    figure = Figure(figsize=(8, 3.6), layout="constrained")
+    panels = figure.subplots(1, len(DRAWN))
+    for panel, n in zip(panels, DRAWN, strict=True):
+        draw_panel(panel, [row for row in rows if row["n"] == n], n)
     panels[0].set_ylabel("simulated time (ms)")
-    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=4)
-    figure.suptitle(f"Simulated all-reduce (SimGrid, {LINK})")
+    figure.legend(*panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3)
+    figure.suptitle("Simulated default all-reduce (SimGrid)")
     save(figure, "scaling")
 
 
-def draw_panel(panel: Axes, times: dict, n: int) -> None:
-    """Draw the dense all-reduces of one length, one rank on each host."""
-    ranks = sorted({case[1] for case in times})
-    names = {
-        "ring": "ring",
-        "recursive-doubling": "recursive doubling",
-        "mpi": "SimGrid's MPICH model",
-    }
-    for scheme, name in names.items():
-        milliseconds = [1e3 * times[LINK, r, 1, n, scheme]["seconds"] for r in ranks]
-        panel.plot(ranks, milliseconds, marker="o", ms=3, label=name)
-    bounds = [1e3 * times[LINK, r, 1, n, "ring"]["bound_s"] for r in ranks]
-    panel.plot(ranks, bounds, "--", color="grey", label="lower bound")
+def draw_panel(panel: Axes, rows: list[dict], n: int) -> None:
+    """Draw the all-reduces of one length: a curve for each link and size of a node."""
+    for color, each in enumerate(sorted({row["per_host"] for row in rows})):
+        for link, style in (("1 Gbit/s", "--"), ("100 Gbit/s", "-")):
+            curve = [row for row in rows if (row["per_host"], row["link"]) == (each, link)]
+            times = [1e3 * (row["seconds"][row["chosen"]] or float("nan")) for row in curve]
+            ranks, label = [row["ranks"] for row in curve], f"{each} per node, {link}"
+            panel.plot(ranks, times, f"C{color}o{style}", ms=3, label=label)
+    ranks = [4, 16, 64, 256, 1024]
     panel.set(xscale="log", yscale="log", xlabel="ranks", title=f"{n:,} floats")
     panel.set_xticks(ranks, [str(r) for r in ranks])
     panel.set_xticks([], minor=True)

@@ -1,184 +1,139 @@
-"""The collectives on up to a thousand simulated ranks, against the latency-bandwidth bound.
+"""The collectives on up to 1,024 simulated ranks: ``"auto"`` against our other all-reduces.
 
     python benchmarks/scale/bench_scale.py --json FILE
 
-Builds ``collectives.cpp`` and the unchanged sources of ``csrc/`` with SimGrid (Debian package
-libsimgrid-dev; H. Casanova et al., "Versatile, scalable, and accurate simulation of distributed
-applications and platforms", J. Parallel Distrib. Comput. 74(10), 2014) and runs them on a fat tree
-of 1024 hosts with links of 10 or 100 Gbit/s and 1 us, one rank on each host or eight. A message
-takes half a microsecond of processor time on either side; apart from that, only the network takes
-time. A scheme that does not finish within ``--limit`` seconds is recorded without a time.
+Builds the package's ``Lane`` with SimGrid (Debian package libsimgrid-dev; H. Casanova et al.,
+"Versatile, scalable, and accurate simulation of distributed applications and platforms",
+J. Parallel Distrib. Comput. 74(10), 2014), and runs it on the hosts of ``cluster.py``. The sizes
+include both sides of each change of algorithm in the untuned plan.
+
+An algorithm is not simulated if its lower bound shows that ``"auto"`` takes at most 1.1 times as
+long, nor is a rival ring of more than 512 ranks. The bound then counts as its time, as it does for
+one that has not finished within ``--limit``. So the ratios never favor ``"auto"``.
 """
 
 import argparse
-import itertools
-import json
-import math
 import shutil
-import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable
+from functools import partial
+from itertools import pairwise, product
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from harness.results import write
+from scale import agreement, cluster
+from scale.bounds import lower_bound
+from scale.cluster import Call, Machine
 
-from harness.results import ROOT, write
+from paropt_hpc.comm.cost_model import SizeRange
 
-SOURCES = ("base/common", "collectives/fold", "collectives/ring_allreduce")
-SOURCES += ("collectives/recursive_doubling", "collectives/neighbor_exchange")
-DENSE = ("ring", "recursive-doubling", "hierarchical", "mpi")
-SPARSE = ("sparse-allgather", "sparse-split", "sparse-reselect")
-GOSSIP = ("gossip-one-peer", "gossip-ring")
-SCHEMES = (*DENSE, *SPARSE, *GOSSIP)
-PER_HOST = (1, 8)
-CASE = ("link", "ranks", "per_host", "n", "scheme")
-DENSITY = 0.01
-ENTRY_BYTES = 4 + 8.1 / 8  # a float32 and its index, as the codec takes at this density
-LATENCY = 1e-6  # of one link; four links between hosts under different switches, else two
-OVERHEAD = 0.5e-6  # of a message, on either side
-# Inside a host messages go through its memory.
-HOST_LATENCY, HOST_RATE = 0.2e-6, 1e10
-RATES = {"10 Gbit/s": 1.25e9, "100 Gbit/s": 12.5e9}  # bytes per second
-# 32 leaf switches of 32 hosts, 32 switches above them: no link is shared by design.
-PLATFORM = """<?xml version='1.0'?>
-<!DOCTYPE platform SYSTEM "https://simgrid.org/simgrid.dtd">
-<platform version="4.1">
-  <cluster id="tree" prefix="host" suffix="" radical="0-1023" speed="10Gf" bw="{rate}Bps"
-           lat="{latency}s" loopback_bw="{host_rate}Bps" loopback_lat="{host_latency}s"
-           topology="FAT_TREE" topo_parameters="2;32,32;1,32;1,1"/>
-</platform>
-"""
-# Bandwidth and latency as they are, MPICH's choice of algorithms, no time for computing.
-SETTINGS = {
-    "smpi/simulate-computation": "no",
-    "smpi/bw-factor": "0:1",
-    "smpi/lat-factor": "0:1",
-    "network/weight-S": "0",
-    "network/crosstraffic": "0",
-    "smpi/privatization": "no",
-    # Large blocks, since a process may have no more than 65530 memory mappings.
-    "smpi/shared-malloc-blocksize": str(64 * 1024 * 1024),
-    "smpi/os": f"0:{OVERHEAD}:0",
-    "smpi/ois": f"0:{OVERHEAD}:0",
-    "smpi/or": f"0:{OVERHEAD}:0",
-    "smpi/barrier": "mpich",
-    "smpi/allreduce": "mpich",
-    "smpi/allgather": "mpich",
-    "smpi/host-speed": "1Gf",
-}
+FLAT = ("recursive_doubling", "halving_doubling", "ring")
+SPARSE = ("sparse-allgather", "sparse-split", "sparse-reselect", "gossip-one-peer")
+# Ranks, and ranks per host.
+LAYOUTS = [(ranks, 1) for ranks in (2, 3, 4, 7, 16, 24, 64, 100, 256, 1024)]
+LAYOUTS += [(ranks, 8) for ranks in (16, 24, 35, 64, 96, 256, 1024)]
+LAYOUTS += [(ranks, 128) for ranks in (128, 256, 384, 1024)]
+LENGTHS = (4, 256, 16_384, 262_144, 8_388_608)  # floats
+SPARSE_LENGTHS = (1_000, 100_000, 1_000_000)
+MAX_RING = 512  # ranks; beyond that its 2 P^2 messages take minutes to simulate
+
+Run = Callable[[Machine, list[Call]], list[float | None]]
 
 
 def main() -> None:
-    """Simulate the selected cases; write the file after each."""
+    """Simulate the selected cases; fail if one has not finished."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--json", type=Path, help="add the rows to this file")
-    parser.add_argument("--missing", action="store_true", help="skip cases that it has a time for")
-    parser.add_argument("--ranks", type=int, nargs="+", default=[16, 64, 256, 1024])
-    parser.add_argument("--per-host", type=int, nargs="+", default=PER_HOST)
-    parser.add_argument("--n", type=int, nargs="+", default=[1_000, 100_000, 1_000_000])
-    parser.add_argument("--links", nargs="+", choices=list(RATES), default=list(RATES))
-    parser.add_argument("--schemes", nargs="+", choices=SCHEMES, default=list(SCHEMES))
+    parser.add_argument("--json", type=Path, help="write the rows to this file")
+    parser.add_argument("--layouts", type=layout, nargs="*", default=LAYOUTS, help="RANKS/PER_HOST")
+    parser.add_argument("--sparse-ranks", type=int, nargs="*", default=[16, 64, 256])
     parser.add_argument("--limit", type=float, default=300, help="seconds for one simulation")
     options = parser.parse_args()
     for tool in ("smpicxx", "smpirun"):
         if shutil.which(tool) is None:
             sys.exit(f"{tool} not found: apt-get install libsimgrid-dev")
-    rows = read(options.json)
+    dense, sparse = [], []
     with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(Path(folder))
-        cluster.run(RATES["10 Gbit/s"], 16, 1, options.limit, "check")
-        for case in cases(options):
-            if options.missing and rows.get(case, {}).get("seconds"):
-                continue
-            rows[case] = simulate(cluster, case, options.limit)
-            keep(options.json, rows)
+        cluster.build(Path(folder))
+        run = partial(cluster.run, Path(folder), limit=options.limit)
+        for placed, link in product(options.layouts, ("1 Gbit/s", "100 Gbit/s")):
+            rows = dense_rows(run, Machine(link, *placed))
+            print(max(agreement.compare(rows), key=lambda case: case.ratio), flush=True)
+            dense += rows
+        for ranks, link in product(options.sparse_ranks, ("10 Gbit/s", "100 Gbit/s")):
+            sparse += sparse_rows(run, Machine(link, ranks, 1))
+    ranks = sorted({row["ranks"] for row in dense + sparse})
+    write(options.json, {"subject": "scale", "rows": dense, "sparse": sparse}, ranks)
+    if late := agreement.unfinished(dense + sparse):
+        sys.exit("\n".join(["these cases have not finished; raise --limit", *map(str, late)]))
 
 
-def read(path: Path | None) -> dict[tuple, dict]:
-    """Return the rows of a file by their case; none where there is no file."""
-    if path is None or not path.exists():
-        return {}
-    rows = json.loads(path.read_text())["rows"]
-    return {tuple(row[key] for key in CASE): row for row in rows}
+def layout(text: str) -> tuple[int, int]:
+    """Parse ``RANKS/PER_HOST``."""
+    ranks, per_host = map(int, text.split("/"))
+    return ranks, min(ranks, per_host)
 
 
-def keep(path: Path | None, rows: dict[tuple, dict]) -> None:
-    """Write the rows in the order of their cases."""
-    result = {"subject": "scale", "rows": [rows[case] for case in sorted(rows)]}
-    write(path, result, sorted({row["ranks"] for row in rows.values()}), adds=True)
+def lengths(machine: Machine) -> list[int]:
+    """Return the fixed lengths, and those around each crossover, where ``"auto"`` is worst."""
+    found = set(LENGTHS)
+    for one, after in pairwise(machine.plan):
+        changes = (one.algorithm, one.between) != (after.algorithm, after.between)
+        if changes and one.limit < 4 * max(LENGTHS):
+            found |= {one.limit // 4, one.limit // 4 + 1}
+    return sorted(found)
 
 
-def cases(options: argparse.Namespace) -> Iterator[tuple]:
-    """Yield the selected cases: link, ranks, ranks per host, length and scheme."""
-    chosen = (options.links, options.ranks, options.per_host, options.n, options.schemes)
-    for case in itertools.product(*chosen):
-        _, _, per_host, _, scheme = case
-        # Only the dense schemes are simulated with several ranks per host.
-        exists = per_host > 1 if scheme == "hierarchical" else per_host == 1 or scheme in DENSE
-        if exists:
-            yield case
+def name_of(way: SizeRange) -> str:
+    """Return the algorithm; for a hierarchical one also that between hosts, and its stripes."""
+    levels = f"/{way.between}/{way.stripes}" if way.algorithm == "hierarchical" else ""
+    return way.algorithm + levels
 
 
-class Cluster:
-    """The simulated machine, and the program built for it."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._program = folder / "collectives"
-        sources = [str(ROOT / "csrc" / f"{stem}.cpp") for stem in SOURCES]
-        command = ["smpicxx", "-std=c++17", "-O2", "-I", str(ROOT / "csrc"), *sources]
-        command += [str(Path(__file__).with_name("collectives.cpp")), "-o", str(self._program)]
-        subprocess.run(command, check=True)
-
-    def run(
-        self, rate: float, ranks: int, per_host: int, limit: float, *arguments: str
-    ) -> str | None:
-        """Run the program on so many ranks; None where that takes longer than `limit` seconds."""
-        hosts = "".join(f"host{rank // per_host}\n" for rank in range(ranks))
-        (self._folder / "hosts").write_text(hosts)
-        platform = self._folder / f"{rate:.0f}.xml"
-        host = {"host_rate": f"{HOST_RATE:.0f}", "host_latency": HOST_LATENCY}
-        platform.write_text(PLATFORM.format(rate=f"{rate:.0f}", latency=LATENCY, **host))
-        command = ["smpirun", "-np", str(ranks), "-platform", str(platform)]
-        command += ["-hostfile", str(self._folder / "hosts")]
-        command += [f"--cfg={name}:{value}" for name, value in SETTINGS.items()]
-        command += ["--log=root.thresh:critical", str(self._program), *arguments]
-        # This also ends smpirun's children, which the timeout of subprocess would leave running.
-        command = ["timeout", f"{limit:.0f}", *command]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        if done.returncode == 124:
-            return None
-        if done.returncode != 0:
-            sys.exit(f"{' '.join(arguments)} on {ranks} ranks failed: {done.stderr.strip()}")
-        return done.stdout
+def algorithms(machine: Machine, chosen: SizeRange) -> list[SizeRange]:
+    """Return what runs if a caller names each of our algorithms."""
+    return [chosen._replace(algorithm=name) for name in machine.shape.algorithms()]
 
 
-def simulate(cluster: Cluster, case: tuple, limit: float) -> dict[str, object]:
-    """Return the row of one case; its seconds are None where that takes longer than `limit`."""
-    link, ranks, per_host, n, scheme = case
-    arguments = (scheme, str(n), str(DENSITY), str(ENTRY_BYTES), str(per_host))
-    printed = cluster.run(RATES[link], ranks, per_host, limit, *arguments)
-    seconds = None if printed is None else float(printed)
-    bound = lower_bound(scheme, ranks // per_host, 4 * n, RATES[link])
-    shown = "not finished" if seconds is None else f"{seconds / bound:.2f} x bound"
-    print(f"{link}, {ranks} ranks, {per_host} per host, {n} floats, {scheme}: {shown}", flush=True)
-    return {**dict(zip(CASE, case, strict=True)), "seconds": seconds, "bound_s": bound}
+def rivals(machine: Machine, chosen: SizeRange) -> dict[str, SizeRange]:
+    """Return our other all-reduces by name: the hierarchical one with each flat one inside."""
+    ways = algorithms(machine, chosen)
+    for name in FLAT if machine.shape.has_levels else ():
+        for stripes in [machine.per_host] if name == "ring" else [1, machine.per_host]:
+            ways.append(chosen._replace(algorithm="hierarchical", between=name, stripes=stripes))
+    return {name_of(way): way for way in ways if name_of(way) != name_of(chosen)}
 
 
-def lower_bound(scheme: str, hosts: int, nbytes: int, rate: float) -> float:
-    """Return the least seconds of any scheme between so many hosts: latencies, and bytes / rate.
+def dense_rows(run: Run, machine: Machine) -> list[dict]:
+    """Simulate ``"auto"`` for each length, and then the rivals that might be much faster."""
+    autos = [Call("auto", n, machine.plan) for n in lengths(machine)]
+    rows, calls = {}, []
+    for (_, n, plan), auto in zip(autos, run(machine, autos), strict=True):
+        chosen = next(one for one in plan if 4 * n <= one.limit)
+        bounds = {name_of(chosen): lower_bound(machine, chosen, 4 * n)}
+        for name, way in rivals(machine, chosen).items():
+            bounds[name] = lower_bound(machine, way, 4 * n)
+            affordable = name != "ring" or machine.ranks <= MAX_RING
+            if auto and affordable and agreement.NEAR * bounds[name] < auto:
+                calls.append(Call(name, n, [way]))
+        rows[n] = {**machine._asdict(), "n": n, "chosen": name_of(chosen)}
+        rows[n]["algorithms"] = [name_of(way) for way in algorithms(machine, chosen)]
+        rows[n] |= {"seconds": {name_of(chosen): auto}, "bounds": bounds}
+    for call, seconds in zip(calls, run(machine, calls), strict=True):
+        rows[call.n]["seconds"][call.scheme] = seconds
+    return list(rows.values())
 
-    Dense: log2 H latencies and 2 (H-1)/H of the buffer (Patarasuk and Yuan). Sparse: log2 H and
-    2 (H-1)/H of k entries (Ok-Topk, theorem 3.1). Gossip: one latency and one buffer.
-    """
-    latency = LATENCY * (2 if hosts <= 32 else 4)
-    if scheme in GOSSIP:
-        return latency + nbytes / rate
-    if scheme in SPARSE:
-        nbytes = int(DENSITY * nbytes / 4 * ENTRY_BYTES)
-    return math.ceil(math.log2(hosts)) * latency + 2 * (hosts - 1) / hosts * nbytes / rate
+
+def sparse_rows(run: Run, machine: Machine) -> list[dict]:
+    """Simulate the sparse schemes, gossip and the default dense all-reduce."""
+    rows = []
+    for n in SPARSE_LENGTHS:
+        calls = [Call("dense", n, machine.plan), *(Call(scheme, n) for scheme in SPARSE)]
+        seconds = dict(zip(("dense", *SPARSE), run(machine, calls), strict=True))
+        rows.append({**machine._asdict(), "n": n, "seconds": seconds})
+    return rows
 
 
 if __name__ == "__main__":
