@@ -78,6 +78,10 @@ struct Incoming {
   std::size_t bytes;
 };
 
+struct Nothing {
+  void operator()(std::size_t) const {}
+};
+
 // A sequence of items, in each of which a rank sends one segment and receives one. Sender and
 // receiver give a segment the same number. Empty segments do not travel.
 struct Pipeline {
@@ -86,9 +90,11 @@ struct Pipeline {
   std::size_t lead;    // item t may send what arrived(t - lead) has written
   bool overwrites;     // whether arrived(t) writes to what item t sends
 
-  // outgoing(t) and incoming(t) describe the segments; arrived(t) is called in order.
-  template <class Out, class In, class Arrived>
-  void run(Channel& channel, Out outgoing, In incoming, Arrived arrived) const {
+  // outgoing(t) and incoming(t) describe the segments. meanwhile(t) is called while item t
+  // travels, and then arrived(t).
+  template <class Out, class In, class Arrived, class Meanwhile = Nothing>
+  void run(Channel& channel, Out outgoing, In incoming, Arrived arrived,
+           Meanwhile meanwhile = {}) const {
     Transfer receives[kMaxWindow], sends[kMaxWindow];
     for (std::size_t t = 0, sent = 0, expected = 0; t < items; ++t) {
       // Sends come first: their handshake would otherwise queue behind the other rank's data.
@@ -103,6 +109,7 @@ struct Pipeline {
         Transfer& receive = receives[expected % kMaxWindow];
         if (in.bytes) receive.receive(channel.comm, in.rank, kCollectiveTag, in.data, in.bytes);
       }
+      meanwhile(t);
       receives[t % kMaxWindow].wait(channel.waiting);
       if (overwrites) sends[t % kMaxWindow].wait(channel.waiting);
       arrived(t);

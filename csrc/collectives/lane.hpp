@@ -111,8 +111,10 @@ class Lane {
   const SizeRange& range_of(std::size_t bytes) const;
   const Shares& as_shares(const Ranges& parts);
 
-  void reduce_among(const Team& team, Algorithm algorithm, const Ranges& ranges, const Fold& fold,
-                    const char* in, char* out);
+  void reduce_stripes(const Stripes& stripes, Algorithm algorithm, const Fold& fold, const char* in,
+                      char* out);
+  void reduce_overlapped(const Striping& striping, const char* in, char* out, std::size_t bytes,
+                         const Fold& fold);
   void reduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes, const Fold& fold);
   void reduce_widened(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
                       const Fold& fold);

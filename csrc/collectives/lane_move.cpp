@@ -41,7 +41,7 @@ void Lane::gather_among(const Team& team, const Ranges& chunks, char* data) {
   // Three ranks take fewer steps in a ring.
   const bool ring =
       team.size() == 3 || (team.size() > 3 && total(chunks) >= kLongPart * team.size());
-  ring ? ring_allgather(channel_, team, chunks, 1, data)
+  ring ? ring_allgather(channel_, {{team, chunks}}, 1, data)
        : doubling_allgather(channel_, team, chunks, data);
 }
 
@@ -75,9 +75,7 @@ void Lane::allgather(const char* own, char* all, const Ranges& parts) {
   copy_own(all + parts[rank()].begin, own, parts[rank()].bytes);
   if (!has_levels()) return gather_among(all_, parts, all);
   const Striping striping = nodes_.by_parts(parts);
-  for (const Stripe& stripe : striping.own) {
-    ring_allgather(channel_, stripe.team, stripe.ranges, 1, all);
-  }
+  ring_allgather(channel_, striping.own, 1, all);
   shared_allgather(*group_, striping.shares, nullptr, all, longest(parts));
 }
 

@@ -19,6 +19,7 @@ namespace {
 // Elements widened at a time. It keeps the two lanes of a communicator below 8 MB in all.
 constexpr std::size_t kPiece = 64 * 1024;
 constexpr std::size_t kShort = 16 * 1024;  // bytes for which only latencies count
+constexpr std::size_t kOverlapped = 1024;  // bytes per rank that outweigh a synchronization
 
 bool is_hierarchical(Algorithm algorithm) { return algorithm >= Algorithm::hierarchical; }
 
@@ -34,17 +35,25 @@ Fold between_nodes(const Fold& fold) { return fold.is_narrow() ? fold.partial() 
 }  // namespace
 
 // The ring takes a range for each rank, and the others a single one.
-void Lane::reduce_among(const Team& team, Algorithm algorithm, const Ranges& ranges,
-                        const Fold& fold, const char* in, char* out) {
+void Lane::reduce_stripes(const Stripes& stripes, Algorithm algorithm, const Fold& fold,
+                          const char* in, char* out) {
   if (algorithm == Algorithm::ring) {
-    ring_reduce_scatter(channel_, team, ranges, fold, in,
-                        [&](int chunk) { return out + ranges[chunk].begin; });
-    ring_allgather(channel_, team, ranges, fold.item(), out);
-  } else if (algorithm == Algorithm::halving_doubling) {
-    halving_doubling(channel_, team, ranges[0], fold, in, out);
-  } else {
-    recursive_doubling(channel_, team, ranges[0], fold, in, out);
+    ring_reduce_scatter(channel_, stripes, fold, in, {out});
+    return ring_allgather(channel_, stripes, fold.item(), out);
   }
+  const auto run = algorithm == Algorithm::halving_doubling ? halving_doubling : recursive_doubling;
+  for (const Stripe& stripe : stripes) run(channel_, stripe.team, stripe.ranges[0], fold, in, out);
+}
+
+// The ring needs one chunk per step, so the node works on that while the previous one travels.
+void Lane::reduce_overlapped(const Striping& striping, const char* in, char* out, std::size_t bytes,
+                             const Fold& fold) {
+  ring_reduce_scatter(channel_, striping.own, fold, out, {out}, [&](int node) {
+    shared_->reduce_scatter(in, out, bytes, fold.partial(), striping.shares_of(node), false);
+  });
+  ring_allgather(channel_, striping.own, fold.item(), out, [&](int node) {
+    shared_allgather(*group_, striping.shares_of(node), nullptr, out, bytes);
+  });
 }
 
 void Lane::reduce_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
@@ -53,15 +62,18 @@ void Lane::reduce_by_levels(const char* in, char* out, std::size_t bytes, const 
   const Striping striping = between == Algorithm::ring
                                 ? nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()))
                                 : nodes_.consecutive({0, bytes}, range.stripes, fold.item());
+  // Not with a node far above the mean: every step would last as long as its chunk takes.
+  const bool even = 4 * nodes_.largest() * nodes_.count() <= 5 * size();
+  if (between == Algorithm::ring && even && !fold.is_narrow() && bytes >= kOverlapped * size()) {
+    return reduce_overlapped(striping, in, out, bytes, fold);
+  }
   // Ranks without a stripe share the sums too, by an all-reduce.
   if (striping.shares.back().empty()) {
     shared_->run(in, out, bytes, in_node(fold));
   } else {
     shared_->reduce_scatter(in, out, bytes, in_node(fold), striping.shares, false);
   }
-  for (const Stripe& stripe : striping.own) {
-    reduce_among(stripe.team, between, stripe.ranges, between_nodes(fold), out, out);
-  }
+  reduce_stripes(striping.own, between, between_nodes(fold), out, out);
   shared_allgather(*group_, striping.shares, nullptr, out, bytes);
 }
 
@@ -91,7 +103,7 @@ void Lane::reduce(Algorithm algorithm, const char* in, char* out, std::size_t by
     return recursive_doubling(channel_, all_, {0, bytes}, fold, in, out);
   }
   const int chunks = algorithm == Algorithm::ring ? size() : 1;
-  reduce_among(all_, algorithm, chunks_of({0, bytes}, chunks, fold.item()), fold, in, out);
+  reduce_stripes({{all_, chunks_of({0, bytes}, chunks, fold.item())}}, algorithm, fold, in, out);
 }
 
 void Lane::allreduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes, Dtype dtype,
@@ -100,20 +112,19 @@ void Lane::allreduce(Algorithm algorithm, const char* in, char* out, std::size_t
 }
 
 void Lane::scatter_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
-  const Striping striping = nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()));
-  char* sums = sums_.take(total(striping.shares[group_->rank()]));
+  Striping striping = nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()));
+  char* const sums = sums_.take(total(striping.shares[group_->rank()]));
   shared_->reduce_scatter(in, sums, bytes, in_node(fold), striping.shares, true);
+  std::size_t at = 0;
+  for (Stripe& stripe : striping.own) {
+    stripe.ranges = packed(stripe.ranges, at);
+    at = stripe.ranges.back().end();
+  }
+  if (fold.is_narrow() || range_of(bytes).between == Algorithm::ring) {
+    return ring_reduce_scatter(channel_, striping.own, between_nodes(fold), sums, {sums, out});
+  }
   for (const Stripe& stripe : striping.own) {
-    const Team& team = stripe.team;
-    const Ranges chunks = packed(stripe.ranges);
-    if (fold.is_narrow() || range_of(bytes).between == Algorithm::ring) {
-      ring_reduce_scatter(channel_, team, chunks, between_nodes(fold), sums, [&](int chunk) {
-        return chunk == team.own ? out : sums + chunks[chunk].begin;
-      });
-    } else {
-      halving_reduce_scatter(channel_, team, chunks, fold, sums, sums, out);
-    }
-    sums += total(chunks);
+    halving_reduce_scatter(channel_, stripe.team, stripe.ranges, fold, sums, sums, out);
   }
 }
 
@@ -133,9 +144,8 @@ void Lane::reduce_scatter(Algorithm algorithm, const char* in, char* out, std::s
   } else if (is_hierarchical(algorithm)) {
     scatter_by_levels(in, out, bytes, fold);
   } else if (algorithm == Algorithm::ring) {
-    char* const passing = sums_.take(size() > 2 && !fold.is_narrow() ? own.bytes : 0);
-    ring_reduce_scatter(channel_, all_, parts, fold, in,
-                        [&](int chunk) { return chunk == rank() ? out : passing; });
+    char* const passing = size() > 2 && !fold.is_narrow() ? sums_.take(own.bytes) : nullptr;
+    ring_reduce_scatter(channel_, {{all_, parts}}, fold, in, {nullptr, out, passing});
   } else {
     halving_reduce_scatter(channel_, all_, parts, fold, in, sums_.take(size() > 2 ? bytes : 0),
                            out);

@@ -2,7 +2,7 @@
 //
 // A vector is cut into stripes. On each node one rank handles a stripe, and these ranks are its
 // team. So a link carries each byte for one rank only. A node with fewer ranks than there are
-// stripes gives some ranks several, which they handle in ascending order.
+// stripes gives some ranks several, in ascending order.
 #pragma once
 
 #include <algorithm>
@@ -12,14 +12,20 @@
 
 namespace paropt {
 
-struct Stripe {
-  Team team;
-  Ranges ranges;
-};
-
 struct Striping {
-  Shares shares;            // of the ranks of this node: the ranges of all their stripes
-  std::vector<Stripe> own;  // the stripes of this rank
+  Shares shares;  // of the ranks of this node: the ranges of all their stripes
+  Stripes own;    // the stripes of this rank
+
+  // After by_parts(): the shares in the parts of one node.
+  Shares shares_of(int node) const {
+    Shares found(shares.size());
+    for (std::size_t local = 0; local < shares.size(); ++local) {
+      for (std::size_t i = node; i < shares[local].size(); i += own[0].ranges.size()) {
+        found[local].push_back(shares[local][i]);
+      }
+    }
+    return found;
+  }
 };
 
 class Nodes {

@@ -50,7 +50,7 @@ class Hypercube {
           const Range piece = taken.segment(t, length);
           return Incoming{team_.ranks[other], to + piece.begin, piece.bytes};
         },
-        [](std::size_t) {});
+        Nothing());
   }
 
   // Send one range of `in`, and fold another with what arrives. That sum begins at `sum`.

@@ -4,47 +4,63 @@
 namespace paropt {
 namespace {
 
-// Item t of a phase is segment (t mod segments) of step (t div segments).
+std::size_t longest_chunk(const Stripes& stripes) {
+  std::size_t bytes = 0;
+  for (const Stripe& stripe : stripes) bytes = std::max(bytes, longest(stripe.ranges));
+  return bytes;
+}
+
+// The items of a phase are ordered by step, then by segment, then by stripe. That order is the same
+// on all ranks, whichever stripes they have, so the first unfinished item can always proceed.
 struct Ring {
-  const Team& team;
-  const Ranges& chunks;
-  std::size_t length;    // of a segment
-  std::size_t segments;  // of the longest chunk
+  const Stripes& stripes;
+  const Team& team;    // all have its size and own index
+  std::size_t length;  // of a segment
+  std::size_t per_step;
   std::size_t items;
   std::size_t window;
 
-  Ring(const Team& team, const Ranges& chunks, std::size_t segment)
-      : team(team),
-        chunks(chunks),
-        length(std::clamp<std::size_t>(longest(chunks), 1, segment)),
-        segments(ceil_div(longest(chunks), length)),
-        items(segments * (team.size() - 1)),
+  Ring(const Stripes& stripes, std::size_t segment)
+      : stripes(stripes),
+        team(stripes[0].team),
+        length(std::clamp<std::size_t>(longest_chunk(stripes), 1, segment)),
+        per_step(ceil_div(longest_chunk(stripes), length) * stripes.size()),
+        items(per_step * (team.size() - 1)),
         window(std::min(items, window_for(length))) {}
 
-  int left() const { return team.ranks[team.after(-1)]; }
-  int right() const { return team.ranks[team.after(1)]; }
+  const Stripe& stripe(std::size_t t) const { return stripes[t % stripes.size()]; }
+  int left(std::size_t t) const { return stripe(t).team.ranks[team.after(-1)]; }
+  int right(std::size_t t) const { return stripe(t).team.ranks[team.after(1)]; }
   // In step s, the chunk that is lag + s places before this rank's.
   int chunk(std::size_t t, int lag) const {
-    return team.after(-lag - static_cast<int>(t / segments));
+    return team.after(-lag - static_cast<int>(t / per_step));
   }
   Range piece(std::size_t t, int lag) const {
-    return chunks[chunk(t, lag)].segment(t % segments, length);
+    return stripe(t).ranges[chunk(t, lag)].segment(t % per_step / stripes.size(), length);
+  }
+  auto once_per_step(const ForChunk& call, int lag) const {
+    return [this, &call, lag](std::size_t t) {
+      if (call && t % per_step == 0) call(chunk(t, lag));
+    };
   }
 };
 
 // For 16-bit floats. Here all steps of one segment follow each other.
-void reduce_at_owners(Channel& channel, const Ring& ring, const Fold& fold, const char* in,
+void reduce_at_owners(Channel& channel, const Stripe& stripe, const Fold& fold, const char* in,
                       char* result) {
-  const Team& team = ring.team;
-  const std::size_t steps = team.size() - 1;
-  char* const scratch = channel.scratch((2 + ring.window) * ring.length);
+  const Team& team = stripe.team;
+  const Ranges& chunks = stripe.ranges;
+  const std::size_t length = std::clamp<std::size_t>(longest(chunks), 1, channel.segment(2));
+  const std::size_t steps = team.size() - 1, items = steps * ceil_div(longest(chunks), length);
+  const std::size_t window = std::min(items, window_for(length));
+  char* const scratch = channel.scratch((2 + window) * length);
   float* const wide = reinterpret_cast<float*>(scratch);
-  const auto slot = [&](std::size_t t) { return scratch + (2 + t % ring.window) * ring.length; };
+  const auto slot = [&](std::size_t t) { return scratch + (2 + t % window) * length; };
   const auto distance = [&](std::size_t t) { return static_cast<int>(1 + t % steps); };
   const auto piece = [&](std::size_t t, int owner) {
-    return ring.chunks[owner].segment(t / steps, ring.length);
+    return chunks[owner].segment(t / steps, length);
   };
-  Pipeline{ring.items, ring.window, ring.items, false}.run(
+  Pipeline{items, window, items, false}.run(
       channel,
       [&](std::size_t t) {
         const int owner = team.after(distance(t));
@@ -55,7 +71,7 @@ void reduce_at_owners(Channel& channel, const Ring& ring, const Fold& fold, cons
       },
       [&](std::size_t t) {
         const Range own = piece(t, team.own);
-        const std::size_t n = own.bytes / 2, at = own.begin - ring.chunks[team.own].begin;
+        const std::size_t n = own.bytes / 2, at = own.begin - chunks[team.own].begin;
         if (t % steps == 0) fold.widen(wide, in + own.begin, n);
         fold.into_wide(wide, slot(t), n);
         if (t % steps == steps - 1) fold.narrow(result + at, wide, n);
@@ -64,46 +80,55 @@ void reduce_at_owners(Channel& channel, const Ring& ring, const Fold& fold, cons
 
 }  // namespace
 
-void ring_reduce_scatter(Channel& channel, const Team& team, const Ranges& chunks, const Fold& fold,
-                         const char* in, const std::function<char*(int)>& sums) {
-  const Ring ring(team, chunks, channel.segment(fold.item()));
-  if (fold.is_narrow()) return reduce_at_owners(channel, ring, fold, in, sums(team.own));
-  char* const scratch = channel.scratch(ring.window * ring.length);
+void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& fold, const char* in,
+                         const Sums& sums, const ForChunk& prepare) {
+  if (fold.is_narrow()) {
+    for (const Stripe& one : stripes) {
+      reduce_at_owners(channel, one, fold, in, sums.of(one, one.team.own));
+    }
+    return;
+  }
+  const Ring ring(stripes, channel.segment(fold.item()));
+  const std::size_t room = ring.window * ring.length;
+  char* const scratch = prepare ? channel.own.take(room) : channel.scratch(room);
   const auto slot = [&](std::size_t t) { return scratch + t % ring.window * ring.length; };
   const auto sum = [&](std::size_t t, int lag) {
     const int chunk = ring.chunk(t, lag);
-    return sums(chunk) + (ring.piece(t, lag).begin - chunks[chunk].begin);
+    const std::size_t at = ring.piece(t, lag).begin - ring.stripe(t).ranges[chunk].begin;
+    return sums.of(ring.stripe(t), chunk) + at;
   };
-  const bool shared_sums = sums(team.after(-1)) == sums(team.after(-2));
-  Pipeline{ring.items, ring.window, ring.segments, shared_sums}.run(
+  if (prepare) prepare(ring.team.after(-1));
+  Pipeline{ring.items, ring.window, ring.per_step, sums.passing != nullptr}.run(
       channel,
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 1);
-        return Outgoing{ring.right(), t < ring.segments ? in + piece.begin : sum(t, 1),
+        return Outgoing{ring.right(t), t < ring.per_step ? in + piece.begin : sum(t, 1),
                         piece.bytes};
       },
-      [&](std::size_t t) { return Incoming{ring.left(), slot(t), ring.piece(t, 2).bytes}; },
+      [&](std::size_t t) { return Incoming{ring.left(t), slot(t), ring.piece(t, 2).bytes}; },
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 2);
-        const Fold step = ring.chunk(t, 2) == team.own ? fold : fold.partial();
+        const Fold step = ring.chunk(t, 2) == ring.team.own ? fold : fold.partial();
         step(in + piece.begin, slot(t), sum(t, 2), piece.bytes);
-      });
+      },
+      ring.once_per_step(prepare, 2));
 }
 
-void ring_allgather(Channel& channel, const Team& team, const Ranges& chunks, std::size_t item,
-                    char* data) {
-  const Ring ring(team, chunks, channel.segment(item));
-  Pipeline{ring.items, ring.window, ring.segments, false}.run(
+void ring_allgather(Channel& channel, const Stripes& stripes, std::size_t item, char* data,
+                    const ForChunk& deliver) {
+  const Ring ring(stripes, channel.segment(item));
+  Pipeline{ring.items, ring.window, ring.per_step, false}.run(
       channel,
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 0);
-        return Outgoing{ring.right(), data + piece.begin, piece.bytes};
+        return Outgoing{ring.right(t), data + piece.begin, piece.bytes};
       },
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 1);
-        return Incoming{ring.left(), data + piece.begin, piece.bytes};
+        return Incoming{ring.left(t), data + piece.begin, piece.bytes};
       },
-      [](std::size_t) {});
+      Nothing(), ring.once_per_step(deliver, 0));
+  if (deliver) deliver(ring.team.after(1));
 }
 
 }  // namespace paropt

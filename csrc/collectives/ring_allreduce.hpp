@@ -31,16 +31,31 @@
 
 namespace paropt {
 
-// Both are collective over a team of at least two ranks, which pass the same chunks, one for each.
-// They throw as Transfer::wait does; the output is then undefined.
+// Where a rank's sums of the chunks go.
+struct Sums {
+  char* vector;             // has a place for each; it may be the input
+  char* result = nullptr;   // if set, the own chunk goes here instead
+  char* passing = nullptr;  // if set, all other chunks go here instead
 
-// sums(c) is where this rank's sum of chunk c goes, which for its own chunk is the result. It may
-// be that chunk of `in`. The other chunks may all use the same memory.
-void ring_reduce_scatter(Channel& channel, const Team& team, const Ranges& chunks, const Fold& fold,
-                         const char* in, const std::function<char*(int)>& sums);
+  char* of(const Stripe& stripe, int chunk) const {
+    char* const instead = chunk == stripe.team.own ? result : passing;
+    return instead ? instead : vector + stripe.ranges[chunk].begin;
+  }
+};
 
-// Give all ranks the chunks of their owners. Segments consist of items of so many bytes.
-void ring_allgather(Channel& channel, const Team& team, const Ranges& chunks, std::size_t item,
-                    char* data);
+// Work on one chunk of all stripes, which is done while other chunks travel. It may use the
+// channel's lent memory. The stripes must then not be empty, nor have 16-bit floats.
+using ForChunk = std::function<void(int)>;
+
+// Both run one ring for each stripe at the same time. A stripe has a chunk for each rank of its
+// team, of at least two. They throw as Transfer::wait does; the output is then undefined.
+
+// prepare(c) is called before chunk c of `in` is read.
+void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& fold, const char* in,
+                         const Sums& sums, const ForChunk& prepare = {});
+
+// Segments consist of items of so many bytes. deliver(c) is called once chunk c is there.
+void ring_allgather(Channel& channel, const Stripes& stripes, std::size_t item, char* data,
+                    const ForChunk& deliver = {});
 
 }  // namespace paropt

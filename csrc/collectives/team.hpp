@@ -37,6 +37,14 @@ struct Range {
 
 using Ranges = std::vector<Range>;
 
+// The bytes on which a team works.
+struct Stripe {
+  Team team;
+  Ranges ranges;
+};
+
+using Stripes = std::vector<Stripe>;
+
 inline Ranges chunks_of(Range whole, int count, std::size_t item) {
   Ranges chunks(count);
   for (int i = 0; i < count; ++i) chunks[i] = whole.chunk(i, count, item);

@@ -11,7 +11,8 @@ halving_doubling    ``2 d a + 2 (1 - 2^-d) n / b``
 shared              ``s + (R+3) n / m`` for short vectors, else ``2 s + (6 - 4/R) n / m``, and
                     ``2 s`` for each further round
 hierarchical        a reduce-scatter and an all-gather in shared memory, ``2 s + (5 - 1/R) n / m``
-                    and further rounds, plus one of the first three for each stripe on N nodes
+                    and further rounds, plus one of the first three for each stripe on N nodes.
+                    A ring overlaps with the work in shared memory
 ==================  ============================================================================
 
 Both kinds of doubling take ``2 (a + n / b)`` more if P is not a power of two. In their steps
@@ -33,6 +34,7 @@ FLAT = ("recursive_doubling", "ring", "halving_doubling")
 _ONE_SHOT = 16 * 1024  # that a rank reads from all others at once
 _CARRIED = 256 * 1024  # of a reduce-scatter with a single synchronisation
 _ROUND = 512 * 1024
+_OVERLAPPED = 1024  # per rank, as in lane_reduce.cpp
 
 _MIN_STRIPE = 256  # bytes; shorter stripes only multiply the packets
 _FEW_STRIPES = 8
@@ -112,7 +114,13 @@ class CostModel:
         if algorithm == "hierarchical_narrow":
             levels = Levels("ring", shape.node_size, levels.smallest)
         inside = self._inside(nbytes, shape.node_size, levels.stripes)
-        return inside + self._between(nbytes, shape, levels)
+        messages, sums = self._between(nbytes, shape, levels)
+        even = 4 * shape.node_size * shape.nodes <= 5 * shape.ranks
+        overlaps = algorithm == "hierarchical" and levels.between == "ring" and even
+        if overlaps and nbytes >= _OVERLAPPED * shape.ranks:  # with all chunks but one
+            inside += self._in_memory(3 * shape.nodes, 0, shape.node_size)
+            return inside / shape.nodes + max(messages, inside - inside / shape.nodes) + sums
+        return inside + messages + sums
 
     def link(self, shape: Shape) -> Link:
         """Return latency and bandwidth per rank while all ranks send."""
@@ -195,20 +203,21 @@ class CostModel:
         rounds = 0 if nbytes <= _CARRIED else max(1, nbytes / _ROUND)
         return self._in_memory(1 + 2 * rounds, (3 - 1 / ranks) * nbytes, ranks) + gather
 
-    def _between(self, nbytes: float, shape: Shape, levels: Levels) -> float:
-        """Return the seconds of a hierarchical all-reduce between the nodes."""
+    def _between(self, nbytes: float, shape: Shape, levels: Levels) -> tuple[float, float]:
+        """Return the seconds of messages and of sums between the nodes."""
         algorithm, stripes, smallest = levels
         if algorithm == "ring":
             # A node's chunk grows with its ranks, and each link carries all chunks but one.
             nbytes *= (1 - smallest / shape.ranks) / (1 - 1 / shape.nodes)
         turns = -(-stripes // smallest)
-        # Each turn pays the latencies, and the bytes of all stripes pass through one link.
-        link = Link(turns * self.link_latency, self.link_bandwidth / stripes)
+        # Each turn pays the latencies, except in a ring. All stripes pass through one link.
+        latency = self.link_latency * (1 if algorithm == "ring" else turns)
+        link = Link(latency, self.link_bandwidth / stripes)
         team = Shape(shape.nodes, shape.nodes, 1, 1, shares_memory=False)
         messages = self.measured(link, team)._messages(algorithm, nbytes / stripes, team)
         sums = self._sums(algorithm, nbytes / stripes, shape.nodes)
         rate = min(self._memory_rate(shape.node_size), self._memory_rate(smallest) / turns)
-        return messages + sums / rate
+        return messages, sums / rate
 
 
 def best_algorithm(
