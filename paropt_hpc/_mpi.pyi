@@ -57,7 +57,7 @@ class Entries:
         lane: Lane,
         counts: bool,
         as_array: Callable[[object], object],
-        on_error: Callable[[BaseException, object], None],
+        on_error: Callable[[BaseException, list[object]], None],
         mpi_ops: Sequence[object],
         tags: tuple[int, int],
         /,

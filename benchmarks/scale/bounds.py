@@ -21,7 +21,8 @@ def lower_bound(machine: Machine, way: SizeRange, nbytes: int) -> float:
     between = max(one, sent / LINKS[machine.link][1])
     # Each rank first copies and sums its input, and at last copies the result.
     inside = (5 - 5 / each) * nbytes / machine.memory_rate
-    return between + inside if machine.ranks % each == 0 else max(between, inside)
+    overlaps = way.between == "ring" or machine.ranks % each
+    return max(between, inside) if overlaps else between + inside
 
 
 def _steps(algorithm: str, ranks: int, *, one_way: bool = False) -> list[tuple[float, bool]]:

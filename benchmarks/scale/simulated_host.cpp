@@ -7,6 +7,7 @@
 #include <mpi.h>
 #include <sched.h>
 #include <sys/mman.h>
+#include <sys/uio.h>
 
 #include <cstring>
 #include <map>
@@ -96,6 +97,14 @@ int __wrap_MPI_Irecv(void*, int count, MPI_Datatype type, int from, int tag, MPI
   return PMPI_Irecv(simulated::buffer(), count, type, from, tag, comm, request);
 }
 
+// Reading the memory of another rank is one copy. Only the group's trial needs the bytes.
+ssize_t __wrap_process_vm_readv(pid_t, const iovec* to, unsigned long, const iovec* from,
+                                unsigned long, unsigned long) {
+  std::memcpy(to->iov_base, from->iov_base, std::min<std::size_t>(to->iov_len, 8));
+  simulated::touch(2 * to->iov_len);
+  return to->iov_len;
+}
+
 // Every rank has a core of its own.
 int __wrap_sched_getaffinity(pid_t, std::size_t bytes, cpu_set_t* cores) {
   std::memset(cores, 0xff, bytes);
@@ -129,6 +138,7 @@ void Fold::widen(float*, const void*, std::size_t n) const { touch(6 * n); }
 void Fold::into_wide(float*, const void*, std::size_t n) const { touch(10 * n); }
 void Fold::narrow(void*, const float*, std::size_t n) const { touch(6 * n); }
 void copy_between(void*, const void*, std::size_t bytes) { touch(2 * bytes); }
+void copy_streaming(void*, const void*, std::size_t bytes) { touch(2 * bytes); }
 void copy_own(void* out, const void* in, std::size_t bytes) { touch(out == in ? 0 : 2 * bytes); }
 
 template <class T>

@@ -70,8 +70,13 @@ void set_isa(const std::string& name) {
 std::function<void()> looking(const py::object& look) {
   if (look.is_none()) return {};
   return [look] {
-    const py::gil_scoped_acquire acquire;
-    look();
+    const struct WithGil {
+      PyGILState_STATE state = parked_at_exit(PyGILState_Ensure);
+      ~WithGil() { PyGILState_Release(state); }
+    } held;
+    PyObject* const result = parked_at_exit([&] { return PyObject_CallNoArgs(look.ptr()); });
+    if (result == nullptr) throw py::error_already_set();
+    Py_DECREF(result);
   };
 }
 
@@ -104,7 +109,7 @@ std::function<std::size_t()> reduction(std::shared_ptr<paropt::Lane> lane,
 std::size_t lane_allreduce(std::shared_ptr<paropt::Lane> lane, py::handle algorithm,
                            py::handle buffer, py::handle result, py::handle op) {
   const auto run = reduction(lane, algorithm, buffer, result, op);
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   const paropt::ErrorsReturn errors_return(lane->channel().comm);  // it may be the user's
   return run();
 }
@@ -143,7 +148,7 @@ void lane_in_node(paropt::Lane& lane, py::handle vector, const std::vector<py::s
     }
     shares.push_back({{start * array.item, n * array.item}});
   }
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   lane.explained("the all-reduce", [&] {
     if (!reduces) return shared_allgather(*lane.group(), shares, nullptr, array.data, array.bytes);
     const paropt::Fold sum{*dtype, paropt::Op::sum, 1};
@@ -153,7 +158,7 @@ void lane_in_node(paropt::Lane& lane, py::handle vector, const std::vector<py::s
 
 std::size_t job_wait(paropt::Job& job, const py::object& look) {
   const std::function<void()> looks = looking(look);
-  const py::gil_scoped_release release;
+  const WithoutGil release;
   return job.wait(looks);
 }
 
@@ -162,7 +167,7 @@ py::list lane_share(paropt::Lane& lane, const py::array_t<std::uint8_t, py::arra
   {
     const std::uint8_t* const from = own.data();
     const auto bytes = static_cast<std::size_t>(own.nbytes());
-    py::gil_scoped_release release;
+    WithoutGil release;
     lane.shared();
     found =
         lane.explained("the sharing of messages", [&] { return lane.group()->share(from, bytes); });
@@ -181,7 +186,7 @@ py::list lane_share(paropt::Lane& lane, const py::array_t<std::uint8_t, py::arra
 py::array group_allocate(paropt::SharedGroup& group, std::size_t n, const py::dtype& dtype) {
   std::shared_ptr<char> memory;
   {
-    py::gil_scoped_release release;
+    WithoutGil release;
     memory = group.allocate(n * static_cast<std::size_t>(dtype.itemsize()));
   }
   return py::array(dtype, {static_cast<py::ssize_t>(n)}, {dtype.itemsize()}, memory.get(),
@@ -213,7 +218,7 @@ struct Posted {
 
   Posted(std::shared_ptr<paropt::Lane> owner, int tag, const Addressed& sends,
          const Addressed& receives)
-      : lane(std::move(owner)), batch(lane->channel().comm, lane->channel().duplex(), tag) {
+      : lane(std::move(owner)), batch(lane->channel().comm, lane->swap_bytes, tag) {
     for (const Addressed* each : {&sends, &receives}) {
       for (const auto& [rank, buffer] : *each) {
         if (!arrays.emplace_back(buffer, each == &receives)) {
@@ -221,7 +226,7 @@ struct Posted {
         }
       }
     }
-    const py::gil_scoped_release release;
+    const WithoutGil release;
     const Array* next = arrays.data();
     for (const auto& one : sends) batch.send(one.first, next->data, next->bytes), ++next;
     for (const auto& one : receives) batch.receive(one.first, next->data, next->bytes), ++next;
@@ -243,7 +248,7 @@ struct Posted {
 
 void bind_batches(py::module_& m) {
   using paropt::Doorbell;
-  const py::call_guard<py::gil_scoped_release> released;
+  const py::call_guard<WithoutGil> released;
   py::class_<Doorbell>(m, "Doorbell").def(py::init<>()).def("set", &Doorbell::set);
   py::class_<Posted>(m, "Batch")
       .def(py::init<std::shared_ptr<paropt::Lane>, int, const Addressed&, const Addressed&>())
@@ -322,7 +327,7 @@ void bind_lanes(py::module_& m) {
       .def(py::init<>())
       .def("start", &progress_start, py::arg("lane"), py::arg("algorithm"), py::arg("buffer"),
            py::arg("out"), py::arg("op"))
-      .def("stop", &ProgressThread::stop, py::call_guard<py::gil_scoped_release>());
+      .def("stop", &ProgressThread::stop, py::call_guard<WithoutGil>());
 }
 
 }  // namespace

@@ -4,6 +4,7 @@
 
 #include <pybind11/numpy.h>
 #include <pybind11/pybind11.h>
+#include <unistd.h>
 
 #include <cstring>
 #include <optional>
@@ -81,7 +82,7 @@ class Array {
     return std::equal(a->dimensions, a->dimensions + a->nd, b->dimensions, b->dimensions + b->nd);
   }
   bool is_apart_from(const Array& other) const {
-    return data + bytes <= other.data || other.data + other.bytes <= data;
+    return !bytes || !other.bytes || data + bytes <= other.data || other.data + other.bytes <= data;
   }
   // Whether it is as long as one of so many parts of `whole`, and is that part or outside `whole`.
   bool fits(const Array& whole, int part = 0, int parts = 1) const {
@@ -130,6 +131,29 @@ inline std::optional<Ranges> parts_of(const Array& array, py::handle counts, int
   return packed(std::move(ranges));
 }
 
+// While Python exits, it ends a daemon thread that asks for the GIL by unwinding its stack, and the
+// destructors there would abort the process. Such a thread stays here instead.
+template <class CallOfPython>
+auto parked_at_exit(CallOfPython call) {
+  try {
+    return call();
+  } catch (...) {
+    for (;;) pause();
+  }
+}
+
+class WithoutGil {
+ public:
+  WithoutGil() = default;
+  WithoutGil(const WithoutGil&) = delete;
+  ~WithoutGil() {
+    parked_at_exit([this] { PyEval_RestoreThread(state_); });
+  }
+
+ private:
+  PyThreadState* state_ = PyEval_SaveThread();
+};
+
 // A Python object that holds a shared_ptr.
 template <class T>
 py::capsule keeper(std::shared_ptr<T> owned) {
@@ -140,7 +164,7 @@ py::capsule keeper(std::shared_ptr<T> owned) {
 
 // In mpi_entries.cpp.
 void bind_entries(py::module_& m);
-// Set Python's exception for a TimedOut or a Mismatch; throw any other again.
+// Set Python's exception for a TimedOut, a Mismatch or an MpiError; throw any other again.
 void translate(std::exception_ptr thrown);
 
 }  // namespace paropt::bindings

@@ -137,7 +137,7 @@ class Call {
 
   Result alltoall() {
     const Array in = array(0, false), out = array(1, true);
-    if (!in.is_like(out) || (in.bytes && out.bytes && !in.is_apart_from(out))) return {};
+    if (!in.is_like(out) || !in.is_apart_from(out)) return {};
     const auto given = parts_of(in, arguments_[2], size_);
     const auto taken = parts_of(out, arguments_[3], size_);
     if (!given || !taken || (*given)[rank_].bytes != (*taken)[rank_].bytes) return {};
@@ -160,7 +160,7 @@ class Call {
       if (taken[rank_].data != given[rank_].data) {
         std::memmove(taken[rank_].data, given[rank_].data, given[rank_].bytes);
       }
-      Batch batch(lane_.channel().comm, lane_.channel().duplex(), kSwapTag);
+      Batch batch(lane_.channel().comm, lane_.swap_bytes, kSwapTag);
       for (int to = rank_; (to = (to + 1) % size_) != rank_;) {
         if (given[to].bytes) batch.send(to, given[to].data, given[to].bytes);
       }
@@ -264,7 +264,7 @@ class Call {
     const double waited = lane_.waiting().seconds;
     const auto start = Clock::now();
     {
-      const py::gil_scoped_release release;
+      const WithoutGil release;
       work();
     }
     Traffic& traffic = entries_.traffic[static_cast<int>(operation)];
@@ -377,6 +377,9 @@ void translate(std::exception_ptr thrown) {
     raise_as("CollectiveTimeout", error.what(), false);
   } catch (const Mismatch& error) {
     raise_as("CollectiveMismatch", error.what(), true);
+  } catch (const MpiError& error) {
+    const py::object cls = py::module_::import("mpi4py.MPI").attr("Exception");
+    PyErr_SetObject(cls.ptr(), cls(error.code).ptr());
   }
 }
 

@@ -11,15 +11,7 @@ namespace paropt {
 namespace {
 
 constexpr std::size_t kLine = 64;
-
-// Split `lines` cache lines into two streams of equal length, which are processed in turns, and
-// return that length; the remaining lines come last. The streams start half a page apart, modulo
-// pages: otherwise their lines would compete for the same sets of the L1 cache.
-constexpr std::size_t lines_apart(std::size_t lines) {
-  constexpr std::size_t kPage = 4096 / kLine;
-  const std::size_t half = lines / 2;
-  return half < kPage ? half : (half - kPage / 2) / kPage * kPage + kPage / 2;
-}
+constexpr std::size_t kAhead = 2048;  // bytes that a copy prefetches
 
 }  // namespace
 }  // namespace paropt
@@ -113,6 +105,13 @@ template void weighted_sum(double*, double, const double*, double, const double*
 void copy_between(void* out, const void* in, std::size_t bytes) {
   counts().touched += 2 * bytes;
   PAROPT_DISPATCH(copy_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
+}
+
+void copy_streaming(void* out, const void* in, std::size_t bytes) {
+  constexpr std::size_t kMinStreamed = 4096;
+  if (bytes < kMinStreamed) return copy_between(out, in, bytes);
+  counts().touched += 2 * bytes;
+  PAROPT_DISPATCH(stream_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }
 
 void copy_own(void* out, const void* in, std::size_t bytes) {

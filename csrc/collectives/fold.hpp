@@ -90,10 +90,12 @@ struct Fold {
 template <class T>
 void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n);
 
-// memcpy by cache lines, at two places in turns, which keeps more of them in flight. The C library
-// copies long buffers in another way, which takes up to twice as long where another core has
-// touched `out` last.
+// memcpy that asks for the lines of both sides well ahead, since another core may have them.
 void copy_between(void* out, const void* in, std::size_t bytes);
+
+// The same, but all but short buffers bypass the caches. Between cores that share none, taking the
+// lines back from their last reader costs three times as long as the memory does.
+void copy_streaming(void* out, const void* in, std::size_t bytes);
 
 // memcpy within this rank's memory; nothing if both places are the same.
 void copy_own(void* out, const void* in, std::size_t bytes);

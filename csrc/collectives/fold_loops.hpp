@@ -144,8 +144,15 @@ PAROPT_TARGET void reduce_all(const void* const* in, int inputs, void* const* ou
   const auto input = [&](int i) { return static_cast<const T*>(in[i]); };
   const auto output = [&](int i) { return static_cast<T*>(out[i]); };
   const std::size_t apart = n / (2 * kRun) * kRun;
+  const std::size_t ahead = inputs <= 4 ? kAhead / 2 / sizeof(T) : n;  // many inputs overlap anyway
   const auto place = [=](std::size_t r) { return r / 4 * apart + r % 4 * kItems; };
   for (std::size_t at = 0; at < apart; at += kRun) {
+    for (int i = 0; i < inputs && at + ahead < apart; ++i) {
+      for (std::size_t line = 0; line < kRun; line += kLine / sizeof(T)) {
+        __builtin_prefetch(input(i) + at + ahead + line);
+        __builtin_prefetch(input(i) + at + ahead + line + apart);
+      }
+    }
     Vector<A> sums[kRegisters];
 #pragma GCC unroll 8
     for (std::size_t r = 0; r < kRegisters; ++r) sums[r] = load_wide(input(0) + at + place(r));
@@ -173,13 +180,32 @@ PAROPT_TARGET void reduce_all(const void* const* in, int inputs, void* const* ou
 }
 
 PAROPT_TARGET inline void copy_bytes(char* out, const char* in, std::size_t bytes) {
-  const std::size_t apart = lines_apart(bytes / kLine) * kLine;
-  for (std::size_t at = 0; at < apart; at += kLine) {
-    for (const std::size_t line : {at, apart + at}) {
-      for (std::size_t i = 0; i < kLine; i += Register<char>::kItems) {
-        store_wide(out + line + i, load_wide(in + line + i));
-      }
+  std::size_t at = 0;
+  for (; at + kAhead + kLine <= bytes; at += kLine) {
+    __builtin_prefetch(in + at + kAhead);
+#if PAROPT_LEVEL > 0
+    asm("prefetchw %0" : : "m"(out[at + kAhead]));  // does nothing where it is not known
+#endif
+    for (std::size_t i = 0; i < kLine; i += Register<char>::kItems) {
+      store_wide(out + at + i, load_wide(in + at + i));
     }
   }
-  std::memcpy(out + 2 * apart, in + 2 * apart, bytes - 2 * apart);
+  std::memcpy(out + at, in + at, bytes - at);
+}
+
+// For at least a line.
+PAROPT_TARGET inline void stream_bytes(char* out, const char* in, std::size_t bytes) {
+  std::size_t at = 0;
+#if PAROPT_LEVEL > 0
+  at = -reinterpret_cast<std::uintptr_t>(out) % kLine;
+  std::memcpy(out, in, at);
+  for (; at + kLine <= bytes; at += kLine) {
+    for (const std::size_t half : {at, at + kLine / 2}) {
+      const __m256i values = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(in + half));
+      _mm256_stream_si256(reinterpret_cast<__m256i*>(out + half), values);
+    }
+  }
+  _mm_sfence();
+#endif
+  std::memcpy(out + at, in + at, bytes - at);
 }

@@ -13,6 +13,8 @@ namespace {
 
 // Bytes per rank from which the latencies of a ring no longer count.
 constexpr std::size_t kLongPart = 32 * 1024;
+// Shorter buffers to or from a root travel as messages, so that a sender need not wait for anyone.
+constexpr std::size_t kMinShared = 8 * 1024;
 // Beyond so many, a message to each rank takes longer than a logarithmic number of rounds.
 constexpr int kManyRanks = 32;
 
@@ -27,14 +29,16 @@ void Lane::barrier() {
 }
 
 void Lane::broadcast(char* data, std::size_t bytes, int root) {
-  if (on_one_node()) return shared_broadcast(*group_, root, data, bytes);
+  if (on_one_node() && bytes >= kMinShared) return shared_broadcast(*group_, root, data, bytes);
   if (!has_levels()) return tree_broadcast(channel_, all_, root, data, bytes);
   const Nodes::Place source = nodes_.place_of(root);
   const int leader = source.local % group_->size();
   if (group_->rank() == leader) {
     tree_broadcast(channel_, nodes_.team_of(source.local), source.node, data, bytes);
   }
-  shared_broadcast(*group_, leader, data, bytes);
+  if (bytes >= kMinShared) return shared_broadcast(*group_, leader, data, bytes);
+  tree_broadcast(channel_, {nodes_.members(nodes_.own().node), group_->rank()}, leader, data,
+                 bytes);
 }
 
 void Lane::gather_among(const Team& team, const Ranges& chunks, char* data) {
@@ -80,16 +84,12 @@ void Lane::allgather(const char* own, char* all, const Ranges& parts) {
 }
 
 void Lane::gather(const char* own, char* all, std::size_t bytes, int root) {
-  if (on_one_node()) return shared_gather(*group_, root, own, all, bytes);
+  if (on_one_node() && bytes >= kMinShared) return shared_gather(*group_, root, own, all, bytes);
   tree_gather(channel_, all_, root, own, all, bytes);
 }
 
 void Lane::scatter(const char* all, char* own, std::size_t bytes, int root) {
-  // The root would copy all long parts itself, whereas a library may let their receivers fetch
-  // them.
-  if (on_one_node() && (size() <= 4 || bytes <= shared_part_limit(*group_))) {
-    return shared_scatter(*group_, root, all, own, bytes);
-  }
+  if (on_one_node() && bytes >= kMinShared) return shared_scatter(*group_, root, all, own, bytes);
   tree_scatter(channel_, all_, root, all, own, bytes);
 }
 

@@ -8,13 +8,19 @@
 
 namespace paropt {
 
-// Throw std::runtime_error with the call and MPI's own text unless `code` is MPI_SUCCESS.
+// Python sees mpi4py.MPI.Exception, which is a RuntimeError.
+struct MpiError : std::runtime_error {
+  MpiError(int code, const std::string& text) : std::runtime_error(text), code(code) {}
+  int code;
+};
+
+// Throw MpiError with the call and MPI's own text unless `code` is MPI_SUCCESS.
 inline void check_mpi(int code, const char* call) {
   if (code == MPI_SUCCESS) return;
   char text[MPI_MAX_ERROR_STRING];
   int length = 0;
   MPI_Error_string(code, text, &length);
-  throw std::runtime_error(std::string(call) + ": " + std::string(text, length));
+  throw MpiError(code, std::string(call) + ": " + std::string(text, length));
 }
 
 #define MPI_CHECK(call) ::paropt::check_mpi((call), #call)

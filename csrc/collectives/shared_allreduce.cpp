@@ -174,7 +174,7 @@ void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fol
     for (int owner = 0; i < count && owner < size_; ++owner) {
       if (owner == rank_) continue;
       for_window(shares[owner], {i * length, length}, [&](Range piece, std::size_t at) {
-        copy_between(slot(rank_, i) + owner * length + at, in + piece.begin, piece.bytes);
+        group_.offer(slot(rank_, i) + owner * length + at, in + piece.begin, piece.bytes);
       });
     }
     if (i < count) group_.signal(Flag::staged, first + i);
@@ -204,7 +204,7 @@ void SharedAllreduce::reduce_scatter(const char* in, char* out, std::size_t byte
   for (int owner = 0; carried && owner < size_; ++owner) {
     if (owner == rank_) continue;
     for (const Range& range : shares[owner]) {
-      copy_between(payload + range.begin, in + range.begin, range.bytes);
+      group_.offer(payload + range.begin, in + range.begin, range.bytes);
     }
   }
   group_.publish(asked);

@@ -10,24 +10,6 @@
 
 namespace paropt {
 
-// Copy to a slot, which begins at a cache line. Long segments bypass the caches: between cores that
-// share none, taking the lines back from their reader costs four times as long as the memory does.
-inline void fill_slot(void* slot, const void* in, std::size_t bytes, bool own_core) {
-  auto* const to = static_cast<std::uint8_t*>(slot);
-  const auto* const from = static_cast<const std::uint8_t*>(in);
-  std::size_t at = 0;
-#if PAROPT_X86
-  constexpr std::size_t kMinStreamed = 32 * 1024;
-  if (own_core && bytes >= kMinStreamed) {
-    for (; at + 16 <= bytes; at += 16) {
-      _mm_stream_si128(reinterpret_cast<__m128i*>(to + at), load<__m128i>(from + at));
-    }
-    _mm_sfence();
-  }
-#endif
-  copy_between(to + at, from + at, bytes - at);
-}
-
 // `call` counts these exchanges from 1 on, and is the same on all ranks. Throws std::runtime_error
 // if a source has passed another n, T or topology, and TimedOut.
 template <class T>
@@ -53,7 +35,7 @@ void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, 
   for (std::size_t round = 0; round < rounds; ++round) {
     const std::size_t at = round * length, count = std::min(length, n - at);
     if (round >= 2) await_targets(round - 2);
-    fill_slot(slot(group.rank(), round), in + at, count * sizeof(T), group.own_core());
+    group.offer(slot(group.rank(), round), in + at, count * sizeof(T));
     group.signal(Flag::offered, first + round);
     for (const int source : neighborhood.sources) {
       if (found != asked) break;

@@ -2,11 +2,15 @@
 #include "shared_group.hpp"
 
 #include <sched.h>
+#include <sys/uio.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <atomic>
+#include <cerrno>
 #include <cstring>
 
+#include "counts.hpp"
 #include "mpi_common.hpp"
 
 namespace paropt {
@@ -76,6 +80,51 @@ SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, std::vector<std:
   own_core_ = usable_cores(node) >= size_;
   waiting.spins = own_core_ ? kSpins : kSpinsSharedCores;
   segment_ = std::make_unique<SharedSegment>(node, kControl + 2 * kCarried + scratch_bytes());
+  find_processes();
+}
+
+// Test whether every rank can read a secret number of the next rank. In separate containers the
+// process id of that rank may belong to another process here.
+void SharedGroup::find_processes() {
+  struct Trial {
+    std::uint64_t secret;
+    std::uint64_t address;
+    std::int64_t process;
+  };
+  const std::uint64_t secret =
+      static_cast<std::uint64_t>(Clock::now().time_since_epoch().count()) ^ 0x9e3779b97f4a7c15u;
+  const Trial own{secret, reinterpret_cast<std::uint64_t>(&secret), getpid()};
+  std::vector<Trial> trials(static_cast<std::size_t>(size_));
+  MPI_CHECK(MPI_Allgather(&own, sizeof own, MPI_BYTE, trials.data(), sizeof own, MPI_BYTE, node_));
+  for (const Trial& trial : trials) processes_.push_back(static_cast<pid_t>(trial.process));
+  const int next = (rank_ + 1) % size_;
+  std::uint64_t found = 0;
+  int works = 1;
+  try {
+    read(next, &found, trials[next].address, sizeof found);
+  } catch (const std::runtime_error&) {
+    works = 0;
+  }
+  works = works != 0 && found == trials[next].secret;
+  MPI_CHECK(MPI_Allreduce(MPI_IN_PLACE, &works, 1, MPI_INT, MPI_MIN, node_));
+  if (works == 0) processes_.clear();
+}
+
+void SharedGroup::read(int other, void* to, std::uint64_t address, std::size_t bytes) const {
+  counts().touched += 2 * bytes;
+  char* place = static_cast<char*>(to);
+  while (bytes > 0) {
+    const iovec here{place, bytes};
+    const iovec there{reinterpret_cast<void*>(address), bytes};
+    const ssize_t count = process_vm_readv(processes_[other], &here, 1, &there, 1, 0);
+    if (count <= 0) {
+      throw std::runtime_error("the memory of rank " + std::to_string(ranks_[other]) +
+                               " cannot be read: " + std::strerror(errno));
+    }
+    place += count;
+    address += static_cast<std::uint64_t>(count);
+    bytes -= static_cast<std::size_t>(count);
+  }
 }
 
 std::size_t SharedGroup::memory() const {
@@ -144,7 +193,7 @@ void SharedGroup::publish(std::uint64_t asked, BufferPlaces places) {
 void SharedGroup::publish(std::uint64_t asked, BufferPlaces places, const void* payload,
                           std::size_t bytes) {
   char* const place = claim(bytes);
-  if (bytes > 0) copy_between(place, payload, bytes);
+  if (bytes > 0) offer(place, payload, bytes);
   publish(asked, places);
 }
 
@@ -163,20 +212,13 @@ void SharedGroup::await_records() {
   all_arrived_ = true;
 }
 
-void SharedGroup::compare_with(int other, std::uint64_t asked) {
-  await_record(other);
-  if (control(other).records[calls_ % 2].asked == asked) return;
-  await_records();
-  throw std::runtime_error(disagreement());
-}
-
 bool SharedGroup::compare(std::uint64_t asked, BufferPlaces places) {
   await_records();
   bool same_place = true;
   for (int other = 0; other < size_; ++other) {
     if (other == rank_) continue;
     const SharedControl::Record& record = control(other).records[calls_ % 2];
-    if (record.asked != asked) throw Mismatch(disagreement());
+    if (record.asked != asked) disagree();
     same_place = same_place && record.places == places;
   }
   return same_place;
@@ -191,13 +233,13 @@ const char* SharedGroup::payload(int rank, std::size_t bytes) const {
   return slots(rank) + calls_ % 2 * kCarried;
 }
 
-std::string SharedGroup::disagreement() const {
+void SharedGroup::disagree() const {
   std::string text = "the ranks disagree:";
   for (int other = 0; other < size_; ++other) {
     text += (other == 0 ? " rank " : ", rank ") + std::to_string(ranks_[other]) + " passed " +
             described(control(other).records[calls_ % 2].asked);
   }
-  return text + "; all ranks must pass the same size, dtype and op";
+  throw Mismatch(text + "; all ranks must pass the same size, dtype and op");
 }
 
 void SharedGroup::signal(Flag flag, std::uint64_t value) {

@@ -3,11 +3,12 @@
 // Every collective in this memory begins in the same way: each rank publishes a record of its
 // arguments (and of the places of its buffers, if these are in shared segments), waits for the
 // records of the others and compares them. If they differ, all ranks throw. The record can carry
-// some data: to gather a few bytes takes no further step. A rank that needs nothing from the others
-// may leave at once; it then waits for their records before it publishes its next one.
+// some data: to gather a few bytes takes no further step. In later rounds of a call a rank may wait
+// for some records only; it then waits for the others before it publishes its next one.
 #pragma once
 
 #include <mpi.h>
+#include <sys/types.h>
 
 #include <cstdint>
 #include <memory>
@@ -117,8 +118,8 @@ class SharedGroup {
   // The same in two steps, between which the caller writes the payload.
   char* claim(std::size_t bytes);
   void publish(std::uint64_t asked, BufferPlaces places = {});
-  // Wait for the record of one rank. Throws std::runtime_error here only, if `asked` differs.
-  void compare_with(int other, std::uint64_t asked);
+  // Wait for the record of one rank.
+  void await_record(int other);
   // Wait for the records of this call; true if all buffers are at the same place. Throws Mismatch
   // on all ranks if `asked` differs.
   bool compare(std::uint64_t asked, BufferPlaces places = {});
@@ -135,6 +136,16 @@ class SharedGroup {
   // Scratch memory of each rank, which the current call alone uses.
   char* scratch(int rank) const { return slots(rank) + 2 * kCarried; }
   std::size_t scratch_bytes() const { return own_core_ ? kScratch : kScratchSharedCores; }
+
+  // Whether every rank can read the ordinary memory of the others; containers may forbid it.
+  bool reads_others() const { return !processes_.empty(); }
+  // Copy from the memory of another rank, which must not change it meanwhile.
+  void read(int other, void* to, std::uint64_t address, std::size_t bytes) const;
+
+  // Copy to shared memory that others will read, and that this rank will not.
+  void offer(void* to, const void* from, std::size_t bytes) const {
+    own_core_ ? copy_streaming(to, from, bytes) : copy_between(to, from, bytes);
+  }
 
   // Raise a flag of this rank to `value`; wait until that of another rank, or of all, has reached
   // it.
@@ -155,8 +166,8 @@ class SharedGroup {
   SharedControl& control(int rank) const;
   char* slots(int rank) const { return segment_->base(rank) + kControl; }
   std::uint64_t place(const void* data, std::size_t bytes) const;
-  std::string disagreement() const;
-  void await_record(int other);
+  [[noreturn]] void disagree() const;
+  void find_processes();
   void await_records();
 
   MPI_Comm node_;
@@ -167,6 +178,7 @@ class SharedGroup {
   // The control block, two slots for payloads, the scratch memory.
   std::unique_ptr<SharedSegment> segment_;
   std::shared_ptr<SharedSegment> shared_;
+  std::vector<pid_t> processes_;  // by rank; empty where they cannot read one another's memory
   std::vector<Buffer> buffers_;
   std::uint64_t allocated_ = 0;
   bool own_core_ = true;

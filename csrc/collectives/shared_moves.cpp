@@ -11,6 +11,7 @@ constexpr std::size_t kLine = 64;
 // cache.
 constexpr std::size_t kMinWindow = 32 * 1024;
 constexpr std::size_t kMaxWindow = 128 * 1024;
+constexpr int kFewReaders = 8;
 
 std::size_t window_of(const SharedGroup& group, std::size_t bytes) {
   if (!group.own_core()) return SharedGroup::kCarried;
@@ -32,10 +33,33 @@ void for_rounds(std::size_t bytes, std::size_t length, Round round) {
   } while ((at += length) < bytes);
 }
 
-// A call of several rounds must not begin unless all ranks agree on their number.
-void publish(SharedGroup& group, std::uint64_t asked, Range window, std::size_t bytes) {
+void publish(SharedGroup& group, std::uint64_t asked, Range window) {
   group.publish(asked);
-  if (window.begin == 0 && window.bytes < bytes) group.compare(asked);
+  if (window.begin == 0) group.compare(asked);
+}
+
+bool is_read_directly(const SharedGroup& group, std::size_t bytes) {
+  return group.reads_others() && bytes > kMinWindow;
+}
+
+// Before the caller may change what the others read.
+void await_readers(SharedGroup& group) {
+  group.signal(Flag::read, group.calls());
+  group.await_all(Flag::read, group.calls());
+}
+
+// Publish the address of a buffer, and a flag. Then call reads(read), where read(rank, range, to)
+// copies from that rank's buffer.
+template <class Reads>
+void read_directly(SharedGroup& group, std::uint64_t asked, const char* own, bool flag,
+                   Reads reads) {
+  group.publish(asked, {reinterpret_cast<std::uint64_t>(own), flag}, nullptr, 0);
+  group.compare(asked);
+  reads([&](int rank, Range range, char* to) {
+    if (rank == group.rank()) return copy_own(to, own + range.begin, range.bytes);
+    group.read(rank, to, group.places_of(rank).in + range.begin, range.bytes);
+  });
+  await_readers(group);
 }
 
 std::uint64_t asking(Request request, std::size_t bytes) {
@@ -52,12 +76,17 @@ void shared_barrier(SharedGroup& group) {
 void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t bytes) {
   if (group.size() == 1) return;
   const std::uint64_t asked = rooted(asking(Request::broadcast, bytes), root);
+  // Many readers of the same pages would queue for the kernel's locks.
+  if (is_read_directly(group, bytes) && group.size() <= kFewReaders) {
+    return read_directly(group, asked, data, false,
+                         [&](auto read) { read(root, {0, bytes}, data); });
+  }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     char* const payload = group.claim(window.bytes);
-    if (group.rank() == root) copy_between(payload, data + window.begin, window.bytes);
-    publish(group, asked, window, bytes);
+    if (group.rank() == root) group.offer(payload, data + window.begin, window.bytes);
+    publish(group, asked, window);
     if (group.rank() == root) return;
-    group.compare_with(root, asked);
+    group.await_record(root);
     copy_between(data + window.begin, group.payload(root, window.bytes), window.bytes);
   });
 }
@@ -67,13 +96,24 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
   if (group.size() == 1 && own == nullptr) return;
   const std::uint64_t asked = asking(Request::gather, checked);
   const std::size_t bytes = longest(shares);
+  if (is_read_directly(group, bytes) && group.size() <= kFewReaders) {
+    return read_directly(group, asked, own ? own : data, own != nullptr, [&](auto read) {
+      for (int step = 1; step <= group.size(); ++step) {
+        const int other = (group.rank() + step) % group.size();
+        for_window(shares[other], {0, bytes}, [&](Range piece, std::size_t at) {
+          read(other, group.places_of(other).out ? Range{at, piece.bytes} : piece,
+               data + piece.begin);
+        });
+      }
+    });
+  }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     const auto source = [&](Range piece, std::size_t at) {
       return own ? own + window.begin + at : data + piece.begin;
     };
     char* const payload = group.claim(window.bytes);
     for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
-      copy_between(payload + at, source(piece, at), piece.bytes);
+      group.offer(payload + at, source(piece, at), piece.bytes);
     });
     group.publish(asked);
     for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
@@ -91,15 +131,22 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
 
 void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes) {
   const std::uint64_t asked = rooted(asking(Request::to_root, bytes), root);
+  if (is_read_directly(group, bytes)) {
+    return read_directly(group, asked, own, false, [&](auto read) {
+      for (int other = 0; group.rank() == root && other < group.size(); ++other) {
+        read(other, {0, bytes}, all + other * bytes);
+      }
+    });
+  }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     char* const payload = group.claim(window.bytes);
-    if (group.rank() != root) copy_between(payload, own + window.begin, window.bytes);
-    publish(group, asked, window, bytes);
+    if (group.rank() != root) group.offer(payload, own + window.begin, window.bytes);
+    publish(group, asked, window);
     if (group.rank() != root) return;
     copy_own(all + root * bytes + window.begin, own + window.begin, window.bytes);
     for (int other = 0; other < group.size(); ++other) {
       if (other == root) continue;
-      group.compare_with(other, asked);
+      group.await_record(other);
       copy_between(all + other * bytes + window.begin, group.payload(other, window.bytes),
                    window.bytes);
     }
@@ -108,57 +155,66 @@ void shared_gather(SharedGroup& group, int root, const char* own, char* all, std
 
 void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes) {
   const std::uint64_t asked = rooted(asking(Request::from_root, bytes), root);
+  if (is_read_directly(group, bytes)) {
+    return read_directly(group, asked, all, false,
+                         [&](auto read) { read(root, {group.rank() * bytes, bytes}, own); });
+  }
   for_rounds(bytes, cell_of(group, window_of(group, bytes)), [&](Range window) {
     const std::size_t carried = (group.size() - 1) * window.bytes;
     const auto cell = [&](int reader) { return cell_index(root, reader) * window.bytes; };
     const auto part = [&](int reader) { return all + reader * bytes + window.begin; };
     char* const payload = group.claim(carried);
     for (int other = 0; group.rank() == root && other < group.size(); ++other) {
-      if (other != root) copy_between(payload + cell(other), part(other), window.bytes);
+      if (other != root) group.offer(payload + cell(other), part(other), window.bytes);
     }
-    publish(group, asked, window, bytes);
+    publish(group, asked, window);
     if (group.rank() == root) return copy_own(own + window.begin, part(root), window.bytes);
-    group.compare_with(root, asked);
+    group.await_record(root);
     copy_between(own + window.begin, group.payload(root, carried) + cell(group.rank()),
                  window.bytes);
   });
 }
 
 std::size_t shared_part_limit(const SharedGroup& group) {
-  return cell_of(group, kMinWindow) - sizeof(std::uint64_t);
+  return group.reads_others() ? SIZE_MAX - 1 : cell_of(group, kMinWindow) - sizeof(Range);
 }
 
-// A cell has the length of its part, and then the part if it fits. The record has the stride.
+// A cell has the address and length of its part, and then the part if it fits. The record has the
+// length of a cell, and whether any part has not fitted.
 void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, char* out,
                      const Ranges& taken) {
-  constexpr std::size_t kHeader = sizeof(std::uint64_t);
-  const std::size_t limit = shared_part_limit(group), others = group.size() - 1;
-  const std::size_t stride = kHeader + std::min(limit, longest(given));
+  const std::size_t room = cell_of(group, kMinWindow) - sizeof(Range), others = group.size() - 1;
+  const std::size_t stride = sizeof(Range) + std::min(room, longest(given));
   const int rank = group.rank();
+  bool any_long = longest(given) > room;
   char* const payload = group.claim(others * stride);
-  for (int other = 0; other < group.size(); ++other) {
-    if (other == rank) continue;
+  for (int other = rank; (other = (other + 1) % group.size()) != rank;) {
     char* const cell = payload + cell_index(rank, other) * stride;
-    const std::uint64_t bytes = given[other].bytes;
-    std::memcpy(cell, &bytes, kHeader);
-    if (bytes <= limit) copy_between(cell + kHeader, in + given[other].begin, bytes);
+    const Range part{reinterpret_cast<std::size_t>(in + given[other].begin), given[other].bytes};
+    std::memcpy(cell, &part, sizeof part);
+    if (part.bytes <= room) group.offer(cell + sizeof part, in + given[other].begin, part.bytes);
   }
-  group.publish(asking(Request::alltoall, 0), {stride, 0});
+  group.publish(asking(Request::alltoall, 0), {stride, any_long});
   group.compare(asking(Request::alltoall, 0));
-  for (int other = 0; other < group.size(); ++other) {
-    if (other == rank) continue;
-    const std::size_t theirs = group.places_of(other).in;
+  std::string fault;
+  for (int other = rank; (other = (other + 1) % group.size()) != rank;) {
+    const auto [theirs, has_long] = group.places_of(other);
     const char* const cell =
         group.payload(other, others * theirs) + cell_index(other, rank) * theirs;
-    std::uint64_t bytes;
-    std::memcpy(&bytes, cell, kHeader);
-    if (bytes != taken[other].bytes) {
-      throw std::runtime_error("rank " + std::to_string(other) + " sent " + std::to_string(bytes) +
-                               " bytes where " + std::to_string(taken[other].bytes) +
-                               " were expected; send_counts and recv_counts must match");
+    Range part;
+    std::memcpy(&part, cell, sizeof part);
+    any_long = any_long || has_long;
+    if (part.bytes != taken[other].bytes) {
+      fault = "rank " + std::to_string(other) + " sent " + std::to_string(part.bytes) +
+              " bytes where " + std::to_string(taken[other].bytes) + " were expected";
+    } else if (part.bytes <= room) {
+      copy_between(out + taken[other].begin, cell + sizeof part, part.bytes);
+    } else if (group.reads_others()) {
+      group.read(other, out + taken[other].begin, part.begin, part.bytes);
     }
-    if (bytes <= limit) copy_between(out + taken[other].begin, cell + kHeader, bytes);
   }
+  if (any_long && group.reads_others()) await_readers(group);
+  if (!fault.empty()) throw std::runtime_error(fault + "; send_counts and recv_counts must match");
 }
 
 }  // namespace paropt

@@ -1,10 +1,9 @@
 // Collectives that move bytes among the ranks of a node, in the records of shared_group.hpp.
 //
-// A long buffer takes a record for each window. Since a rank has two records, it fills one while
-// the others read the other. No rank needs the right to read the memory of another process.
+// Long buffers are read from the memory of their owners, where processes may do that. Otherwise
+// they take a record for each window: a rank fills one of its two while the others read the other.
 //
-// All are collective over the group, and throw TimedOut, or Mismatch if the sizes differ. As with
-// MPI's short messages, a rank that only gives a few bytes does not wait for the others.
+// All are collective over the group, and throw TimedOut, or Mismatch if the sizes differ.
 #pragma once
 
 #include "shared_group.hpp"

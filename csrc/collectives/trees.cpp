@@ -64,8 +64,9 @@ void receive_from(Channel& channel, int rank, char* data, std::size_t bytes) {
 void tree_broadcast(Channel& channel, const Team& team, int root, char* data, std::size_t bytes) {
   const std::size_t size = team.size();
   const bool whole = size == 2 || bytes <= 2 * kMinSegment;
-  const Tree tree = whole ? binomial_tree(team, root)
-                          : regular_tree(team, root, bytes >= size * kMinSegment ? 1 : 2);
+  const Tree tree = !whole ? regular_tree(team, root, bytes >= size * kMinSegment ? 1 : 2)
+                    : size <= 4 && bytes <= 4096 ? regular_tree(team, root, 3)
+                                                 : binomial_tree(team, root);
   const std::size_t length =
       whole ? channel.one_way()
             : std::min(channel.segment(1), std::max(kMinSegment, bytes / (16 * size)));

@@ -8,8 +8,8 @@
 
 namespace paropt {
 
-// A short buffer takes a binomial tree, which has the fewest rounds. Longer ones are passed on in
-// segments: along a binary tree, or along a chain, in which each link carries them only once.
+// A short buffer takes a binomial tree, or goes directly to a few ranks. Longer ones are passed on
+// in segments: along a binary tree, or along a chain, in which each link carries them only once.
 void tree_broadcast(Channel& channel, const Team& team, int root, char* data, std::size_t bytes);
 
 // `all` has a part of `bytes` for each rank, and is used on the root only. Many short parts travel

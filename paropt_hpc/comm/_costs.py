@@ -39,6 +39,7 @@ _OVERLAPPED = 1024  # per rank, as in lane_reduce.cpp
 _MIN_STRIPE = 256  # bytes; shorter stripes only multiply the packets
 _FEW_STRIPES = 8
 _MIN_TURN = 256 * 1024  # bytes beside which the latency of a step does not count
+_MAX_SWAPPED = 128 * 1024
 _HEADER = 80  # bytes that the network and MPI add to a message
 # The ring wins a near tie: it sends only to neighbours, which suits oversubscribed switches.
 _NEAR_TIE = 1.02
@@ -227,7 +228,8 @@ def best_algorithm(
     if shape.nodes == 1 and shape.shares_memory:
         return "shared"
     if shape.ranks <= 2:
-        return "recursive_doubling"  # the bytes of the others in half their latencies
+        # Both send the same bytes. Doubling has half the latencies, and the ring half the sums.
+        return "recursive_doubling" if nbytes <= _MAX_SWAPPED else "ring"
     # A flat algorithm sends more over each link. For short vectors it can save a latency, by
     # pairing surplus ranks inside the nodes.
     if shape.has_levels and nbytes > _ONE_SHOT:

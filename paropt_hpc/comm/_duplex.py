@@ -1,8 +1,8 @@
 """How long a message may be if a link is to stay busy in both directions.
 
-A library announces a long message, and sends it when the receiver has answered. Open MPI puts that
-answer into the same TCP stream as the data of the other direction, where it waits for all of it.
-The two directions then take turns. Messages below the eager limit need no answer.
+A library announces a long message, and sends it when the receiver has answered. Over Open MPI's
+TCP, that answer queues behind all data that the receiver is sending, so the two directions take
+turns. Messages below the eager limit need no answer, but cost more processor time.
 """
 
 from __future__ import annotations

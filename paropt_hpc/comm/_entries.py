@@ -38,7 +38,7 @@ NO_ENTRIES = Entries(*[lambda *_: None] * len(fields(Entries)))
 def entries_of(
     module: ModuleType,
     lane: Any,
-    on_error: Callable[[BaseException, object], None],
+    on_error: Callable[[BaseException, list[object]], None],
     *,
     counted: bool,
 ) -> Entries:

@@ -19,8 +19,7 @@ _calls: dict[Transport, tuple[float, str]] = {}  # their deadlines and operation
 
 @contextmanager
 def blocking(transport: Transport, operation: str) -> Iterator[None]:
-    """Wait for all ranks with the timeout; then end the job if the block takes that long again."""
-    transport.barrier(operation)
+    """End the job if the block outlasts the timeout; for a call after `Transport.barrier`."""
     _start()
     began = time.monotonic()
     _calls[transport] = began + (transport.options.timeout or math.inf), operation

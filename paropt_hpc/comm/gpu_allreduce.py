@@ -187,8 +187,9 @@ class Gpu:
         device.synchronize(v)
         mpi_op = {"min": MPI.MIN, "max": MPI.MAX}.get(op, MPI.SUM)
         step = transport.options.max_count
-        with blocking(transport, "allreduce"):
-            for begin in range(0, flat.size, step):
+        transport.barrier("allreduce")
+        for begin in range(0, flat.size, step):
+            with blocking(transport, "allreduce"):
                 transport.mpi.Allreduce(MPI.IN_PLACE, flat[begin : begin + step], op=mpi_op)
         if op == "mean":
             device.divide(array, transport.size)

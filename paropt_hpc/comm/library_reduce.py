@@ -62,8 +62,8 @@ class LibraryReducer:
 
     def reduce(self, flat: NDArray[Any], op: str) -> None:
         """Reduce a vector in place, by the blocking calls, which are those that sites tune."""
-        with blocking(self._transport, "allreduce"):
-            self._reduce_pieces(flat, op)
+        self._transport.barrier("allreduce")
+        self._reduce_pieces(flat, op)
 
     def _reduce_pieces(self, flat: NDArray[Any], op: str) -> None:
         if flat.dtype == np.bool_:
@@ -82,7 +82,8 @@ class LibraryReducer:
         for begin in range(0, flat.size, max(1, step)):
             piece = flat[begin : begin + step]
             wide = self._widened(piece) if narrow else piece
-            self._reduce(wide, op)
+            with blocking(self._transport, "allreduce"):
+                self._reduce(wide, op)
             with np.errstate(all="ignore"):
                 if op == "mean":
                     wide /= wide.dtype.type(self._transport.size)

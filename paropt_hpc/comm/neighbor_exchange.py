@@ -147,7 +147,7 @@ def _checked_neighbors(
 
 def _segment_bytes(options: LaneOptions, degree: int) -> int:
     """Return the bytes per message, the same on all ranks; `degree` is the largest of all."""
-    return min(options.segment_bytes, options.duplex_bytes, _MAX_WORKSPACE_BYTES // (2 * degree))
+    return min(options.segment_bytes, _MAX_WORKSPACE_BYTES // (2 * degree))
 
 
 def _neighborhood(transport: Transport, topology: Topology | PushTopology, step: int) -> Any:
@@ -186,7 +186,8 @@ def _mix_in_python(
     degree: int,
 ) -> None:
     options = transport.options
-    segment = segment_length(flat.itemsize, _segment_bytes(options, degree), options.max_count)
+    limit = min(_segment_bytes(options, degree), options.duplex_bytes)
+    segment = segment_length(flat.itemsize, limit, options.max_count)
     workspace = transport.cached(_Workspace)
     nbytes = 2 * len(neighbors.sources) * min(segment, flat.size) * flat.itemsize
     workspace.segments = grown(workspace.segments, nbytes)

@@ -102,6 +102,8 @@ def drive_mpi() -> float:
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
         return 0.0
+    if mpi.Query_thread() < mpi.THREAD_SERIALIZED and not mpi.Is_thread_main():
+        return 0.0
     probe, rank, clock = mpi.COMM_WORLD.Iprobe, mpi.COMM_WORLD.rank, time.perf_counter
     work, idle, switches, cold = 0.0, 0, _context_switches(), True
     while idle < _MAX_IDLE_POLLS and work < _LOOK_SECONDS:

@@ -77,7 +77,7 @@ def ring_allreduce(
         A NaN on any rank gives NaN.
     segment_bytes : int
         Maximum size in bytes of one message, for 16-bit floats half of it. Where Open MPI sends
-        by TCP, messages also stay below its eager limit.
+        by TCP, messages may also stay below its eager limit.
     max_count : int
         Maximum number of elements in one message, at most 2**31 - 1.
     backend : {"auto", "native", "reference"}, optional
@@ -104,15 +104,14 @@ def ring_allreduce(
     segment_length(flat.itemsize, segment_bytes, max_count)
     check_communicator(comm)
     module = native.select(backend)
-    segment_bytes = min(segment_bytes, duplex_bytes(comm))
     if module is not None and comm.Get_size() > 1:
-        limits = segment_bytes, segment_bytes, max_count
+        limits = segment_bytes, duplex_bytes(comm), max_count
         lane = module.Lane(
             comm.handle, [range(comm.Get_size())], None, limits, 0.0, "", False, None
         )
         sent = int(lane.allreduce("ring", flat, flat, op))
     else:
-        sent = run_reference(comm, flat, op, segment_bytes, max_count)
+        sent = run_reference(comm, flat, op, min(segment_bytes, duplex_bytes(comm)), max_count)
     store()
     return sent
 

@@ -9,6 +9,7 @@ of `Transport.fast` do all of that themselves.
 from __future__ import annotations
 
 import math
+import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
@@ -52,6 +53,15 @@ _TAG = 7304  # of the messages of `swap_messages`
 _CALL_BYTES = 96  # length of the text that ranks compare in checking mode
 
 _Kept = TypeVar("_Kept")
+
+
+class _Before(threading.local):
+    """The bytes that this thread had sent and received natively when its collective began."""
+
+    moved = 0, 0
+
+
+_before = _Before()
 
 
 class _Watched(NamedTuple):
@@ -119,7 +129,6 @@ class Transport:
         self._comm: MPI.Intracomm | None = None
         self._traffic = Traffic()
         self._waited_before = 0.0
-        self._moved_before = 0, 0
         self._calls = 0
         self._rounds = 0  # number of consecutive transfers in the current collective
         self._received = np.empty(0, dtype=np.uint8)
@@ -266,7 +275,7 @@ class Transport:
             raise ValueError("the communicator is freed; make a new one")
         if self.failed:
             raise RuntimeError("a collective of this communicator has failed; make a new one")
-        self._waited_before, self._moved_before = self._waiting(), self._moved()
+        self._waited_before, _before.moved = self._waiting(), self._moved()
         self._rounds = 0
         return time.perf_counter()
 
@@ -306,7 +315,7 @@ class Transport:
     def gather_to_check(self, own: NDArray[Any], operation: str) -> NDArray[Any]:
         """As :meth:`gather_rows`, for checking mode, which leaves the counted bytes as they are."""
         rows = self.gather_rows(own, operation)
-        self._moved_before = self._moved()
+        _before.moved = self._moved()
         return rows
 
     def leave(self) -> None:
@@ -347,7 +356,7 @@ class Transport:
         self.leave()
         seconds = time.perf_counter() - start
         waiting = min(seconds, self._waiting() - self._waited_before)
-        now, before = self._moved(), self._moved_before
+        now, before = self._moved(), _before.moved
         sent, received = max(sent, now[0] - before[0]), max(received, now[1] - before[1])
         self._traffic.record(operation, sent, received, seconds, waiting, begun=start)
 
@@ -524,12 +533,13 @@ class Transport:
         try:
             return call(*arguments)
         except (*GIVEN_UP, RuntimeError) as error:
-            self._note_error(error, (call, arguments))
+            self._note_error(error, (call, *arguments))
             raise
 
-    def _note_error(self, error: BaseException, arguments: object) -> None:
+    def _note_error(self, error: BaseException, arguments: Sequence[object]) -> None:
         if self.module is not None:
-            abandon(self.module, self.lane, arguments)
+            kept = [[*one] if isinstance(one, list) else one for one in arguments]
+            abandon(self.module, self.lane, kept)
         if isinstance(error, GIVEN_UP):
             self.fail()
 

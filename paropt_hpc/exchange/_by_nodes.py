@@ -1,5 +1,6 @@
 """An exchange that compresses the sum of each node, and whose state moves between layouts."""
 
+import logging
 from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Any, Protocol
@@ -147,6 +148,12 @@ class ByNodes(Exchange):
             return
         has_moved = leaders != self._leaders
         share = self._arrange(leaders, np if has_moved else self._xp)
+        if self._key not in state and any(key.startswith("share ") for key in state):
+            logging.getLogger(__name__).warning(
+                "rank %d has loaded the compression state of another local rank, so its share of "
+                "the gradient starts afresh; save and load the state on every rank",
+                self.comm.rank,
+            )
         share.load_state_dict(state.get(self._key, state))
         if "unsent" in state["nodes"]:
             self._unsent = on_host(state["nodes"]["unsent"]).astype(np.float32)
