@@ -84,7 +84,10 @@ def build(folder: Path) -> None:
     sources = [ROOT / "csrc" / "collectives" / f"{stem}.cpp" for stem in SOURCES]
     sources += Path(__file__).parent.glob("*.cpp")
     command = ["smpicxx", "-std=c++17", "-O2", "-DSMPI_NO_OVERRIDE_MALLOC", "-I", ROOT / "csrc"]
-    command += [f"-Wl,--wrap={name}" for name in ("MPI_Isend", "MPI_Irecv", "sched_getaffinity", "process_vm_readv")]
+    command += [
+        f"-Wl,--wrap={name}"
+        for name in ("MPI_Isend", "MPI_Irecv", "sched_getaffinity", "process_vm_readv")
+    ]
     subprocess.run([*command, *sources, "-o", folder / "collectives"], check=True)
 
 

@@ -138,7 +138,7 @@ void Fold::widen(float*, const void*, std::size_t n) const { touch(6 * n); }
 void Fold::into_wide(float*, const void*, std::size_t n) const { touch(10 * n); }
 void Fold::narrow(void*, const float*, std::size_t n) const { touch(6 * n); }
 void copy_between(void*, const void*, std::size_t bytes) { touch(2 * bytes); }
-void copy_streaming(void*, const void*, std::size_t bytes) { touch(2 * bytes); }
+void copy_offered(void*, const void*, std::size_t bytes) { touch(2 * bytes); }
 void copy_own(void* out, const void* in, std::size_t bytes) { touch(out == in ? 0 : 2 * bytes); }
 
 template <class T>

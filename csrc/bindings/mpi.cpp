@@ -218,7 +218,7 @@ struct Posted {
 
   Posted(std::shared_ptr<paropt::Lane> owner, int tag, const Addressed& sends,
          const Addressed& receives)
-      : lane(std::move(owner)), batch(lane->channel().comm, lane->swap_bytes, tag) {
+      : lane(std::move(owner)), batch(lane->channel().comm, lane->channel().swapped(), tag) {
     for (const Addressed* each : {&sends, &receives}) {
       for (const auto& [rank, buffer] : *each) {
         if (!arrays.emplace_back(buffer, each == &receives)) {

@@ -160,7 +160,7 @@ class Call {
       if (taken[rank_].data != given[rank_].data) {
         std::memmove(taken[rank_].data, given[rank_].data, given[rank_].bytes);
       }
-      Batch batch(lane_.channel().comm, lane_.swap_bytes, kSwapTag);
+      Batch batch(lane_.channel().comm, lane_.channel().swapped(), kSwapTag);
       for (int to = rank_; (to = (to + 1) % size_) != rank_;) {
         if (given[to].bytes) batch.send(to, given[to].data, given[to].bytes);
       }

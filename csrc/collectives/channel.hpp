@@ -43,18 +43,29 @@ struct Channel {
   MPI_Comm comm;
   Waiting& waiting;
   MessageLimits limits;
+  bool has_two_ranks = false;
   char* lent = nullptr;  // memory that is free while messages travel
   std::size_t lent_bytes = 0;
   Buffer own = {};
 
+  // The limit for the messages of a buffer of that length. Two ranks each send before they receive,
+  // so on their one connection the answer to a long message precedes the data of the other
+  // direction.
+  std::size_t duplex_bytes(std::size_t length) const {
+    return has_two_ranks && length > 4 * limits.duplex_bytes ? kMaxMessage : limits.duplex_bytes;
+  }
   // Bytes of a segment. That of 16-bit floats has half as many, to leave room for float32 sums.
-  std::size_t segment(std::size_t item) const {
-    const std::size_t bytes = std::min({limits.segment_bytes, limits.duplex_bytes, kMaxMessage});
+  std::size_t segment(std::size_t item, std::size_t length = SIZE_MAX) const {
+    const std::size_t bytes = std::min({limits.segment_bytes, duplex_bytes(length), kMaxMessage});
     return std::clamp<std::size_t>(bytes / (item == 2 ? 4 : item), 1, limits.max_count) * item;
   }
   // Bytes of the longest message that is only moved.
   std::size_t one_way() const { return std::min(limits.max_count, kMaxMessage); }
-  std::size_t duplex() const { return std::min(one_way(), limits.duplex_bytes); }
+  std::size_t duplex(std::size_t length = SIZE_MAX) const {
+    return std::min(one_way(), duplex_bytes(length));
+  }
+  // A swap may share its connections with those of other threads.
+  std::size_t swapped() const { return duplex(0); }
 
   char* scratch(std::size_t bytes) { return bytes <= lent_bytes ? lent : own.take(bytes); }
 };

@@ -1,6 +1,7 @@
 #include "fold.hpp"
 
 #include <algorithm>
+#include <chrono>
 #include <cstring>
 #include <type_traits>
 
@@ -49,6 +50,11 @@ void reduce(Op op, const void* const* in, int inputs, void* const* out, int outp
   } else {
     PAROPT_DISPATCH(reduce_all<Op::sum, B, W>(in, inputs, out, outputs, n, factor, by));
   }
+}
+
+void copy_streaming(void* out, const void* in, std::size_t bytes) {
+  counts().touched += 2 * bytes;
+  PAROPT_DISPATCH(stream_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }
 
 // Call f with a null pointer of the 16-bit type.
@@ -107,17 +113,29 @@ void copy_between(void* out, const void* in, std::size_t bytes) {
   PAROPT_DISPATCH(copy_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
 }
 
-void copy_streaming(void* out, const void* in, std::size_t bytes) {
-  constexpr std::size_t kMinStreamed = 4096;
-  if (bytes < kMinStreamed) return copy_between(out, in, bytes);
-  counts().touched += 2 * bytes;
-  PAROPT_DISPATCH(stream_bytes(static_cast<char*>(out), static_cast<const char*>(in), bytes));
+void copy_offered(void* out, const void* in, std::size_t bytes) {
+  constexpr std::size_t kMinTimed = 4096, kTrialEvery = 64;
+  constexpr double kDetour = 1.5;  // the readers pay for it too
+  if (bytes < kMinTimed) return copy_between(out, in, bytes);
+  thread_local struct {
+    double per_byte[2] = {};  // seconds, through the caches and past them
+    std::size_t calls = 0;
+  } by_size[3];
+  auto& [per_byte, calls] = by_size[(bytes >= 4 * kMinTimed) + (bytes >= 16 * kMinTimed)];
+  const bool streams = (per_byte[0] > kDetour * per_byte[1]) != (++calls % kTrialEvery == 0);
+  const auto start = std::chrono::steady_clock::now();
+  (streams ? copy_streaming : copy_between)(out, in, bytes);
+  const std::chrono::duration<double> taken = std::chrono::steady_clock::now() - start;
+  // An estimate rises slowly, since any copy may be interrupted.
+  double& known = per_byte[streams];
+  known = known > 0 ? std::min(taken.count() / bytes, 1.25 * known) : taken.count() / bytes;
 }
 
 void copy_own(void* out, const void* in, std::size_t bytes) {
+  constexpr std::size_t kBeyondCaches = 8 << 20;
   if (out == in || bytes == 0) return;
-  counts().touched += 2 * bytes;
-  std::memcpy(out, in, bytes);
+  // Not memcpy: on AMD's processors it is ten times slower for some distances between the buffers.
+  (bytes >= kBeyondCaches ? copy_streaming : copy_between)(out, in, bytes);
 }
 
 }  // namespace paropt

@@ -93,9 +93,10 @@ void weighted_sum(T* out, T a, const T* x, T b, const T* y, std::size_t n);
 // memcpy that asks for the lines of both sides well ahead, since another core may have them.
 void copy_between(void* out, const void* in, std::size_t bytes);
 
-// The same, but all but short buffers bypass the caches. Between cores that share none, taking the
-// lines back from their last reader costs three times as long as the memory does.
-void copy_streaming(void* out, const void* in, std::size_t bytes);
+// The same into memory that other cores will read. If they share no cache with this one, taking the
+// lines back from them costs three times as long as a detour through the main memory. A virtual
+// machine does not tell, and moves its cores. So both ways are timed, and the faster is taken.
+void copy_offered(void* out, const void* in, std::size_t bytes);
 
 // memcpy within this rank's memory; nothing if both places are the same.
 void copy_own(void* out, const void* in, std::size_t bytes);

@@ -20,15 +20,12 @@ Team all_ranks(MPI_Comm comm) {
 
 Lane::Lane(MPI_Comm comm, std::vector<std::vector<int>> nodes, std::shared_ptr<SharedGroup> group,
            LaneOptions options)
-    : swap_bytes(std::min({options.limits.duplex_bytes, options.limits.max_count, kMaxMessage})),
-      group_(std::move(group)),
+    : group_(std::move(group)),
       channel_{comm, group_ ? group_->waiting : without_group_, options.limits},
       all_(all_ranks(comm)),
       nodes_(std::move(nodes), all_.own),
       elsewhere_(std::move(options.elsewhere)) {
-  // Two ranks each send before they receive, so on their one connection the answer to a long
-  // message precedes the data of the other direction.
-  if (size() == 2) channel_.limits.duplex_bytes = kMaxMessage;
+  channel_.has_two_ranks = size() == 2;
   if (group_) {
     shared_ = std::make_unique<SharedAllreduce>(*group_);
     channel_.lent = group_->scratch(group_->rank());

@@ -103,8 +103,6 @@ class Lane {
     }
   }
 
-  // Bytes of the pieces of a swap, which may share its connections with other threads.
-  const std::size_t swap_bytes;
   std::atomic<bool> failed{false};
 
  private:

@@ -42,7 +42,8 @@ class Hypercube {
   // Send a range of `from`, and receive one of `to`.
   void swap(int other, const char* from, Range given, char* to, Range taken) const {
     const bool both = given.bytes > 0 && taken.bytes > 0;
-    const std::size_t length = both ? channel_.duplex() : channel_.one_way();
+    const std::size_t length =
+        both ? channel_.duplex(std::max(given.bytes, taken.bytes)) : channel_.one_way();
     const std::size_t items = ceil_div(std::max(given.bytes, taken.bytes), length);
     Pipeline{items, kMaxWindow, items, false}.run(
         channel_, [&](std::size_t t) { return outgoing(other, from, given.segment(t, length)); },
@@ -57,7 +58,7 @@ class Hypercube {
   void swap_and_fold(int other, const Fold& fold, const char* in, Range given, Range kept,
                      char* sum) const {
     const std::size_t most = std::max({given.bytes, kept.bytes, fold.item()});
-    const std::size_t length = std::min(most, channel_.segment(fold.item()));
+    const std::size_t length = std::min(most, channel_.segment(fold.item(), most));
     const std::size_t items = ceil_div(most, length), window = std::min(items, window_for(length));
     char* const scratch = channel_.scratch(window * length);
     const auto slot = [&](std::size_t t) { return scratch + t % window * length; };

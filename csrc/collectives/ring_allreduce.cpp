@@ -88,7 +88,7 @@ void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& f
     }
     return;
   }
-  const Ring ring(stripes, channel.segment(fold.item()));
+  const Ring ring(stripes, channel.segment(fold.item(), longest_chunk(stripes)));
   const std::size_t room = ring.window * ring.length;
   char* const scratch = prepare ? channel.own.take(room) : channel.scratch(room);
   const auto slot = [&](std::size_t t) { return scratch + t % ring.window * ring.length; };
@@ -116,7 +116,7 @@ void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& f
 
 void ring_allgather(Channel& channel, const Stripes& stripes, std::size_t item, char* data,
                     const ForChunk& deliver) {
-  const Ring ring(stripes, channel.segment(item));
+  const Ring ring(stripes, channel.segment(item, longest_chunk(stripes)));
   Pipeline{ring.items, ring.window, ring.per_step, false}.run(
       channel,
       [&](std::size_t t) {

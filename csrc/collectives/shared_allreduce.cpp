@@ -13,7 +13,7 @@ constexpr std::size_t kLine = 64;
 constexpr std::size_t kMinPart = 32 * 1024;
 constexpr std::size_t kMaxPart = 128 * 1024;
 // Bytes that a rank reads from all others in one shot, if each has its own core.
-constexpr std::size_t kOneShotOwnCore = 16 * 1024;
+constexpr std::size_t kOneShotOwnCore = 8 * 1024;
 
 // One of `parts` of about equal length that are split at cache lines.
 Range part_of(std::size_t bytes, int parts, int part) {

@@ -83,15 +83,15 @@ SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, std::vector<std:
   find_processes();
 }
 
-// Test whether every rank can read a secret number of the next rank. In separate containers the
-// process id of that rank may belong to another process here.
+// Test whether every rank can read a secret number of the next rank, and write it back. In separate
+// containers the process id of that rank may belong to another process here.
 void SharedGroup::find_processes() {
   struct Trial {
     std::uint64_t secret;
     std::uint64_t address;
     std::int64_t process;
   };
-  const std::uint64_t secret =
+  std::uint64_t secret =
       static_cast<std::uint64_t>(Clock::now().time_since_epoch().count()) ^ 0x9e3779b97f4a7c15u;
   const Trial own{secret, reinterpret_cast<std::uint64_t>(&secret), getpid()};
   std::vector<Trial> trials(static_cast<std::size_t>(size_));
@@ -102,6 +102,7 @@ void SharedGroup::find_processes() {
   int works = 1;
   try {
     read(next, &found, trials[next].address, sizeof found);
+    if (found == trials[next].secret) write(next, &found, trials[next].address, sizeof found);
   } catch (const std::runtime_error&) {
     works = 0;
   }
@@ -111,15 +112,25 @@ void SharedGroup::find_processes() {
 }
 
 void SharedGroup::read(int other, void* to, std::uint64_t address, std::size_t bytes) const {
+  transfer(false, other, static_cast<char*>(to), address, bytes);
+}
+
+void SharedGroup::write(int other, const void* from, std::uint64_t address,
+                        std::size_t bytes) const {
+  transfer(true, other, static_cast<char*>(const_cast<void*>(from)), address, bytes);
+}
+
+void SharedGroup::transfer(bool writes, int other, char* place, std::uint64_t address,
+                           std::size_t bytes) const {
   counts().touched += 2 * bytes;
-  char* place = static_cast<char*>(to);
   while (bytes > 0) {
     const iovec here{place, bytes};
     const iovec there{reinterpret_cast<void*>(address), bytes};
-    const ssize_t count = process_vm_readv(processes_[other], &here, 1, &there, 1, 0);
+    const ssize_t count =
+        (writes ? process_vm_writev : process_vm_readv)(processes_[other], &here, 1, &there, 1, 0);
     if (count <= 0) {
       throw std::runtime_error("the memory of rank " + std::to_string(ranks_[other]) +
-                               " cannot be read: " + std::strerror(errno));
+                               " cannot be accessed: " + std::strerror(errno));
     }
     place += count;
     address += static_cast<std::uint64_t>(count);

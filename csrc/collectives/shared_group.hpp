@@ -137,14 +137,16 @@ class SharedGroup {
   char* scratch(int rank) const { return slots(rank) + 2 * kCarried; }
   std::size_t scratch_bytes() const { return own_core_ ? kScratch : kScratchSharedCores; }
 
-  // Whether every rank can read the ordinary memory of the others; containers may forbid it.
+  // Whether every rank can read and write the ordinary memory of the others; containers may forbid
+  // it.
   bool reads_others() const { return !processes_.empty(); }
-  // Copy from the memory of another rank, which must not change it meanwhile.
+  // Copy from or to the memory of another rank, which must not use it meanwhile.
   void read(int other, void* to, std::uint64_t address, std::size_t bytes) const;
+  void write(int other, const void* from, std::uint64_t address, std::size_t bytes) const;
 
   // Copy to shared memory that others will read, and that this rank will not.
   void offer(void* to, const void* from, std::size_t bytes) const {
-    own_core_ ? copy_streaming(to, from, bytes) : copy_between(to, from, bytes);
+    own_core_ ? copy_offered(to, from, bytes) : copy_between(to, from, bytes);
   }
 
   // Raise a flag of this rank to `value`; wait until that of another rank, or of all, has reached
@@ -168,6 +170,8 @@ class SharedGroup {
   std::uint64_t place(const void* data, std::size_t bytes) const;
   [[noreturn]] void disagree() const;
   void find_processes();
+  void transfer(bool writes, int other, char* place, std::uint64_t address,
+                std::size_t bytes) const;
   void await_records();
 
   MPI_Comm node_;

@@ -2,6 +2,7 @@
 #include "shared_moves.hpp"
 
 #include "base/common.hpp"
+#include "transfer.hpp"
 
 namespace paropt {
 namespace {
@@ -38,8 +39,8 @@ void publish(SharedGroup& group, std::uint64_t asked, Range window) {
   if (window.begin == 0) group.compare(asked);
 }
 
-bool is_read_directly(const SharedGroup& group, std::size_t bytes) {
-  return group.reads_others() && bytes > kMinWindow;
+bool is_direct(const SharedGroup& group, std::size_t bytes) {
+  return group.reads_others() && bytes > kMaxWindow;
 }
 
 // Before the caller may change what the others read.
@@ -48,18 +49,54 @@ void await_readers(SharedGroup& group) {
   group.await_all(Flag::read, group.calls());
 }
 
-// Publish the address of a buffer, and a flag. Then call reads(read), where read(rank, range, to)
-// copies from that rank's buffer.
-template <class Reads>
-void read_directly(SharedGroup& group, std::uint64_t asked, const char* own, bool flag,
-                   Reads reads) {
-  group.publish(asked, {reinterpret_cast<std::uint64_t>(own), flag}, nullptr, 0);
-  group.compare(asked);
-  reads([&](int rank, Range range, char* to) {
-    if (rank == group.rank()) return copy_own(to, own + range.begin, range.bytes);
-    group.read(rank, to, group.places_of(rank).in + range.begin, range.bytes);
-  });
-  await_readers(group);
+// Publish the address of a buffer, and a flag. Then call copies(), which may access all buffers.
+template <class Copies>
+void copy_directly(SharedGroup& group, std::uint64_t asked, const char* own, bool flag,
+                   Copies copies) {
+  try {
+    group.publish(asked, {reinterpret_cast<std::uint64_t>(own), flag}, nullptr, 0);
+    group.compare(asked);
+    copies();
+    await_readers(group);
+  } catch (const Mismatch&) {
+    throw;
+  } catch (...) {
+    ++transfers_left;  // a late rank may still access the buffer
+    throw;
+  }
+}
+
+// From or to a range of the buffer that a rank has published.
+void read(const SharedGroup& group, int rank, Range range, char* to) {
+  const std::uint64_t address = group.places_of(rank).in + range.begin;
+  if (rank == group.rank()) return copy_own(to, reinterpret_cast<char*>(address), range.bytes);
+  group.read(rank, to, address, range.bytes);
+}
+
+void write(const SharedGroup& group, int rank, Range range, const char* from) {
+  const std::uint64_t address = group.places_of(rank).in + range.begin;
+  if (rank == group.rank()) return copy_own(reinterpret_cast<char*>(address), from, range.bytes);
+  group.write(rank, from, address, range.bytes);
+}
+
+// The root writes one chunk to all ranks while they read the rest, so that all are equally busy.
+void broadcast_directly(const SharedGroup& group, int root, char* data, std::size_t bytes) {
+  const Range written = Range{0, bytes}.chunk(root, group.size(), kLine);
+  for (int other = 0; group.rank() == root && other < group.size(); ++other) {
+    write(group, other, written, data + written.begin);
+  }
+  read(group, root, {0, written.begin}, data);
+  read(group, root, {written.end(), bytes - written.end()}, data + written.end());
+}
+
+// The root's own copy is the cheaper one, so it also reads the start of a single other part.
+void gather_directly(const SharedGroup& group, int root, const char* own, char* all,
+                     std::size_t bytes) {
+  const std::size_t start = group.size() == 2 ? bytes / 4 / kLine * kLine : 0;
+  if (group.rank() != root)
+    return write(group, root, {group.rank() * bytes + start, bytes - start}, own + start);
+  copy_own(all + root * bytes, own, bytes);
+  if (start > 0) read(group, 1 - root, {0, start}, all + (1 - root) * bytes);
 }
 
 std::uint64_t asking(Request request, std::size_t bytes) {
@@ -77,9 +114,9 @@ void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t byte
   if (group.size() == 1) return;
   const std::uint64_t asked = rooted(asking(Request::broadcast, bytes), root);
   // Many readers of the same pages would queue for the kernel's locks.
-  if (is_read_directly(group, bytes) && group.size() <= kFewReaders) {
-    return read_directly(group, asked, data, false,
-                         [&](auto read) { read(root, {0, bytes}, data); });
+  if (is_direct(group, bytes) && group.size() <= kFewReaders) {
+    return copy_directly(group, asked, data, false,
+                         [&] { broadcast_directly(group, root, data, bytes); });
   }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     char* const payload = group.claim(window.bytes);
@@ -96,12 +133,12 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
   if (group.size() == 1 && own == nullptr) return;
   const std::uint64_t asked = asking(Request::gather, checked);
   const std::size_t bytes = longest(shares);
-  if (is_read_directly(group, bytes) && group.size() <= kFewReaders) {
-    return read_directly(group, asked, own ? own : data, own != nullptr, [&](auto read) {
+  if (is_direct(group, bytes) && group.size() <= kFewReaders) {
+    return copy_directly(group, asked, own ? own : data, own != nullptr, [&] {
       for (int step = 1; step <= group.size(); ++step) {
         const int other = (group.rank() + step) % group.size();
         for_window(shares[other], {0, bytes}, [&](Range piece, std::size_t at) {
-          read(other, group.places_of(other).out ? Range{at, piece.bytes} : piece,
+          read(group, other, group.places_of(other).out ? Range{at, piece.bytes} : piece,
                data + piece.begin);
         });
       }
@@ -131,22 +168,19 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
 
 void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes) {
   const std::uint64_t asked = rooted(asking(Request::to_root, bytes), root);
-  if (is_read_directly(group, bytes)) {
-    return read_directly(group, asked, own, false, [&](auto read) {
-      for (int other = 0; group.rank() == root && other < group.size(); ++other) {
-        read(other, {0, bytes}, all + other * bytes);
-      }
-    });
+  const bool is_root = group.rank() == root;
+  if (is_direct(group, bytes)) {
+    return copy_directly(group, asked, is_root ? all : own, false,
+                         [&] { gather_directly(group, root, own, all, bytes); });
   }
-  for_rounds(bytes, window_of(group, bytes), [&](Range window) {
+  for_rounds(bytes, window_of(group, 8 * bytes), [&](Range window) {
     char* const payload = group.claim(window.bytes);
-    if (group.rank() != root) group.offer(payload, own + window.begin, window.bytes);
-    publish(group, asked, window);
-    if (group.rank() != root) return;
-    copy_own(all + root * bytes + window.begin, own + window.begin, window.bytes);
-    for (int other = 0; other < group.size(); ++other) {
+    if (!is_root) group.offer(payload, own + window.begin, window.bytes);
+    group.publish(asked);
+    if (is_root) copy_own(all + root * bytes + window.begin, own + window.begin, window.bytes);
+    if (is_root || window.begin == 0) group.compare(asked);
+    for (int other = 0; is_root && other < group.size(); ++other) {
       if (other == root) continue;
-      group.await_record(other);
       copy_between(all + other * bytes + window.begin, group.payload(other, window.bytes),
                    window.bytes);
     }
@@ -155,9 +189,9 @@ void shared_gather(SharedGroup& group, int root, const char* own, char* all, std
 
 void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes) {
   const std::uint64_t asked = rooted(asking(Request::from_root, bytes), root);
-  if (is_read_directly(group, bytes)) {
-    return read_directly(group, asked, all, false,
-                         [&](auto read) { read(root, {group.rank() * bytes, bytes}, own); });
+  if (is_direct(group, bytes)) {
+    return copy_directly(group, asked, all, false,
+                         [&] { read(group, root, {group.rank() * bytes, bytes}, own); });
   }
   for_rounds(bytes, cell_of(group, window_of(group, bytes)), [&](Range window) {
     const std::size_t carried = (group.size() - 1) * window.bytes;

@@ -1,6 +1,6 @@
 // Collectives that move bytes among the ranks of a node, in the records of shared_group.hpp.
 //
-// Long buffers are read from the memory of their owners, where processes may do that. Otherwise
+// Long buffers are copied directly between the processes, where they may do that. Otherwise
 // they take a record for each window: a rank fills one of its two while the others read the other.
 //
 // All are collective over the group, and throw TimedOut, or Mismatch if the sizes differ.

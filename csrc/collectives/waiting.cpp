@@ -15,7 +15,7 @@ namespace {
 
 constexpr double kQuickYield = 3e-6;  // seconds; if yielding takes less, no other thread ran
 // Sleeping for a share of the wait so far lengthens it by at most that share.
-constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 1e-3;
+constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 2e-3;
 // Seconds awake per second of work. Interrupts look like work, but take a far smaller share.
 constexpr double kEarned = 16;
 constexpr int kMaxIdlePolls = 8;
@@ -40,7 +40,7 @@ long context_switches() {
 template <class Poll>
 double poll_while_busy(const Poll& poll, bool* done) {
   constexpr double kMinWork = 7e-7;
-  thread_local double idle_seconds = 2e-7;
+  thread_local double idle_seconds = 1;  // the fastest poll so far
   double work = 0;
   long switches = context_switches();
   for (int idle = 0; idle < kMaxIdlePolls && work < kLookSeconds;) {

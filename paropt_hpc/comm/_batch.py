@@ -82,8 +82,10 @@ class _Reference:
         ]
 
     def advance(self) -> bool:
-        drive_mpi()
-        return all(message.ended() for message in self._messages)
+        while not all(message.ended() for message in self._messages):
+            if not drive_mpi():
+                return False
+        return True
 
     def wait(self, background: bool) -> None:
         for message in self._messages:

@@ -31,7 +31,7 @@ from typing import NamedTuple
 FLAT = ("recursive_doubling", "ring", "halving_doubling")
 
 # Bytes, as in shared_allreduce.cpp and shared_group.hpp.
-_ONE_SHOT = 16 * 1024  # that a rank reads from all others at once
+_ONE_SHOT = 8 * 1024  # that a rank reads from all others at once
 _CARRIED = 256 * 1024  # of a reduce-scatter with a single synchronisation
 _ROUND = 512 * 1024
 _OVERLAPPED = 1024  # per rank, as in lane_reduce.cpp
@@ -43,6 +43,9 @@ _MAX_SWAPPED = 128 * 1024
 _HEADER = 80  # bytes that the network and MPI add to a message
 # The ring wins a near tie: it sends only to neighbours, which suits oversubscribed switches.
 _NEAR_TIE = 1.02
+# Between full nodes the slow network counts for more, since only there can a flat algorithm overtake
+# a hierarchical one that is not the best.
+_FAST_WEIGHT = 0.6
 
 
 class Shape(NamedTuple):
@@ -232,7 +235,7 @@ def best_algorithm(
         return "recursive_doubling" if nbytes <= _MAX_SWAPPED else "ring"
     # A flat algorithm sends more over each link. For short vectors it can save a latency, by
     # pairing surplus ranks inside the nodes.
-    if shape.has_levels and nbytes > _ONE_SHOT:
+    if shape.has_levels and nbytes > 2 * _ONE_SHOT:
         return "hierarchical"
     names = ("hierarchical", "recursive_doubling") if shape.has_levels else FLAT
     return _least_regret(models, names, lambda on, name: on.seconds(name, nbytes, shape, levels))
@@ -249,7 +252,7 @@ def best_levels(models: Sequence[CostModel], nbytes: int, shape: Shape, smallest
     def seconds(model: CostModel, name: str) -> float:
         return model.seconds("hierarchical", nbytes, shape, levels[name])
 
-    return levels[_least_regret(models, FLAT, seconds)]
+    return levels[_least_regret(models, FLAT, seconds, _FAST_WEIGHT)]
 
 
 def _stripes(nbytes: int, shape: Shape, smallest: int) -> int:
@@ -264,15 +267,23 @@ def _stripes(nbytes: int, shape: Shape, smallest: int) -> int:
 
 
 def _least_regret(
-    models: Sequence[CostModel], names: Sequence[str], seconds: Callable[[CostModel, str], float]
+    models: Sequence[CostModel],
+    names: Sequence[str],
+    seconds: Callable[[CostModel, str], float],
+    weight: float = 1.0,
 ) -> str:
-    """Return the name whose worst ratio to the fastest one, over all models, is the least."""
+    """Return the name whose worst ratio to the fastest one, over all models, is the least.
+
+    Losses on all models but the first count with `weight`.
+    """
     regret = dict.fromkeys(names, 0.0)
     for model in models:
         times = [seconds(model, name) for name in names]
         best = min(times) or 1.0  # no bytes take no time on a link without latency
         for name, time in zip(names, times, strict=True):
-            regret[name] = max(regret[name], time / best)
+            regret[name] = max(
+                regret[name], 1 + (time / best - 1) * (1 if model is models[0] else weight)
+            )
     if regret.get("ring", math.inf) <= _NEAR_TIE:
         return "ring"
     return min(names, key=regret.__getitem__)

@@ -68,7 +68,7 @@ def spelled(method: _F) -> _F:
     @wraps(method)
     def call(*arguments: Any, **named: Any) -> Any:
         try:
-            return method(*arguments, **named)
+            return method(*arguments, **named) if named else method(*arguments)
         except TypeError as error:
             if error.__traceback__ and error.__traceback__.tb_next:  # from inside the method
                 raise

@@ -2,7 +2,7 @@
 
 An MPI library moves bytes only while it is called, so a rank cannot block. It yields the core
 between polls until nothing has moved for some milliseconds. Then it sleeps for a small share of the
-time since, up to 1 ms. So a long wait uses almost no processor time. Native waits do the same;
+time since, up to 2 ms. So a long wait uses almost no processor time. Native waits do the same;
 ``csrc/collectives/waiting.cpp`` explains the constants.
 """
 
@@ -21,11 +21,11 @@ __all__ = ["Testable", "poll", "wait_until"]
 
 _T = TypeVar("_T")
 _EAGER = 100  # polls before the first look at the clock
-_AWAKE, _LOOK_SECONDS = 4e-3, 2e-3
-_SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 1e-3
-_EARNED, _MIN_WORK, _MAX_IDLE_POLLS = 16, 7e-7, 6
+_AWAKE, _LOOK_SECONDS = 6e-3, 2e-3
+_SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
+_EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 7e-7, 2e-4, 5
 _UNUSED_TAG = 7300
-_idle_seconds = 5e-7  # of a poll that finds no work
+_idle_seconds = 1.0  # of the fastest poll so far
 
 
 class Testable(Protocol):
@@ -82,7 +82,7 @@ def poll(
         if look is not None and waited >= looked + _LOOK_SECONDS:
             looked = waited
             look()
-        work = drive_mpi() if awake < _AWAKE / 2 else 0.0
+        work = drive_mpi()
         awake = max(0.0, awake - min(waited - before, _MAX_SLEEP))
         awake, before = min(_AWAKE, awake + _EARNED * work), waited
         if work and awake >= _AWAKE / 2:
@@ -97,7 +97,7 @@ def poll(
 
 
 def drive_mpi() -> float:
-    """Call MPI, if it is running, for as long as it finds work; return the seconds of that work."""
+    """Call MPI, if it is running, for a moment or until it is idle; return the seconds of work."""
     global _idle_seconds
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
@@ -105,18 +105,18 @@ def drive_mpi() -> float:
     if mpi.Query_thread() < mpi.THREAD_SERIALIZED and not mpi.Is_thread_main():
         return 0.0
     probe, rank, clock = mpi.COMM_WORLD.Iprobe, mpi.COMM_WORLD.rank, time.perf_counter
-    work, idle, switches, cold = 0.0, 0, _context_switches(), True
-    while idle < _MAX_IDLE_POLLS and work < _LOOK_SECONDS:
+    work, idle, switches = 0.0, 0, _context_switches()
+    probe(rank, _UNUSED_TAG)  # not timed: after a sleep the caches are cold
+    while idle < _MAX_IDLE_POLLS and work < _MAX_WORK:
         begun = clock()
         probe(rank, _UNUSED_TAG)
-        seconds = clock() - begun
-        _idle_seconds = max(1e-8, min(seconds, _idle_seconds * (1 + 2 * seconds)))
-        if cold or seconds < 2 * _idle_seconds + _MIN_WORK:
-            idle, cold = idle + 1, False
-        elif _context_switches() != switches:
-            break
-        else:
+        if (seconds := clock() - begun) < 2 * _idle_seconds + _MIN_WORK:
+            idle, _idle_seconds = idle + 1, max(1e-8, min(seconds, _idle_seconds))
+        elif work or _context_switches() == switches:
             idle, work = 0, work + seconds
+        else:
+            break
+    _idle_seconds *= 1 + 2 * work
     return work
 
 

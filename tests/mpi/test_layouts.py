@@ -102,6 +102,7 @@ def test_allreduce_returns_its_result_also_for_a_spelled_byte_order(world, algor
             assert (out == SIZE**3).all()
 
 
+@pytest.mark.mpi(min_size=3)
 def test_no_message_of_an_exchange_exceeds_the_duplex_limit(world, monkeypatch):
     monkeypatch.setattr(communicator, "duplex_bytes", lambda _: 4096)
     rows = np.zeros((SIZE, 5000), "f4")
@@ -147,7 +148,23 @@ def test_the_root_of_a_short_broadcast_does_not_wait(world, node):
     with placed(world, node) as comm:
         if comm.rank:
             world.Barrier()
-        comm.broadcast(value := np.full(2, comm.rank))
+        for _ in range(5):
+            comm.broadcast(value := np.full(2, comm.rank))
         if not comm.rank:
             world.Barrier()
         assert not value.any()
+
+
+def test_a_part_of_the_last_result_can_be_gathered_again(comm):
+    for n in 0, 3:
+        rows = comm.allgather_bytes(np.full(8, comm.rank, np.uint8))
+        assert np.hstack(comm.allgather_bytes(rows[1][1 : 1 + n])).tolist() == [1] * n * SIZE
+
+
+def test_a_truncated_message_raises_the_exception_of_mpi4py(world):
+    with Communicator(world, check=False) as comm:
+        if comm.rank == 0:
+            comm.send(np.zeros(2), 1)
+        elif comm.rank == 1:
+            with pytest.raises(MPI.Exception, match=r"(?i)truncate"):
+                comm.recv(np.zeros(1), 0)

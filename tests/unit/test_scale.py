@@ -23,15 +23,11 @@ def recorded():
     return json.loads(RECORDED.read_text())
 
 
-def test_auto_is_close_to_the_best_algorithm_on_equal_nodes(agreement, recorded):
+def test_auto_is_close_to_the_best_algorithm(agreement, recorded):
     assert not agreement.unfinished(recorded["rows"])
-    cases = agreement.compare(recorded["rows"])
-    cases = [case for case in cases if case.ranks > 2 and case.ranks % case.per_host == 0]
+    cases = list(agreement.compare(recorded["rows"]))
     assert {case.per_host for case in cases if case.ranks == 1024} == {1, 8, 128}
-    for case in cases:
-        # The flat ring overlaps the work inside a node with the network; "hierarchical" does not.
-        overlaps = case.per_host == 8 and case.best == "ring"
-        assert case.ratio <= (1.35 if overlaps else 1.25), case
+    assert [case for case in cases if case.ratio > 1.25] == []
 
 
 def test_the_recorded_choices_are_those_of_the_package(agreement, recorded):

@@ -105,3 +105,12 @@ Communicator(Freezing(world), timeout=1).allreduce(np.ones(4), algorithm="mpi")
     done = run_ranks(2, HEAD + source)
     assert done.returncode != 0
     assert "the MPI library's allreduce did not end within 1.0 s" in done.stderr
+
+
+def test_python_may_exit_while_a_daemon_thread_waits(run_ranks):
+    source = """
+threading.Thread(target=Communicator(world).recv, args=[np.ones(1)], daemon=True).start()
+time.sleep(0.1)
+"""
+    done = run_ranks(2, HEAD + source)
+    assert done.returncode == 0, done.stderr
