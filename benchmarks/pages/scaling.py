@@ -40,13 +40,13 @@ def texts() -> dict[str, str]:
 def worst_ratios(simulated: list[dict]) -> str:
     """Return the worst ratio of ``"auto"`` to the best all-reduce, by layout and link."""
     links = sorted({row["link"] for row in simulated})
-    groups: dict[tuple, list[dict]] = {}
+    groups: dict[object, list[dict]] = {}
     for row in simulated:
         rest = row["ranks"] % row["per_host"]
         each = f"{row['per_host']}, but {rest} on the last" if rest else row["per_host"]
-        groups.setdefault((each, row["ranks"] == 2), []).append(row)
+        groups.setdefault(each, []).append(row)
     rows = []
-    for (each, _), group in groups.items():
+    for each, group in groups.items():
         ranks = ", ".join(map(str, sorted({row["ranks"] for row in group})))
         cells = [worst([row for row in group if row["link"] == link]) for link in links]
         rows.append((each, ranks, *cells))

@@ -77,9 +77,9 @@ class Array {
     return *this && other && (dtype_.is(other.dtype_) || dtype_.equal(other.dtype_));
   }
   bool has_shape_of(const Array& other) const {
-    const auto *a = py::detail::array_proxy(array_.ptr()),
-               *b = py::detail::array_proxy(other.array_.ptr());
-    return std::equal(a->dimensions, a->dimensions + a->nd, b->dimensions, b->dimensions + b->nd);
+    const auto a = py::reinterpret_borrow<py::array>(array_);
+    const auto b = py::reinterpret_borrow<py::array>(other.array_);
+    return std::equal(a.shape(), a.shape() + a.ndim(), b.shape(), b.shape() + b.ndim());
   }
   bool is_apart_from(const Array& other) const {
     return !bytes || !other.bytes || data + bytes <= other.data || other.data + other.bytes <= data;

@@ -43,8 +43,8 @@ _MAX_SWAPPED = 128 * 1024
 _HEADER = 80  # bytes that the network and MPI add to a message
 # The ring wins a near tie: it sends only to neighbours, which suits oversubscribed switches.
 _NEAR_TIE = 1.02
-# Between full nodes the slow network counts for more, since only there can a flat algorithm overtake
-# a hierarchical one that is not the best.
+# Between full nodes the slow network counts for more, since only there can a flat algorithm
+# overtake a hierarchical one that is not the best.
 _FAST_WEIGHT = 0.6
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import fake_gpu
 import numpy as np
+import placed_ranks
 import pytest
 from mpi4py import MPI
 
@@ -31,11 +32,8 @@ LAYOUTS = {
 
 
 def on_nodes(layout, **options):
-    class Placed(MPI.Intracomm):
-        def Split_type(self, *_, **__):
-            return self.Split(LAYOUTS[layout](MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size), self.rank)
-
-    return Communicator(Placed(MPI.COMM_WORLD), **options)
+    world = MPI.COMM_WORLD
+    return placed_ranks.placed(world, LAYOUTS[layout](world.rank, world.size), **options)
 
 
 @pytest.fixture(scope="module", params=["pairs", "round-robin", "unequal"])
@@ -172,6 +170,13 @@ def test_all_ranks_name_the_one_that_is_missing(world, layout, kind, report_faul
         comm.interrupt("its disk is full")
     report_faults(faults)
     comm.abandon()
+
+
+def test_the_state_of_another_local_rank_causes_a_warning(world, nodes, caplog):
+    means(exchange := started(nodes, 4), [0])
+    resumed = means(started(nodes, 4, world.bcast(exchange.state_dict())), [1])
+    assert error(resumed, exact(nodes.size, [1])) < 0.2
+    assert ("on every rank" in caplog.text) == (nodes.node_rank > 0)
 
 
 def test_the_bits_may_change_between_steps(nodes):

@@ -79,10 +79,10 @@ def test_the_ranks_of_a_node_share_its_memory_bandwidth():
     assert model.seconds("shared", 10**9, shape(1, 100, True)) == pytest.approx(5.96 / 4)
 
 
-def test_a_small_node_pays_the_latencies_of_each_turn():
+def test_a_small_node_pays_the_latencies_of_a_ring_once():
     latencies = CostModel(link_latency=1e3)
     choice = Choice(Shape(18, 3, 8, 1, shares_memory=True), smallest=2)
-    assert choice.seconds("hierarchical", 10**8, latencies) == pytest.approx(4 * 4e3, rel=1e-3)
+    assert choice.seconds("hierarchical", 10**8, latencies) == pytest.approx(4e3, rel=1e-3)
     assert max(one.stripes for one in choice.plan if one.limit < 10**4) <= 2
 
 

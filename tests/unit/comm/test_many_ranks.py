@@ -1,6 +1,8 @@
 """More ranks than can be timed: their results, and the counted work of the busiest one."""
 
 import json
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -17,8 +19,9 @@ def node_of(sizes):
 """
 
 
-def report(run_ranks, ranks, source):
-    done = run_ranks(ranks, f"{HEAD}{source}\nif world.rank == 0: print(json.dumps(found))")
+def report(run_ranks, ranks, source, **variables):
+    source += "\nif world.rank == 0: print(json.dumps(found))"
+    done = run_ranks(ranks, HEAD + source, **variables)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 
@@ -33,6 +36,21 @@ with placed(world, {node}) as comm:
     faults += [text for n in (1, 700, 9000, 150_000) for text in movement_faults(comm, n)]
 found = world.allreduce(faults)"""
     assert report(run_ranks, 11, source) == []
+
+
+@pytest.mark.parametrize(("ranks", "node"), [(2, "0"), (3, "0"), (7, "world.rank % 3")])
+def test_ranks_that_may_not_read_each_other(run_ranks, tmp_path, ranks, node):
+    refusal = 'extern "C" long process_vm_readv() { return -1; }'
+    build = ["c++", "-shared", "-fPIC", "-xc++", "-", "-o", tmp_path / "refusal.so"]
+    subprocess.run(build, input=refusal, text=True, check=True)
+    variables = {"MPIR_CVAR_CH4_CMA_ENABLE": "0", "OMPI_MCA_smsc": "^cma"}
+    variables["LD_PRELOAD"] = f"{build[-1]} {os.environ.get('LD_PRELOAD', '')}"
+    source = f"""
+with placed(world, {node}) as comm:
+    faults = all_reduction_faults(world, comm, [300_001])
+    faults += [text for n in (9000, 1_100_003) for text in movement_faults(comm, n)]
+found = world.allreduce(faults)"""
+    assert report(run_ranks, ranks, source, **variables) == []
 
 
 def test_a_short_alltoall_of_many_ranks_takes_few_messages(run_ranks):
@@ -65,7 +83,7 @@ def test_the_work_of_a_rank_does_not_grow_with_its_node(run_ranks):
     few, many, unequal = (busiest(run_ranks, one, lengths) for one in ([4, 4], [32, 32], [13, 3]))
     assert few[1]["touched"] > 4 * lengths[1]
     for other in many, unequal:
-        assert other[0]["touched"] <= 1.5 * few[0]["touched"]
+        assert other[0]["touched"] <= 2 * few[0]["touched"]  # few stripes cost two more copies
         assert other[1]["touched"] <= 1.5 * few[1]["touched"]
         assert other[1]["memory"] <= 4 << 20
     assert many[1]["sent"] == lengths[1] // 32
