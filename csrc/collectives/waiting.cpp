@@ -18,7 +18,7 @@ constexpr double kQuickYield = 3e-6;  // seconds; if yielding takes less, no oth
 constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 2e-3;
 // Seconds awake per second of work. Interrupts look like work, but take a far smaller share.
 constexpr double kEarned = 16;
-constexpr int kMaxIdlePolls = 8;
+constexpr int kMaxIdlePolls = 8, kMaxIdlePollsBesideTraining = 3;
 constexpr int kUnusedTag = 7300;
 
 void pause_core() {
@@ -38,12 +38,12 @@ long context_switches() {
 // Poll until it is done or finds no more work, or until it is time to look at the deadline. Return
 // the seconds of work. A poll is also slow if the library has yielded the core in it.
 template <class Poll>
-double poll_while_busy(const Poll& poll, bool* done) {
+double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
   constexpr double kMinWork = 7e-7;
   thread_local double idle_seconds = 1;  // the fastest poll so far
   double work = 0;
   long switches = context_switches();
-  for (int idle = 0; idle < kMaxIdlePolls && work < kLookSeconds;) {
+  for (int idle = 0; idle < max_idle && work < kLookSeconds;) {
     const Clock::time_point start = Clock::now();
     if ((*done = poll())) break;
     const double seconds = seconds_since(start);
@@ -66,7 +66,7 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, const Poll& pol
   // This poll is not timed: after a sleep the caches are cold.
   for (bool done = false; !poll();) {
     const bool tired = awake < waiting.awake / 2;
-    const double work = tired ? poll_while_busy(poll, &done) : 0;
+    const double work = tired ? poll_while_busy(poll, kMaxIdlePolls, &done) : 0;
     if (done) break;
     const double waited = seconds_since(start);
     // The cap keeps a rank awake that has lost its core for a while.
@@ -136,7 +136,7 @@ bool make_progress(MPI_Request request) {
     return MPI_Request_get_status(request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS || done;
   };
   bool done = false;
-  while (poll_while_busy(poll, &done) >= kLookSeconds) {
+  while (poll_while_busy(poll, kMaxIdlePollsBesideTraining, &done) >= kLookSeconds) {
   }
   return done;
 }
