@@ -107,11 +107,13 @@ struct Pipeline {
   void run(Channel& channel, Out outgoing, In incoming, Arrived arrived,
            Meanwhile meanwhile = {}) const {
     Transfer receives[kMaxWindow], sends[kMaxWindow];
+    // A send ends later than its data arrives, but must not fall behind without a limit.
+    const std::size_t open_sends = std::min(2 * window, kMaxWindow);
     for (std::size_t t = 0, sent = 0, expected = 0; t < items; ++t) {
       // Sends come first: their handshake would otherwise queue behind the other rank's data.
       for (; sent < std::min(items, t + std::min(window, lead)); ++sent) {
         const Outgoing out = outgoing(sent);
-        Transfer& send = sends[sent % kMaxWindow];
+        Transfer& send = sends[sent % open_sends];
         send.wait(channel.waiting);
         if (out.bytes) send.send(channel.comm, out.rank, kCollectiveTag, out.data, out.bytes);
       }
@@ -122,7 +124,7 @@ struct Pipeline {
       }
       meanwhile(t);
       receives[t % kMaxWindow].wait(channel.waiting);
-      if (overwrites) sends[t % kMaxWindow].wait(channel.waiting);
+      if (overwrites) sends[t % open_sends].wait(channel.waiting);
       arrived(t);
     }
     for (Transfer& send : sends) send.wait(channel.waiting);

@@ -25,7 +25,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import native
 from paropt_hpc.comm._array_order import in_c_order
-from paropt_hpc.comm._duplex import duplex_bytes
+from paropt_hpc.comm._duplex import UNLIMITED, duplex_bytes
 from paropt_hpc.comm._spelling import op_name
 from paropt_hpc.comm.buffers import DTYPES, as_numbers, for_kernel
 from paropt_hpc.kernels import device
@@ -104,14 +104,15 @@ def ring_allreduce(
     segment_length(flat.itemsize, segment_bytes, max_count)
     check_communicator(comm)
     module = native.select(backend)
+    duplex = duplex_bytes(comm) if comm.Get_size() > 2 else UNLIMITED
     if module is not None and comm.Get_size() > 1:
-        limits = segment_bytes, duplex_bytes(comm), max_count
+        limits = segment_bytes, duplex, max_count
         lane = module.Lane(
             comm.handle, [range(comm.Get_size())], None, limits, 0.0, "", False, None
         )
         sent = int(lane.allreduce("ring", flat, flat, op))
     else:
-        sent = run_reference(comm, flat, op, min(segment_bytes, duplex_bytes(comm)), max_count)
+        sent = run_reference(comm, flat, op, min(segment_bytes, duplex), max_count)
     store()
     return sent
 

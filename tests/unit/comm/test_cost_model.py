@@ -83,7 +83,7 @@ def test_a_small_node_pays_the_latencies_of_a_ring_once():
     latencies = CostModel(link_latency=1e3)
     choice = Choice(Shape(18, 3, 8, 1, shares_memory=True), smallest=2)
     assert choice.seconds("hierarchical", 10**8, latencies) == pytest.approx(4e3, rel=1e-3)
-    assert max(one.stripes for one in choice.plan if one.limit < 10**4) <= 2
+    assert max(one.stripes for one in choice.plan if one.between != "ring") <= 2
 
 
 @pytest.mark.parametrize("nodes", [3, 16, 100, 1024])
