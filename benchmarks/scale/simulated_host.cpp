@@ -116,7 +116,7 @@ namespace paropt {
 
 using simulated::touch;
 
-bool wait_for(Waiting&, MPI_Request* request, MPI_Status* status) {
+bool wait_for(Waiting&, MPI_Request* request, MPI_Status* status, std::size_t) {
   simulated::catch_up();
   MPI_Wait(request, status);
   // Inside a host, the receiver's core copies the message.

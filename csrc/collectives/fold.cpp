@@ -132,10 +132,15 @@ void copy_offered(void* out, const void* in, std::size_t bytes) {
 }
 
 void copy_own(void* out, const void* in, std::size_t bytes) {
-  constexpr std::size_t kBeyondCaches = 8 << 20;
+  constexpr std::size_t kBeyondCaches = 4 << 20;
   if (out == in || bytes == 0) return;
-  // Not memcpy: on AMD's processors it is ten times slower for some distances between the buffers.
-  (bytes >= kBeyondCaches ? copy_streaming : copy_between)(out, in, bytes);
+  if (bytes >= kBeyondCaches) return copy_streaming(out, in, bytes);
+  // On AMD's processors memcpy is ten times slower if `out` is just after `in`, modulo pages.
+  const auto distance =
+      reinterpret_cast<std::uintptr_t>(out) - reinterpret_cast<std::uintptr_t>(in);
+  if ((distance - 1) % 4096 < kLine) return copy_between(out, in, bytes);
+  counts().touched += 2 * bytes;
+  std::memcpy(out, in, bytes);
 }
 
 }  // namespace paropt

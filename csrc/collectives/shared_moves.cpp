@@ -135,7 +135,7 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
   const std::size_t bytes = longest(shares);
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
     return copy_directly(group, asked, own ? own : data, own != nullptr, [&] {
-      for (int step = 1; step <= group.size(); ++step) {
+      for (int step = 0; step < group.size(); ++step) {
         const int other = (group.rank() + step) % group.size();
         for_window(shares[other], {0, bytes}, [&](Range piece, std::size_t at) {
           read(group, other, group.places_of(other).out ? Range{at, piece.bytes} : piece,

@@ -29,14 +29,14 @@ class Transfer {
 
   // `bytes` fits an int.
   void send(MPI_Comm comm, int to, int tag, const void* data, std::size_t bytes) {
-    comm_ = comm, peer_ = to, expected_ = kSends;
+    comm_ = comm, peer_ = to, bytes_ = static_cast<int>(bytes), sends_ = true;
     MPI_CHECK(MPI_Isend(data, static_cast<int>(bytes), MPI_BYTE, to, tag, comm, &request_));
     counts().sent += bytes, counts().messages += 1;
   }
 
   void receive(MPI_Comm comm, int from, int tag, void* data, std::size_t bytes) {
-    comm_ = comm, peer_ = from, expected_ = static_cast<int>(bytes);
-    MPI_CHECK(MPI_Irecv(data, expected_, MPI_BYTE, from, tag, comm, &request_));
+    comm_ = comm, peer_ = from, bytes_ = static_cast<int>(bytes), sends_ = false;
+    MPI_CHECK(MPI_Irecv(data, bytes_, MPI_BYTE, from, tag, comm, &request_));
     counts().received += bytes;
   }
 
@@ -45,15 +45,15 @@ class Transfer {
     if (request_ == MPI_REQUEST_NULL) return;
     MPI_Status status;
     waiting.peer = peer_;
-    if (!wait_for(waiting, &request_, &status)) throw TimedOut(late(waiting.timeout));
+    if (!wait_for(waiting, &request_, &status, bytes_)) throw TimedOut(late(waiting.timeout));
     waiting.peer = -1;
-    if (expected_ == kSends) return;
+    if (sends_) return;
     int bytes = 0;
     MPI_CHECK(MPI_Get_count(&status, MPI_BYTE, &bytes));
     peer_ = status.MPI_SOURCE;
-    if (bytes == expected_) return;
+    if (bytes == bytes_) return;
     throw std::runtime_error("rank " + std::to_string(peer_) + " sent " + std::to_string(bytes) +
-                             " bytes where " + std::to_string(expected_) +
+                             " bytes where " + std::to_string(bytes_) +
                              " were expected; all ranks must pass the same size, dtype, "
                              "segment_bytes and max_count");
   }
@@ -62,13 +62,11 @@ class Transfer {
   int peer() const { return peer_; }
 
  private:
-  static constexpr int kSends = -1;
-
   std::string late(double timeout) const {
     int rank = 0;
     MPI_Comm_rank(comm_, &rank);
     const std::string peer = "rank " + std::to_string(peer_);
-    const std::string fault = expected_ == kSends       ? peer + " did not receive a message from"
+    const std::string fault = sends_                    ? peer + " did not receive a message from"
                               : peer_ == MPI_ANY_SOURCE ? "no rank has sent to"
                                                         : peer + " did not send to";
     char rest[64];
@@ -81,7 +79,7 @@ class Transfer {
   void give_up() {
     int ended = 0;
     MPI_Finalized(&ended);
-    if (!ended && expected_ != kSends) {
+    if (!ended && !sends_) {
       MPI_Cancel(&request_);
       const double patience = transfers_left ? 1e-3 : 1;
       for (const auto start = Clock::now(); !ended && seconds_since(start) < patience;) {
@@ -96,7 +94,8 @@ class Transfer {
   MPI_Request request_ = MPI_REQUEST_NULL;
   MPI_Comm comm_;
   int peer_;
-  int expected_;  // bytes, or kSends
+  int bytes_;
+  bool sends_;
 };
 
 }  // namespace paropt

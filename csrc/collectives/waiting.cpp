@@ -19,6 +19,7 @@ constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 2e-3;
 // Seconds awake per second of work. Interrupts look like work, but take a far smaller share.
 constexpr double kEarned = 16;
 constexpr int kMaxIdlePolls = 8, kMaxIdlePollsBesideTraining = 3;
+constexpr double kSecondsPerByte = 1e-9;  // of a message in fragments, at most
 constexpr int kUnusedTag = 7300;
 
 void pause_core() {
@@ -39,10 +40,10 @@ long context_switches() {
 // the seconds of work. A poll is also slow if the library has yielded the core in it.
 template <class Poll>
 double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
-  constexpr double kMinWork = 7e-7;
+  constexpr double kMinWork = 4e-7;
   thread_local double idle_seconds = 1;  // the fastest poll so far
   double work = 0;
-  long switches = context_switches();
+  const long switches = context_switches();
   for (int idle = 0; idle < max_idle && work < kLookSeconds;) {
     const Clock::time_point start = Clock::now();
     if ((*done = poll())) break;
@@ -51,7 +52,7 @@ double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
     idle_seconds = std::clamp(seconds, 1e-8, idle_seconds * (1 + 2 * seconds));
     if (seconds < 2 * idle_seconds + kMinWork) {
       ++idle;
-    } else if (context_switches() != switches) {
+    } else if (work == 0 && context_switches() != switches) {
       break;
     } else {
       idle = 0, work += seconds;
@@ -61,8 +62,10 @@ double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
 }
 
 template <class Poll>
-bool yield_then_sleep(Waiting& waiting, Clock::time_point start, const Poll& poll) {
-  double awake = waiting.awake, before = 0, looked = 0, moved = 0;
+bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t bytes,
+                      const Poll& poll) {
+  const double in_advance = waiting.awake < kAwake ? 0 : kSecondsPerByte * bytes;
+  double awake = waiting.awake + in_advance, before = 0, looked = 0, moved = 0;
   // This poll is not timed: after a sleep the caches are cold.
   for (bool done = false; !poll();) {
     const bool tired = awake < waiting.awake / 2;
@@ -71,7 +74,7 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, const Poll& pol
     const double waited = seconds_since(start);
     // The cap keeps a rank awake that has lost its core for a while.
     awake = std::max(0.0, awake - std::min(waited - before, kMaxSleep));
-    awake = std::min(waiting.awake, awake + kEarned * work);
+    awake = std::min(waiting.awake + in_advance, awake + kEarned * work);
     if (work > 0 && awake >= waiting.awake / 2) moved = waited;
     before = waited;
     if (waiting.timeout > 0 && waited > waiting.timeout) return false;
@@ -94,26 +97,26 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, const Poll& pol
 // Spin on ready(), whose `cost` is in polls of memory, and go on with poll(). If another thread ran
 // during the last yield, two ranks may share the core, and the other one needs it to arrive.
 template <class Ready, class Poll>
-bool wait(Waiting& waiting, int cost, const Ready& ready, const Poll& poll) {
+bool wait(Waiting& waiting, int cost, std::size_t bytes, const Ready& ready, const Poll& poll) {
   if (ready()) return true;
   const Clock::time_point start = Clock::now();
   const int spins = waiting.alone ? waiting.spins : std::min(waiting.spins, kSpinsSharedCores);
   bool done = false;
   for (int spin = 0; spin < spins && !(done = ready()); spin += cost) pause_core();
-  done = done || yield_then_sleep(waiting, start, poll);
+  done = done || yield_then_sleep(waiting, start, bytes, poll);
   waiting.seconds += seconds_since(start);
   return done;
 }
 
 }  // namespace
 
-bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status) {
+bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status, std::size_t bytes) {
   const auto test = [&] {
     int done = 0;
     MPI_CHECK(MPI_Test(request, &done, status));
     return done != 0;
   };
-  return wait(waiting, 3, test, test);
+  return wait(waiting, 3, bytes, test, test);
 }
 
 bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least) {
@@ -122,7 +125,7 @@ bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uin
   for (int poll = 0; poll < 20; ++poll) {
     if (raised()) return true;
   }
-  return wait(waiting, 1, raised, [&] {
+  return wait(waiting, 1, 0, raised, [&] {
     if (int found; !raised() && waiting.probed != MPI_COMM_NULL) {
       MPI_Iprobe(0, kUnusedTag, waiting.probed, &found, MPI_STATUS_IGNORE);
     }

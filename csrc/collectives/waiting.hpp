@@ -2,7 +2,9 @@
 // between polls, and sleeps between them only after nothing has moved for a while.
 //
 // MPI moves bytes only while it is called, often one fragment per call, and does not say whether it
-// has. Only the duration of a poll tells. So each poll that has found work earns time awake.
+// has. Only the duration of a poll tells. So each poll that has found work earns time awake. Since
+// short fragments are hard to tell from idle polls, a long message also gets its own duration in
+// advance.
 #pragma once
 
 #include <mpi.h>
@@ -57,7 +59,7 @@ struct Waiting {
 };
 
 // Both return false on the deadline.
-bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status);
+bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status, std::size_t bytes);
 bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least);
 
 // Poll until the request is complete, which gives true, or until MPI has nothing to do. The request

@@ -69,8 +69,10 @@ class Message:
     request : mpi4py.MPI.Request or DelayedSend
     fault : str
         Start of the error text after a timeout.
-    expected : int, optional
-        Number of bytes to receive; None for a message that is sent.
+    nbytes : int
+        Its length.
+    receives : bool
+        Whether this rank receives it.
     """
 
     def __init__(
@@ -78,7 +80,9 @@ class Message:
         transport: Transport,
         request: MPI.Request | DelayedSend,
         fault: str,
-        expected: int | None = None,
+        nbytes: int,
+        *,
+        receives: bool = False,
     ) -> None:
         from mpi4py import MPI
 
@@ -86,7 +90,7 @@ class Message:
         self._request = request
         self._status = MPI.Status()  # made once, since a message may be tested thousands of times
         self.fault = fault
-        self._expected = expected
+        self.nbytes, self._receives = nbytes, receives
         self._ended = False
         self._polling = threading.Lock()  # two threads must not test one request
         self._error: Exception | None = None
@@ -130,13 +134,13 @@ class Message:
     def _ask(self) -> bool:
         if not self._request.Test(status := self._status):
             return False
-        if self._expected is not None:
+        if self._receives:
             from mpi4py import MPI
 
             self.source, received = status.Get_source(), status.Get_elements(MPI.BYTE)
-            if received != self._expected:
+            if received != self.nbytes:
                 raise RuntimeError(
-                    f"rank {self.source} sent {received} bytes where {self._expected} were "
+                    f"rank {self.source} sent {received} bytes where {self.nbytes} were "
                     "expected; both ranks must pass buffers of one size"
                 )
         return True
@@ -192,7 +196,7 @@ def sending(
     """Begin to send a message, which the caller keeps."""
     fault = f"rank {dest} did not receive a message from rank {transport.rank}"
     send = partial(post_send, transport, own, dest, tag)
-    return Message(transport, send_over(link, own.size, send), fault)
+    return Message(transport, send_over(link, own.size, send), fault, own.size)
 
 
 def _incoming(
@@ -210,7 +214,9 @@ def receiving(
 
     sender = "no rank has sent" if source is None else f"rank {source} did not send"
     request = post_receive(transport, own, MPI.ANY_SOURCE if source is None else source, tag)
-    return Message(transport, request, f"{sender} to rank {transport.rank}", own.size)
+    return Message(
+        transport, request, f"{sender} to rank {transport.rank}", own.size, receives=True
+    )
 
 
 def unfinished(transport: Transport) -> list[Message]:

@@ -23,7 +23,8 @@ _T = TypeVar("_T")
 _EAGER = 100  # polls before the first look at the clock
 _AWAKE, _LOOK_SECONDS = 6e-3, 2e-3
 _SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
-_EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 7e-7, 2e-4, 5
+_EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
+_SECONDS_PER_BYTE = 1e-9
 _UNUSED_TAG = 7300
 _idle_seconds = 1.0  # of the fastest poll so far
 
@@ -63,6 +64,7 @@ def poll(
     ask: Callable[[], _T],
     seconds: float = math.inf,
     look: Callable[[], None] | None = None,
+    nbytes: int = 0,
 ) -> _T | None:
     """Call `ask` until its result is true, and return it; None after `seconds`.
 
@@ -73,18 +75,21 @@ def poll(
         0 calls it once.
     look : callable, optional
         Called repeatedly during long waits; raises to end the wait, for instance if a rank failed.
+    nbytes : int
+        The length of the message that is awaited, if it is known.
     """
     for _ in range(_EAGER if seconds else 1):
         if answer := ask():
             return answer
-    begun, awake, before, looked, moved = time.perf_counter(), _AWAKE, 0.0, 0.0, 0.0
+    most = _AWAKE + _SECONDS_PER_BYTE * nbytes
+    begun, awake, before, looked, moved = time.perf_counter(), most, 0.0, 0.0, 0.0
     while (waited := time.perf_counter() - begun) < seconds:
         if look is not None and waited >= looked + _LOOK_SECONDS:
             looked = waited
             look()
         work = drive_mpi()
         awake = max(0.0, awake - min(waited - before, _MAX_SLEEP))
-        awake, before = min(_AWAKE, awake + _EARNED * work), waited
+        awake, before = min(most, awake + _EARNED * work), waited
         if work and awake >= _AWAKE / 2:
             moved = waited
         if awake:

@@ -405,7 +405,8 @@ class Transport:
             return
         start = time.perf_counter()
         look = partial(self.look, getattr(request, "fault", ""))  # a message knows its partner
-        if not poll(request.Test, self.options.timeout or math.inf, look):
+        nbytes = getattr(request, "nbytes", 0)
+        if not poll(request.Test, self.options.timeout or math.inf, look, nbytes):
             raise CollectiveTimeout(self.explain(f"{operation} did not end"))
         self.waited += time.perf_counter() - start
 
