@@ -29,7 +29,7 @@ from harness.network_namespaces import SlowNetwork, check_rights
 from harness.results import Result, write
 from harness.timing import arguments
 
-SIZES = (16, 256, 2 << 10, 8 << 10, 32 << 10, 256 << 10, 1 << 20, 4 << 20, 32 << 20)
+SIZES = (16, 256, 2 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20, 32 << 20)
 NODE, TWO_COPIES, HOSTS = PLACES = ("node", "no-single-copy", "hosts")
 # The libraries are told. Any other code finds that the system call fails, as it does on Ubuntu.
 NO_SINGLE_COPY = {"MPIR_CVAR_CH4_CMA_ENABLE": "0", "OMPI_MCA_smsc": "^cma,knem,xpmem"}

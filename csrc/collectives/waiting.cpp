@@ -20,6 +20,7 @@ constexpr double kSleepShare = 1.0 / 32, kMaxSleep = 2e-3;
 constexpr double kEarned = 16;
 constexpr int kMaxIdlePolls = 8, kMaxIdlePollsBesideTraining = 3;
 constexpr double kSecondsPerByte = 1e-9;  // of a message in fragments, at most
+constexpr double kMaxInAdvance = 0.04;
 constexpr int kUnusedTag = 7300;
 
 void pause_core() {
@@ -40,16 +41,18 @@ long context_switches() {
 // the seconds of work. A poll is also slow if the library has yielded the core in it.
 template <class Poll>
 double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
-  constexpr double kMinWork = 4e-7;
-  thread_local double idle_seconds = 1;  // the fastest poll so far
+  constexpr double kMinWork = 4e-7, kMaxIdle = 2e-5;
+  static std::atomic<double> known{kMaxIdle};
+  double idle_seconds = known;  // of a fast poll
   double work = 0;
   const long switches = context_switches();
   for (int idle = 0; idle < max_idle && work < kLookSeconds;) {
     const Clock::time_point start = Clock::now();
     if ((*done = poll())) break;
     const double seconds = seconds_since(start);
-    // It slowly forgets, since idle polls get slower with more connections.
-    idle_seconds = std::clamp(seconds, 1e-8, idle_seconds * (1 + 2 * seconds));
+    // It follows slowly: a poll is very fast while another thread is in the library, and all get
+    // slower with more connections.
+    idle_seconds = std::clamp(seconds, 0.98 * idle_seconds, idle_seconds * (1 + 2 * seconds));
     if (seconds < 2 * idle_seconds + kMinWork) {
       ++idle;
     } else if (work == 0 && context_switches() != switches) {
@@ -58,13 +61,15 @@ double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
       idle = 0, work += seconds;
     }
   }
+  known = idle_seconds;
   return work;
 }
 
 template <class Poll>
 bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t bytes,
                       const Poll& poll) {
-  const double in_advance = waiting.awake < kAwake ? 0 : kSecondsPerByte * bytes;
+  const double in_advance =
+      waiting.awake < kAwake ? 0 : std::min(kSecondsPerByte * bytes, kMaxInAdvance);
   double awake = waiting.awake + in_advance, before = 0, looked = 0, moved = 0;
   // This poll is not timed: after a sleep the caches are cold.
   for (bool done = false; !poll();) {

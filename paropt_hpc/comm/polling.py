@@ -24,9 +24,9 @@ _EAGER = 100  # polls before the first look at the clock
 _AWAKE, _LOOK_SECONDS = 6e-3, 2e-3
 _SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
 _EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
-_SECONDS_PER_BYTE = 1e-9
+_SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
 _UNUSED_TAG = 7300
-_idle_seconds = 1.0  # of the fastest poll so far
+_idle_seconds = 2e-5  # of a fast poll
 
 
 class Testable(Protocol):
@@ -81,7 +81,7 @@ def poll(
     for _ in range(_EAGER if seconds else 1):
         if answer := ask():
             return answer
-    most = _AWAKE + _SECONDS_PER_BYTE * nbytes
+    most = _AWAKE + min(_SECONDS_PER_BYTE * nbytes, _MAX_IN_ADVANCE)
     begun, awake, before, looked, moved = time.perf_counter(), most, 0.0, 0.0, 0.0
     while (waited := time.perf_counter() - begun) < seconds:
         if look is not None and waited >= looked + _LOOK_SECONDS:
@@ -116,7 +116,7 @@ def drive_mpi() -> float:
         begun = clock()
         probe(rank, _UNUSED_TAG)
         if (seconds := clock() - begun) < 2 * _idle_seconds + _MIN_WORK:
-            idle, _idle_seconds = idle + 1, max(1e-8, min(seconds, _idle_seconds))
+            idle, _idle_seconds = idle + 1, max(0.98 * _idle_seconds, min(seconds, _idle_seconds))
         elif work or _context_switches() == switches:
             idle, work = 0, work + seconds
         else:
