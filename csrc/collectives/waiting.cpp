@@ -37,23 +37,36 @@ long context_switches() {
   return usage.ru_nvcsw + usage.ru_nivcsw;
 }
 
+// Estimates the duration of an idle poll, by the fastest twentieth of all time spent in polls. The
+// minimum would not do: a poll returns at once while another thread is in the library. After the
+// first polls it moves slowly, so that a transfer without idle polls does not raise it.
+class IdlePolls {
+ public:
+  bool include(double seconds) {
+    constexpr double kMinWork = 4e-7, kRise = 2, kFall = 40;  // the last two per second
+    const double known = seconds_, fall = first_ > 0 && first_-- ? 0.02 : kFall * seconds;
+    seconds_.store(std::clamp(seconds, known * (1 - fall), known * (1 + kRise * seconds)),
+                   std::memory_order_relaxed);
+    return seconds < 2 * known + kMinWork;
+  }
+
+ private:
+  std::atomic<double> seconds_{2e-5};
+  std::atomic<int> first_{500};
+};
+
 // Poll until it is done or finds no more work, or until it is time to look at the deadline. Return
 // the seconds of work. A poll is also slow if the library has yielded the core in it.
 template <class Poll>
 double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
-  constexpr double kMinWork = 4e-7, kMaxIdle = 2e-5;
-  static std::atomic<double> known{kMaxIdle};
-  double idle_seconds = known;  // of a fast poll
+  static IdlePolls idle_polls;
   double work = 0;
   const long switches = context_switches();
   for (int idle = 0; idle < max_idle && work < kLookSeconds;) {
     const Clock::time_point start = Clock::now();
     if ((*done = poll())) break;
     const double seconds = seconds_since(start);
-    // It follows slowly: a poll is very fast while another thread is in the library, and all get
-    // slower with more connections.
-    idle_seconds = std::clamp(seconds, 0.98 * idle_seconds, idle_seconds * (1 + 2 * seconds));
-    if (seconds < 2 * idle_seconds + kMinWork) {
+    if (idle_polls.include(seconds)) {
       ++idle;
     } else if (work == 0 && context_switches() != switches) {
       break;
@@ -61,7 +74,6 @@ double poll_while_busy(const Poll& poll, int max_idle, bool* done) {
       idle = 0, work += seconds;
     }
   }
-  known = idle_seconds;
   return work;
 }
 

@@ -26,7 +26,23 @@ _SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
 _EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
 _SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
 _UNUSED_TAG = 7300
-_idle_seconds = 2e-5  # of a fast poll
+
+
+class _IdlePolls:
+    """Estimates the duration of a poll that finds no work."""
+
+    seconds, first = 2e-5, 500
+
+    def include(self, seconds: float) -> bool:
+        known, self.first = self.seconds, self.first - 1
+        if seconds > known:
+            self.seconds = known * (1 + 2 * seconds)
+        else:
+            self.seconds = known * (0.98 if self.first > 0 else 1 / (1 + 40 * seconds))
+        return seconds < 2 * known + _MIN_WORK
+
+
+_idle_polls = _IdlePolls()
 
 
 class Testable(Protocol):
@@ -103,7 +119,6 @@ def poll(
 
 def drive_mpi() -> float:
     """Call MPI, if it is running, for a moment or until it is idle; return the seconds of work."""
-    global _idle_seconds
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi is None or not mpi.Is_initialized() or mpi.Is_finalized():
         return 0.0
@@ -115,13 +130,12 @@ def drive_mpi() -> float:
     while idle < _MAX_IDLE_POLLS and work < _MAX_WORK:
         begun = clock()
         probe(rank, _UNUSED_TAG)
-        if (seconds := clock() - begun) < 2 * _idle_seconds + _MIN_WORK:
-            idle, _idle_seconds = idle + 1, max(0.98 * _idle_seconds, min(seconds, _idle_seconds))
+        if _idle_polls.include(seconds := clock() - begun):
+            idle += 1
         elif work or _context_switches() == switches:
             idle, work = 0, work + seconds
         else:
             break
-    _idle_seconds *= 1 + 2 * work
     return work
 
 
