@@ -68,7 +68,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(Float16* to, Vector<float> va
 
 // The same for the first n elements of a register.
 template <class A, class T>
-PAROPT_TARGET Vector<A> load_some(const T* from, std::size_t n) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<A> load_some(const T* from, std::size_t n) {
   if (n >= Register<A>::kItems) return load_wide(from);
   T padded[Register<A>::kItems] = {};
   std::memcpy(padded, from, n * sizeof(T));
@@ -76,7 +76,7 @@ PAROPT_TARGET Vector<A> load_some(const T* from, std::size_t n) {
 }
 
 template <class A, class T>
-PAROPT_TARGET void store_some(T* to, Vector<A> values, std::size_t n) {
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_some(T* to, Vector<A> values, std::size_t n) {
   if (n >= Register<A>::kItems) return store_wide(to, values);
   T padded[Register<A>::kItems];
   store_wide(padded, values);

@@ -1,6 +1,6 @@
 // The reductions of a lane; the contract is in lane.hpp.
 //
-// hierarchical: three steps, each once for the whole vector. All ranks of a node sum it through
+// hierarchical: three steps, which a ring overlaps. All ranks of a node sum it through
 // shared memory. The team of each stripe (nodes.hpp) reduces that between the nodes. Then all ranks
 // of a node copy the stripes from each other. A reduce-scatter stops in the middle, with the same
 // bits: the ring has the same chunks in both, and the other orders of addition depend on no chunks.
