@@ -35,9 +35,9 @@ def test_messages_are_read_and_written_to_the_bit(bits):
 @pytest.mark.parametrize(
     ("release", "ranks"),
     [
-        *((release, ranks) for release in ("b1666b2", "ecbb87e") for ranks in "234"),
-        *(pytest.param("c152d2b", ranks, marks=pytest.mark.full) for ranks in "23"),
-        ("c152d2b", "4"),
+        pytest.param(release, ranks, marks=[pytest.mark.full] * (ranks not in in_gate))
+        for release, in_gate in {"b1666b2": "234", "ecbb87e": "2", "c152d2b": "4"}.items()
+        for ranks in "234"
     ],
     indirect=["release"],
 )
