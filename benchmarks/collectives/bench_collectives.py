@@ -31,7 +31,7 @@ from harness.timing import arguments
 
 SIZES = (16, 256, 2 << 10, 8 << 10, 64 << 10, 256 << 10, 1 << 20, 4 << 20, 32 << 20)
 NODE, TWO_COPIES, HOSTS = PLACES = ("node", "no-single-copy", "hosts")
-# The libraries are told. Any other code finds that the system call fails, as it does on Ubuntu.
+# Variables disable it in the libraries. For other code the system call fails, as it does on Ubuntu.
 NO_SINGLE_COPY = {"MPIR_CVAR_CH4_CMA_ENABLE": "0", "OMPI_MCA_smsc": "^cma,knem,xpmem"}
 REFUSAL = '#include <errno.h>\nextern "C" long process_vm_readv() { errno = EPERM; return -1; }'
 

@@ -38,10 +38,10 @@ def duplex_bytes(comm: MPI.Intracomm) -> int:
 
 
 def _limit_between_hosts() -> int:
-    transports = os.environ.get("OMPI_MCA_btl", "")  # noqa: SIM112
+    transports = os.environ.get("OMPI_MCA_btl", "")  # noqa: SIM112  (case-sensitive)
     if _has_fabric() and ("tcp" not in transports or transports.startswith("^")):
         return UNLIMITED
-    limit = os.environ.get("OMPI_MCA_btl_tcp_eager_limit", "")  # noqa: SIM112
+    limit = os.environ.get("OMPI_MCA_btl_tcp_eager_limit", "")  # noqa: SIM112  (case-sensitive)
     return max(int(limit) if limit.isdecimal() else _EAGER_LIMIT, 8 * _HEADER) - _HEADER
 
 

@@ -1,6 +1,7 @@
 """All collectives on any placement of the ranks, by one native call each."""
 
 import sys
+from functools import partial
 
 import numpy as np
 import pytest
@@ -75,7 +76,7 @@ def test_traffic_has_all_bytes_whichever_way_a_rank_takes(world, report_faults, 
         if comm.rank % 2:
             comm.listen(lambda *_: None)
         for name, arguments in calls_of(comm, n).items():
-            sent = counted(lambda: getattr(comm, name)(*arguments))["sent"]  # noqa: B023
+            sent = counted(partial(getattr(comm, name), *arguments))["sent"]
             faults += [name] * (comm.traffic[name].bytes_sent < sent)
     report_faults(faults)
 
