@@ -7,6 +7,7 @@
 #include <pybind11/stl.h>
 
 #include "bindings/mpi_arguments.hpp"
+#include "bindings/mpi_sparse.hpp"
 #include "collectives/batch.hpp"
 
 namespace paropt::bindings {
@@ -23,11 +24,12 @@ enum class Operation {
   gather,
   scatter,
   barrier,
+  sparse_allreduce,
   send,
   recv,
   swap
 };
-constexpr int kOperations = 12;
+constexpr int kOperations = 13;
 constexpr int kSwapTag = 7310;  // as in paropt_hpc.comm._batch
 
 struct Volume {
@@ -50,10 +52,15 @@ struct Entries {
   std::vector<py::object> mpi_ops;  // those of mpi4py, in the order of Op
   std::pair<int, int> tags;         // the first and last MPI tag of the user's messages
   Traffic traffic[kOperations] = {};
+  LaneTransport sparse_transport{*lane};
+  SparseWorkspace sparse_workspace = {};
 };
 
 // Empty if nothing was done. Else a number for Python, which is the sender for recv.
 using Result = std::optional<int>;
+
+PyObject* returned(Result result) { return PyLong_FromLong(*result); }
+PyObject* returned(py::object& result) { return result.release().ptr(); }
 
 class Call {
  public:
@@ -148,6 +155,29 @@ class Call {
 
   Result barrier() {
     return run(Operation::barrier, "barrier", {}, [&] { lane_.barrier(); });
+  }
+
+  // Returns the name of the scheme if there is no more to say, and otherwise outcome_of().
+  py::object sparse_allreduce() {
+    const Array message = array(0, false), dense = array(1, true);
+    auto call = sparse_call(message, dense, arguments_[2], op_at(3), arguments_ + 4);
+    if (!call) return {};
+    const SparsePlan plan = plan_of(py::handle(arguments_[8])(dense.bytes));
+    if (is_for_another_vector(*plan.kernels, *call)) return {};
+    LaneTransport& transport = entries_.sparse_transport;
+    call->network = plan.network, transport.dense_algorithm = plan.dense_algorithm;
+    transport.usage = {};
+    SparseResult result{};
+    Operation operation = Operation::sparse_allreduce;
+    Volume volume;
+    run(operation, "the sparse all-reduce", volume, [&] {
+      result = paropt::sparse_allreduce(transport, *plan.kernels, entries_.sparse_workspace, *call);
+      volume = {transport.usage.sent, transport.usage.received};
+      if (result.scheme == Scheme::dense) operation = Operation::allreduce;
+    });
+    const bool has_ranges = result.scheme == Scheme::split || result.scheme == Scheme::reselect;
+    if (has_ranges || !entries_.counts) return outcome_of(result, transport.usage);
+    return py::str(kSchemes[static_cast<int>(result.scheme)]);
   }
 
   Result send() { return message(Operation::send); }
@@ -247,7 +277,7 @@ class Call {
   }
 
   template <class Work>
-  Result run(Operation operation, const char* name, Volume least, Work work) {
+  Result run(const Operation& operation, const char* name, const Volume& least, Work work) {
     SharedGroup* const board = entries_.counts ? lane_.group() : nullptr;
     counted(operation, least, [&] {
       if (board) board->enter(static_cast<int>(operation));
@@ -257,9 +287,10 @@ class Call {
     return 1;
   }
 
-  // Count the bytes of the messages, or the `least` that the operation needs if that is more.
+  // Count the bytes of the messages, or the `least` that the operation needs if that is more. The
+  // work may still change both arguments.
   template <class Work>
-  void counted(Operation operation, Volume least, Work work) {
+  void counted(const Operation& operation, const Volume& least, Work work) {
     const Counts &now = counts(), before = now;
     const double waited = lane_.waiting().seconds;
     const auto start = Clock::now();
@@ -282,8 +313,9 @@ class Call {
   int size_;
 };
 
-void raise_as(const char* name, const char* text, bool on_every_rank) {
-  const py::object cls = py::module_::import("paropt_hpc.errors").attr(name);
+py::object ours(const char* name) { return py::module_::import("paropt_hpc.errors").attr(name); }
+
+void raise_as(py::handle cls, const char* text, bool on_every_rank) {
   py::object error = cls(text);
   if (on_every_rank) error.attr("on_every_rank") = true;
   PyErr_SetObject(cls.ptr(), error.ptr());
@@ -309,15 +341,16 @@ void report(const Entries& entries, PyObject* const* arguments, Py_ssize_t count
   }
 }
 
-template <Result (Call::*kMethod)(), Py_ssize_t kArguments>
+template <auto kMethod, Py_ssize_t kArguments>
 PyObject* enter(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
   if (count != kArguments) {
     return PyErr_Format(PyExc_TypeError, "takes %zd arguments, got %zd", kArguments, count);
   }
   Entries& entries = **static_cast<std::shared_ptr<Entries>*>(PyCapsule_GetPointer(self, nullptr));
   try {
-    const Result result = entries.lane->failed ? Result() : (Call(entries, arguments).*kMethod)();
-    if (result) return PyLong_FromLong(*result);
+    if (!entries.lane->failed) {
+      if (auto result = (Call(entries, arguments).*kMethod)()) return returned(result);
+    }
     if (entries.counts) Py_RETURN_NONE;
     throw std::runtime_error("the communicator has failed, or an argument is not an integer");
   } catch (const std::exception&) {
@@ -326,7 +359,7 @@ PyObject* enter(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
   }
 }
 
-template <Result (Call::*kMethod)(), Py_ssize_t kArguments>
+template <auto kMethod, Py_ssize_t kArguments>
 PyMethodDef entry(const char* name, const char* signature) {
   const auto call = reinterpret_cast<void*>(&enter<kMethod, kArguments>);
   return {name, reinterpret_cast<PyCFunction>(call), METH_FASTCALL, signature};
@@ -343,6 +376,8 @@ PyMethodDef methods[kOperations] = {
     entry<&Call::gather, 3>("gather", "(buffer, out, root)"),
     entry<&Call::scatter, 3>("scatter", "(buffer, out, root)"),
     entry<&Call::barrier, 0>("barrier", "()"),
+    entry<&Call::sparse_allreduce, 9>(
+        "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
     entry<&Call::send, 3>("send", "(buffer, dest, tag)"),
     entry<&Call::recv, 3>("recv", "(buffer, source, tag)"),
     entry<&Call::swap, 2>("swap", "(outgoing, incoming)"),
@@ -362,8 +397,9 @@ py::list take_traffic(Entries& entries) {
   for (int i = 0; i < kOperations; ++i) {
     const Traffic one = std::exchange(entries.traffic[i], {});
     if (one.calls == 0) continue;
-    rows.append(py::make_tuple(methods[i].ml_name, one.volume.sent, one.volume.received,
-                               one.seconds, one.waited, one.calls));
+    const bool sparse = static_cast<Operation>(i) == Operation::sparse_allreduce;
+    rows.append(py::make_tuple(sparse ? "allgather_bytes" : methods[i].ml_name, one.volume.sent,
+                               one.volume.received, one.seconds, one.waited, one.calls));
   }
   return rows;
 }
@@ -374,9 +410,13 @@ void translate(std::exception_ptr thrown) {
   try {
     if (thrown) std::rethrow_exception(thrown);
   } catch (const TimedOut& error) {
-    raise_as("CollectiveTimeout", error.what(), false);
+    raise_as(ours("CollectiveTimeout"), error.what(), false);
   } catch (const Mismatch& error) {
-    raise_as("CollectiveMismatch", error.what(), true);
+    raise_as(ours("CollectiveMismatch"), error.what(), true);
+  } catch (const Damaged& error) {
+    raise_as(ours("MessageError"), error.what(), true);
+  } catch (const ArgumentsDiffer& error) {
+    raise_as(PyExc_ValueError, error.what(), true);
   } catch (const MpiError& error) {
     const py::object cls = py::module_::import("mpi4py.MPI").attr("Exception");
     PyErr_SetObject(cls.ptr(), cls(error.code).ptr());

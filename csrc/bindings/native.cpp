@@ -10,6 +10,8 @@
 #include <string>
 #include <type_traits>
 
+#include "array_lists.hpp"
+#include "arrays.hpp"
 #include "base/common.hpp"
 #include "base/threads.hpp"
 #include "block_sync.hpp"
@@ -20,6 +22,7 @@
 #include "kernels/quantize.hpp"
 #include "kernels/reduce.hpp"
 #include "kernels/sgd.hpp"
+#include "kernels/sparse_kernels.hpp"
 #include "kernels/topk.hpp"
 #include "low_rank.hpp"
 #include "population.hpp"
@@ -387,6 +390,36 @@ py::object try_quantize(const py::array& values, int type, py::array& out) {
 }
 
 template <class T>
+py::object try_topk_message_as(const py::array& gradient, py::array& residual, std::size_t k,
+                               const py::array& indices, const py::array& values,
+                               const py::array& hint, const py::array& out) {
+  constexpr auto kType = sizeof(T) == 4 ? paropt::ValueType::float32 : paropt::ValueType::float64;
+  const auto a = Pair<T, T>::of(gradient, residual);
+  if (!a || a->room != a->count || k > a->count || !holds<std::uint32_t>(indices))
+    return py::none();
+  const std::size_t n = a->count;
+  std::uint8_t* const o = entries<std::uint8_t>(out, out.size());
+  if (out.size() < static_cast<py::ssize_t>(paropt::max_chosen_message_bytes(n, k, kType)))
+    return py::none();
+  const std::size_t nonfinite =
+      topk_as<T, std::uint32_t>(a->in, a->out, n, k, indices, values, hint);
+  const auto* const i = static_cast<const std::uint32_t*>(indices.data());
+  const void* const v = values.data();
+  const std::size_t bytes = unlocked(
+      [=] { return paropt::encode_message(i, v, k, n, paropt::choose_codec(i, k, n), kType, o); });
+  return py::make_tuple(bytes, nonfinite);
+}
+
+// topk and encode_message. Returns the numbers of bytes and of entries that are not finite.
+py::object try_topk_message(const py::array& gradient, py::array& residual, std::size_t k,
+                            const py::array& indices, const py::array& values,
+                            const py::array& hint, const py::array& out) {
+  const auto call =
+      holds<float>(gradient) ? try_topk_message_as<float> : try_topk_message_as<double>;
+  return call(gradient, residual, k, indices, values, hint, out);
+}
+
+template <class T>
 bool try_adam_as(py::array& params, const py::array& gradient, py::array& first, py::array& second,
                  const paropt::AdamStep& step) {
   using Arrays = Pair<T, T>;
@@ -581,6 +614,11 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("try_decode_indices", &try_decode_indices);
   m.def("try_adam_step", &try_adam_step);
   m.def("try_quantize", &try_quantize);
+  m.def("try_topk_message", &try_topk_message);
+  m.def("are_like", &are_like);
+  m.def("try_copy_arrays", &try_copy_arrays);
+  m.def("sparse_kernels",
+        [] { return py::capsule(&paropt::sparse_kernels(), paropt::kSparseKernelsName); });
   m.def("max_chosen_bytes", &max_chosen_bytes, py::arg("n"), py::arg("k"));
   m.def("max_encoded_bytes", &max_encoded_bytes, py::arg("n"), py::arg("k"), py::arg("codec"));
   m.def("validate_indices", &validate_indices, py::arg("data").noconvert(), py::arg("n"),

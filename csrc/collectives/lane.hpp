@@ -81,6 +81,8 @@ class Lane {
 
   int rank() const { return all_.own; }
   int size() const { return all_.size(); }
+  const Team& all() const { return all_; }
+  const Nodes& nodes() const { return nodes_; }
   Channel& channel() { return channel_; }
   Waiting& waiting() const { return channel_.waiting; }
   SharedGroup* group() const { return group_.get(); }

@@ -34,6 +34,7 @@ std::string described(std::uint64_t asked) {
   if (request == Request::to_root) return n + " bytes to be gathered by " + root;
   if (request == Request::from_root) return n + " bytes to be scattered by " + root;
   if (request == Request::alltoall) return "parts for an all-to-all";
+  if (request == Request::frames) return "a message for a sparse all-reduce";
   const std::string kind = request < Request::reduce_scatter ? "" : "reduce-scatter, ";
   return kind + kOps[asked & 3] + " of " + n + " " + kDtypes[(asked >> 4 & 15) % 6];
 }

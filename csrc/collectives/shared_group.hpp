@@ -33,7 +33,8 @@ enum class Request {
   broadcast,
   to_root,
   from_root,
-  alltoall
+  alltoall,
+  frames
 };
 
 inline Request with_op(Request request, Op op) {

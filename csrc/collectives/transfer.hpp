@@ -1,4 +1,4 @@
-// One MPI message in flight, sent or received, whose length both sides know.
+// One MPI message in flight, sent or received.
 #pragma once
 
 #include <mpi.h>
@@ -35,9 +35,14 @@ class Transfer {
   }
 
   void receive(MPI_Comm comm, int from, int tag, void* data, std::size_t bytes) {
-    comm_ = comm, peer_ = from, bytes_ = static_cast<int>(bytes), sends_ = false;
+    comm_ = comm, peer_ = from, bytes_ = static_cast<int>(bytes), sends_ = false, exact_ = true;
     MPI_CHECK(MPI_Irecv(data, bytes_, MPI_BYTE, from, tag, comm, &request_));
-    counts().received += bytes;
+  }
+
+  // For a message that may be shorter; after wait(), bytes() is its length.
+  void receive_up_to(MPI_Comm comm, int from, int tag, void* data, std::size_t bytes) {
+    receive(comm, from, tag, data, bytes);
+    exact_ = false;
   }
 
   // Throws TimedOut, or std::runtime_error on an MPI error or a message of another length.
@@ -51,6 +56,8 @@ class Transfer {
     int bytes = 0;
     MPI_CHECK(MPI_Get_count(&status, MPI_BYTE, &bytes));
     peer_ = status.MPI_SOURCE;
+    counts().received += bytes;
+    if (!exact_) bytes_ = bytes;
     if (bytes == bytes_) return;
     throw std::runtime_error("rank " + std::to_string(peer_) + " sent " + std::to_string(bytes) +
                              " bytes where " + std::to_string(bytes_) +
@@ -60,6 +67,7 @@ class Transfer {
 
   MPI_Request request() const { return request_; }
   int peer() const { return peer_; }
+  std::size_t bytes() const { return bytes_; }
 
  private:
   std::string late(double timeout) const {
@@ -96,6 +104,7 @@ class Transfer {
   int peer_;
   int bytes_;
   bool sends_;
+  bool exact_;
 };
 
 }  // namespace paropt

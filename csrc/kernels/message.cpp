@@ -162,6 +162,10 @@ std::uint64_t max_message_bytes(std::uint64_t n, std::uint64_t k, Codec codec, V
   return kHeaderBytes + padded(max_encoded_bytes(n, k, codec)) + value_bytes(type, k);
 }
 
+std::uint64_t max_chosen_message_bytes(std::uint64_t n, std::uint64_t k, ValueType type) {
+  return kHeaderBytes + padded(max_chosen_bytes(n, k)) + value_bytes(type, k);
+}
+
 template <class I>
 std::uint64_t needed_message_bytes(const I* indices, std::size_t k, std::uint64_t n, Codec codec,
                                    std::uint64_t room, ValueType type) {
@@ -285,9 +289,9 @@ static std::vector<Sparse<T, I>> decode_all(const MessageBytes* messages, std::s
 
 template <class T, class I>
 void decode_sum_messages(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
-                         I* indices, T* values, std::size_t room, T* dense) {
+                         I* indices, T* values, std::size_t room, T* dense, T after) {
   const auto vectors = decode_all(messages, count, n, indices, values, room);
-  scatter_sum(dense, n, vectors.data(), count, scale);
+  scatter_sum(dense, n, vectors.data(), count, scale, after);
 }
 
 template <class T, class I>
@@ -315,7 +319,7 @@ template void decode_add_message(const std::uint8_t*, std::size_t, std::size_t, 
 
 #define PAROPT_INSTANTIATE_SUM(T, I)                                                            \
   template void decode_sum_messages(const MessageBytes*, std::size_t, std::size_t, T, I*, T*,   \
-                                    std::size_t, T*);                                           \
+                                    std::size_t, T*, T);                                        \
   template std::size_t decode_merge_messages(const MessageBytes*, std::size_t, std::size_t, I*, \
                                              T*, std::size_t, I*, T*)
 PAROPT_INSTANTIATE_SUM(float, std::uint32_t);

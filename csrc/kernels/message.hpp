@@ -22,6 +22,9 @@ struct MessageHeader {
 
 std::uint64_t max_message_bytes(std::uint64_t n, std::uint64_t k, Codec codec, ValueType type);
 
+// The same for the codec that choose_codec picks.
+std::uint64_t max_chosen_message_bytes(std::uint64_t n, std::uint64_t k, ValueType type);
+
 // Bytes that suffice for these indices in a buffer of `room` bytes; see needed_bytes.
 template <class I>
 std::uint64_t needed_message_bytes(const I* indices, std::size_t k, std::uint64_t n, Codec codec,
@@ -62,10 +65,10 @@ struct MessageBytes {
 // decode_add_message for one message after the other on zeros, with the same checks before anything
 // is written. `indices` and `values` are scratch memory for the entries of all messages; throws
 // std::invalid_argument if they are too short. I is std::uint32_t or, for n above 2^32,
-// std::uint64_t.
+// std::uint64_t. `after` is as for scatter_sum.
 template <class T, class I>
 void decode_sum_messages(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
-                         I* indices, T* values, std::size_t room, T* dense);
+                         I* indices, T* values, std::size_t room, T* dense, T after = 1);
 
 // Write the non-zero entries of that sum, with scale 1, by ascending index to `to_indices` and
 // `to_values`, and return their number. These have room for the entries of all messages too.

@@ -74,14 +74,6 @@ constexpr std::size_t kLine = 64;
 // Vectors from this size on bypass the caches; shorter ones stay there for the next reader.
 constexpr std::size_t kStreamBytes = 4 * 1024 * 1024;
 
-void write_block(void* to, const void* block, std::size_t bytes, bool stream) {
-  if (stream && bytes % kLine == 0) {
-    PAROPT_DISPATCH(stream_lines(static_cast<char*>(to), static_cast<const char*>(block), bytes));
-  } else {
-    std::memcpy(to, block, bytes);
-  }
-}
-
 template <class T, class I>
 void check_rising(const Sparse<T, I>* vectors, std::size_t count, std::size_t n) {
   for (std::size_t v = 0; v < count; ++v) {
@@ -112,8 +104,8 @@ std::size_t entries_below(const Sparse<T, I>* vectors, std::size_t count, std::s
 // scatter_sum for the indices [first, n).
 template <class T, class I>
 void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* vectors,
-               std::size_t count, T scale, bool stream) {
-  alignas(kLine) T block[kBlock / sizeof(T)];
+               std::size_t count, T scale, T after, bool stream) {
+  alignas(kLine) T cached[kBlock / sizeof(T)];
   auto next = counts_below(vectors, count, first);
   // The first block ends at a cache line, so that all others begin at one.
   const std::size_t odd = reinterpret_cast<std::uintptr_t>(dense + first) % kLine / sizeof(T);
@@ -121,12 +113,17 @@ void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* v
   for (std::size_t begin = first; begin < n; begin = end) {
     end = std::min(n, begin + kBlock / sizeof(T) - (begin == first ? odd : 0));
     const std::size_t bytes = (end - begin) * sizeof(T);
+    const bool streams = stream && (begin > first || odd == 0) && bytes % kLine == 0;
+    T* const block = streams ? cached : dense + begin;
     std::memset(block, 0, bytes);
     for (std::size_t v = 0; v < count; ++v) {
       const auto& [indices, values, k] = vectors[v];
       next[v] = PAROPT_DISPATCH(add_below(block, begin, end, indices, values, next[v], k, scale));
     }
-    write_block(dense + begin, block, bytes, stream && (begin > first || odd == 0));
+    if (after != 1) PAROPT_DISPATCH(scale_block(block, end - begin, after));
+    if (!streams) continue;
+    PAROPT_DISPATCH(stream_lines(reinterpret_cast<char*>(dense + begin),
+                                 reinterpret_cast<char*>(block), bytes));
   }
 #if PAROPT_X86
   _mm_sfence();
@@ -162,10 +159,11 @@ std::size_t merge_range(std::size_t first, std::size_t n, const Sparse<T, I>* ve
 }  // namespace
 
 template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale) {
+void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
+                 T after) {
   check_rising(vectors, count, n);
   parallel_ranges(n, kBlock / sizeof(T), n, [=](std::size_t first, std::size_t end) {
-    sum_range(dense, first, end, vectors, count, scale, n * sizeof(T) >= kStreamBytes);
+    sum_range(dense, first, end, vectors, count, scale, after, n * sizeof(T) >= kStreamBytes);
   });
 }
 
@@ -209,8 +207,8 @@ template void scatter_add(double*, std::size_t, const std::uint32_t*, const doub
 template void scatter_add(double*, std::size_t, const std::uint64_t*, const double*, std::size_t,
                           double);
 
-#define PAROPT_INSTANTIATE_SUMS(T, I)                                              \
-  template void scatter_sum(T*, std::size_t, const Sparse<T, I>*, std::size_t, T); \
+#define PAROPT_INSTANTIATE_SUMS(T, I)                                                 \
+  template void scatter_sum(T*, std::size_t, const Sparse<T, I>*, std::size_t, T, T); \
   template std::size_t merge_sum(std::size_t, const Sparse<T, I>*, std::size_t, I*, T*)
 PAROPT_INSTANTIATE_SUMS(float, std::uint32_t);
 PAROPT_INSTANTIATE_SUMS(float, std::uint64_t);

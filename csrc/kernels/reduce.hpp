@@ -29,9 +29,11 @@ struct Sparse {
 // dense = scale * (sum of the vectors), overwriting dense. The result is the same, bit for bit, as
 // that of scatter_add for one vector after the other on zeros. dense is written once, block by
 // block; the stores bypass the caches if it is long. Throws std::invalid_argument, before anything
-// is written, unless the indices of each vector are strictly ascending and below n.
+// is written, unless the indices of each vector are strictly ascending and below n. The finished
+// sums are multiplied by `after` in the same pass.
 template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale);
+void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
+                 T after = 1);
 
 // Write the non-zero entries of that sum, with scale 1, by ascending index; return their number.
 // `indices` and `values` have room for the entries of all vectors and overlap none of them. The

@@ -26,6 +26,7 @@ class Entries:
     gather: Entry
     scatter: Entry
     barrier: Entry
+    sparse_allreduce: Callable[..., Any]
     send: Entry
     recv: Entry
     swap: Entry

@@ -60,6 +60,7 @@ OPERATIONS = (
     "gather",
     "scatter",
     "barrier",
+    "sparse_allreduce",
     "iallreduce",
     "allgather_bytes",
     "gather_scalars",

@@ -338,6 +338,10 @@ class Transport:
         except CollectiveTimeout:
             raise CollectiveTimeout(self.explain(f"{operation} did not end")) from None
 
+    def add_rounds(self, rounds: int) -> None:
+        """Count transfers that a native entry has made in turn, for an emulated link."""
+        self._rounds += rounds
+
     def finish(
         self,
         operation: str,
@@ -540,7 +544,7 @@ class Transport:
     def _note_error(self, error: BaseException, arguments: Sequence[object]) -> None:
         if self.module is not None:
             kept = [[*one] if isinstance(one, list) else one for one in arguments]
-            abandon(self.module, self.lane, kept)
+            abandon(self.module, self.lane, self.entries, self.fast, kept)
         if isinstance(error, GIVEN_UP):
             self.fail()
 

@@ -14,6 +14,7 @@ from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, reduce, topk
+from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.device import array_module
 from paropt_hpc.kernels.memory import index_dtype
 from paropt_hpc.kernels.topk import Selection
@@ -257,6 +258,21 @@ class TopK(Sparsifier):
         self._selected = (xp.empty(most, index_dtype(n)), xp.empty(most, dtype))
         # Not part of the saved state: it saves time and never changes a result.
         self._hint = topk.Hint()
+
+    def compress(self, gradient: NDArray[Any]) -> NDArray[np.uint8]:
+        """Add `gradient` to the residual, then remove and encode the entries to send."""
+        # Plain Top-k is one native call. A subclass may have replaced any step of it.
+        plain = self.overshoot == 1 and self._velocity is None and self._values.type is None
+        if plain and type(self) is TopK and self._capacity >= 0:
+            native, k = fast_path(gradient, self.residual), self._count(self.residual.size)
+            done = native and native.try_topk_message(
+                gradient, self.residual, k, *self._selected, self._hint.words, self._encoded
+            )
+            if done:
+                size, self.nonfinite = done
+                self.steps += 1
+                return self._encoded[:size]
+        return super().compress(gradient)
 
     def _take(self, gradient: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
         """Add `gradient` to the residual, then remove and return the entries to send."""

@@ -79,6 +79,14 @@ class Exchange(ABC):
         residual is then unchanged, and `gradient` is undefined.
         """
 
+    def _average_into(self, gradient: Array, out: Array) -> None:
+        """Take a whole step that leaves `gradient` alone, unless it is `out`; collective."""
+        if out is not gradient:
+            out[:] = gradient
+        for bucket in self.buckets:
+            self.send(out, bucket)
+        self.finish(out)
+
     @property
     def residual(self) -> Array | None:
         """The residual of this rank, not a copy; None without error feedback."""

@@ -1,6 +1,7 @@
 """The sparse exchange: the sum over all ranks of gradients that a compressor has shrunk."""
 
 import math
+from contextlib import suppress
 from typing import Any, Literal
 
 import numpy as np
@@ -8,21 +9,21 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.compress import Compressor, Quantize, RandomK, Whole, why_whole
-from paropt_hpc.errors import ConfigError, on_every_rank
-from paropt_hpc.exchange import sparse_ranges, sparse_schemes
+from paropt_hpc.comm._spelling import op_name
+from paropt_hpc.comm.buffers import host_array
+from paropt_hpc.compress import Compressor, Quantize, RandomK, TopK, Whole, why_whole
+from paropt_hpc.errors import ConfigError, MessageError
+from paropt_hpc.exchange import _sparse_native, _sparse_reference
+from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.quantized import QuantizedMean
-from paropt_hpc.exchange.sparse_schemes import SparseResult, Sum, SumMemory
+from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels import message as messages
 from paropt_hpc.kernels.arrays import Array, all_finite, clip, to_host
-from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.settings import PositiveFloat
 
 __all__ = ["SCHEMES", "Sparse", "SparseConfig", "sparse_allreduce"]
-
-SCHEMES = ("auto", "allgather", "split", "reselect", "dense")
 
 
 class Sparse(Exchange):
@@ -105,18 +106,24 @@ class Sparse(Exchange):
         elif self._quantized is not None and self.comm.size > 2:
             self._quantized.average(gradient)
         else:
-            self._sum_messages(gradient)
+            self._sum_messages(gradient, gradient)
         return True
 
-    def _sum_messages(self, gradient: Array) -> None:
+    def _average_into(self, gradient: Array, out: Array) -> None:
+        if type(self._used) is TopK and self.clip_norm is None:
+            self._sum_messages(gradient, out)
+        else:
+            super()._average_into(gradient, out)
+
+    def _sum_messages(self, gradient: Array, out: Array) -> None:
         with self.span("compress"):
             message = self.compressor.compress(gradient)
         scheme = self.scheme if self._quantized is None else "allgather"
-        result = sparse_allreduce(self.comm, message, gradient, scheme, memory=self._memory)
-        self.compressor.add_to_residual(result.dropped_indices, result.dropped_values)
         # Divide after the sum, so that the bits do not depend on the scheme.
-        if self.comm.size > 1:
-            gradient *= 1 / self.comm.size
+        after = 1 / self.comm.size
+        result = _reduce(self.comm, (message, out, scheme, "sum", None, after), self._memory)
+        if result.scheme == "reselect":
+            self.compressor.add_to_residual(result.dropped_indices, result.dropped_values)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the compressor and, for `reselect`, the ranges of the ranks."""
@@ -164,7 +171,8 @@ def sparse_allreduce(
     """Sum the sparse vectors of all ranks into a dense one.
 
     Collective: every rank passes a message for a vector of the same length and dtype, and the
-    same `scheme`, `op` and `keep`. All ranks get bitwise identical results.
+    same `scheme`, `op` and `keep`. All ranks get bitwise identical results. Short messages take
+    one round of communication.
 
     Parameters
     ----------
@@ -173,7 +181,7 @@ def sparse_allreduce(
     message : ndarray, shape (m,), uint8
         A message from :func:`paropt_hpc.kernels.message.encode`; the number of entries may differ
         between ranks and be 0.
-    dense_out : ndarray, shape (n,), float32 or float64, contiguous, aligned, writable
+    dense_out : array of n entries, float32 or float64, contiguous, aligned, writable
         Overwritten with the result; has the length and the dtype of the message. If it is on a GPU,
         `message` and the arrays of all other ranks must be too.
     scheme : {"auto", "allgather", "split", "reselect", "dense"}
@@ -186,8 +194,8 @@ def sparse_allreduce(
         For ``"reselect"``: number of entries k that the result keeps, k/P of each range. Default:
         the number of entries in the longest message.
     memory : SumMemory, optional
-        Ranges and buffers to reuse. Pass the same object, on all ranks, in all calls for vectors of
-        one length and kind. Default: a new one.
+        What one call learns for the next. Pass the same object, on all ranks, in all calls for
+        vectors of one length and kind. Default: a new one.
 
     Returns
     -------
@@ -206,102 +214,37 @@ def sparse_allreduce(
     MessageError
         A message is damaged; every rank raises. `dense_out` is then undefined.
     """
-    comm = as_communicator(comm)
+    return _reduce(as_communicator(comm), (message, dense_out, scheme, op, keep, 1.0), memory)
+
+
+def _reduce(
+    comm: Communicator, arguments: tuple[Any, ...], memory: SumMemory | None
+) -> SparseResult:
+    """Run the native code or the reference; `arguments` has the fields of `Arguments`."""
+    if result := _sparse_native.try_unchecked(comm, arguments, memory):
+        return result
+    checked = _checked(*arguments)
+    run = _sparse_native.run if _sparse_native.can_run(comm, checked) else _sparse_reference.run
+    return run(comm, checked, memory or SumMemory())
+
+
+def _checked(
+    message: Any, dense: Any, scheme: str, op: Any, keep: int | None, after: float
+) -> Arguments:
     if scheme not in SCHEMES:
         raise ValueError(f"scheme must be one of {', '.join(SCHEMES)}, got {scheme!r}")
-    if op not in ("sum", "mean"):
+    if (op := op_name(op, dense)) not in ("sum", "mean"):
         raise ValueError(f"op must be sum or mean, got {op!r}")
-    head = _checked_header(message, dense_out)
-    if keep is not None and not 0 <= keep <= head.n:
-        raise ValueError(f"keep must be in [0, {head.n}], got {keep}")
-    memory = memory or SumMemory()
-    records = _agree(comm, head, message, scheme, op, keep)
-    leaves_gpu = device.is_device(message) and comm.size > 1
-    call = Sum(
-        comm=comm,
-        original=message,
-        message=memory.copy_to_host(message) if leaves_gpu else message,
-        head=head,
-        dense=dense_out,
-        scale=1 if op == "sum" else 1 / comm.size,
-        kept=int(records[:, 0].max()) if keep is None else keep,
-        memory=memory,
-        counts=records[:, 0],
-        nbytes=records[:, 1],
-    )
-    result = _run(call, scheme, int(records[:, 2].sum()))
-    if device.is_device(dense_out):
-        return result._replace(
-            dropped_indices=device.to_device_like(result.dropped_indices, dense_out),
-            dropped_values=device.to_device_like(result.dropped_values, dense_out),
-        )
-    return result
-
-
-def _checked_header(message: NDArray[np.uint8], dense_out: NDArray[Any]) -> messages.Header:
-    head = messages.header(message)
-    memory = memory_of(dense_out)
+    if not device.is_device(dense):
+        message, dense = host_array(message, "message"), host_array(dense, "dense_out")
+        dense = dense.reshape(-1) if dense.flags.c_contiguous else dense
+    memory = memory_of(dense)
     memory.check_array("message", message, (np.dtype(np.uint8),))
-    memory.check_array("dense_out", dense_out, (head.dtype,), writable=True, length=head.n)
-    memory.check_separate("message", message, "dense_out", dense_out)
-    return head
-
-
-def _agree(
-    comm: Communicator,
-    head: messages.Header,
-    message: NDArray[np.uint8],
-    scheme: str,
-    op: str,
-    keep: int | None,
-) -> NDArray[np.int64]:
-    """Gather entries, bytes and index bytes; raise on every rank unless the rest is equal."""
-    common = (
-        head.n,
-        head.dtype.itemsize,
-        SCHEMES.index(scheme),
-        op == "mean",
-        -1 if keep is None else keep,
-    )
-    own = np.array((head.k, message.size, head.index_bytes, *common))
-    records = np.empty((comm.size, own.size), own.dtype)
-    comm.allgather(own, records)
-    if not (records[:, 3:] == common).all():
-        raise on_every_rank(ValueError(_difference(records[:, 3:])))
-    return records
-
-
-def _difference(common: NDArray[np.int64]) -> str:
-    """Describe the first argument that differs between the ranks; `common` has a row per rank."""
-    names = ("length", "bytes per value", "scheme", "op", "keep")
-    differs = common != common[0]
-    column = int(np.flatnonzero(differs.any(axis=0))[0])
-    shown = ", ".join(map(str, np.flatnonzero(differs[:, column])[:8].tolist()))
-    return (
-        f"sparse all-reduce: all ranks must pass the same {names[column]}, but rank {shown} "
-        "passed a different one than rank 0"
-    )
-
-
-def _run(call: Sum, scheme: str, index_bytes: int) -> SparseResult:
-    """Run a scheme; `index_bytes` is the total size of the indices in all messages."""
-    if call.comm.size == 1:
-        call.write_sum([call.original], call.head.k)
-        return sparse_schemes.exact(call, "allgather" if scheme == "auto" else scheme)
-    if scheme == "auto":
-        union = call.memory.union
-        if union is None:
-            union = sparse_ranges.expected_union(call.head.n, call.counts)
-        sent = (int(call.nbytes.sum()) - index_bytes) / max(1, int(call.counts.sum()))
-        widening = max(0.0, call.head.dtype.itemsize - sent)
-        load = sparse_ranges.Load(call.counts, call.nbytes, union, widening)
-        nbytes = call.head.n * call.head.dtype.itemsize
-        link, dense = call.comm.choice.predicted(nbytes)
-        if device.is_device(call.dense):
-            dense = math.inf  # the whole vector would be copied to the host and back
-        scheme = sparse_ranges.choose_scheme(load, link, dense, sparse_ranges.Work())
-    if scheme == "allgather":
-        return sparse_schemes.allgather(call)
-    if scheme == "dense":
-        return sparse_schemes.dense(call)
-    return sparse_schemes.split(call, reselect=scheme == "reselect")
+    n = memory.check_array("dense_out", dense, FLOATS, writable=True).size
+    with suppress(MessageError):  # the collective raises it on every rank
+        head = _sparse_reference.checked_header(message, dense)
+        memory.check_array("dense_out", dense, (head.dtype,), length=head.n)
+    memory.check_separate("message", message, "dense_out", dense)
+    if keep is not None and not 0 <= keep <= n:
+        raise ValueError(f"keep must be in [0, {n}], got {keep}")
+    return Arguments(message, dense, scheme, op, None if keep is None else int(keep), after)

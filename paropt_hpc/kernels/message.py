@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.kernels import index_codec, quantize
+from paropt_hpc.kernels._ordering import in_order, without_tensor
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.index_codec import Codec
 from paropt_hpc.kernels.memory import (
@@ -120,9 +121,11 @@ def encode(
 
     Parameters
     ----------
-    indices : ndarray, shape (k,), dtype ``index_dtype(n)``, or None
-        Strictly ascending, each below n. None stands for all n, which take no bytes.
-    values : ndarray, shape (k,), float32 or float64, or Quantized
+    indices : array of integers, shape (k,), or None
+        Distinct positions below n, in any order, as ``numpy.argpartition`` and ``torch.topk``
+        return them. Ascending ones of ``index_dtype(n)`` are fastest, and quantized values need
+        ascending ones. None stands for all n, which take no bytes.
+    values : array, shape (k,), float32 or float64, or Quantized
         Plain values, whose bits are all kept, those of a NaN included; or the result of
         `quantize.encode` for k values.
     n : int
@@ -143,10 +146,26 @@ def encode(
     TypeError
         If an array has the wrong dtype.
     ValueError
-        If the indices are not strictly ascending or not below n, or an array is strided,
-        misaligned, read-only or too short.
+        If an index occurs twice or is not below n, or an array is strided, misaligned, read-only
+        or too short.
     """
     n, _ = check_counts(n)
+    try:
+        return _encode_ascending(indices, values, n, out, codec)
+    except (TypeError, ValueError):  # the kernel checks the order anyway, so sorting comes second
+        values = without_tensor(values)
+    if indices is not None:
+        indices, values = in_order(without_tensor(indices), values, n)
+    return _encode_ascending(indices, values, n, out, codec)
+
+
+def _encode_ascending(
+    indices: NDArray[Any] | None,
+    values: NDArray[Any] | Quantized,
+    n: int,
+    out: NDArray[np.uint8] | None,
+    codec: Codec | str,
+) -> NDArray[np.uint8]:
     k, found = n, None if codec == "auto" else index_codec.resolve(codec)
     memory = memory_of(values.data if isinstance(values, Quantized) else values)
     if indices is not None:

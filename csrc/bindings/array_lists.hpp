@@ -1,0 +1,51 @@
+// Checks and copies for lists of many small arrays, where a loop in Python would take longer than
+// their all-reduce. See paropt_hpc/train/_packing.py.
+#pragma once
+
+#include <pybind11/numpy.h>
+
+#include <algorithm>
+#include <cstring>
+#include <vector>
+
+// Whether all are plain NumPy arrays, aligned and in C order, with the shapes and dtypes of
+// `models`.
+inline bool are_like(const pybind11::list& arrays, const pybind11::list& models, bool writable) {
+  using Api = pybind11::detail::npy_api;
+  const int flags = Api::NPY_ARRAY_C_CONTIGUOUS_ | Api::NPY_ARRAY_ALIGNED_ |
+                    (writable ? Api::NPY_ARRAY_WRITEABLE_ : 0);
+  const PyTypeObject* const plain = Api::get().PyArray_Type_;
+  if (arrays.size() != models.size()) return false;
+  for (std::size_t i = 0, count = arrays.size(); i < count; ++i) {
+    PyObject *const one = PyList_GET_ITEM(arrays.ptr(), i), *const other =
+                                                                PyList_GET_ITEM(models.ptr(), i);
+    if (Py_TYPE(one) != plain || Py_TYPE(other) != plain) return false;
+    const auto &a = *pybind11::detail::array_proxy(one), &b = *pybind11::detail::array_proxy(other);
+    if ((a.flags & flags) != flags) return false;
+    if (a.descr != b.descr && !Api::get().PyArray_EquivTypes_(a.descr, b.descr)) return false;
+    if (!std::equal(a.dimensions, a.dimensions + a.nd, b.dimensions, b.dimensions + b.nd))
+      return false;
+  }
+  return true;
+}
+
+// Copy each array of floats to its target and return true, or do nothing unless they are alike.
+inline bool try_copy_arrays(const pybind11::list& sources, const pybind11::list& targets) {
+  if (!are_like(sources, targets, false) || !are_like(targets, sources, true)) return false;
+  struct Copy {
+    pybind11::array source, target;
+    std::size_t bytes;
+  };
+  std::vector<Copy> copies;
+  copies.reserve(sources.size());
+  for (std::size_t i = 0, count = sources.size(); i < count; ++i) {
+    const auto source = pybind11::reinterpret_borrow<pybind11::array>(sources[i]);
+    if (source.dtype().kind() != 'f') return false;
+    const auto bytes = static_cast<std::size_t>(source.nbytes());
+    copies.push_back({source, pybind11::reinterpret_borrow<pybind11::array>(targets[i]), bytes});
+  }
+  const pybind11::gil_scoped_release release;
+  for (Copy& copy : copies)
+    std::memmove(copy.target.mutable_data(), copy.source.data(), copy.bytes);
+  return true;
+}

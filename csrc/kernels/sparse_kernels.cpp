@@ -1,0 +1,28 @@
+#include "sparse_kernels.hpp"
+
+namespace paropt {
+
+template <class T, class I>
+static TypedKernels<T, I> typed() {
+  return {choose_codec<I>,
+          encode_message<I>,
+          decode_message<T, I>,
+          decode_add_message<T>,
+          decode_sum_messages<T, I>,
+          decode_merge_messages<T, I>,
+          topk<T, I>};
+}
+
+const SparseKernels& sparse_kernels() {
+  static const SparseKernels table{
+      read_header,
+      verify_message,
+      max_chosen_message_bytes,
+      value_bytes,
+      quantize,
+      {typed<float, std::uint32_t>(), typed<float, std::uint64_t>(), typed<double, std::uint32_t>(),
+       typed<double, std::uint64_t>()}};
+  return table;
+}
+
+}  // namespace paropt

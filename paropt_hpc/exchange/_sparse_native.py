@@ -1,0 +1,103 @@
+"""The calls of the native sparse all-reduce; see ``csrc/collectives/sparse_allreduce.hpp``."""
+
+from collections.abc import Callable
+from functools import cache, lru_cache
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.buffers import host_array
+from paropt_hpc.comm.cost_model import Choice
+from paropt_hpc.exchange._sparse_reference import Arguments
+from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
+from paropt_hpc.kernels.backend import native_module
+from paropt_hpc.kernels.memory import index_dtype
+
+
+class Plan(NamedTuple):
+    """What the native code needs beside the arguments, for vectors of one size."""
+
+    kernels: object
+    latency: float
+    bandwidth: float
+    dense_seconds: float
+    dense_algorithm: str
+
+
+class Outcome(NamedTuple):
+    """What the native code returns: the result, the new memory, and the traffic."""
+
+    scheme: str
+    dropped_indices: NDArray[np.uint8]
+    dropped_values: NDArray[np.uint8]
+    imbalance: float
+    bounds: list[int]
+    union: float | None  # None for a scheme without ranges
+    sent: int
+    received: int
+    rounds: int
+
+
+def try_unchecked(
+    comm: Communicator, arguments: tuple[Any, ...], memory: SumMemory | None
+) -> SparseResult | None:
+    """Let the native entry check and count the call; None if it leaves that to Python."""
+    if (plan_for := _planner(comm.choice)) is None:
+        return None
+    known = (None, None) if memory is None else (memory.bounds, memory.union)
+    done = comm._fast.sparse_allreduce(*arguments, *known, plan_for)
+    if done is None:
+        return None
+    dense = host_array(arguments[1], "dense_out")
+    if type(done) is str:
+        return _exact(done, index_dtype(dense.size), dense.dtype)
+    return _result(Outcome(*done), dense, memory)
+
+
+def can_run(comm: Communicator, given: Arguments) -> bool:
+    """Return whether `run` takes these arguments."""
+    on_host = isinstance(given.dense, np.ndarray)
+    return on_host and comm._transport.lane is not None and _planner(comm.choice) is not None
+
+
+def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult:
+    """Carry out `sparse_allreduce`, also in checking mode and on an emulated link; collective."""
+    transport, plan_for = comm._transport, _planner(comm.choice)
+    start = transport.begin()
+    transport.check_same_call("sparse_allreduce")
+    entry = transport.entries.sparse_allreduce
+    done = Outcome(*entry(*given, memory.bounds, memory.union, plan_for))
+    operation = "allreduce" if done.scheme == "dense" else "allgather_bytes"
+    transport.add_rounds(done.rounds)
+    transport.finish(operation, start, done.sent, done.received)
+    return _result(done, given.dense, memory)
+
+
+@lru_cache(maxsize=64)
+def _planner(choice: Choice) -> Callable[[int], Plan] | None:
+    """Return the function from a vector's bytes to its plan; None without the native kernels."""
+    if (module := native_module()) is None:
+        return None
+
+    @lru_cache(maxsize=1024)
+    def plan_for(nbytes: int) -> Plan:
+        link, seconds = choice.predicted(nbytes)
+        kernels = module.sparse_kernels()
+        return Plan(kernels, link.latency, link.bandwidth, seconds, choice.ours(nbytes))
+
+    return plan_for
+
+
+@cache
+def _exact(scheme: str, index: np.dtype[Any], value: np.dtype[Any]) -> SparseResult:
+    return SparseResult(scheme, np.empty(0, index), np.empty(0, value), 1.0)
+
+
+def _result(done: Outcome, dense: NDArray[Any], memory: SumMemory | None) -> SparseResult:
+    if memory is not None and done.union is not None:
+        memory.bounds = np.array(done.bounds, np.int64) if done.bounds else None
+        memory.union = done.union
+    indices = done.dropped_indices.view(index_dtype(dense.size))
+    return SparseResult(done.scheme, indices, done.dropped_values.view(dense.dtype), done.imbalance)
