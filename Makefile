@@ -240,7 +240,8 @@ fuzz-tools:
 	  | clang++ -fsanitize=fuzzer,address,undefined -xc++ - -o /dev/null || { \
 	  echo "libFuzzer needs clang and its runtime: apt-get install clang libclang-rt-dev"; exit 1; }
 
-DECODERS := $(filter-out %/topk.cpp %/sgd.cpp,$(KERNELS))
+DECODERS := $(filter-out %/sgd.cpp,$(KERNELS)) csrc/collectives/sparse_allreduce.cpp \
+            tests/fuzz/fuzz_sparse_allreduce.cpp
 $(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp tests/fake/*.hpp) | fuzz-tools
 	@mkdir -p $(@D)
 	clang++ -std=c++17 -O1 -g1 -ffp-contract=off -Icsrc -fno-sanitize-recover=undefined \
@@ -262,14 +263,17 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 	@$(INSTALL) -r $@.txt
 	@touch $@
 
-sanitize: build $(VENV)/.test-tools  ## run the kernel tests under AddressSanitizer and UBSan
-	@PAROPT_BUILD_ONLY=_native PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
+SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
+            ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib
+sanitize: build $(VENV)/.test-tools  ## test the kernels and the sparse all-reduce under AddressSanitizer and UBSan
+	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
+	  PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
 	  $(BIN)/python setup.py -q build \
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
-	@LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
-	  ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib \
-	  $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
+	@$(SANITIZED) $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
 	  -k "not reference- and not [reference]" tests/unit/kernels
+	@$(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python -m mpi4py $(PYTEST) --with-mpi \
+	  tests/mpi/test_sparse_allreduce.py tests/mpi/test_sparse_layouts.py tests/mpi/test_averager.py
 
 AARCH64  := aarch64-linux-gnu
 QEMU      = $(shell command -v qemu-aarch64-static || command -v qemu-aarch64)

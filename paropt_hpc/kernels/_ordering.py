@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.memory import index_dtype
+from paropt_hpc.kernels.memory import check_counts, index_dtype
 from paropt_hpc.kernels.quantize import Quantized
 
 
@@ -28,6 +28,7 @@ def in_order(indices: Any, values: Any, n: int) -> tuple[Any, Any]:
         return device.to_device_like(found[0], indices), values
     if not isinstance(indices, np.ndarray) or indices.dtype.kind not in "iu" or indices.ndim != 1:
         return indices, values
+    check_counts(n, indices.size)
     _check_range(indices, n)
     indices = np.require(indices, index_dtype(n), "CA")
     if (indices[:-1] < indices[1:]).all():

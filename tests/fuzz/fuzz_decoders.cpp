@@ -343,9 +343,11 @@ void fuzz_low_rank(const std::uint8_t* data, std::size_t size) {
 
 }  // namespace
 
+void fuzz_sparse_allreduce(const std::uint8_t* data, std::size_t size);
+
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size == 0) return 0;
-  const unsigned kind = data[0] >= 254 ? 262 - data[0] : data[0] % 7;  // as the corpus expects
+  const unsigned kind = data[0] >= 253 ? 262 - data[0] : data[0] % 7;  // as the corpus expects
   if (kind == 0) fuzz_codec(data + 1, size - 1);
   if (kind == 1) fuzz_values(data + 1, size - 1);
   if (kind == 4) fuzz_quantize(data + 1, size - 1);
@@ -353,6 +355,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (kind == 6) fuzz_blocks(data + 1, size - 1);
   if (kind == 7) fuzz_few_bits(data + 1, size - 1);
   if (kind == 8) fuzz_low_rank(data + 1, size - 1);
+  if (kind == 9) fuzz_sparse_allreduce(data + 1, size - 1);
   if (kind != 2 && kind != 3) return 0;
   std::vector<std::uint8_t> bytes(data + 1, data + size);
   if (kind == 3 && bytes.size() >= paropt::kHeaderBytes) {

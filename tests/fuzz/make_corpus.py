@@ -73,6 +73,9 @@ def main() -> None:
     for damages in 0, 2, 128:  # from 128 on, the gradient has any bits
         head = bytes([254, 130, 36, 3, 5, damages, 20])
         (CORPUS / f"low-rank-{damages}").write_bytes(head + gradient[:50].tobytes())
+    for scheme in range(5):
+        head = bytes([253, 99, scheme, 9, 0, scheme, scheme])
+        (CORPUS / f"sparse-allreduce-{scheme}").write_bytes(head + gradient[:20].tobytes())
 
 
 if __name__ == "__main__":

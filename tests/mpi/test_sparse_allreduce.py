@@ -333,7 +333,6 @@ def test_times_are_not_counted_twice(world, scheme):
         ({"keep": 101}, ValueError, r"keep must be in \[0, 100\], got 101"),
         ({"dense_out": np.empty(99, np.float32)}, ValueError, "must have 100 entries, got 99"),
         ({"dense_out": np.empty(100)}, TypeError, "dense_out must be float32, got float64"),
-        ({"message": np.zeros(3, np.uint8)}, MessageError, "message is truncated"),
     ],
 )
 def test_refuses_bad_arguments(world, arguments, error, text):
@@ -357,16 +356,22 @@ def test_arguments_that_differ_are_named_on_every_rank(world):
         comm.barrier()
 
 
-@pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("scheme", ALL)
-def test_a_damaged_message_raises_on_every_rank(world, scheme):
-    with Communicator(world) as comm:
-        message = encoded(sparse(0, 100, 5), 100)
-        if comm.rank == 1:
-            message[-1] ^= 1
-        with pytest.raises(MessageError, match="altered"):
-            sparse_allreduce(comm, message, np.empty(100, np.float32), scheme)
-        comm.barrier()
+@pytest.mark.parametrize(
+    "options", [{}, {"check": False, "node_size": 1}, {"backend": "reference"}], ids=str
+)
+def test_a_damaged_message_raises_on_every_rank(world, options):
+    good, dense = encoded(sparse(0, 100, 5, whole=True), 100), np.empty(100, np.float32)
+    value, length = good.copy(), good.copy()
+    value[-1] ^= 1
+    length[8] ^= 1
+    with Communicator(world, **options) as comm:
+        for scheme in ALL:
+            for damaged, text in (value, "altered"), (length, "altered"), (good[:3], "truncated"):
+                own = damaged if comm.rank == comm.size - 1 else good
+                with pytest.raises(MessageError, match=text):
+                    sparse_allreduce(comm, own, dense, scheme)
+        sparse_allreduce(comm, good, dense)
+    assert dense.sum() == comm.size * messages.decode(good).values.sum()
 
 
 @pytest.mark.mpi(min_size=2)
@@ -380,7 +385,7 @@ def test_a_part_damaged_in_transit_raises_on_every_rank(world, monkeypatch):
         return arrived
 
     monkeypatch.setattr(Communicator, "alltoall_bytes", damaging)
-    with Communicator(world) as comm:
+    with Communicator(world, backend="reference") as comm:
         message = encoded(sparse(0, 1000, 50), 1000)
         text = "altered" if comm.rank == 1 else "rank 1 received a damaged part"
         with pytest.raises(MessageError, match=text):
@@ -388,8 +393,8 @@ def test_a_part_damaged_in_transit_raises_on_every_rank(world, monkeypatch):
         comm.barrier()
 
 
-def test_reuses_its_buffers(world):
-    with Communicator(world) as comm:
+def test_the_reference_reuses_its_buffers(world):
+    with Communicator(world, backend="reference") as comm:
         message = encoded(sparse(comm.rank, 5000, 100), 5000)
         dense, memory = np.empty(5000, np.float32), SumMemory()
         for scheme in ("allgather", "split", "reselect"):

@@ -103,3 +103,15 @@ def test_halving_and_doubling_takes_few_rounds_and_few_bytes(run_ranks, ranks, s
     (found,) = busiest(run_ranks, [1] * ranks, [32 << 10], "halving_doubling")
     assert found["messages"] <= found["rounds"] == steps
     assert found["sent"] == volume * (32 << 10)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "node"), [(11, "0"), (11, "world.rank**2 % 11"), (21, "world.rank % 19")]
+)
+def test_the_sparse_allreduce_equals_its_reference(run_ranks, ranks, node):
+    source = f"""
+from sparse_cases import sparse_faults
+with placed(world, {node}) as comm:
+    faults = sparse_faults(comm, 5000, 100, "int8") + sparse_faults(comm, 90_000, 9000, "float32")
+found = world.allreduce(faults)"""
+    assert report(run_ranks, ranks, source) == []
