@@ -26,10 +26,10 @@ _LOOK_SECONDS = 0.1
 class _Thread:
     """A daemon thread that runs calls one after the other."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str = "paropt-link") -> None:
         self._calls: queue.SimpleQueue[tuple[futures.Future[Any], Callable[[], Any]] | None]
         self._calls = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._work, name="paropt-link", daemon=True)
+        self._thread = threading.Thread(target=self._work, name=name, daemon=True)
         self._thread.start()
 
     def start(self, call: Callable[[], Any]) -> futures.Future[Any]:
