@@ -57,9 +57,24 @@ def quantize(
 ) -> tuple[int, int]: ...
 def try_encode_indices(indices: _I, n: int, codec: int, out: _Bytes, /) -> int | None: ...
 def try_decode_indices(data: _Bytes, n: int, codec: int, out: _I, /) -> bool: ...
-def gossip_publish(params: _T, copy: _T, share: float, bits: int, message: _Bytes, /) -> None: ...
+def gossip_extrapolate(params: _T, velocity: _T, momentum: float, /) -> None: ...
+def gossip_publish(
+    params: _T,
+    copy: _T,
+    share: float,
+    bits: int,
+    message: _Bytes,
+    velocity: _T | None,
+    momentum: float,
+    /,
+) -> int: ...
 def gossip_pull(
-    params: _T, own: _T, bits: int, neighbors: list[tuple[_T, _Bytes | None, float]], /
+    params: _T,
+    own: _T,
+    bits: int,
+    neighbors: list[tuple[_T, _Bytes | None, float]],
+    velocity: _T | None,
+    /,
 ) -> None: ...
 def try_adam_step(
     params: _T,

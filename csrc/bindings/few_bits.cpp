@@ -84,35 +84,46 @@ std::size_t message_bytes(std::size_t n, int bits) {
 }
 
 template <class T>
-void gossip_publish(py::array_t<T> params, py::array copy, T share, int bits, py::array message) {
+void gossip_extrapolate(py::array_t<T> params, py::array velocity, T momentum) {
   const std::size_t n = params.size();
-  const T* from = entries<const T>(params, n);
-  T* known = entries<T>(copy, n);
-  auto* bytes = entries<std::uint8_t>(message, message_bytes(n, bits));
+  T *to = entries<T>(params, n), *moves = entries<T>(velocity, n);
   const py::gil_scoped_release release;
-  paropt::gossip::publish(from, known, n, share, bits, bytes);
+  paropt::gossip::extrapolate(to, moves, n, momentum);
+}
+
+template <class T>
+std::size_t gossip_publish(py::array_t<T> params, py::array copy, T share, int bits,
+                           py::array message, std::optional<py::array> velocity, T momentum) {
+  const std::size_t n = params.size();
+  T *from = entries<T>(params, n), *known = entries<T>(copy, n), *moves = entries<T>(velocity, n);
+  auto* bytes = bits ? entries<std::uint8_t>(message, message_bytes(n, bits)) : nullptr;
+  const py::gil_scoped_release release;
+  return paropt::gossip::publish(from, known, n, share, bits, bytes, moves, momentum);
 }
 
 template <class T>
 void gossip_pull(py::array_t<T> params, py::array own, int bits,
-                 const std::vector<std::tuple<py::array, std::optional<py::array>, T>>& given) {
+                 const std::vector<std::tuple<py::array, std::optional<py::array>, T>>& given,
+                 std::optional<py::array> velocity) {
   const std::size_t n = params.size();
   std::vector<paropt::gossip::Neighbor<T>> neighbors;
   for (const auto& [copy, message, weight] : given) {
     const auto* bytes = entries<const std::uint8_t>(message, message ? message_bytes(n, bits) : 0);
     neighbors.push_back({entries<T>(copy, n), bytes, weight});
   }
-  T* to = entries<T>(params, n);
+  T *to = entries<T>(params, n), *moves = entries<T>(velocity, n);
   const T* known = entries<const T>(own, n);
   const py::gil_scoped_release release;
-  paropt::gossip::pull(to, known, n, bits, neighbors);
+  paropt::gossip::pull(to, known, n, bits, neighbors, moves);
 }
 
 template <class T>
 void define_gossip(py::module_& m) {
+  m.def("gossip_extrapolate", &gossip_extrapolate<T>, py::arg().noconvert(), py::arg(), py::arg());
   m.def("gossip_publish", &gossip_publish<T>, py::arg().noconvert(), py::arg(), py::arg(),
-        py::arg(), py::arg());
-  m.def("gossip_pull", &gossip_pull<T>, py::arg().noconvert(), py::arg(), py::arg(), py::arg());
+        py::arg(), py::arg(), py::arg(), py::arg());
+  m.def("gossip_pull", &gossip_pull<T>, py::arg().noconvert(), py::arg(), py::arg(), py::arg(),
+        py::arg());
 }
 
 }  // namespace

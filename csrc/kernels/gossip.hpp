@@ -16,14 +16,21 @@ struct Neighbor {
   T weight;
 };
 
-// Write the few-bit message of share * (params - copy), and add its decoded values to the copy.
+// velocity *= momentum; params += velocity.
 template <class T>
-void publish(const T* params, T* copy, std::size_t n, T share, int bits, std::uint8_t* message);
+void extrapolate(T* params, T* velocity, std::size_t n, T momentum);
 
-// For each neighbor: add its message to its copy, then params += weight * (its copy - own).
-// `params` may be `own` itself.
+// Extrapolate, unless `velocity` is null. Then write the few-bit message of share * (params -
+// copy), and add its decoded values to the copy; with 0 bits, add the exact ones. Returns the
+// number of parameters that are not finite.
+template <class T>
+std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::uint8_t* message,
+                    T* velocity, T momentum);
+
+// For each neighbor: add its message to its copy, then params += weight * (its copy - own). Unless
+// `velocity` is null, the sum of these moves is added to both. `params` may be `own` itself.
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
-          const std::vector<Neighbor<T>>& neighbors);
+          const std::vector<Neighbor<T>>& neighbors, T* velocity);
 
 }  // namespace paropt::gossip

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm._batch import Batch
 from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm.pacing import _Thread
 from paropt_hpc.comm.polling import Background
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
@@ -24,8 +25,8 @@ _open: list["NeighborTransfer"] = []
 class NeighborTransfer:
     """Begins to send `payload` to the `targets`, and to fill a buffer from each source; local.
 
-    MPI moves bytes only while it is called. So with `background` a thread polls until `wait`, if
-    the MPI library allows threads.
+    MPI moves bytes only while it is called. So a `background` thread, if there is one, polls until
+    `wait`. The traffic counts `counted` bytes per message.
     """
 
     def __init__(
@@ -35,8 +36,8 @@ class NeighborTransfer:
         targets: Sequence[int],
         incoming: Mapping[int, NDArray[Any]],
         *,
-        background: bool = False,
-        counted: bool = True,
+        counted: int,
+        background: _Thread | None = None,
     ) -> None:
         from mpi4py import MPI
 
@@ -45,15 +46,14 @@ class NeighborTransfer:
         receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
         self._batch = Batch(transport, _TAG, [(rank, own) for rank in targets], receives)
         if counted:
-            volume = own.size * len(targets), own.size * len(incoming)
+            volume = counted * len(targets), counted * len(incoming)
             transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
         self._idle = Background(_POLL_SECONDS, transport.module)
-        self._thread: threading.Thread | None = None
+        self._polling = threading.Lock()
         _open.append(self)
         _settle_before_finalize(MPI)
-        if background and MPI.Query_thread() == MPI.THREAD_MULTIPLE:
-            self._thread = threading.Thread(target=self._poll, name="paropt-gossip", daemon=True)
-            self._thread.start()
+        if background is not None:
+            background.start(self._poll)
 
     def wait(self) -> None:
         """Wait until all messages are sent and received, with the communicator's timeout."""
@@ -63,14 +63,23 @@ class NeighborTransfer:
             _open.remove(self)
 
     def stop_polling(self) -> None:
-        """End the thread."""
+        """Take the messages back from the thread, even if it has not come to them yet."""
         self._idle.set(True)
-        if self._thread is not None:
-            self._thread.join()
+        with self._polling:
+            pass
 
     def _poll(self) -> None:
-        with suppress(Exception):  # the batch keeps its error for `wait`
-            self._batch.advance(self._idle)
+        with self._polling, suppress(Exception):  # the batch keeps its error for `wait`
+            if not self._idle.awaited.is_set():
+                self._batch.advance(self._idle)
+
+
+@cache
+def polling_thread() -> _Thread | None:
+    """Return the one thread for all transfers of this process; None if MPI allows no threads."""
+    from mpi4py import MPI
+
+    return _Thread("paropt-gossip") if MPI.Query_thread() == MPI.THREAD_MULTIPLE else None
 
 
 @atexit.register

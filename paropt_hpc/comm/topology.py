@@ -294,6 +294,7 @@ def from_matrices(matrices: Any) -> Topology:
 TOPOLOGIES: dict[str, Callable[[int], Topology]] = {
     "ring": ring,
     "torus": torus,
+    "mesh": torus,
     "hypercube": hypercube,
     "exponential": exponential,
     "one-peer-exponential": one_peer_exponential,
@@ -309,8 +310,8 @@ def make(name: str, size: int) -> Topology:
     Parameters
     ----------
     name : str
-        ``"ring"``, ``"torus"`` (a mesh whose ends are joined), ``"hypercube"``, ``"exponential"``,
-        ``"one-peer-exponential"``, ``"star"`` or ``"complete"``.
+        ``"ring"``, ``"torus"`` or ``"mesh"`` (a grid whose ends are joined), ``"hypercube"``,
+        ``"exponential"``, ``"one-peer-exponential"``, ``"star"`` or ``"complete"``.
     size : int
         Number of ranks.
     """

@@ -13,10 +13,14 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.exchange.exchange import Exchange
+from paropt_hpc.train import _module_state
+from paropt_hpc.train._loop_warnings import SharedState, UnchangedParameters
 from paropt_hpc.train.optimizers import NoOptimizer
 from paropt_hpc.train.strategies import Strategy
 from paropt_hpc.train.strategies.allreduce import AllReduce
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
+from paropt_hpc.train.strategies.gossip import Mixing
 
 __all__ = ["Replica"]
 
@@ -37,10 +41,12 @@ class Replica:
         Such as ``AllReduce(comm)``, which leaves the update to an optimizer of your own, or
         ``AllReduce(comm, SGD(0.1))``. ``Gossip(comm, None, topology)`` mixes whatever your loop has
         written to the parameters.
-    params : iterable of array
+    params : iterable of array, or torch.nn.Module
         All float32 or all float64, writable; equal in number and shape on all ranks. Update them
         in place, as by ``w -= ...``: ``w = w - ...`` makes an array that the replica does not know.
-        Leave out frozen ones, which quantization could disturb.
+        Leave out frozen ones, which quantization could disturb. Of a module, it takes the
+        parameters that require a gradient. The others and the buffers, such as BatchNorm's
+        statistics, are broadcast, and `finish` averages the buffers.
 
     Raises
     ------
@@ -54,14 +60,19 @@ class Replica:
     if it changes the parameters. Every step copies them there and back.
     """
 
-    def __init__(self, strategy: Strategy, params: Iterable[Any]) -> None:
+    def __init__(self, strategy: Strategy, params: Iterable[Any] | Any) -> None:
         self.strategy = strategy
         comm = strategy.comm
+        self._module: Any = params if _module_state.is_module(params) else None
+        if self._module is not None:
+            params = _module_state.trained(self._module)
         with comm.raise_on_all_ranks():
             self._given = params if strategy._mixes and isinstance(params, list) else list(params)
             self._params = _arrays("parameter", self._given)
             _check_one_dtype(self._params)
-        _check_equal(comm, self._params)
+        untrained = [] if self._module is None else _module_state.untrained(self._module)
+        _check_equal(comm, self._params + untrained)
+        _module_state.broadcast(comm, untrained)
         sizes = [array.size for array in self._params]
         ends = np.cumsum(sizes).tolist()
         self._places = [slice(end - n, end) for n, end in zip(sizes, ends, strict=True)]
@@ -69,8 +80,8 @@ class Replica:
         self._needs_gradients = optimizes or strategy._returns_gradient
         self._gradient = comm.empty(ends[-1] * self._needs_gradients, self._params[0].dtype)
         flat = np.empty(ends[-1], self._gradient.dtype)
-        if strategy._shaped is not None and not strategy._shaped.shapes:
-            strategy._shaped.shapes = [array.shape or (1,) for array in self._params if array.size]
+        if strategy._shaped is not None:
+            _tell_shapes(strategy._shaped, self._params)
         self._gather(self._params, flat)
         strategy.start(flat)
         self._scatter(flat, self._params)
@@ -78,6 +89,9 @@ class Replica:
         self._reads = self._updates or bool(getattr(strategy, "weight_decay", 0.0))
         self._flat = flat if self._reads else flat[:0].copy()
         self._first = True
+        watched = strategy._mixes and not optimizes and comm.size > 1
+        self._unchanged = UnchangedParameters(comm, flat) if watched else None
+        self._shared = SharedState(strategy)
         _communicators.add(comm)
 
     def step(
@@ -92,7 +106,8 @@ class Replica:
         gradients : iterable of array
             In the order and the shapes of the parameters. A strategy with an optimizer only reads
             them. Without one, `AllReduce` and gradient tracking overwrite them with the gradient to
-            apply, and strategies that average parameters need none.
+            apply, and strategies that average parameters need none. For a module, the default is
+            the ``grad`` of its parameters.
         samples : (int, int), optional
             Number of samples behind this rank's gradient, and behind those of all ranks. By
             default all ranks have equal weights.
@@ -109,9 +124,15 @@ class Replica:
             When a gradient is None or has another shape or dtype. In a step that does not wait for
             all ranks, the other ranks raise `RankFailed` instead.
         """
-        together = self._first or self.strategy.synchronizes
-        arrays = self._agreed(gradients, together and not isinstance(self.strategy, Asynchronous))
+        in_step = not isinstance(self.strategy, Asynchronous)
+        if in_step and isinstance(self.strategy, Mixing):
+            self.strategy._begin_step()  # the first step waits for all ranks before it mixes
+        arrays = self._agreed(gradients, in_step and (self._first or self.strategy.synchronizes))
         self._first = False
+        self._shared.step()
+        if self._unchanged is not None:
+            pairs = zip(self._params, self._places, strict=True)
+            self._unchanged.step((one, self._flat[at].reshape(one.shape)) for one, at in pairs)
         if self._needs_gradients:
             self._gather(arrays, self._gradient)
         if self._reads:
@@ -136,13 +157,19 @@ class Replica:
     def finish(self) -> None:
         """Bring the parameters to the result of the run, equal on all ranks; collective.
 
-        For `AllReduce` without an optimizer this does nothing; see `flush`.
+        For `AllReduce` without an optimizer this only averages a module's buffers; see `flush`.
         """
         if self._updates:
             self._follow_params()
             self._gather(self._params, self._flat)
             self.strategy.finish(self._flat)
             self._scatter(self._flat, self._params)
+        if self._unchanged is not None:
+            self._unchanged.finish()
+        if self._module is not None:
+            comm, buffers = self.strategy.comm, list(self._module.buffers())
+            _check_equal(comm, self._params + buffers)
+            _module_state.average(comm, buffers, getattr(self.strategy, "works", True))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the strategy's state; local.
@@ -193,6 +220,8 @@ class Replica:
         self._follow_params()
         if gradients is None and not self._needs_gradients:
             return []
+        if gradients is None and self._module is not None:
+            gradients = [one.grad for one in self._given]
         given = [] if gradients is None else list(gradients)
         if len(given) != len(self._params):
             raise ConfigError(
@@ -234,6 +263,15 @@ def _report_failure() -> None:
                 comm.interrupt(f"{type(error).__name__}: {error}"[:1000])
 
 
+class _FoundShapes(list[tuple[int, ...]]):
+    """Shapes that a replica has given to an exchange; unlike a user's, the next replaces them."""
+
+
+def _tell_shapes(exchange: Exchange, params: list[NDArray[Any]]) -> None:
+    if not exchange.shapes or isinstance(exchange.shapes, _FoundShapes):
+        exchange.shapes = _FoundShapes(array.shape or (1,) for array in params if array.size)
+
+
 def _arrays(kind: str, given: Iterable[Any], writable: bool = True) -> list[NDArray[Any]]:
     return [_view(f"{kind} {number}", one, writable) for number, one in enumerate(given)]
 
@@ -250,15 +288,21 @@ def _view(name: str, given: Any, writable: bool) -> NDArray[Any]:
         try:
             array = np.from_dlpack(given)
         except (AttributeError, BufferError, RuntimeError, TypeError, ValueError) as error:
+            remedy = "pass all arrays in a list, as [array] or list(arrays.values())"
+            if hasattr(given, "__cuda_array_interface__"):
+                remedy = "it is on a GPU, so use Averager"
+            elif not writable:  # otherwise the results would go to a copy
+                remedy += ", and numpy.asarray of other kinds"
             raise ConfigError(
                 f"{name} must be a NumPy array or export CPU memory by DLPack, got "
-                f"{type(given).__name__} ({error}); pass numpy.asarray of it, and all arrays in a "
-                "list, as [array] or list(arrays.values())"
+                f"{type(given).__name__} ({error}); {remedy}"
             ) from None
     if array.dtype not in _FLOATS or (writable and not array.flags.writeable):
         kind = str(array.dtype) if array.flags.writeable else f"read-only {array.dtype}"
         remedy = "pass a copy"
-        if array is not given and not np.from_dlpack(np.zeros(1)).flags.writeable:
+        if array.dtype.kind in "biu":
+            remedy = "convert it or leave it out; for a model with buffers, pass the module itself"
+        elif array is not given and not np.from_dlpack(np.zeros(1)).flags.writeable:
             remedy = f"NumPy {np.__version__} cannot write through DLPack, so upgrade it"
         raise ConfigError(f"{name} must be writable float32 or float64, got {kind}; {remedy}")
     return array

@@ -82,6 +82,12 @@ class Strategy(ABC):
         ConfigError
             On every rank, when the number or the dtype of the parameters differs between ranks.
         """
+        self._check_params(params)
+        if self.compressor is not None:
+            self.sent_whole = why_whole(params.size, self.comm.size)
+        self.comm.broadcast(params)
+
+    def _check_params(self, params: Array) -> None:
         gathered = self.comm.gather_texts(f"{params.size} {params.dtype}")
         rank = next((rank for rank, text in enumerate(gathered) if text != gathered[0]), None)
         if rank is not None:
@@ -90,9 +96,6 @@ class Strategy(ABC):
                 f"{gathered[rank]} on rank {rank}; build the same model on every rank"
             )
             raise on_every_rank(error)
-        if self.compressor is not None:
-            self.sent_whole = why_whole(params.size, self.comm.size)
-        self.comm.broadcast(params)
 
     def begin(
         self, params: Array, gradient: Array, samples: tuple[int, int] | None = None

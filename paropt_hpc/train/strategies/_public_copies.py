@@ -9,57 +9,27 @@ et al., ICML 2019). A rank keeps each neighbor's copy, as in DCD-PSGD (Tang et a
 their weighted sum alone would collect rounding errors, which then act in every step.
 """
 
+import logging
+
 import numpy as np
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm._neighbor_transfer import NeighborTransfer
+from paropt_hpc.comm._neighbor_transfer import NeighborTransfer, polling_thread
+from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels import _gossip, few_bits
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
+from paropt_hpc.train.strategies._mixing_weights import stable_factors
 
-# A rounding error returns in later differences, with (1 + a)^2 + a^3 / (2 - a) times its energy
-# for an eigenvalue a of I - W. Up to these values the quantizer removes more than returns.
-_MAX_EIGENVALUE = {2: 0.75, 3: 1.4, 4: 1.8, 8: 1.95}
-# With overlap, SGD is stable for a rate below (2 - a) / L, where L is the largest curvature. This
-# bound on a admits the usual rate of 1 / L.
-_MAX_LATE_EIGENVALUE = 0.9
-# With overlap, a rank's last update is not mixed yet, so that the ranks differ more. Stronger
-# weights make up for it: this factor suits updates with momentum, and costs little without.
-_LATE_GAIN = 2
-
-
-def stable_factors(
-    topology: Topology | PushTopology, bits: int, overlap: bool
-) -> tuple[float, float]:
-    """Return the factor on the weights, and the share of its distance that a copy moves per step.
-
-    A share s scales an oscillation from step to step by s / (2 - s), and leaves the slow mixing
-    as strong as it is, like the second-order diffusion of Muthukrishnan, Ghosh and Schultz (1998).
-    Its delay is safe only for real eigenvalues; otherwise the weights shrink.
-    """
-    rows = [
-        topology.neighbors(i, step) for step in range(topology.period) for i in range(topology.size)
-    ]
-    largest = 2 - 2 * min(row.own_weight for row in rows)  # by Gershgorin's theorem
-    damped = min(largest, _MAX_EIGENVALUE.get(bits, 2))
-    if not overlap or bits == 2:
-        return damped / largest, 1.0
-    weights = {
-        (i, j): w
-        for i, row in enumerate(rows)
-        for j, w in zip(row.sources, row.weights, strict=True)
-    }
-    if topology.period == 1 and all(
-        abs(weights.get((j, i), 0) - w) < 1e-6 for (i, j), w in weights.items()
-    ):
-        share = 2 * _MAX_LATE_EIGENVALUE / (_LATE_GAIN * largest + _MAX_LATE_EIGENVALUE)
-        return _LATE_GAIN, min(1.0, share)
-    return min(1.0, _MAX_LATE_EIGENVALUE / largest), 1.0
+# Copies stay finite, so a message ends with the number of its sender's parameters that are not.
+_COUNT_BYTES = 8
+# Steps in which a loop may undo a NaN itself. `paropt train` reports it sooner, with the loss.
+_NONFINITE_STEPS = 10
 
 
 class PublicCopies:
     """The copies of one rank and of its sources; `bits` of 0 sends them uncompressed.
 
-    All ranks start from the same `params`. Parameters on a GPU pass through the host.
+    The first copy, `params`, is equal on all ranks. Parameters on a GPU pass through the host.
 
     Attributes
     ----------
@@ -78,10 +48,18 @@ class PublicCopies:
         self._comm, self._bits, self._overlap = comm, bits, overlap
         self._steps = [topology.neighbors(comm.rank, step) for step in range(topology.period)]
         degree = max(len(step.sources) for step in self._steps)
-        self.own = to_host(params).copy()
-        self._copies = [self.own.copy() for _ in range(degree)]
-        size = few_bits.nbytes(params.size, bits) if bits else 0
-        self._message, *self._arrived = (np.empty(size, np.uint8) for _ in range(degree + 1))
+        # Both lists have this rank's buffer first, and then those of its sources.
+        self._whole = self._messages = _buffers(1 + degree, params.nbytes)
+        if bits:
+            self._messages = _buffers(1 + degree, few_bits.nbytes(params.size, bits))
+        self.own, *self._copies = (one[:-_COUNT_BYTES].view(params.dtype) for one in self._whole)
+        self._message, *self._arrived = (one[:-_COUNT_BYTES] for one in self._messages)
+        self._nonfinite = [one[-_COUNT_BYTES:].view(np.int64) for one in self._messages]
+        self._nonfinite_steps: dict[int, int] = {}  # in a row, by source
+        self._set_own(params)
+        for copy in self._copies:
+            copy[:] = self.own
+        self._thread = polling_thread() if overlap else None
         self._transfer: NeighborTransfer | None = None
         self._restored = self._lost = False
         self._gain, self._share = stable_factors(topology, bits, overlap)
@@ -91,9 +69,9 @@ class PublicCopies:
         host = to_host(params)
         if self._restored:
             if self._lost:
-                self.own[:] = host
+                self._set_own(host)
             # It belongs to no step: a resumed run reports the bytes of an uninterrupted one.
-            self._send(self.own, self._copies, step - 1, counted=False).wait()
+            self._send(self._whole, step - 1, counted=0).wait()
             self._restored = False
         if self._overlap:
             self._pull(host, step - 1)
@@ -107,32 +85,57 @@ class PublicCopies:
         self._wait()
         self._restored, self._lost = True, own is None
         if own is not None:
-            self.own[:] = to_host(own)
+            self._set_own(own)
+
+    def check_finite(self, params: Array) -> None:
+        """Raise on all ranks if their mean would spread a NaN that mixing has not; collective."""
+        counts = self._comm.gather_scalars(int(np.sum(~np.isfinite(to_host(params)))))
+        if extra := int(counts.max() - counts.min()):
+            reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
+            raise on_every_rank(DivergenceError(reason))
+
+    def _check_sources(self, step: int) -> None:
+        """Warn, and later raise, if a source has a NaN or an infinity that this rank lacks."""
+        own, *counts = (count.item() for count in self._nonfinite)
+        sources = self._steps[step % len(self._steps)].sources
+        for source, count in zip(sources, counts, strict=False):
+            earlier = self._nonfinite_steps.pop(source, 0)
+            if count <= own:
+                continue
+            self._nonfinite_steps[source] = earlier + 1
+            reason = _divergence(source, self._comm.rank, count - own)
+            if earlier == 0:
+                logging.getLogger(__name__).warning("paropt: %s", reason)
+            elif earlier == _NONFINITE_STEPS:
+                self._comm.interrupt(reason)
+                raise DivergenceError(reason)
+
+    def _set_own(self, values: Array) -> None:
+        self.own[:] = to_host(values)
+        self.own[~np.isfinite(self.own)] = 0
 
     def _publish(self, params: Array, step: int) -> None:
-        if self._bits:
-            _gossip.publish(params, self.own, self._share, self._bits, self._message)
-            self._transfer = self._send(
-                self._message, self._arrived, step, background=self._overlap
-            )
-        else:
-            _gossip.pull(self.own, self.own, 0, [(params, None, self._share)])
-            self._transfer = self._send(self.own, self._copies, step, background=self._overlap)
+        self._nonfinite[0][0] = _gossip.publish(
+            params, self.own, self._share, self._bits, self._message
+        )
+        self._transfer = self._send(self._messages, step, counted=self._message.size)
 
     def _pull(self, params: Array, step: int) -> None:
-        decodes = self._wait() and self._bits
+        if arrived := self._wait():
+            self._check_sources(step)
+        decodes = arrived and self._bits
         neighbors = [
             (self._copies[j], self._arrived[j] if decodes else None, self._gain * weight)
             for j, weight in enumerate(self._steps[step % len(self._steps)].weights)
         ]
         _gossip.pull(params, self.own, self._bits, neighbors)
 
-    def _send(
-        self, payload: Array, places: list[Array], step: int, **options: bool
-    ) -> NeighborTransfer:
+    def _send(self, buffers: list[Array], step: int, counted: int) -> NeighborTransfer:
         targets, sources, _, _ = self._steps[step % len(self._steps)]
-        incoming = dict(zip(sources, places, strict=False))
-        return NeighborTransfer(self._comm._transport, payload, targets, incoming, **options)
+        transport, incoming = self._comm._transport, dict(zip(sources, buffers[1:], strict=False))
+        return NeighborTransfer(
+            transport, buffers[0], targets, incoming, counted=counted, background=self._thread
+        )
 
     def _wait(self) -> bool:
         """Complete the open transfer; return whether there was one."""
@@ -140,3 +143,14 @@ class PublicCopies:
         if transfer is not None:
             transfer.wait()
         return transfer is not None
+
+
+def _buffers(count: int, nbytes: int) -> list[Array]:
+    return [np.zeros(nbytes + _COUNT_BYTES, np.uint8) for _ in range(count)]
+
+
+def _divergence(rank: int, other: int, count: int) -> str:
+    return (
+        f"rank {rank} has NaN or infinity in {count} parameters that are finite on rank {other}; "
+        "lower the learning rate, or check that rank's data"
+    )

@@ -15,6 +15,7 @@ from paropt_hpc.runs.checkpoint import merge, only
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, combine, optimizer_or_idle
+from paropt_hpc.train.strategies._ownership import claim_exchange
 
 __all__ = ["AllReduce", "AllReduceConfig"]
 
@@ -107,6 +108,7 @@ class AllReduce(Strategy):
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
+        claim_exchange(self)
         self.exchange.span = self.span
         self.exchange.start(params.size, params.dtype, namespace(params))
         self.sent_whole = self.exchange.sent_whole

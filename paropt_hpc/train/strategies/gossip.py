@@ -26,16 +26,19 @@ from paropt_hpc.comm import (
     Topology,
 )
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm._step_counts import StepCounts
+from paropt_hpc.comm.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.kernels.arrays import Array, clip, namespace, norm
+from paropt_hpc.kernels.arrays import Array, all_finite, clip, namespace, norm
 from paropt_hpc.kernels.few_bits import BITS
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
+from paropt_hpc.train.strategies._mixing_weights import keeps_mean, undirected
 from paropt_hpc.train.strategies._public_copies import PublicCopies
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
@@ -56,6 +59,21 @@ def _check_fixed(topology: Topology) -> None:
             f"compressed gossip needs a topology that stays the same, got {topology.name} "
             f"of period {topology.period}; use ring, torus, hypercube or exponential"
         )
+
+
+def _balanced(topology: Topology, rank: int) -> Topology | None:
+    """Return a replacement for a topology whose weights would lead to a wrong optimum."""
+    if not isinstance(topology, Topology | PushTopology) or keeps_mean(topology):
+        return None
+    known = is_periodic(topology)  # a subclass may choose other edges later
+    if rank == 0:
+        logging.getLogger(__name__).warning(
+            "paropt: the weights of the topology %r are not doubly stochastic, so %s; for a "
+            "directed graph with unequal degrees, use PushSum",
+            topology.name,
+            "gossip uses every edge in both directions" if known else "the mean drifts",
+        )
+    return undirected(topology) if known else None
 
 
 class Mixing(Strategy):
@@ -86,6 +104,8 @@ class Mixing(Strategy):
             )
         self.topology = topology
         self._step = 0
+        self._index: int | None = None  # among the step counts of the communicator
+        self._steps_taken = 0  # since `start`, whatever state was loaded
 
     @property
     def synchronizes(self) -> bool:
@@ -94,6 +114,11 @@ class Mixing(Strategy):
 
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
+        self._join()
+        super().start(params)
+
+    def _join(self) -> None:
+        """Check that all ranks gossip alike, and begin to count the steps; collective."""
         first, *others = self.comm.gather_texts(self._agreement())
         for rank, other in enumerate(others, 1):
             if other != first:
@@ -102,7 +127,21 @@ class Mixing(Strategy):
                     f"{rank}; pass the same arguments, and give a random graph a seed"
                 )
                 raise on_every_rank(error)
-        super().start(params)
+        self._counts = self.comm._transport.cached(StepCounts)
+        self._index, self._steps_taken = self._counts.add(self.comm._transport), 0
+
+    def _begin_step(self) -> None:
+        """Note that this rank needs the others to take a further step; may be repeated."""
+        if self._index is not None:
+            self._counts.begun[self._index] = self._steps_taken + 1
+
+    def _count_step(self) -> None:
+        self._begin_step()
+        self._steps_taken += 1
+
+    def _compare_steps(self) -> None:
+        if self._index is not None:
+            self._counts.compare(self._index)
 
     def _agreement(self) -> str:
         """Return what must be the same on all ranks."""
@@ -122,6 +161,7 @@ class Mixing(Strategy):
 
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a copy; collective."""
+        self._compare_steps()
         mean = params.copy()
         self.comm.allreduce(mean, "mean")
         return mean
@@ -149,8 +189,15 @@ class MixingConfig(StrategyConfig):
     """Settings common to all gossip strategies."""
 
     topology: Literal[
-        "ring", "torus", "hypercube", "exponential", "one-peer-exponential", "star", "complete"
-    ] = "ring"  # which ranks are neighbors
+        "ring",
+        "torus",
+        "mesh",
+        "hypercube",
+        "exponential",
+        "one-peer-exponential",
+        "star",
+        "complete",
+    ] = "ring"  # which ranks are neighbors; `mesh` is the torus
 
     template, clips = "gossip", True
 
@@ -170,7 +217,8 @@ class Gossip(Mixing):
         Each rank's own; its state is not mixed. With None your loop updates the parameters, by any
         optimizer, and a step only mixes them.
     topology : Topology
-        Which ranks are neighbors; with weights that are not doubly stochastic, the mean drifts.
+        Which ranks are neighbors. If its weights are not doubly stochastic, every edge is used in
+        both directions, with a warning; `PushSum` keeps the directions.
     order : {"adapt-then-combine", "combine-then-adapt"}
         Mix after the optimizer's step, or before it [2]_.
     tracking : bool
@@ -184,6 +232,8 @@ class Gossip(Mixing):
         Let a message travel during the next step, at whose end it is mixed in, in either `order`.
         SGD is then stable up to a rate of 1.1 / L in place of 2 / L, for the largest curvature L.
         With `bits` or `overlap`, a rank keeps a copy of its own parameters and of each neighbor's.
+        Values can then leave the range of the neighbors' values, and so break bounds. A NaN does
+        not spread: the neighbors warn, and raise `DivergenceError` ten steps later or in `finish`.
 
     References
     ----------
@@ -215,6 +265,7 @@ class Gossip(Mixing):
             _check_fixed(topology)
         if tracking and (bits or overlap):
             raise ConfigError(_NO_TRACKING)
+        self.topology = _balanced(topology, comm.rank) or topology
         self.bits, self.overlap = bits, overlap
         self._copies: PublicCopies | None = None
         self.order = order
@@ -232,6 +283,16 @@ class Gossip(Mixing):
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
+        self._allocate(params)
+
+    def _start_apart(self, params: Array) -> None:
+        """Start from parameters that differ between ranks, and leave them alone; collective."""
+        self._join()
+        self._check_params(params)
+        # The first public copy must be one that all ranks know, and should be near their values.
+        self._allocate(self.consensus(params) if self.bits or self.overlap else params)
+
+    def _allocate(self, params: Array) -> None:
         self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
         bits = 0 if self.sent_whole else int(self.bits or 0)
         if self.comm.size > 1 and (bits or self.overlap):
@@ -245,12 +306,16 @@ class Gossip(Mixing):
 
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
-        super().finish(params)
+        mean = self.consensus(params)
+        if self._copies is not None and not all_finite(mean):
+            self._copies.check_finite(params)
+        params[:] = mean
         if self._copies is not None:
             self._copies.restore(params)
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
+        self._count_step()
         if self.tracking:
             gradient = self._track(gradient)
         before = self.order == "combine-then-adapt" and not self.overlap
@@ -364,6 +429,7 @@ class PushSum(Mixing):
         The optimizer updates `params`, where the gradient was computed, so that weight decay and
         the norms of layers refer to them. The biased parameters move by the same difference.
         """
+        self._count_step()
         biased = self._biased[:-1]
         biased += self._written(params)
         biased -= params
@@ -375,6 +441,7 @@ class PushSum(Mixing):
 
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a new array; collective."""
+        self._compare_steps()
         mean = self._biased.copy()
         mean[:-1] += self._written(params)
         self.comm.allreduce(mean, "mean")
@@ -452,6 +519,8 @@ class ChocoGossip(Mixing):
             )
         if not 0 < gamma <= 1:
             raise ConfigError(f"gamma must be in (0, 1], got {gamma}")
+        self._given, self._undirected = topology, _balanced(topology, comm.rank)
+        self.topology = self._undirected or topology
         self.compressor = compressor
         self.gamma = gamma
 
@@ -466,6 +535,7 @@ class ChocoGossip(Mixing):
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix in the neighbours' public copies; collective."""
+        self._count_step()
         self._adapt(params, gradient, samples)
         self._step += 1
         if self.sent_whole:
@@ -487,6 +557,8 @@ class ChocoGossip(Mixing):
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, no copy; local."""
         copies = {"public": self._public, "mixed": self._mixed}
+        if self.topology is self._undirected:
+            copies["undirected"] = True
         return super().state_dict() | copies | {"compressor": self.compressor.counters()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -494,6 +566,8 @@ class ChocoGossip(Mixing):
         super().load_state_dict(state)
         if "public" not in state:
             state = compat("stored:choco")(state)
+        if self._undirected is not None:  # "mixed" fits only the weights that it was summed with
+            self.topology = self._undirected if "undirected" in state else self._given
         self._public[:], self._mixed[:] = state["public"], state["mixed"]
         self.compressor.load_counters(state["compressor"])
 

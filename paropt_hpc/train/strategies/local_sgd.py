@@ -13,6 +13,7 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
+from paropt_hpc.train.strategies._ownership import claim_exchange
 from paropt_hpc.train.strategies.outer_step import OuterStep
 
 __all__ = ["LocalSGD", "LocalSGDConfig"]
@@ -85,6 +86,7 @@ class LocalSGD(Strategy):
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
+        claim_exchange(self._outer)
         self._outer.exchange.span = self.span
         self._outer.start(params)
         self.sent_whole = self._outer.exchange.sent_whole

@@ -1,0 +1,48 @@
+"""Keep the states of two strategies apart that were given the same exchange or compressor.
+
+Whether the first one is still in use is unknown when the second starts. So the object goes to the
+second, and the first continues with a copy.
+"""
+
+import copy
+import weakref
+from typing import Any, Protocol
+
+from paropt_hpc.compress import Compressor
+from paropt_hpc.compress.values import ValueEncoder
+from paropt_hpc.compress.whole import Whole
+from paropt_hpc.exchange.exchange import Exchange
+
+
+class Owner(Protocol):
+    """An object that starts an exchange, and then uses it."""
+
+    exchange: Exchange
+
+
+# By the id of an exchange or a compressor, since a user's may not be hashable.
+_owners: "weakref.WeakValueDictionary[int, Owner]" = weakref.WeakValueDictionary()
+
+
+def claim_exchange(owner: Owner) -> None:
+    """Make this the only owner of its exchange and compressor, before it starts them; local."""
+    for part in _parts(owner):
+        earlier = _owners.get(part, owner)
+        if earlier is not owner and part in _parts(earlier):
+            earlier.exchange = _copied(earlier.exchange, {})
+        _owners[part] = owner
+
+
+def _parts(owner: Owner) -> list[int]:
+    parts = owner.exchange, getattr(owner.exchange, "compressor", None)
+    return [id(part) for part in parts if part is not None]
+
+
+def _copied(part: Any, copies: dict[int, Any]) -> Any:
+    """Return a copy that takes over the buffers: `start` gives the original new ones."""
+    if id(part) not in copies:
+        made = copies[id(part)] = copy.copy(part)
+        for name, value in vars(part).items():
+            if isinstance(value, Exchange | Compressor | ValueEncoder | Whole):
+                setattr(made, name, _copied(value, copies))
+    return copies[id(part)]

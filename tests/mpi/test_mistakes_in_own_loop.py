@@ -1,0 +1,174 @@
+"""Loops that would go wrong in silence get the right result, a warning or an error."""
+
+import threading
+from copy import deepcopy
+
+import numpy as np
+import pytest
+
+from paropt_hpc.comm import Communicator, PushTopology, Topology, topology
+from paropt_hpc.comm._neighbor_transfer import polling_thread
+from paropt_hpc.compress import TopK
+from paropt_hpc.errors import ConfigError, DivergenceError, RankFailed
+from paropt_hpc.exchange import Dense, FewBits, Sparse
+from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Gossip, LocalSGD, PushSum, Replica
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+N = 5000
+COPIES = [{"bits": 4}, {"overlap": True}, {"bits": 4, "overlap": True}]
+
+
+def gossip(comm, **options):
+    return Gossip(comm, None, topology.make("mesh", comm.size), **options)
+
+
+def take(replica, steps):
+    for _ in range(steps):
+        replica.step()
+
+
+def take_and_finish(replica, steps):
+    take(replica, steps)
+    replica.finish()
+
+
+@pytest.fixture
+def doomed(world):
+    comm = Communicator(world, check=False, timeout=30)
+    yield comm
+    world.Barrier()
+    comm.free()
+
+
+@pytest.mark.parametrize("steps", [3, 60])
+@pytest.mark.parametrize("changes", [False, True])
+def test_parameters_that_no_rank_changes_get_one_warning(comm, caplog, steps, changes):
+    replica = Replica(gossip(comm), [x := np.linspace(0, 1, 7, dtype="f4")])
+    x += changes and comm.rank == 1
+    take(replica, steps)
+    warns = comm.rank == 0 and not changes
+    assert caplog.text.count("in place") == (warns and steps == 60)
+    replica.finish()
+    assert caplog.text.count("in place") == warns
+
+
+@pytest.mark.parametrize("options", [{}, {"overlap": True}])
+@pytest.mark.parametrize("push", [False, True])
+def test_weights_that_lose_the_mean_are_replaced(comm, caplog, options, push):
+    others = range(1, comm.size)
+    graph = Topology("out and in", comm.size, [[(0, i) for i in others], [(i, 0) for i in others]])
+    strategy = Gossip(comm, None, PushTopology(graph) if push else graph, **options)
+    replica = Replica(strategy, [x := np.zeros(3)])
+    x += comm.rank
+    take(replica, 80)
+    np.testing.assert_allclose(x, (comm.size - 1) / 2, atol=1e-4)
+    assert ("PushSum" in caplog.text) == (comm.rank == 0)
+
+
+def test_directed_weights_that_keep_the_mean_stay(comm):
+    for graph in topology.exponential(comm.size), PushTopology(topology.ring(comm.size)):
+        assert Gossip(comm, None, graph).topology is graph
+
+
+@pytest.mark.parametrize("options", COPIES)
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+@pytest.mark.parametrize("steps", [2, 20])
+def test_a_nan_on_one_rank_raises_and_spares_the_others(doomed, options, value, steps):
+    replica = Replica(gossip(doomed, **options), [x := np.zeros(N)])
+    x[7] = value if doomed.rank == 1 else 1
+    with pytest.raises((DivergenceError, RankFailed), match="rank 1 has NaN or infinity in 1 "):
+        (take_and_finish if steps == 2 else take)(replica, steps)
+    assert np.isfinite(x).all() == (doomed.rank != 1)
+
+
+@pytest.mark.parametrize("options", COPIES)
+def test_masks_and_a_nan_that_is_undone_are_accepted(comm, options):
+    replica = Replica(gossip(comm, **options), [x := np.r_[-np.inf, np.nan, np.zeros(N)]])
+    x[2:4] = np.inf, np.nan if comm.rank else 0
+    take(replica, 2)
+    x[3] = 0
+    take_and_finish(replica, 15)
+    np.testing.assert_array_equal(x[:5], [-np.inf, np.nan, np.inf, 0, 0])
+
+
+@pytest.mark.parametrize("steps", [(4, 3), (3, 6), (1, 0)])
+@pytest.mark.parametrize("way", [{}, *COPIES, PushSum, ChocoGossip])
+def test_unequal_steps_are_named(doomed, way, steps):
+    if isinstance(way, dict):
+        strategy = gossip(doomed, **way)
+    else:
+        more = [TopK(0.5)] if way is ChocoGossip else []
+        strategy = way(doomed, None, topology.ring(doomed.size), *more)
+    replica = Replica(strategy, [np.zeros(N)])
+    with pytest.raises(RankFailed, match=r"equally many steps.*AsyncGossip"):
+        take_and_finish(replica, steps[doomed.rank > 0])
+
+
+@pytest.mark.parametrize(
+    ("kind", "make"),
+    [
+        (AllReduce, lambda comm: TopK(0.05)),
+        (AllReduce, Dense),
+        (AllReduce, lambda comm: FewBits(comm, 2)),
+        (AllReduce, lambda comm: FewBits(comm, 1, start_steps=0)),
+        (LocalSGD, lambda comm: Sparse(comm, TopK(0.05))),
+    ],
+)
+def test_one_exchange_for_two_models_works_like_two(comm, kind, make):
+    def train(*parts):
+        models, rng = [np.zeros((n, 100), "f4") for n in (90, 80)], np.random.default_rng(comm.rank)
+        pairs = zip(parts, models, strict=True)
+        replicas = [Replica(kind(comm, SGD(0.1), part), [x]) for part, x in pairs]
+        for replica, x in 8 * list(zip(replicas, models, strict=True)):
+            replica.step([rng.standard_normal(x.shape, "f4")])
+        return np.concatenate(models)
+
+    assert np.array_equal(train(one := make(comm), one), train(make(comm), make(comm)))
+
+
+@pytest.mark.parametrize("momentum", [0, 0.9])
+def test_one_momentum_for_two_models_gets_a_warning(comm, caplog, momentum):
+    optimizer = SGD(0.1, momentum)
+    for replica in 3 * [Replica(AllReduce(comm, optimizer), [np.zeros(3)]) for _ in range(2)]:
+        replica.step([np.ones(3)])
+    assert caplog.text.count("one SGD") == (momentum > 0 and comm.rank == 0)
+
+
+def test_an_array_on_a_gpu_is_named(comm):
+    class OnDevice:
+        __cuda_array_interface__ = np.zeros(3).__array_interface__
+
+    with pytest.raises(ConfigError, match="on a GPU"):
+        Replica(AllReduce(comm), [OnDevice()])
+
+
+def test_overlap_moves_data_without_a_new_thread(comm, monkeypatch):
+    replica = Replica(gossip(comm, overlap=True), [x := np.zeros(100 * N)])
+    monkeypatch.delattr(threading.Thread, "start")
+    x += 1
+    replica.step()
+    polling_thread().start(lambda: None).result(timeout=30)
+    assert all(copy.all() for copy in replica.strategy._copies._copies)
+
+
+@pytest.mark.parametrize("options", [{}, *COPIES])
+@pytest.mark.parametrize("saved_at", [0, 3])
+def test_ranks_that_start_apart_keep_their_mean_and_resume(comm, options, saved_at):
+    def mix(strategy, vector, steps):
+        for _ in range(steps):
+            strategy.step(vector, vector[:0])
+
+    values = np.random.default_rng(0).standard_normal((comm.size, N))
+    whole, resumed, x = gossip(comm, **options), gossip(comm, **options), values[comm.rank].copy()
+    whole._start_apart(x)
+    assert np.array_equal(x, values[comm.rank])
+    mix(whole, x, saved_at)
+    state, y = deepcopy(whole.state_dict()), x.copy()
+    mix(whole, x, 4)
+    resumed._start_apart(np.zeros(N))
+    resumed.load_state_dict(state)
+    mix(resumed, y, 4)
+    assert np.array_equal(x, y)
+    whole.finish(x)
+    np.testing.assert_allclose(x, values.mean(0), atol=1e-13)
