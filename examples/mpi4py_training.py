@@ -9,26 +9,25 @@ import numpy as np
 from mpi4py import MPI
 from sklearn.datasets import load_digits
 
-from paropt_hpc.exchange import FewBits  # new
-from paropt_hpc.train import AllReduce, Replica  # new
+from paropt_hpc import Averager  # new
 
 comm, bits = MPI.COMM_WORLD, float(sys.argv[1]) if sys.argv[1:] else 4
 pixels, labels = load_digits(return_X_y=True)
 x, rng = pixels / 16, np.random.default_rng(comm.rank)
 train = np.flatnonzero(np.arange(len(x)) % 5)[comm.rank :: comm.size]  # every fifth is for tests
-w1, w2 = weights = [rng.normal(0, 0.1, shape) for shape in ((64, 256), (256, 10))]
+w1, w2 = weights = comm.bcast([rng.normal(0, 0.1, shape) for shape in ((64, 256), (256, 10))])
 
-replica = Replica(AllReduce(comm, exchange=FewBits(comm, bits)), weights)  # new, in place of Bcast
+average = Averager(comm, bits=bits)  # new
 for batch in rng.choice(train, (600, 32)):
     hidden = np.maximum(x[batch] @ w1, 0)
     odds = np.exp(hidden @ w2)
     error = (odds / odds.sum(1, keepdims=True) - np.eye(10)[labels[batch]]) / len(batch)
     gradients = [x[batch].T @ (error @ w2.T * (hidden > 0)), hidden.T @ error]
-    replica.step(gradients)  # new, in place of Allreduce and the division by comm.size
+    gradients = average(gradients)  # new, in place of Allreduce and the division by comm.size
     for weight, gradient in zip(weights, gradients, strict=True):
         weight -= 0.2 * gradient
 
 if comm.rank == 0:
     accuracy = np.mean((np.maximum(x[::5] @ w1, 0) @ w2).argmax(1) == labels[::5])
-    sent = replica.strategy.comm.traffic.bytes_sent
+    sent = average.comm.traffic.bytes_sent
     print(f"{accuracy:.0%} of unseen digits read correctly, {sent / 1e6:.1f} MB sent")

@@ -1,7 +1,7 @@
 """Parallel optimisation on MPI clusters.
 
-Importing this package starts neither MPI nor PyTorch: `minimize` is imported on first use, and
-other names are reached through their subpackages.
+Importing this package starts neither MPI nor PyTorch: `Averager` and `minimize` are imported on
+first use, and other names are reached through their subpackages.
 """
 
 import os
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from paropt_hpc import _deprecation, _mpi_import
 
-__all__ = ["CORES", "__version__", "minimize"]
+__all__ = ["CORES", "Averager", "__version__", "minimize"]
 
 #: Processors that this process may use, read before OpenMP pins the first thread to one of them.
 CORES = frozenset(
@@ -25,9 +25,12 @@ sys.meta_path[:0] = [_deprecation.Finder(), _mpi_import.Finder()]
 
 if TYPE_CHECKING:
     from paropt_hpc.metaheuristics import minimize
+    from paropt_hpc.train import Averager
 else:
 
     def __getattr__(name: str) -> Any:
         if name == "minimize":
             return import_module("paropt_hpc.metaheuristics").minimize
+        if name == "Averager":
+            return import_module("paropt_hpc.train").Averager
         return _deprecation.missing_name(__name__, name)

@@ -1,6 +1,7 @@
 """Distributed training: strategies, optimizers, samplers, data, models, the training loop."""
 
 from paropt_hpc.runs import read_summary
+from paropt_hpc.train._averager.averager import Averager
 from paropt_hpc.train.config import Config, load_config
 from paropt_hpc.train.data import Dataset, load_dataset
 from paropt_hpc.train.layers import Embedding, Layer, Linear, ReLU
@@ -45,6 +46,7 @@ __all__ = [
     "AdamW",
     "AllReduce",
     "AsyncGossip",
+    "Averager",
     "Batch",
     "BucketSampler",
     "ChocoGossip",

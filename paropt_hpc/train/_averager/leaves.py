@@ -1,0 +1,129 @@
+"""One array of NumPy, PyTorch, JAX, CuPy or Numba, and its copies from and to our vectors.
+
+No library is imported here: whoever has one of its arrays has imported it.
+"""
+
+import sys
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm.buffers import host_array
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.memory import ALL_FLOATS
+
+_FLOATS = {dtype.name: dtype for dtype in ALL_FLOATS}
+
+
+def is_tensor(leaf: Any) -> bool:
+    """Return whether it is PyTorch's."""
+    return isinstance(leaf, getattr(sys.modules.get("torch"), "Tensor", ()))
+
+
+def _is_jax(leaf: Any) -> bool:
+    return isinstance(leaf, getattr(sys.modules.get("jax"), "Array", ()))
+
+
+def viewed(leaf: Any, name: str) -> Any:
+    """Return a NumPy array with the values, if possible a view; an array on a device stays."""
+    if is_tensor(leaf):
+        if leaf.layout is not sys.modules["torch"].strided or leaf.is_meta:
+            found = f"{leaf.layout} on {leaf.device}"
+            raise ConfigError(f"{name} must be a dense tensor, got {found}; pass its to_dense()")
+        return host_array(leaf, name) if leaf.is_cpu else leaf.detach()
+    if isinstance(leaf, np.ma.MaskedArray):
+        raise ConfigError(f"{name} must not be a masked array; pass its filled(0)")
+    if _is_jax(leaf) and isinstance(leaf, sys.modules["jax"].core.Tracer):
+        raise ConfigError(f"{name} is traced by JAX; call the Averager outside of jit and grad")
+    if isinstance(leaf, (np.ndarray, np.generic, float, int)) or _is_jax(leaf):
+        return np.asarray(leaf)
+    if hasattr(leaf, "named_buffers"):
+        raise ConfigError(
+            f"{name} is a module, which only gossip takes, and in place: gossip(model, out=model); "
+            "to average gradients, pass [p.grad for p in model.parameters()]"
+        )
+    if not device.is_device(leaf):
+        raise ConfigError(
+            f"{name} must be an array of NumPy, PyTorch, JAX, CuPy or Numba, got "
+            f"{type(leaf).__name__}; put arrays into lists, tuples or dicts, alike in every call"
+        )
+    if reason := device.why_none():
+        raise ConfigError(f"{name} is on a GPU, but {reason}")
+    if not device.view(leaf).contiguous:
+        raise ConfigError(f"{name} is on a GPU and must be C-contiguous there; pass a copy")
+    return leaf
+
+
+def form_of(view: Any, name: str) -> tuple[tuple[int, ...], np.dtype[Any]]:
+    """Return the shape and the dtype of a result of `viewed`; refuse all but floats."""
+    if not isinstance(view, np.ndarray) and not is_tensor(view):
+        view = device.view(view)
+    dtype = str(view.dtype).removeprefix("torch.") if is_tensor(view) else view.dtype.name
+    if dtype not in _FLOATS:
+        raise ConfigError(
+            f"{name} must be float32, float64, float16 or bfloat16, got {dtype}; convert it or "
+            "leave it out, and for gossip pass a PyTorch module in place of its state_dict()"
+        )
+    return tuple(view.shape), _FLOATS[dtype]
+
+
+def check_writable(leaf: Any, view: Any, name: str) -> None:
+    """Refuse a part of ``out`` that a result would not reach."""
+    if isinstance(view, np.ndarray):
+        writable = view.flags.writeable and (isinstance(leaf, np.ndarray) or is_tensor(leaf))
+    else:
+        writable = is_tensor(view) or device.view(view).writable
+    if not writable:
+        kind = "array of JAX" if _is_jax(leaf) else type(leaf).__name__
+        raise ConfigError(
+            f"{name} must be writable, got an immutable {kind}; use the result in place of out="
+        )
+
+
+def is_packed_on_gpu(view: Any) -> bool:
+    """Return whether it is contiguous on the current GPU, and our CUDA kernels can run."""
+    if not device.is_device(view) or device.why_none():
+        return False
+    found, module = device.view(view), device.required()
+    here = not found.pointer or module.device_of(found.pointer) == module.current_device()
+    return found.contiguous and here
+
+
+def read(view: Any, part: Array) -> None:
+    """Copy a result of `viewed` to a part of our vector."""
+    if not isinstance(part, np.ndarray):
+        device.copy(device.view(view), device.view(part))
+    elif is_tensor(view):
+        part[...] = host_array(view.cpu(), "tensor")
+    else:
+        part[...] = view if isinstance(view, np.ndarray) else device.as_host(view)
+
+
+def write(part: Array, view: Any) -> None:
+    """Copy a part of our vector to a result of `viewed`."""
+    if not isinstance(part, np.ndarray):
+        device.copy(device.view(part), device.view(view))
+    elif is_tensor(view):
+        view.copy_(sys.modules["torch"].from_numpy(part))
+    elif isinstance(view, np.ndarray):
+        view[...] = part
+    else:
+        device.put(part.astype(device.view(view).dtype, copy=False).reshape(-1), view)
+
+
+def like(part: Array, leaf: Any) -> Any:
+    """Return a part of a new vector as an array of the library, dtype and device of `leaf`."""
+    if isinstance(leaf, np.ndarray):
+        return part.astype(leaf.dtype, copy=False).view(type(leaf))
+    if isinstance(leaf, (np.generic, float)):
+        return type(leaf)(part)
+    if _is_jax(leaf):
+        place = leaf.sharding if leaf.committed else None  # or jit would compile again
+        return sys.modules["jax"].device_put(part.astype(leaf.dtype, copy=False), place)
+    if is_tensor(leaf) and isinstance(part, np.ndarray):
+        return sys.modules["torch"].from_numpy(part).to(leaf.device, leaf.dtype)
+    view = device.view(leaf)
+    write(part, made := device.empty(view.size, view.dtype, leaf))
+    return made if len(view.shape) == 1 else made.reshape(view.shape)

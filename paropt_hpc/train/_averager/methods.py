@@ -1,0 +1,131 @@
+"""The exchange or the gossip that the options of an `Averager` stand for."""
+
+import zlib
+from collections.abc import Callable
+from functools import partial
+from numbers import Real
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._step_counts import StepCounts
+from paropt_hpc.comm.topology import from_matrices, make
+from paropt_hpc.compress import TopK
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.train._averager.packing import Packing
+from paropt_hpc.train.strategies.gossip import Gossip
+
+# From a vector to another one, or to itself; collective.
+Step = Callable[[Array, Array], None]
+
+
+class ByExchange:
+    """The mean over all ranks in every step."""
+
+    def __init__(self, comm: Communicator, density: float | None, bits: float | None) -> None:
+        self.part: Exchange = Dense(comm, overlap=False)
+        self.options = "no compression"
+        if density is not None:
+            self.part, self.options = Sparse(comm, TopK(density)), f"density={float(density)}"
+        elif bits is not None:
+            self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
+        self._comm, self._counts = comm, comm._transport.cached(StepCounts)
+
+    def start(self, packing: Packing, arrays: Any) -> None:
+        """Allocate the state and the vector of `packing`; collective."""
+        self.part.shapes = [shape or (1,) for shape, _ in packing.forms if 0 not in shape]
+        self.part.start(packing.size, packing.dtype, packing.xp)
+        self._dense = isinstance(self.part, Dense) or bool(self.part.sent_whole)
+        zero_copy = self._dense and packing.xp is np and len(packing.forms) > 1
+        packing.allocate(self._comm.empty if zero_copy else packing.xp.empty)
+        self._index = self._counts.add(self._comm._transport)
+
+    def stop(self) -> None:
+        """Prepare another `start`, which clears all the state of an exchange."""
+
+    def step(self, source: Array, target: Array) -> None:
+        """Average, with compression."""
+        self._counts.begun[self._index] += 1
+        if self._dense:
+            self._comm.allreduce(source, "mean", out=target)
+        else:
+            self.part._average_into(source, target)
+
+    def finish(self, source: Array, target: Array) -> None:
+        """Average exactly."""
+        self._counts.compare(self._index)
+        self._comm.allreduce(source, "mean", out=target)
+
+
+class ByGossip:
+    """A weighted mean over the neighbors in every step."""
+
+    def __init__(self, comm: Communicator, topology: Any, bits: Any, overlap: bool) -> None:
+        if isinstance(topology, str):
+            topology = make(topology, comm.size)
+        elif not hasattr(topology, "neighbors"):
+            topology = from_matrices(topology)
+        self._new = partial(Gossip, comm, None, topology, bits=bits, overlap=overlap)
+        self.part = self._new()
+        self.options = (
+            f"a topology with the checksum {_checksum(topology):08x}, "
+            f"bits={bits and int(bits)}, overlap={overlap}"
+        )
+
+    def start(self, packing: Packing, arrays: Any) -> None:
+        """Allocate the state and the vector of `packing`; collective."""
+        packing.allocate(np.empty)
+        self.part._start_apart(packing.pack(arrays, None)[0])
+
+    def stop(self) -> None:
+        """Prepare another `start`."""
+        self.part.load_state_dict(self.part.state_dict())  # this completes open messages
+        self.part = self._new()
+
+    def step(self, source: Array, target: Array) -> None:
+        """Mix with the neighbors."""
+        self.part.step(_filled(target, source), None)
+
+    def finish(self, source: Array, target: Array) -> None:
+        """Average exactly."""
+        self.part.finish(_filled(target, source))
+
+
+def _filled(target: Array, source: Array) -> Array:
+    if target is not source:
+        target[:] = source
+    return target
+
+
+def _checksum(topology: Any) -> int:
+    """Weights are rounded, since nodes may have computed them with different libraries."""
+    steps, ranks = range(topology.period), range(topology.size)
+    rows = (topology.neighbors(rank, step) for step in steps for rank in ranks)
+    numbers = [number for row in rows for number in (*row.sources, *row.weights)]
+    return zlib.crc32(np.array(numbers, np.float32).tobytes())
+
+
+def method_for(
+    comm: Communicator, density: Any, bits: Any, topology: Any, overlap: bool
+) -> ByExchange | ByGossip:
+    """Return the method, or raise ConfigError; local."""
+    for name, value in ("density", density), ("bits", bits):
+        if isinstance(value, bool) or not isinstance(value, Real | None):
+            raise ConfigError(f"{name} must be a number or None, got {value!r}")
+    if density is not None and bits is not None:
+        raise ConfigError(
+            f"density={density} and bits={bits} exclude each other; pass density for Top-k, or "
+            "bits for quantization"
+        )
+    if topology is None:
+        if overlap:
+            raise ConfigError("overlap=True is for gossip; pass a topology too, or leave it out")
+        return ByExchange(comm, density, bits)
+    if density is not None:
+        raise ConfigError(
+            f"density={density} and topology exclude each other; compress gossip with bits=4"
+        )
+    return ByGossip(comm, topology, bits, overlap)
