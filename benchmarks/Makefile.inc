@@ -9,8 +9,7 @@ bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and c
 	  $(BIN)/python benchmarks/kernels/bench_$$subject.py --json benchmarks/results/$$subject.json \
 	    $$([ $$subject = index_codec ] && echo --baselines $(VENV)/codecs/bin/python) || exit 1; \
 	done
-	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_sparse_allreduce.py \
-	  --json benchmarks/results/sparse_allreduce.json
+	@$(BIN)/python benchmarks/collectives/bench_sparse_allreduce.py --places node
 	@$(BIN)/python benchmarks/collectives/bench_collectives.py --places node
 	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_message_sizes.py \
 	  --json benchmarks/results/message_sizes.json

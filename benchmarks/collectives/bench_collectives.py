@@ -121,11 +121,11 @@ def worker(file: Path) -> None:
         file.write_text(json.dumps(rows))
 
 
-def run_job(venv: Path, place: str, options: Result) -> list[Result]:
+def run_job(venv: Path, place: str, options: Result, script: str = __file__) -> list[Result]:
     """Return the rows of one library in one place."""
     with tempfile.TemporaryDirectory() as folder:
         (file := Path(folder, "job.json")).write_text(json.dumps(options))
-        command = [str(venv / "bin" / "python"), "-m", "mpi4py", __file__, "--worker", str(file)]
+        command = [str(venv / "bin" / "python"), "-m", "mpi4py", script, "--worker", str(file)]
         variables = {"OMPI_ALLOW_RUN_AS_ROOT": "1", "OMPI_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
         variables |= {"I_MPI_FABRICS": "shm", "OMP_NUM_THREADS": "1"}
         variables["PATH"] = f"{venv / 'bin'}{os.pathsep}{os.environ['PATH']}"

@@ -1,175 +1,210 @@
-"""Sparse all-reduce against dense MPI and a NumPy pipeline; bytes against Ok-Topk's bound.
+"""The sparse all-reduce and `Averager` beside mpi4py with NumPy, and beside gloo, on two ranks.
 
-    mpiexec -n 2 python -m mpi4py benchmarks/collectives/bench_sparse_allreduce.py --json FILE
-    mpiexec -n 8 python -m mpi4py benchmarks/collectives/bench_sparse_allreduce.py --volume-only
+    sudo python benchmarks/collectives/bench_sparse_allreduce.py --mpi VENV [--mpi VENV]
 
-The time covers all steps from a gradient to its sum: selection with error feedback, encoding,
-exchange, decoding, summing. All buffers are rewritten before each call, also those of the
-baselines. The limit is the time in which all ranks at once add the gradient to the residual and
-write a result. ``--volume-only`` counts bytes and times nothing, so there may be more ranks than
-cores.
+The ranks run on one node and on two hosts at 10 Gbit/s, each bound to a core. "sum" is from the
+selected 1 % of the entries to their dense sum, and "step" from a gradient to the mean, with error
+feedback. Where a baseline has several spellings, the fastest counts. gloo needs PyTorch in VENV.
 
-NumPy partitions with AVX2, on some processors the faster one of its two versions (bench_topk.py).
-Where AVX-512 is faster, set NPY_DISABLE_CPU_FEATURES to an empty string.
+The candidates take turns. A turn rewrites the gradients, waits for both ranks, and times up to 100
+calls in a row. Each call gets another window of the same random numbers, or another selection.
 """
 
 import argparse
+import json
 import os
+import socket
 import sys
+import time
+from collections.abc import Callable
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-
-os.environ.setdefault("NPY_DISABLE_CPU_FEATURES", "AVX512_SPR AVX512_ICL X86_V4")
-
 import numpy as np
-from harness.timing import Bench, arguments
-from mpi4py import MPI
+from collectives.bench_collectives import HOSTS, NODE, run_job
+from harness.results import Result, write
+from harness.timing import arguments
 
-from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange import SumMemory, sparse_allreduce
-from paropt_hpc.kernels import message, topk
-from paropt_hpc.kernels.memory import index_dtype
+SIZES, DENSITY, SELECTIONS = tuple(10**power for power in range(3, 8)), 0.01, 8
+ARRAYS, ENTRIES = 50, 1000
 
-BOUND_ENTRY_BYTES = 8  # Ok-Topk counts an index and a value, 32 bits each
+Calls = dict[str, Callable[[Any], object]]  # a name may end in ", " and a spelling
 
 
-class Pipeline:
-    """One rank's gradient, and the ways to sum its largest entries over all ranks."""
+class ByHand:
+    """Top-k and its sum as a user of mpi4py would write them, in buffers that are made once."""
 
-    def __init__(self, comm: Communicator, n: int, density: float) -> None:
-        self.comm, self.n, self.k = comm, n, int(n * density)
-        self.rng = np.random.default_rng([comm.rank, n])
-        self.fresh = self.rng.standard_normal(n, dtype=np.float32)
-        self.gradient = self.fresh.copy()
-        self.residual = np.zeros(n, np.float32)
-        self.result = np.empty(n, np.float32)
-        self.known = SumMemory()
-        self.selection = np.empty(self.k, index_dtype(n)), np.empty(self.k, np.float32)
-        self.encoded = np.empty(message.max_bytes(n, self.k, np.float32), np.uint8)
+    def __init__(self, world: Any, n: int) -> None:
+        self.world, self.k = world, round(n * DENSITY)
+        self.residual, self.magnitudes, self.out = np.zeros((3, n), np.float32)
+        self.own, self.all = np.empty((2, self.k), "i4"), np.empty((world.size, 2, self.k), "i4")
+        self.pairs = [(indices, values.view("f4")) for indices, values in self.all]
 
-    def rewrite(self) -> None:
-        """Write new content to every buffer, so that no other rank has it in its cache."""
-        np.copyto(self.gradient, self.fresh)
-        self.gradient *= np.float32(self.rng.uniform(0.5, 2))
-        np.multiply(self.fresh, np.float32(0.1), out=self.residual)
+    def sum(self, own: np.ndarray) -> None:
+        """Sum indices and values that are packed into one array."""
+        self.world.Allgather(own, self.all)
+        self.out.fill(0)
+        for indices, values in self.pairs:
+            np.add.at(self.out, indices, values)
 
-    def sparse(self, scheme: str) -> None:
-        """Sum the largest entries with the package."""
-        chosen = topk.select(self.gradient, self.k, self.residual, out=self.selection)
-        encoded = message.encode(chosen.indices, chosen.values, self.n, out=self.encoded)
-        done = sparse_allreduce(self.comm, encoded, self.result, scheme, memory=self.known)
-        if done.dropped_indices.size:
-            self.residual[done.dropped_indices] += done.dropped_values
-
-    def memory(self) -> None:
-        """Make only the memory accesses that every method needs: no selection, no message."""
-        self.residual += self.gradient
-        self.result.fill(0)
-
-    def dense_mpi(self) -> None:
-        """Sum the whole gradient in place."""
-        MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, self.gradient)
-
-    def dense_mpi_out(self) -> None:
-        """Sum the whole gradient into another buffer."""
-        MPI.COMM_WORLD.Allreduce(self.gradient, self.result)
-
-    def numpy_pipeline(self) -> None:
-        """Sum the largest entries with NumPy and mpi4py only."""
-        self.residual += self.gradient
-        chosen = np.argpartition(np.abs(self.residual), self.n - self.k)[self.n - self.k :]
-        indices = chosen.astype(np.int32)
-        values = self.residual[chosen]
+    def select(self, gradient: np.ndarray) -> np.ndarray:
+        """Return the packed entries, already divided by the number of ranks."""
+        self.residual += gradient
+        chosen = np.abs(self.residual, out=self.magnitudes).argpartition(-self.k)[-self.k :]
+        self.own[0], self.own[1] = chosen, (self.residual[chosen] / self.world.size).view("i4")
         self.residual[chosen] = 0
-        size = self.comm.size
-        all_indices = np.empty(size * self.k, np.int32)
-        all_values = np.empty(size * self.k, np.float32)
-        counts = [self.k] * size
-        MPI.COMM_WORLD.Allgatherv(indices, [all_indices, counts, MPI.INT32_T])
-        MPI.COMM_WORLD.Allgatherv(values, [all_values, counts, MPI.FLOAT])
-        self.result[:] = 0
-        np.add.at(self.result, all_indices, all_values)
+        return self.own
 
 
-def measure_speed(bench: Bench, comm: Communicator, n: int, density: float) -> None:
-    """Time our schemes, first against dense MPI, then against the sparse pipeline."""
-    way = Pipeline(comm, n, density)
-    ours = {scheme: (lambda s=scheme: way.sparse(s)) for scheme in ("auto", "split", "reselect")}
-    case = f"{n:.0e} floats at {density:.1%}, {comm.size} ranks"
-    dense = {"mpi in place": way.dense_mpi, "mpi": way.dense_mpi_out}
-    pipeline = {"numpy argpartition + Allgatherv + add.at": way.numpy_pipeline}
-    for name, baselines in (("dense baselines", dense), ("sparse baseline", pipeline)):
-        title = f"{case}, {name}"
-        bench.case(title, ours, baselines, moved=4 * n, limit=way.memory, before=way.rewrite)
+def timed(world: Any, calls: Calls, inputs: Callable[[], list[Any]], turns: int) -> Result:
+    """Return the median seconds of each candidate."""
+    from mpi4py import MPI
+
+    seconds, order = np.empty((turns + 1, len(calls))), np.random.default_rng(0)
+    for row in seconds:
+        for column in order.permutation(len(calls)):
+            call, given = list(calls.values())[column], inputs()
+            world.Barrier()
+            began = time.perf_counter()
+            for one in given:
+                call(one)
+            row[column] = (time.perf_counter() - began) / len(given)
+    world.Allreduce(MPI.IN_PLACE, seconds, MPI.MAX)
+    slowest_first = sorted(zip(np.median(seconds[1:], 0).tolist(), calls, strict=True))[::-1]
+    return {name.partition(", ")[0]: median for median, name in slowest_first}
 
 
-def indices_of(rng: np.random.Generator, n: int, k: int, clustered: bool) -> np.ndarray:
-    """Draw k positions; if clustered, nine tenths lie in one hundredth of the vector."""
-    if not clustered:
-        return np.sort(rng.choice(n, k, replace=False)).astype(index_dtype(n))
-    weights = rng.random(n) + 100 * (np.abs(np.arange(n) - n // 3) < n // 200) * rng.random(n)
-    return np.sort(np.argpartition(weights, n - k)[n - k :]).astype(index_dtype(n))
+def by_gloo(packed: list[np.ndarray], out: np.ndarray) -> Callable[[int], object]:
+    """Return the sum of a selection by gloo's sparse all-reduce."""
+    import torch
+
+    dense, pairs = torch.from_numpy(out), [(one[:1], one[1].view("f4")) for one in packed]
+    tensors = [torch.sparse_coo_tensor(*pair, out.shape, check_invariants=True) for pair in pairs]
+    tensors = [one.coalesce() for one in tensors]
+
+    def call(number: int) -> None:
+        torch.distributed.all_reduce(total := tensors[number].clone())
+        dense.zero_().add_(total)
+
+    return call
 
 
-def measure_volume(bench: Bench, comm: Communicator, n: int, density: float) -> None:
-    """Count the bytes of a re-selection, sent and received, against 6 k (P-1)/P entries."""
-    k = int(n * density)
-    rng = np.random.default_rng([comm.rank, n])
-    result = np.empty(n, np.float32)
-    for clustered in (False, True):
-        indices = indices_of(rng, n, k, clustered)
-        values = rng.standard_normal(k, dtype=np.float32)
-        encoded = message.encode(indices, values, n)
-        known, calls = SumMemory(), []
-        for _ in range(2):
-            comm.traffic.reset()
-            done = sparse_allreduce(comm, encoded, result, "reselect", memory=known)
-            # These include the bytes by which ranks check for errors on the others.
-            sent, received = comm.traffic.bytes_sent, comm.traffic.bytes_received
-            busiest = comm.gather_scalars(max(sent, received)).max()
-            calls.append((busiest, comm.gather_scalars(sent + received), done.imbalance))
-        # The first call has no ranges from earlier ones: the hardest case.
-        (busiest, both, imbalance), (later, *_) = calls
-        bound = 6 * k * (comm.size - 1) / comm.size * BOUND_ENTRY_BYTES
-        bench.ratios.append(
-            {
-                "case": f"bytes, {n:.0e} floats at {density:.1%}, {comm.size} ranks, "
-                + ("clustered" if clustered else "even"),
-                "ours": f"reselect, {busiest:.0f} bytes",
-                "best_baseline": f"Ok-Topk's bound, {bound:.0f} bytes",
-                "ratio": busiest / bound,
-                "later_bytes": later,
-                "imbalance_of_sums": imbalance,
-                "imbalance_of_bytes": float(both.max() / both.mean()),
-            }
-        )
-        if not bench.quiet:
-            print(*bench.ratios[-1].values(), sep="; ")
+def time_sums(world: Any, n: int, count: int, turns: int) -> Result:
+    """Check that all candidates have the same sum, and time them."""
+    from paropt_hpc.exchange import sparse_allreduce
+    from paropt_hpc.kernels import message
+
+    hand, random = ByHand(world, n), np.random.default_rng(world.rank)
+    packed = [hand.select(random.standard_normal(n, "f4")).copy() for _ in range(SELECTIONS)]
+    packed = [one[:, one[0].argsort()].copy() for one in packed]  # sorted, which NumPy adds faster
+    messages = [message.encode(indices, values.view("f4"), n) for indices, values in packed]
+    calls: Calls = {
+        "sum": lambda i: sparse_allreduce(world, messages[i], hand.out),
+        "sum by hand": lambda i: hand.sum(packed[i]),
+    }
+    if find_spec("torch"):
+        calls["sum by gloo"] = by_gloo(packed, hand.out)
+    sums = {(hand.out.fill(1), call(0), hand.out.tobytes())[2] for call in calls.values()}
+    if len(sums) > 1:
+        sys.exit(f"the sums of {n} entries differ")
+    return timed(world, calls, lambda: random.integers(SELECTIONS, size=count).tolist(), turns)
+
+
+def time_steps(world: Any, n: int, count: int, turns: int) -> Result:
+    """Time whole steps. The dense baseline is spared the division."""
+    from mpi4py import MPI
+
+    from paropt_hpc import Averager
+
+    hand, random = ByHand(world, n), np.random.default_rng(world.rank)
+    numbers, gradients = 1e-6 * random.standard_normal((2, 2 * n), "f4")
+    average = Averager(world, density=DENSITY)
+
+    def inputs() -> list[np.ndarray]:
+        gradients[:] = numbers
+        return [gradients[at : at + n] for at in 16 * random.integers(n // 16, size=count)]
+
+    calls: Calls = {
+        "step": lambda gradient: average(gradient, out=hand.out),
+        "step by hand": lambda gradient: hand.sum(hand.select(gradient)),
+        "dense, in place": lambda gradient: world.Allreduce(MPI.IN_PLACE, gradient),
+        "dense, out": lambda gradient: world.Allreduce(gradient, hand.out),
+    }
+    return timed(world, calls, inputs, turns)
+
+
+def time_many_arrays(world: Any, turns: int) -> Result:
+    """Time the dense mean of many small arrays."""
+    from mpi4py import MPI
+
+    from paropt_hpc import Averager
+
+    average, arrays = Averager(world), [np.empty(ENTRIES, "f4") for _ in range(ARRAYS)]
+
+    def inputs() -> list[Any]:
+        for array in arrays:
+            array.fill(1)
+        return [arrays] * 20
+
+    calls: Calls = {
+        "with out": lambda given: average(given, out=given),
+        "new arrays": average,
+        "by hand": lambda given: [world.Allreduce(MPI.IN_PLACE, one) for one in given],
+    }
+    return timed(world, calls, inputs, turns)
+
+
+def worker(file: Path) -> None:
+    """Measure as one of the ranks; the file has the options, and gets the rows."""
+    from mpi4py import MPI
+
+    from paropt_hpc.comm import native
+    from paropt_hpc.compress import why_whole
+
+    options, world, rows = json.loads(file.read_text()), MPI.COMM_WORLD, []
+    os.sched_setaffinity(0, {options["cores"][world.rank]})
+    if find_spec("torch"):
+        import torch.distributed as dist
+
+        last = socket.if_nameindex()[-1][1]
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo" if options["place"] == NODE else last
+        dist.init_process_group("gloo", f"file://{file}.gloo", rank=world.rank, world_size=2)
+    for n in options["sizes"]:
+        sizes = n, max(1, min(100, 10**7 // n)), options["repeats"]
+        seconds = time_sums(world, *sizes) | time_steps(world, *sizes)
+        rows.append({"n": n, "compressed": not why_whole(n, world.size), "seconds": seconds})
+    seconds = time_many_arrays(world, options["repeats"])
+    rows.append({"n": ENTRIES, "arrays": ARRAYS, "seconds": seconds})
+    if find_spec("torch"):
+        dist.destroy_process_group()
+    if world.rank == 0:
+        file.write_text(json.dumps([row | {"mpi": native.library()} for row in rows]))
 
 
 def main() -> None:
-    """Measure speed, unless ``--volume-only`` is set, and volume."""
-    parser: argparse.ArgumentParser = arguments(__doc__)
-    parser.add_argument("--n", type=int, default=10_000_000, help="length of the gradient")
-    parser.add_argument("--density", type=float, default=0.01, help="share that is sent")
-    parser.add_argument("--volume-only", action="store_true", help="count bytes, time nothing")
+    """Run the jobs, or run as one of their ranks."""
+    parser = arguments(__doc__)
+    parser.add_argument("--mpi", type=Path, action="append", metavar="VENV")
+    parser.add_argument("--places", nargs="+", choices=(NODE, HOSTS), default=(NODE, HOSTS))
+    parser.add_argument("--sizes", nargs="+", type=int, default=SIZES, help="in entries")
+    parser.add_argument("--worker", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
-    with Communicator(MPI.COMM_WORLD) as comm:
-        if comm.size == 1:
-            sys.exit("start it with mpiexec -n 2 or more: one rank sends nothing")
-        bench = Bench(
-            "sparse_allreduce",
-            options.repeats,
-            synchronise=MPI.COMM_WORLD.Barrier,
-            slowest=lambda seconds: MPI.COMM_WORLD.allreduce(seconds, MPI.MAX),
-            quiet=comm.rank > 0,
-        )
-        if not options.volume_only:
-            measure_speed(bench, comm, options.n, options.density)
-        measure_volume(bench, comm, options.n, options.density)
-        bench.finish(options)
+    if options.worker:
+        worker(options.worker)
+        return
+    shared = {"sizes": options.sizes, "repeats": options.repeats}
+    shared["cores"], rows = 2 * sorted(os.sched_getaffinity(0)), []
+    for venv in options.mpi or [Path(sys.prefix)]:
+        for place in options.places:
+            print(f"{venv.name}, {place}: microseconds")
+            for row in run_job(venv.absolute(), place, shared | {"place": place}, __file__):
+                times = (f"{name} {1e6 * s:.1f}" for name, s in sorted(row["seconds"].items()))
+                print(f"{row.get('arrays', 1):>2} x {row['n']:<9}", ", ".join(times), flush=True)
+                rows.append(row)
+    write(options.json, {"subject": "sparse_allreduce", "rows": rows}, 2)
 
 
 if __name__ == "__main__":

@@ -30,8 +30,7 @@ def texts() -> dict[str, str]:
         f"Two ranks share a node with {hardware(sizes)} and {sizes['mpi']}. The curves are medians "
         "of calls from Python, and dashed curves are the baselines in mpi4py. The speedup of the "
         f"ring over `Allreduce` is {speedups('ring')}. That of `neighbor_exchange` is "
-        f"{speedups('neighbor_exchange')}. That of the sparse sum, at a density of 1%, is "
-        f"{speedups('sparse_allreduce')}; a fixed cost in Python dominates its short calls."
+        f"{speedups('neighbor_exchange')}."
     )
     threads = (
         f"Each kernel works on 30 million float32 entries, on {hardware(read('threads'))}. "

@@ -34,13 +34,6 @@ WORKS = [
     Work("ring between hosts", "tuned Open MPI", "ring", theirs="openmpi", ours="ring, {}$"),
     Work("all-reduce, 2 ranks", "tuned MPI", "allreduce", ours="paropt, {}$"),
     Work("all-reduce, 4 ranks sharing cores", "tuned MPI", "allreduce_4", ours="paropt, {}$"),
-    Work(
-        "sparse all-reduce, 1%, one size",
-        "MPICH, dense",
-        "sparse_allreduce",
-        theirs="mpi",
-        ours="auto",
-    ),
     Work("PyTorch all-reduce", "gloo", "torch", "all_reduce"),
     Work("DDP or FSDP2 step", "gloo", "torch", "DDP|FSDP2", "gloo"),
     Work("DDP step between hosts", "gloo", "ddp_hosts"),
