@@ -157,12 +157,12 @@ class Call {
     return run(Operation::barrier, "barrier", {}, [&] { lane_.barrier(); });
   }
 
-  // Returns the name of the scheme if there is no more to say, and otherwise outcome_of().
+  // Returns a result of the plan if there is no more to say, and otherwise outcome_of().
   py::object sparse_allreduce() {
     const Array message = array(0, false), dense = array(1, true);
     auto call = sparse_call(message, dense, arguments_[2], op_at(3), arguments_ + 4);
     if (!call) return {};
-    const SparsePlan plan = plan_of(py::handle(arguments_[8])(dense.bytes));
+    const SparsePlan plan = plan_of(py::handle(arguments_[8])(call->n, call->item));
     if (is_for_another_vector(*plan.kernels, *call)) return {};
     LaneTransport& transport = entries_.sparse_transport;
     call->network = plan.network, transport.dense_algorithm = plan.dense_algorithm;
@@ -177,7 +177,7 @@ class Call {
     });
     const bool has_ranges = result.scheme == Scheme::split || result.scheme == Scheme::reselect;
     if (has_ranges || !entries_.counts) return outcome_of(result, transport.usage);
-    return py::str(kSchemes[static_cast<int>(result.scheme)]);
+    return result.scheme == Scheme::dense ? plan.dense_result : plan.allgather_result;
   }
 
   Result send() { return message(Operation::send); }

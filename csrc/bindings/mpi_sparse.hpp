@@ -15,6 +15,7 @@ struct SparsePlan {
   const SparseKernels* kernels;
   Network network;
   Algorithm dense_algorithm;
+  py::object allgather_result, dense_result;
 };
 
 inline SparsePlan plan_of(const py::tuple& plan) {
@@ -22,7 +23,9 @@ inline SparsePlan plan_of(const py::tuple& plan) {
   if (kernels == nullptr) throw py::error_already_set();
   return {static_cast<const SparseKernels*>(kernels),
           {plan[1].cast<double>(), plan[2].cast<double>(), plan[3].cast<double>()},
-          named<Algorithm>(kAlgorithms, plan[4]).value()};
+          named<Algorithm>(kAlgorithms, plan[4]).value(),
+          plan[5],
+          plan[6]};
 }
 
 // From the attributes of a SumMemory, which may be None.

@@ -14,12 +14,18 @@ if TYPE_CHECKING:
 else:
     AnyCommunicator = Communicator  # importing mpi4py would start MPI
 
+# The last communicator of mpi4py and ours: asking MPI takes as long as a short collective.
+_last: list[tuple[object, Any]] = [(object(), None)]
+
 
 def as_communicator(comm: AnyCommunicator) -> Communicator:
     """Return `comm`, or the one `Communicator` that belongs to this communicator of mpi4py.
 
     The first call for one of mpi4py is collective. Ours is freed when the program frees its own.
     """
+    theirs, ours = _last[0]
+    if comm is theirs and not (ours._transport.freed or ours._transport.failed):
+        return ours
     given: Any = comm
     mpi = sys.modules.get("mpi4py.MPI")
     if mpi is not None and isinstance(comm, mpi.Comm):
@@ -27,7 +33,7 @@ def as_communicator(comm: AnyCommunicator) -> Communicator:
         ours = given.Get_attr(_key(mpi))
         if ours is None or ours._transport.freed or ours._transport.failed:
             given.Set_attr(_key(mpi), ours := Communicator(given))
-        given = ours
+        _last[0], given = (comm, ours), ours
     return cast("Communicator", given)
 
 

@@ -1,7 +1,7 @@
 """The calls of the native sparse all-reduce; see ``csrc/collectives/sparse_allreduce.hpp``."""
 
 from collections.abc import Callable
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,6 +24,8 @@ class Plan(NamedTuple):
     bandwidth: float
     dense_seconds: float
     dense_algorithm: str
+    allgather_result: SparseResult
+    dense_result: SparseResult
 
 
 class Outcome(NamedTuple):
@@ -46,14 +48,11 @@ def try_unchecked(
     """Let the native entry check and count the call; None if it leaves that to Python."""
     if (plan_for := _planner(comm.choice)) is None:
         return None
-    known = (None, None) if memory is None else (memory.bounds, memory.union)
-    done = comm._fast.sparse_allreduce(*arguments, *known, plan_for)
-    if done is None:
-        return None
-    dense = host_array(arguments[1], "dense_out")
-    if type(done) is str:
-        return _exact(done, index_dtype(dense.size), dense.dtype)
-    return _result(Outcome(*done), dense, memory)
+    known = (None, None, plan_for) if memory is None else (memory.bounds, memory.union, plan_for)
+    done = comm._fast.sparse_allreduce(*(arguments + known))
+    if done is None or type(done) is SparseResult:
+        return done
+    return _result(Outcome(*done), host_array(arguments[1], "dense_out"), memory)
 
 
 def can_run(comm: Communicator, given: Arguments) -> bool:
@@ -76,23 +75,20 @@ def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult
 
 
 @lru_cache(maxsize=64)
-def _planner(choice: Choice) -> Callable[[int], Plan] | None:
-    """Return the function from a vector's bytes to its plan; None without the native kernels."""
+def _planner(choice: Choice) -> Callable[[int, int], Plan] | None:
+    """Return the function that makes and keeps the plans; None without the native kernels."""
     if (module := native_module()) is None:
         return None
 
     @lru_cache(maxsize=1024)
-    def plan_for(nbytes: int) -> Plan:
-        link, seconds = choice.predicted(nbytes)
-        kernels = module.sparse_kernels()
-        return Plan(kernels, link.latency, link.bandwidth, seconds, choice.ours(nbytes))
+    def plan_for(n: int, itemsize: int) -> Plan:
+        link, seconds = choice.predicted(n * itemsize)
+        costs = link.latency, link.bandwidth, seconds, choice.ours(n * itemsize)
+        dropped = np.empty(0, index_dtype(n)), np.empty(0, f"f{itemsize}")
+        exact = SparseResult("allgather", *dropped, 1.0), SparseResult("dense", *dropped, 1.0)
+        return Plan(module.sparse_kernels(), *costs, *exact)
 
     return plan_for
-
-
-@cache
-def _exact(scheme: str, index: np.dtype[Any], value: np.dtype[Any]) -> SparseResult:
-    return SparseResult(scheme, np.empty(0, index), np.empty(0, value), 1.0)
 
 
 def _result(done: Outcome, dense: NDArray[Any], memory: SumMemory | None) -> SparseResult:
