@@ -272,7 +272,7 @@ sanitize: build $(VENV)/.test-tools  ## test the kernels and the sparse all-redu
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
 	@$(SANITIZED) $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
 	  -k "not reference- and not [reference]" tests/unit/kernels
-	@$(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python -m mpi4py $(PYTEST) --with-mpi \
+	@$(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python $(PYTEST) --with-mpi \
 	  tests/mpi/test_sparse_allreduce.py tests/mpi/test_sparse_layouts.py tests/mpi/test_averager.py
 
 AARCH64  := aarch64-linux-gnu

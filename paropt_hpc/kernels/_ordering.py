@@ -30,7 +30,7 @@ def in_order(indices: Any, values: Any, n: int) -> tuple[Any, Any]:
         return indices, values
     check_counts(n, indices.size)
     _check_range(indices, n)
-    indices = np.require(indices, index_dtype(n), "CA")
+    indices = np.require(indices, index_dtype(n), ["C", "A"])
     if (indices[:-1] < indices[1:]).all():
         return indices, values
     if isinstance(values, Quantized):
