@@ -141,11 +141,13 @@ def norm(vector: Array) -> float:
     return largest * float(xp.linalg.norm(vector.astype("float64") / largest))
 
 
-def clip(vector: Array, longest: float) -> None:
-    """Scale a vector in place so that its Euclidean norm is at most `longest`."""
+def clip(vector: Array, longest: float) -> float:
+    """Scale a vector in place to a Euclidean norm of at most `longest`; return the factor."""
     length = norm(vector)
     if length > longest:
         vector *= longest / length
+        return longest / length
+    return 1.0
 
 
 def all_finite(vector: Array) -> bool:

@@ -36,6 +36,18 @@ def version(tensor: Tensor) -> int:
     return tensor._version
 
 
+def copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
+    """Copy several tensors in one call."""
+    torch._foreach_copy_(targets, sources)
+
+
+def removed_loss_scale() -> Tensor | float:
+    """Return by what the `GradScaler` that is stepping an optimizer has divided its gradients."""
+    call = _variables_of("step", "grad_scaler", "amp")
+    state = call.get("optimizer_state")  # a fused optimizer may still have to divide
+    return call["self"]._get_scale_async() if state and state["stage"].name == "UNSCALED" else 1.0
+
+
 def assert_later(condition: Tensor, text: str) -> None:
     """Fail with a text unless a condition holds; a GPU stops later, and the host does not wait."""
     torch._assert_async(condition, text)
@@ -128,9 +140,11 @@ def rendezvous_handlers() -> dict[str, Any]:
 # ---- what torch does not pass to a backend --------------------------------------------------
 
 
-def _variables_of(function: str, module: str = "distributed_c10d") -> Mapping[str, Any]:
-    """Return the variables of the running call of a function of torch.distributed, if any."""
-    frame, name = inspect.currentframe(), f"torch.distributed.{module}"
+def _variables_of(
+    function: str, module: str = "distributed_c10d", package: str = "distributed"
+) -> Mapping[str, Any]:
+    """Return the variables of the running call of a function of PyTorch, if any."""
+    frame, name = inspect.currentframe(), f"torch.{package}.{module}"
     while frame is not None:
         if frame.f_code.co_name == function and frame.f_globals.get("__name__") == name:
             return frame.f_locals

@@ -52,6 +52,9 @@ class Codec:
         self.streams: list[Stream] = [self.small, self.coefficients, self.flags, self.residual]
         self.summed, self.held = ops.zeros(coefficients), ops.zeros(entries) if holds else None
         self._shifts = ops.placed(np.arange(CHECKSUM_BITS))
+        self.flagged_shares = ops.zeros(flags)  # what each range flag stands for; 0 for the others
+        for one, own in zip(self.matrices, self._cut(self.flagged_shares, "flags"), strict=True):
+            own[:, -len(one.shares) :] = one.shares
 
     def fastest(self) -> Any:
         """Return the native kernels, with the same calls on the same state, if they can run."""

@@ -4,13 +4,17 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
+from paropt_hpc.exchange._by_nodes import on_host
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.owners import Peers
 from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k._clipping import Clipping
 from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.schedule import Schedule
-from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels.arrays import Array
 
 _log = logging.getLogger(__name__)
 
@@ -38,6 +42,7 @@ class TopKShare:
         self.shares, self._steps = nodes.padded(shares), 0
         self._announces = nodes.rank == 0  # in the first step, when a state has been loaded
         self._schedule = Schedule(layouts, bits, start_steps)
+        self.clipping = Clipping(Operations())
         self._mean: TopKMean | None = None
         if nodes.local_rank < len(layouts):
             self._key = plan.key_of((*layouts, peers.size, bits))
@@ -51,13 +56,15 @@ class TopKShare:
             self._announces = False
             _log.warning("exchange.bits: %s", self._schedule.announcement(self._steps))
         self._steps += 1
-        return self._mean.average([own], self._schedule.step(self._steps))
+        step = self._schedule.step(self._steps)._replace(retained=self.clipping.take())
+        return self._mean.average([own], step)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""
         if self._mean is None:
             return {}
-        return {"top_k": self._mean.state() | {"key": self._key, "steps": self._steps}}
+        own = self._mean.state() | self.clipping.state()
+        return {"top_k": own | {"key": self._key, "steps": self._steps}}
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
         """Restore the state of this rank if it fits, and return whether it does; local."""
@@ -65,12 +72,14 @@ class TopKShare:
         if self._mean is None or not saved or int(saved["key"]) != self._key:
             return False
         self._steps = int(saved["steps"])
-        self._mean.load_state(
-            {name: to_host(saved[name]) for name in saved.keys() - {"key", "steps"}}
-        )
+        arrays = {name: on_host(one) for name, one in saved.items()}
+        self._mean.load_state(arrays)
+        self.clipping.load_state(arrays)
         return True
 
     def add_unsent(self, own: Array) -> None:
         """Add what the residuals of this rank still owe to the mean."""
         if self._mean is not None:
-            self._mean.add_unsent(own)
+            self._mean.add_unsent(unsent := np.zeros_like(own))
+            retained = self.clipping.take()
+            own += unsent if retained is None else retained * unsent

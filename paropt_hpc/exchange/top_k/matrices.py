@@ -95,7 +95,7 @@ class Matrices:
         self.level, self.usual = ops.zeros((count, 1)) + 1, ops.zeros((3, count, 1))
         self.usable, self.holding = ops.zeros((count, 1)), ops.zeros((count, 1))
         self._ones = ops.zeros((count, 1, m)) + 1
-        self._shares = ops.placed(np.array([0.5**i for i in range(RANGE_FLAGS)], np.float32))
+        self.shares = ops.placed(np.array([0.5**i for i in range(RANGE_FLAGS)], np.float32))
 
     def project(
         self, gradients: Sequence[Array], coefficients: Array, flags: Array, residual: Array
@@ -105,7 +105,7 @@ class Matrices:
         x, residual = ops.joined(gradients).reshape(self._shape), residual.reshape(self._shape)
         sums = self._magnitudes(x)
         finite, (kept, limit) = (size := ops.total(sums[0])) < np.inf, self._retention(size)
-        is_usual = self.level * self.usable * float(self.stack.entries) * self._shares < limit
+        is_usual = self.level * self.usable * float(self.stack.entries) * self.shares < limit
         flags[:] = xp.concatenate([sums[0] > 0, sums[1] > 0, ~finite, is_usual], 1)
         rows.rescale(self.level)
         columns.rescale()
@@ -129,7 +129,7 @@ class Matrices:
         """
         xp, (_, m, n), (coefficients, flags, sparse) = self._xp, self._shape, sums
         used = flags[:, : m + n + 1].any(1)[:, None]
-        kept = xp.amax(flags[:, m + n + 1 :] * self._shares, 1)[:, None]
+        kept = xp.amax(flags[:, m + n + 1 :] * self.shares, 1)[:, None]
         from_last, sparse = (self.rows.change * kept, self.columns.change), sparse.reshape(-1, m, n)
         x = self._ops.product(*self._factors(coefficients))
         x += _scale(sparse, *from_last) if late else sparse
@@ -195,6 +195,7 @@ class Matrices:
         A residual would drown the steps after a phase with a much larger loss, so it is dropped.
         After an outlier it only shrinks, since the spikes of a warm-up count as such. Where sizes
         always vary, as with alternating tasks, nothing is cut: each cut would lose gradient.
+        This needs no `Clipping`, so it also serves loops that skip a spike or clip out of sight.
         """
         xp, (low, high, last) = self._xp, self.usual
         used, low = (size < np.inf) & (size > 0), xp.where(low > 0, low, size)

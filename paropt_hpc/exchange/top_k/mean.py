@@ -52,7 +52,7 @@ class TopKMean:
         self.exchange_late()
         if self._failure is not None:
             raise self._failure
-        self._codec.project(gradient)
+        self._project(gradient, step.retained)
         is_late = step.is_late or self._postponed is not None  # a loaded state may be further
         forms = [self._format(one, step.code) for one in ((_URGENT, _LATE) if is_late else (_ALL,))]
         late, self._late, self._postponed = self._late, None, None
@@ -98,6 +98,21 @@ class TopKMean:
             kept, value_type = saved["late code"].tolist()
             code = self._postponed = Code(kept, ValueType(value_type))
             self._late = Messages(self._format(_LATE, code), self._ops.placed(saved["late"]))
+
+    def _project(self, gradient: Sequence[Array], retained: Array | None) -> None:
+        """Add the gradient to a share of what is pending.
+
+        The residuals are this rank's own. Late and held entries are shared, so they get the largest
+        share that any rank flags: the means stay equal even if the ranks disagree.
+        """
+        if retained is None or (self._ops.xp is np and retained[0] == 1):
+            self._codec.project(gradient)
+            return
+        arrays = self._arrays
+        arrays.residual.values *= retained
+        arrays.coefficients.values *= retained
+        self._codec.project(gradient)
+        arrays.flags.values *= arrays.flagged_shares <= retained
 
     def _format(self, streams: range, code: Code) -> Format:
         if (streams, code) not in self._formats:

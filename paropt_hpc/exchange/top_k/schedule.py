@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from paropt_hpc.exchange.top_k.plan import DENSE, Layout, code_for
+from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.block_sync import Code
 
 WARM_UP_STEPS = 100
@@ -28,6 +29,7 @@ class Step(NamedTuple):
     is_late: bool  # whether these travel after the step, and count in the next
     pattern_rate: float
     searches: bool
+    retained: Array | None = None  # the share of all that is pending; see `Clipping.take`
 
 
 class Schedule:

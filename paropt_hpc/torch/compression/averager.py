@@ -5,6 +5,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.few_bits import Passes
@@ -12,7 +13,9 @@ from paropt_hpc.exchange.few_bits_cost import EXACTING_STEPS, MUON_STEPS, STEPS,
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.schedule import Schedule
-from paropt_hpc.torch.compression import gpu, lanes, trial
+from paropt_hpc.torch._private import removed_loss_scale
+from paropt_hpc.torch.compression import gpu, lanes, optimizers, trial
+from paropt_hpc.torch.compression._samples import Samples
 from paropt_hpc.torch.compression.advice import Advisor
 from paropt_hpc.torch.compression.chunks import Chunk, cut
 from paropt_hpc.torch.compression.cuda.codec import KernelOperations
@@ -87,7 +90,20 @@ class Averager:
         else:
             self._open_device(matrices)
         advisor.check_bits(self.bits, whitens=self._whitens())
+        self.samples = Samples(matrices, self.device)
+        optimizers.watch(self)
         return True
+
+    def note(self, optimizer: Optimizer) -> Callable[[], None] | None:
+        """Note the step of any optimizer: Top-k must know how the loop has clipped."""
+        if self.bits not in plan.BITS or not (names := self.samples.names_in(optimizer)):
+            return None
+
+        def measure() -> None:
+            if (factor := self.samples.factor(names)) is not None:
+                self.top_k.clipping.note(self.lanes[0].view(factor * removed_loss_scale()))
+
+        return measure
 
     def check(self, bits: float) -> None:
         """Raise ConfigError if this model cannot send these bits."""

@@ -205,6 +205,9 @@ class Reducer:
             gradient = self._entries(self._places.parameters[name])
             whiteners[name].whiten(gradient)
             bucket.restores.append(functools.partial(whiteners[name].restore, gradient))
+        if averager.bits < 2 and (sampled := averager.samples.params.keys() & contents.names):
+            means = {name: self._entries(self._places.parameters[name]) for name in sampled}
+            bucket.restores.append(functools.partial(averager.samples.record, means))
         for index, count in contents.pieces.items():
             chunk = averager.chunks[index]
             self._waiting[index].append(bucket)

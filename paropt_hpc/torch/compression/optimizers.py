@@ -1,7 +1,9 @@
 """Shows the steps of all optimizers to those who watch: `compress_gradients` is given none."""
 
 import functools
+import inspect
 import weakref
+from collections.abc import Callable
 from typing import Any, Protocol
 
 import torch
@@ -12,8 +14,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 class Watcher(Protocol):
     """Wants to know of the steps of optimizers."""
 
-    def note(self, optimizer: Optimizer) -> None:
-        """Note that an optimizer, of any model, begins a step."""
+    def note(self, optimizer: Optimizer) -> Callable[[], None] | None:
+        """Note that an optimizer, of any model, begins a step.
+
+        A returned function is called at once, and again after each call of the step's closure,
+        in which Lightning computes and clips the gradients.
+        """
 
 
 _watchers: weakref.WeakSet[Watcher] = weakref.WeakSet()
@@ -46,6 +52,29 @@ def _install_hook() -> None:
     register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
 
 
-def _before_step(optimizer: Optimizer, *_: object) -> None:
+def _before_step(
+    optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
     for watcher in list(_watchers):
-        watcher.note(optimizer)
+        if call := watcher.note(optimizer):
+            call()
+            if kwargs.get("closure") is not None:
+                kwargs = kwargs | {"closure": _followed_by(kwargs["closure"], call)}
+            elif len(args) == 2 and callable(args[1]) and _takes_closure(optimizer):
+                args = optimizer, _followed_by(args[1], call)
+    return args, kwargs
+
+
+def _takes_closure(optimizer: Optimizer) -> bool:
+    return list(inspect.signature(type(optimizer).step).parameters)[1:2] == ["closure"]
+
+
+def _followed_by(closure: Callable[..., Any], call: Callable[[], None]) -> Callable[..., Any]:
+    @functools.wraps(closure)
+    def both(*args: Any, **kwargs: Any) -> Any:
+        loss = closure(*args, **kwargs)
+        uncompiled()
+        return loss
+
+    uncompiled = torch.compiler.disable(call)
+    return both

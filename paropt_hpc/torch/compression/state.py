@@ -81,6 +81,7 @@ class GradientCompression:
         check_agreement(ranks.agreeing(), agreed)
         self._averager, self._automatic = Averager(ranks, device, bits, start_steps), bits == "auto"
         self.bytes_sent, self.seconds_waited = 0, 0.0
+        self._key = f"rank{dist.get_rank()}"  # a script may save after destroying its group
         self._assigned = False  # whether the script has set the bits since the call
         self._loaded: dict[str, Any] = {}  # until the next step takes it over
         self._averager.resume = self._take_over
@@ -111,7 +112,7 @@ class GradientCompression:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, on the host; local, but waits for late entries."""
-        key, known = f"rank{dist.get_rank()}", keys_being_loaded()
+        key, known = self._key, keys_being_loaded()
         if known and not any(one.rpartition(".")[2] == key for one in known):
             return {}  # torch.distributed.checkpoint would demand a key that fewer ranks lack
         averager = self._averager
@@ -134,7 +135,7 @@ class GradientCompression:
                 f"expected a state of compress_gradients, got the keys {list(state)[:5]}"
             )
         self._averager.settle()
-        own = state.get(f"rank{dist.get_rank()}")
+        own = state.get(self._key)
         self._loaded = _FORMAT.read(own[0], "the loaded state") if own else {}
         self.bytes_sent, self.seconds_waited = self._loaded.get("counters", (0, 0.0))
         self._averager.resume = self._take_over

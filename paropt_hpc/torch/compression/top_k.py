@@ -9,6 +9,7 @@ from torch import Tensor
 
 from paropt_hpc.exchange.few_bits_cost import STEPS, overhead
 from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k._clipping import Clipping
 from paropt_hpc.exchange.top_k.mean import TopKMean, is_shared
 from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.schedule import Schedule
@@ -39,6 +40,7 @@ class LowRankTopK:
             name: tuple(n for _, n in sorted(zip(one.stride(), one.shape, strict=True))[::-1])
             for name, one in params.items()
         }
+        self.clipping = Clipping(ops)
         self.load_state_dict({})
 
     def begin_step(self, chunks: Sequence[Chunk], bits: float) -> None:
@@ -46,7 +48,7 @@ class LowRankTopK:
         if not self._layouts or self._planned[0] != bits:
             self._plan(chunks, bits)
         self._steps += 1
-        self._step = self._schedule.step(self._steps)
+        self._step = self._schedule.step(self._steps)._replace(retained=self.clipping.take())
 
     def job(self, chunk: Chunk, lane: Lane, gradients: list[Tensor], bits: float) -> Job:
         """Return the job for one chunk; its state is allocated at the first call."""
@@ -70,12 +72,9 @@ class LowRankTopK:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, on the host; the lanes must be idle."""
-        chunks = dict(self._saved)
-        for name, mean in self._means.items():
-            arrays = mean.state().items()
-            chunks[name] = {key: torch.as_tensor(one).to("cpu", copy=True) for key, one in arrays}
+        chunks = self._saved | {name: _copied(mean.state()) for name, mean in self._means.items()}
         own = {"planned": self._planned, "steps": self._steps, "parts": chunks}
-        return {"top_k": own} if self._steps else {}
+        return {"top_k": own | _copied(self.clipping.state())} if self._steps else {}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state, or with a warm-up if it has none of this compressor."""
@@ -85,6 +84,7 @@ class LowRankTopK:
         self._saved: dict[str, dict[str, Tensor]] = dict(own.get("parts", {}))  # until first sent
         self._planned: tuple[float, int] = tuple(own.get("planned", (0, 0)))
         self._steps: int = own.get("steps", 0)
+        self.clipping.load_state(own)
 
     def _plan(self, chunks: Sequence[Chunk], bits: float) -> None:
         layouts = self.layouts(chunks, bits)
@@ -107,6 +107,10 @@ class LowRankTopK:
             found.append(plan.Region(at, self.shapes[name], start, stop))
             at += padded(stop - start)
         return found
+
+
+def _copied(arrays: Mapping[str, Any]) -> dict[str, Tensor]:
+    return {key: torch.as_tensor(one).to("cpu", copy=True) for key, one in arrays.items()}
 
 
 def checksum(state: Mapping[str, Any]) -> int:
