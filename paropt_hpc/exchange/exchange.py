@@ -79,6 +79,14 @@ class Exchange(ABC):
         residual is then unchanged, and `gradient` is undefined.
         """
 
+    def note_clipping(self, factor: float) -> None:
+        """Say by what the last mean has been multiplied, 1 if it was short enough; local.
+
+        A loop that clips calls this in every step, on all ranks. Below 2 bits, `FewBits` then
+        also scales down the part of a spike that has not arrived yet.
+        """
+        del factor
+
     @property
     def residual(self) -> Array | None:
         """The residual of this rank, not a copy; None without error feedback."""

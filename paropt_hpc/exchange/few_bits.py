@@ -207,6 +207,11 @@ class FewBits(ByNodes):
             self._share.bits = self.bits  # a caller may change them between steps
         return super().finish(gradient, check=check)
 
+    def note_clipping(self, factor: float) -> None:
+        """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""
+        if isinstance(self._share, TopKShare):
+            self._share.clipping.note(factor)
+
     def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
         if self.bits < 2:
             return TopKShare(nodes, peers, self.shapes or [(n,)], self.bits, self._start_steps)

@@ -208,7 +208,7 @@ class AllReduce(Strategy):
             return
         self._in_a_row = 0
         if self.clip_norm is not None:
-            clip(total, self.clip_norm)
+            self.exchange.note_clipping(clip(total, self.clip_norm))
         with self.span("update"):
             self.optimizer.update(params, total)
         if isinstance(self.optimizer, NoOptimizer) and gradient is not total:
