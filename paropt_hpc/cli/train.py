@@ -17,8 +17,9 @@ from paropt_hpc.errors import (
 from paropt_hpc.experiments import (
     plot_training,
 )
-from paropt_hpc.settings import toml_value
+from paropt_hpc.settings import read_toml, toml_value
 from paropt_hpc.train import Config, Summary, load_config, train
+from paropt_hpc.train.data.files import is_data_file
 
 __all__ = ["train_command"]
 
@@ -93,9 +94,21 @@ def _about_straggler(summary: Summary) -> str:
     )
 
 
+def _warn_of_replaced_strategy(path: Path) -> None:
+    """Point out the assignment in gossip.sbatch, which its user has not typed."""
+    table = read_toml(path).get("strategy")
+    if isinstance(table, dict) and (name := table.get("name", "gossip")) != "gossip":
+        console.warning(
+            f"--set strategy.name=gossip replaces the strategy {name!r} of {path}; to keep that, "
+            "leave the option out, or submit train.sbatch in place of gossip.sbatch"
+        )
+
+
 def _shared_config(comm: Communicator, path: Path, assignments: list[str]) -> Config:
     """Read the configuration on every rank; name the run folder after the file."""
     with comm.raise_on_all_ranks():
+        if comm.rank == 0 and "strategy.name=gossip" in assignments and not is_data_file(path):
+            _warn_of_replaced_strategy(path)
         config = load_config(path, assignments)
         if config.run.dir is None:
             run = config.run.model_copy(update={"dir": str(Path("runs") / path.stem)})
