@@ -17,7 +17,9 @@ def identity(saved: State) -> State:
     values = {table: saved[table] for table in saved if table != "seed"}
     with silenced():
         then = validate(config.Config, values | {"run": {"seed": saved["seed"]}}, "the checkpoint")
-    return config.identity(then)
+    found = config.identity(then)
+    found["strategy"].pop("overlap", None)  # gossip ignored it
+    return found
 
 
 def part(state: State, strategy: str) -> State:

@@ -111,7 +111,8 @@ def optimise(
     if config.objective.train is None:
         return minimise(config, comm, observer)
     check_agreement(comm, config.model_dump(mode="json"))
-    fitted = bool(comm.gather_scalars(comm.rank == 0 and _fits_defaults(config))[0])
+    # A search that began with fixed defaults keeps them: its values must stay comparable.
+    fitted = _records(comm, config, _FITTED)
     with comm.raise_on_all_ranks():
         base = Path(config.objective.train)
         training = _trial_config(base, {}, fitted)
@@ -125,15 +126,18 @@ def optimise(
     for section, values in identity(training).items():
         named = values if isinstance(values, dict) else {"": values}
         facts |= {f"{section}.{key}".rstrip("."): value for key, value in named.items()}
+    if not _records(comm, config, "strategy.overlap") or training.strategy.get("tracking"):
+        facts.pop("strategy.overlap", None)
     return sample(config, comm, observer, training=objective, facts=facts)
 
 
-def _fits_defaults(config: SearchConfig) -> bool:
-    """Return False for a search that began with fixed defaults: its values must stay comparable."""
-    if config.run.resume and config.folder is not None:
+def _records(comm: Communicator, config: SearchConfig, fact: str) -> bool:
+    """Return False if the search was begun by a release that did not store a fact; collective."""
+    found = True
+    if comm.rank == 0 and config.run.resume and config.folder is not None:
         with suppress(OSError, ValueError, TypeError):  # the search reports a damaged file
-            return _FITTED in json.loads((config.folder / "objective.json").read_bytes())
-    return True
+            found = fact in json.loads((config.folder / "objective.json").read_bytes())
+    return bool(comm.gather_scalars(found)[0])
 
 
 def _check_same_training(comm: Communicator, config: Config) -> None:

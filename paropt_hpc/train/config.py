@@ -242,7 +242,22 @@ def _read_early(folder: Path) -> bool:
 def stored_config(folder: Path) -> Config:
     """Return the settings in a run folder of any release."""
     with silenced():
-        return load_config(folder / "config.toml")
+        config = load_config(folder / "config.toml")
+    return _with_overlap(config, _stored_overlap(folder))
+
+
+def _stored_overlap(folder: Path) -> bool | None:
+    """Return a run's ``strategy.overlap``; None if the release that began it ignored the key."""
+    file = folder / "config.toml"
+    strategy = read_toml(file).get("strategy", {}) if file.is_file() else {}
+    return None if "wire" in strategy else strategy.get("overlap")
+
+
+def _with_overlap(config: Config, overlap: bool | None) -> Config:
+    if config.strategy.name != "gossip":
+        return config
+    strategy = config.strategy.model_copy(update={"overlap": overlap})
+    return config.model_copy(update={"strategy": strategy})
 
 
 def with_defaults_of_then(config: Config) -> Config:
@@ -257,13 +272,15 @@ def with_defaults_of_then(config: Config) -> Config:
         and _read_early(Path(folder))
     ):
         config = config.model_copy(update={"data": config.data.as_early()})
-    affected = now.name == "localsgd" or config.data.scale == "auto"
+    affected = now.name in ("localsgd", "gossip") or config.data.scale == "auto"
     if not affected or folder is None or not Path(folder, "config.toml").exists():
         return config
     stored = stored_config(Path(folder))
     if (stored.data.scale, config.data.scale) == ("max", "auto"):
         data = config.data.model_copy(update={"scale": "max"})
         config = config.model_copy(update={"data": data})
+    if stored.strategy.name == "gossip" and stored.strategy.get("overlap") is None:
+        config = _with_overlap(config, None)
     if now.name != "localsgd":
         return config
     then = stored.strategy
@@ -284,7 +301,6 @@ def identity(config: Config) -> dict[str, Any]:
     tables = {"data", "model", "train", "strategy", "exchange", "compress"}
     values = config.model_dump(include=tables)
     del values["train"]["epochs"], values["train"]["device"]
-    values["strategy"].pop("overlap", None)  # earlier releases took it for gossip, without effect
     return values | {"seed": config.run.seed}
 
 
@@ -296,6 +312,9 @@ def check_identity(saved: dict[str, Any], config: Config) -> None:
     ConfigError
         Naming a setting that differs, and both values.
     """
+    strategy = saved.get("strategy", {})
+    if strategy.get("name") == "gossip" and config.run.dir:  # checkpoints of 0.6.0 lack the key
+        saved = saved | {"strategy": {"overlap": _stored_overlap(Path(config.run.dir))} | strategy}
     found = changed_setting(saved, config)
     if found is not None:
         key, before, now = found
@@ -319,6 +338,10 @@ def changed_setting(saved: dict[str, Any], config: Config) -> tuple[str, Any, An
     if "wire" in saved.get("strategy", {}) and "exchange" not in saved:
         saved = compat("stored:identity")(saved)
     tables = identity(config)
+    if config.strategy.name == "gossip":
+        then, now = saved.get("strategy", {}), tables["strategy"]
+        had_no_effect = then.get("overlap") is None or now["tracking"]
+        now["overlap"] = then.get("overlap", False) if had_no_effect else bool(now["overlap"])
     if tables.pop("seed") != saved.get("seed"):
         return "run.seed", saved.get("seed"), config.run.seed
     for section, values in tables.items():

@@ -130,7 +130,7 @@ def train(config: Config, comm: AnyCommunicator, observer: Observer | None = Non
     comm = as_communicator(comm)
     check_agreement(comm, config.model_dump())
     with comm.raise_on_all_ranks():
-        config = with_defaults_of_then(config) if config.run.resume else config
+        config = _as_resumed(config, comm)
     data = load_together(comm, config.data, config.run.seed, config.model.dtype)
     check_agreement(comm, {"data": data.facts()})  # before the run folder is touched
     with comm.raise_on_all_ranks():
@@ -181,7 +181,7 @@ class Trainer:
         signal: Callable[[], int] = lambda: 0,
     ) -> None:
         comm = as_communicator(comm)
-        config = with_defaults_of_then(config) if config.run.resume else config
+        config = _as_resumed(config, comm)
         self.comm = comm
         self._on_epoch = on_epoch
         self._signal = signal
@@ -574,6 +574,17 @@ def _part(found: Checkpoint, rank: int) -> dict[str, Any]:
     if "wire" in settings["strategy"] and "exchange" not in settings:
         return compat("stored:part")(state, settings["strategy"]["name"])
     return state
+
+
+def _as_resumed(config: Config, comm: Communicator) -> Config:
+    kept = with_defaults_of_then(config) if config.run.resume else config
+    if comm.rank == 0 and config.strategy.get("overlap") and not kept.strategy.get("overlap"):
+        logging.getLogger(__name__).warning(
+            "strategy.overlap is not used: the run in %s began without it; start a new run in "
+            "another run.dir to use it",
+            config.run.dir,
+        )
+    return kept
 
 
 def _array_module(config: Config, comm: Communicator) -> Any:
