@@ -332,6 +332,9 @@ class PushSum(Mixing):
        distributed deep learning", ICML 2019, algorithm 1.
     """
 
+    #: the parameters before a state was loaded; a caller who leaves them has written nothing
+    _outdated: Array | None = None
+
     def __init__(
         self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology
     ) -> None:
@@ -343,7 +346,7 @@ class PushSum(Mixing):
         super().start(params)
         self._biased = namespace(params).ones(params.size + 1, params.dtype)
         self._biased[:-1] = params
-        self._scratch = namespace(params).empty_like(params)
+        self._scratch, self._outdated = namespace(params).empty_like(params), None
 
     def _written(self, params: Array) -> Array:
         """Return the change of the biased parameters by what the caller has written to `params`.
@@ -352,6 +355,8 @@ class PushSum(Mixing):
         ranks with many neighbors count more. Beside an optimizer of ours, the values are kept.
         """
         xp, weight = namespace(params), self._biased[-1]
+        if self._outdated is not None and (params == self._outdated).all():
+            return xp.zeros_like(params)
         xp.divide(self._biased[:-1], weight, out=self._scratch)
         xp.subtract(params, self._scratch, out=self._scratch)
         if self.optimizer.lr:
@@ -367,6 +372,7 @@ class PushSum(Mixing):
         biased = self._biased[:-1]
         biased += self._written(params)
         biased -= params
+        self._outdated = None
         self._adapt(params, gradient, samples)
         biased += params
         self._mix(self._biased)
@@ -384,6 +390,7 @@ class PushSum(Mixing):
         """Replace the parameters of all ranks by their mean, in place; collective."""
         super().finish(params)
         self._biased[:-1], self._biased[-1] = params, 1
+        self._outdated = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, no copy; local."""
@@ -392,6 +399,8 @@ class PushSum(Mixing):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         super().load_state_dict(state)
+        if self._outdated is None:
+            self._outdated = self._biased[:-1] / self._biased[-1]
         self._biased[:] = state["biased"]
 
 
