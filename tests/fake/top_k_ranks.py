@@ -56,7 +56,7 @@ class Ranks:
             for rank in range(size)
         ]
 
-    def step(self, gradients, dtype=np.float32):
+    def step(self, gradients, dtype=np.float32, retained=None):
         """Return the mean, which must be equal on all ranks; rank r has r + 1 OpenMP threads."""
         self.steps += 1
         found = np.array(gradients, dtype).reshape(len(self.means), -1)
@@ -67,7 +67,10 @@ class Ranks:
             own, xp = found[rank], self.ops[rank].xp
             if xp is not np:
                 own = xp.from_numpy(own.view("u1")).view(getattr(xp, own.dtype.name))
-            return self.means[rank].average([own], self.schedule.step(self.steps))
+            step = self.schedule.step(self.steps)
+            if retained is not None:
+                step = step._replace(retained=self.ops[rank].placed(np.float32([retained])))
+            return self.means[rank].average([own], step)
 
         with ThreadPoolExecutor(len(found)) as threads:
             self.sent = list(threads.map(average, range(len(found))))
@@ -85,12 +88,12 @@ def assert_same_bits(found, expected):
 
 
 def training(shapes, size, dtype, late, device=None):
-    """Return the means and states of steps with zeros, an outlier, a fall and an overflow."""
+    """Return the means and states of steps with zeros, a clipped outlier, a fall, an overflow."""
     ranks = Ranks(size, shapes, start=2, late=late, holds=late, device=device)
     rng, found = np.random.default_rng(0), []
     for step, scale in enumerate([1, 1, 1, 0, 0, 1, 50, 1, 1e-3, 1, 1, 1]):
         gradients = scale * rng.standard_normal((size, ranks.n)) ** 3
         gradients[:, 100:290] = 0
         gradients[1, ::1000] *= {9: np.nan, 10: np.inf}.get(step, 1)
-        found.append(ranks.step(gradients, dtype))
+        found.append(ranks.step(gradients, dtype, {5: 1, 7: 0.125}.get(step)))
     return found + [one for mean in ranks.means for one in mean.state().values()]

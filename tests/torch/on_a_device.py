@@ -19,6 +19,16 @@ from paropt_hpc.torch.compression.advice import Advisor
 from paropt_hpc.torch.compression.chunks import cut
 
 
+def bucket_of(params, buffer):
+    return SimpleNamespace(
+        index=lambda: 0,
+        is_last=lambda: True,
+        parameters=lambda: list(params),
+        buffer=lambda: buffer,
+        gradients=lambda: buffer.chunk(len(params)),
+    )
+
+
 def train(device, bits, tensors, steps=4):
     """Return the means of some steps, and the counts of the last one."""
     params = {torch.empty(20, 600 // tensors): str(number) for number in range(tensors)}
@@ -30,22 +40,40 @@ def train(device, bits, tensors, steps=4):
     for step in range(steps):
         generator = torch.Generator().manual_seed(100 * step + dist.get_rank())
         buffer = torch.randint(-99, 99, (12_000,), generator=generator).float().to(device)
-        bucket = SimpleNamespace(
-            index=lambda: 0,
-            is_last=lambda: True,
-            parameters=lambda: list(params),
-            buffer=lambda buffer=buffer: buffer,
-            gradients=lambda buffer=buffer: buffer.chunk(tensors),
-        )
         counts.clear()
-        reducer.reduce(bucket).wait()
+        reducer.reduce(bucket_of(params, buffer)).wait()
         last = counts.copy()
         means.append(buffer.cpu())
     state.load_state_dict(state.state_dict())
     return torch.stack(means), last
 
 
+def after_a_clipped_spike():
+    """Return how the norm has grown three steps later, and the waits since the spike."""
+    param = torch.zeros(20, 600).to(DEVICE)
+    state = GradientCompression(dist.group.WORLD, DEVICE, 1, start_steps=1)
+    averager, optimizer = state._averager, torch.optim.SGD([param], foreach=False)
+    assert averager.open(Advisor(averager.ranks, lambda: [param], ""), {"0": param})
+    averager.chunks = cut([{"0": param.numel()}])
+    reducer, norms = ddp.Reducer(state, {param: "0"}), []
+    torch.manual_seed(dist.get_rank())
+    buffers = [
+        (size * torch.randn(12_000)).to(DEVICE) for size in (1, 1, 1, 1, 1, 999, 999, 1, 1, 1)
+    ]
+    for step, buffer in enumerate(buffers):
+        if step == 5:
+            counts.clear()
+        reducer.reduce(bucket_of([param], buffer)).wait()
+        norms.append(buffer.norm())
+        param.grad = buffer.view_as(param) / norms[-1]
+        optimizer.step()
+    return norms[-1] / norms[4], counts["waits"]
+
+
 dist.init_process_group("gloo")
+growth, waits = after_a_clipped_spike()
+assert waits == 0
+assert growth.item() < 3
 for bits in 2, 3, 4, 8:
     (means, few), (_, many) = train(DEVICE, bits, 2), train(DEVICE, bits, 300)
     assert few["waits"] == many["waits"] == 0, (few, many)

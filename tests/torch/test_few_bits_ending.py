@@ -60,10 +60,11 @@ dist.init_process_group(backend)
 model = DistributedDataParallel(torch.nn.Linear(256, 256), init_sync=False)
 state = compress_gradients(model, 1, start_steps=0)
 model(torch.randn(8, 256)).square().sum().backward()
-if ending == "first saves" and dist.get_rank() == 0:
-    assert all("late" in one for one in state.state_dict()["rank0"][0]["top_k"]["parts"].values())
-if ending == "destroys":
+rank = dist.get_rank()
+if "destroys" in ending:
     dist.destroy_process_group()
+if "first saves" in ending and rank == 0:
+    assert all("late" in one for one in state.state_dict()["rank0"][0]["top_k"]["parts"].values())
 if ending == "finalizes":
     from mpi4py import MPI
 
@@ -77,6 +78,7 @@ if ending == "finalizes":
     [
         *(("paropt", one) for one in ("first saves", "destroys", "finalizes")),
         *(("gloo", one) for one in ("first saves", "destroys")),
+        *((one, "destroys, first saves") for one in ("paropt", "gloo")),
     ],
 )
 def test_a_script_may_end_while_late_entries_travel(start, backend, ending):
