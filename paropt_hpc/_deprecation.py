@@ -79,6 +79,24 @@ def old_members(*names: str) -> Callable[[_C], _C]:
     return decorate
 
 
+def added_attributes(**values: Any) -> Callable[[_C], _C]:
+    """Supply attributes that objects lack if an earlier release has pickled them.
+
+    Each is a constant, or a function that computes it from the object at its first use.
+    """
+
+    def decorate(cls: _C) -> _C:
+        for name, value in values.items():
+            if callable(value):
+                setattr(cls, name, lazy := functools.cached_property(value))
+                lazy.__set_name__(cls, name)
+            else:
+                setattr(cls, name, value)
+        return cls
+
+    return decorate
+
+
 def old_arguments(*names: str, when: Callable[..., bool] | None = None) -> Callable[[_F], _F]:
     """Let a function accept old keywords, as the table says under ``function(...)``.
 

@@ -81,6 +81,13 @@ class Section(BaseModel):
             if key in given and not self.is_written:
                 raise ValueError(_does_nothing(f"{section}.{key}", why))
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Give their defaults to the keys that are newer than a pickle."""
+        super().__setstate__(state)
+        for key, field in type(self).model_fields.items():
+            if key not in vars(self) and not field.is_required():
+                vars(self)[key] = field.get_default(call_default_factory=True)
+
     if not TYPE_CHECKING:  # or mypy would accept any key
 
         def __getattr__(self, name: str) -> Any:

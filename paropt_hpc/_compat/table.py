@@ -202,6 +202,8 @@ OLD: dict[str, str | tuple[str, str]] = {
     "train.timeline:Timeline": ("_compat.training:Timeline", "the setting run.trace"),
     "train.wire": "exchange.dense kernels.arrays",
     "train.wire:Wire": "exchange:Exchange",
+    # Only pickles name it, and on their one rank it is never called.
+    "exchange.top_k.exchange:DirectionsAndTopK": "exchange.few_bits:FewBits",
     "train.wire:has_spare_core": ("exchange.dense:_has_spare_core", "Dense(comm, overlap=None)"),
     "train.wire:DenseWire": ("_compat.strategies:dense_wire", "paropt_hpc.exchange.Dense"),
     "train.wire:HalfWire": ("_compat.strategies:half_wire", "paropt_hpc.exchange.Dense"),

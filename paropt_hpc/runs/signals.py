@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from types import FrameType, TracebackType
 from typing import Any, Self
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.runs._workers import WORKERS
 
 __all__ = ["StopRequest"]
@@ -51,6 +52,7 @@ def stop_signal() -> int:
     return request.number if isinstance(request, StopRequest) else 0
 
 
+@added_attributes(_held=lambda _: ExitStack())
 class StopRequest:
     """Context in which a signal is recorded and does not end the process; a second Ctrl-C does.
 
