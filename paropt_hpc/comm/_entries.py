@@ -32,7 +32,11 @@ class Entries:
     take_traffic: Callable[[], Any]
 
 
-NO_ENTRIES = Entries(*[lambda *_: None] * len(fields(Entries)))
+def _decline(*_: object) -> None:
+    """Leave a call to Python; unlike a lambda, this lets a serial communicator be pickled."""
+
+
+NO_ENTRIES = Entries(*[_decline] * len(fields(Entries)))
 
 
 def entries_of(

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, NoReturn, Self, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Self, cast
 
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.comm import _batch, native
@@ -365,6 +365,13 @@ class SerialCommunicator(Communicator):
     def __init__(self) -> None:
         transport = Transport(LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, 0.0, None, 1))
         Collectives.__init__(self, transport, Choice(transport.shape, native=False))
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Rebuild the internals, which differ between releases; keep timeout and traffic."""
+        vars(self).update(state)
+        old = self._transport
+        SerialCommunicator.__init__(self)
+        self.timeout, self._transport._traffic = old.options.timeout, old._traffic
 
     def abort(self, message: str, status: int = 1) -> NoReturn:
         """End the process with a message and an exit status."""

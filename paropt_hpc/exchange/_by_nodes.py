@@ -8,6 +8,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange._node_peers import NodePeers, leaders_of
@@ -53,6 +54,7 @@ class Share(Protocol):
         """Add what the residuals of this rank still owe to the mean."""
 
 
+@added_attributes(_share=None)
 class ByNodes(Exchange):
     """Averages as `paropt_hpc.exchange._nodes` describes; a subclass supplies the compressor."""
 
@@ -67,10 +69,10 @@ class ByNodes(Exchange):
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate the state for gradients of `n` entries."""
         super().start(n, dtype, xp)
-        self._n, self._xp, self._share = n, xp, None
+        self._n, self._share = n, None
         self.sent_whole = why_whole(n, self.comm.size)
         if not self.sent_whole:
-            self._leaders = leaders_of(self.comm)
+            self._leaders, self._xp = leaders_of(self.comm), xp
             self._arrange(self._leaders, xp)
 
     def _arrange(self, leaders: Sequence[int], xp: Any) -> Share:
