@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics.objectives.numbering import ROWS, RUNNING
 from paropt_hpc.metaheuristics.objectives.threads import run_in_threads
@@ -140,6 +141,7 @@ class _Overdue(BaseException):
     """Time is up. Not an `Exception`, so that `except Exception` in an objective lets it pass."""
 
 
+@added_attributes(_held=lambda _: ExitStack())
 class Alarm:
     """Interrupts a call in the main thread after a time limit."""
 
@@ -527,6 +529,13 @@ class Tally:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore saved counters."""
         self.evaluations = int(state["evaluations"])
-        counts = state["counts"]  # earlier releases had fewer statuses
-        self.counts[:] = np.pad(counts, (0, len(Status) - len(counts)))
+        self.counts[:] = _for_all_statuses(state["counts"])
         self._row, self._worst = int(state["row"]), int(state["worst"])
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, counts=_for_all_statuses(state["counts"]))
+
+
+def _for_all_statuses(counts: NDArray[Any]) -> NDArray[Any]:
+    """Pad stored counts: earlier releases had fewer statuses."""
+    return np.pad(counts, (0, len(Status) - len(counts)))
