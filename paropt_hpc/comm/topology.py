@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm._mixing_matrices import checked_matrices
 from paropt_hpc.errors import ConfigError
 
@@ -72,6 +73,7 @@ class Neighbors(NamedTuple):
     weights: tuple[float, ...]
 
 
+@added_attributes(_undirected=lambda old: list(map(operator.eq, old._sources, old._targets)))
 class Topology:
     """Edges between `size` ranks for each step of a period.
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.train.optimizers import NoOptimizer
@@ -24,6 +25,7 @@ _FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 _communicators: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
 
 
+@added_attributes(_first=True, _needs_gradients=True, _given=lambda old: list(old._params))
 class Replica:
     """One rank's copy of a model whose parameters are a list of arrays.
 

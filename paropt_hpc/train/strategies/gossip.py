@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from pydantic import Field
 
-from paropt_hpc._deprecation import compat
+from paropt_hpc._deprecation import added_attributes, compat
 from paropt_hpc.comm import (
     Communicator,
     PushTopology,
@@ -159,6 +159,7 @@ class MixingConfig(StrategyConfig):
         return parts.comm, parts.optimizer(), make(self.topology, parts.comm.size)
 
 
+@added_attributes(bits=None, overlap=False, _copies=None)
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -316,6 +317,7 @@ class GossipConfig(MixingConfig):
         )
 
 
+@added_attributes(_scratch=lambda old: old._biased[:-1].copy())
 class PushSum(Mixing):
     """Stochastic gradient push [1]_: gossip over any directed, connected topology.
 
