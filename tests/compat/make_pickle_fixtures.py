@@ -1,0 +1,116 @@
+"""Let a release pickle the objects that test_pickles.py opens, each amid its use.
+
+    python tests/compat/make_pickle_fixtures.py tests/fixture/releases/COMMIT
+
+The archive has ``NAME.pickle`` for each case. MPI's handles cannot be pickled, so all
+communicators are serial.
+"""
+
+import io
+import pickle
+import sys
+import tarfile
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from paropt_hpc import compress, exchange, train
+from paropt_hpc import metaheuristics as search
+from paropt_hpc.comm import PushTopology, SerialCommunicator, topology
+
+N, ALONE = 8, topology.ring(1)
+SPACE = search.Space({"x": search.Real(-1, 1), "y": search.Real(-1, 1)})
+TOURS = search.Space({"tour": search.Permutation(6)})
+STRATEGIES = {
+    "allreduce": train.AllReduce,
+    "top-k": lambda *both: train.AllReduce(*both, compress.TopK(0.1)),
+    "1 bit": lambda comm, own: train.AllReduce(comm, own, exchange.FewBits(comm, 1), clip_norm=1),
+    "4 bits": lambda comm, own: train.AllReduce(comm, own, exchange.FewBits(comm), clip_norm=1),
+    "localsgd": train.LocalSGD,
+    "gossip": lambda *both: train.Gossip(*both, ALONE),
+    "push-sum": lambda *both: train.PushSum(*both, ALONE),
+    "choco": lambda *both: train.ChocoGossip(*both, ALONE, compress.TopK(0.5)),
+}
+UNKNOWN = {("replica 1 bit", "ecbb87e")}  # cases that a release does not have
+
+
+def replica(name):
+    params = [np.ones(N, np.float32)]
+    optimizer = train.Adam(train.Cosine(0.1, 9))  # one with a constant rate cannot be pickled
+    return train.Replica(STRATEGIES[name](SerialCommunicator(), optimizer), params), params
+
+
+def step(pair):
+    pair[0].step([pair[1][0] - 3])
+    pair[0].finish()
+    pair[0].strategy.load_state_dict(pair[0].strategy.state_dict())
+    return pair[1][0]
+
+
+def started(compressor):
+    compressor.start(4096, np.dtype("f4"))
+    return compressor
+
+
+def communicate(comm):
+    comm.allreduce(values := np.ones(N))
+    comm.neighbor_exchange(values, ALONE)
+    comm.broadcast(values)
+    return values.tolist(), comm.timeout
+
+
+def generation(algorithm):
+    algorithm.tell(x := algorithm.ask(), x[:, 0] + x[:, 1] ** 2)
+    return x
+
+
+def settings(name):
+    tables = {"strategy": {"name": name}, "compress": {"method": "topk"} if name == "choco" else {}}
+    return train.Config.model_validate(tables)
+
+
+def evaluate(objective):
+    return objective(np.eye(2)).f
+
+
+def cases():
+    """Yield a name, how to make an object, and how to use it."""
+    for name in "ring", "star", "one-peer-exponential":
+        yield name, partial(topology.make, name, 4), lambda one: one.neighbors(0, 1)
+    yield "pushed", lambda: PushTopology(topology.star(4)), lambda one: one.neighbors(0, 1)
+    yield "communicator", SerialCommunicator, communicate
+    for name in STRATEGIES:
+        yield f"replica {name}", partial(replica, name), step
+    for name in "allreduce", "localsgd", "gossip", "choco", "async-gossip", "parameter-server":
+        yield f"settings {name}", partial(settings, name), lambda one: one.model_dump()
+    for kind, value in (compress.TopK, 0.01), (compress.RandomK, 0.01), (compress.Quantize, "int8"):
+        yield (
+            kind.__name__,
+            lambda kind=kind, value=value: started(kind(value)),
+            lambda one: one.compress(np.arange(4096, dtype="f4") % 8).copy(),
+        )
+    for name in "ga", "pso", "sa", "de", "lshade", "cmaes", "mmas":
+        yield name, partial(search.make, name, TOURS if name == "mmas" else SPACE), generation
+    yield "scalar", lambda: search.Scalar(sum, time_limit=60), evaluate
+    yield "vectorised", lambda: search.Vectorised(search.function("sphere")), evaluate
+    yield (
+        "search",
+        lambda: search.Search(SerialCommunicator(), search.make("ga", SPACE), search.Scalar(sum)),
+        lambda one: one.run(search.Budget(generations=len(one.history) + 2)).best_x,
+    )
+
+
+def write(folder):
+    with tarfile.open(folder / "pickles.tar.xz", "w:xz") as archive:
+        for name, make, use in cases():
+            if (name, folder.name) in UNKNOWN:
+                continue
+            use(made := make())
+            member, data = tarfile.TarInfo(f"{name}.pickle"), pickle.dumps(made)
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+
+
+if __name__ == "__main__":
+    write(Path(sys.argv[1]))

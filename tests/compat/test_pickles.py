@@ -1,0 +1,33 @@
+"""Objects that a release has pickled, as in a loop's own checkpoint, continue as today's do."""
+
+import pickle
+import runpy
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
+
+MAKER = runpy.run_path(str(Path(__file__).with_name("make_pickle_fixtures.py")))
+CASES = [
+    pytest.param(commit, name, make, use, id=f"{commit}-{name}")
+    for commit in ("ecbb87e", "c152d2b", "today")
+    for name, make, use in MAKER["cases"]()
+    if (name, commit) not in MAKER["UNKNOWN"]
+]
+
+
+@pytest.mark.parametrize(("commit", "name", "make", "use"), CASES)
+def test_a_pickled_object_continues(unpack_release, commit, name, make, use):
+    use(new := make())
+    if commit == "today":
+        stored = pickle.dumps(new)
+    else:
+        unpack_release(commit, "pickles")
+        stored = Path(f"{name}.pickle").read_bytes()
+    found, expected = use(pickle.loads(stored)), use(new)
+    if isinstance(expected, np.ndarray):  # another machine may round differently
+        np.testing.assert_allclose(found, expected, rtol=1e-5)
+    else:
+        assert found == expected
