@@ -134,6 +134,7 @@ class Transport:
         self._received = np.empty(0, dtype=np.uint8)
         self._kept: dict[type[Any], Any] = {}
         self._failures: Failures | None = None
+        self.watch: Callable[[], None] = lambda: None  # raises to end a wait that cannot succeed
         self._long_waits: LongWaits | None = None
         self._name = ""  # of this rank, in the report of a long wait
         if mpi_comm is not None:
@@ -198,6 +199,7 @@ class Transport:
         `fault` says what has not happened, if the caller knows for whom it waits.
         """
         self._look_for_failures()
+        self.watch()
         if self._long_waits is not None:
             wait = self._calls, self._waiting()  # the latter grows when a wait ends
             self._long_waits.look(wait, lambda: f"{self._name}; {fault or self._missing()}")
@@ -337,6 +339,10 @@ class Transport:
             entry(*arguments)
         except CollectiveTimeout:
             raise CollectiveTimeout(self.explain(f"{operation} did not end")) from None
+
+    def add_rounds(self, rounds: int) -> None:
+        """Count transfers that a native entry has made in turn, for an emulated link."""
+        self._rounds += rounds
 
     def finish(
         self,
@@ -540,7 +546,7 @@ class Transport:
     def _note_error(self, error: BaseException, arguments: Sequence[object]) -> None:
         if self.module is not None:
             kept = [[*one] if isinstance(one, list) else one for one in arguments]
-            abandon(self.module, self.lane, kept)
+            abandon(self.module, self.lane, self.entries, self.fast, kept)
         if isinstance(error, GIVEN_UP):
             self.fail()
 
