@@ -134,7 +134,7 @@ class Transport:
         self._received = np.empty(0, dtype=np.uint8)
         self._kept: dict[type[Any], Any] = {}
         self._failures: Failures | None = None
-        self.watch: Callable[[], None] = lambda: None  # raises to end a wait that cannot succeed
+        self.watch: Callable[[], None] | None = None  # raises to end a wait that cannot succeed
         self._long_waits: LongWaits | None = None
         self._name = ""  # of this rank, in the report of a long wait
         if mpi_comm is not None:
@@ -199,7 +199,8 @@ class Transport:
         `fault` says what has not happened, if the caller knows for whom it waits.
         """
         self._look_for_failures()
-        self.watch()
+        if self.watch is not None:
+            self.watch()
         if self._long_waits is not None:
             wait = self._calls, self._waiting()  # the latter grows when a wait ends
             self._long_waits.look(wait, lambda: f"{self._name}; {fault or self._missing()}")

@@ -29,7 +29,14 @@ _FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 _communicators: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
 
 
-@added_attributes(_first=True, _needs_gradients=True, _given=lambda old: list(old._params))
+@added_attributes(
+    _first=True,
+    _needs_gradients=True,
+    _given=lambda old: list(old._params),
+    _module=None,
+    _unchanged=None,
+    _shared=lambda old: SharedState(old.strategy),
+)
 class Replica:
     """One rank's copy of a model whose parameters are a list of arrays.
 

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
@@ -65,6 +66,7 @@ _SYNC_INTERVAL = 10  # generations between synchronisations of islands without m
 _LONG = 300  # maximum length of a point in a message
 
 
+@added_attributes(_doubts_names=False)
 class Search:
     """Minimizes an objective by one or more algorithms, over all ranks.
 

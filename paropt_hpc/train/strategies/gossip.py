@@ -76,6 +76,7 @@ def _balanced(topology: Topology, rank: int) -> Topology | None:
     return undirected(topology) if known else None
 
 
+@added_attributes(_index=None, _steps_taken=0)
 class Mixing(Strategy):
     """Base of gossip strategies: a topology, a step number, parameters that differ by rank.
 
@@ -127,8 +128,9 @@ class Mixing(Strategy):
                     f"{rank}; pass the same arguments, and give a random graph a seed"
                 )
                 raise on_every_rank(error)
-        self._counts = self.comm._transport.cached(StepCounts)
-        self._index, self._steps_taken = self._counts.add(self.comm._transport), 0
+        if others:  # a single rank can be pickled, which the counts cannot
+            self._counts = self.comm._transport.cached(StepCounts)
+            self._index, self._steps_taken = self._counts.add(self.comm._transport), 0
 
     def _begin_step(self) -> None:
         """Note that this rank needs the others to take a further step; may be repeated."""
@@ -483,6 +485,7 @@ class PushSumConfig(MixingConfig):
         return PushSum(*self.mixing(parts))
 
 
+@added_attributes(_undirected=None)
 class ChocoGossip(Mixing):
     r"""Gossip with compressed messages [1]_, algorithm 2.
 
