@@ -272,14 +272,16 @@ def with_defaults_of_then(config: Config) -> Config:
         and _read_early(Path(folder))
     ):
         config = config.model_copy(update={"data": config.data.as_early()})
-    affected = now.name in ("localsgd", "gossip") or config.data.scale == "auto"
+    # Without metrics, a config.toml may be the user's own file.
+    has_gossiped = now.name == "gossip" and folder and Path(folder, "metrics.jsonl").exists()
+    affected = has_gossiped or now.name == "localsgd" or config.data.scale == "auto"
     if not affected or folder is None or not Path(folder, "config.toml").exists():
         return config
     stored = stored_config(Path(folder))
     if (stored.data.scale, config.data.scale) == ("max", "auto"):
         data = config.data.model_copy(update={"scale": "max"})
         config = config.model_copy(update={"data": data})
-    if stored.strategy.name == "gossip" and stored.strategy.get("overlap") is None:
+    if has_gossiped and stored.strategy.get("overlap", False) is None:
         config = _with_overlap(config, None)
     if now.name != "localsgd":
         return config

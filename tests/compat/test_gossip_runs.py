@@ -29,7 +29,9 @@ def resume(name, overlap):
 
 
 @pytest.mark.parametrize("first", [False, True])
-def test_another_overlap_is_refused(first):
+def test_another_overlap_is_refused(settings, first):
+    Path("stopped/new").mkdir(parents=True)
+    Path("stopped/new/config.toml").write_text(settings.read_text())  # the user's, not a run's
     loss = resume("new", first).final_loss
     with pytest.raises(ConfigError, match=rf"strategy\.overlap was {first}"):
         resume("new", not first)
