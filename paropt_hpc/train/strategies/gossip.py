@@ -19,7 +19,7 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from pydantic import Field
 
-from paropt_hpc._deprecation import compat
+from paropt_hpc._deprecation import added_attributes, compat
 from paropt_hpc.comm import (
     Communicator,
     PushTopology,
@@ -76,6 +76,7 @@ def _balanced(topology: Topology, rank: int) -> Topology | None:
     return undirected(topology) if known else None
 
 
+@added_attributes(_index=None, _steps_taken=0)
 class Mixing(Strategy):
     """Base of gossip strategies: a topology, a step number, parameters that differ by rank.
 
@@ -127,8 +128,9 @@ class Mixing(Strategy):
                     f"{rank}; pass the same arguments, and give a random graph a seed"
                 )
                 raise on_every_rank(error)
-        self._counts = self.comm._transport.cached(StepCounts)
-        self._index, self._steps_taken = self._counts.add(self.comm._transport), 0
+        if others:  # a single rank can be pickled, which the counts cannot
+            self._counts = self.comm._transport.cached(StepCounts)
+            self._index, self._steps_taken = self._counts.add(self.comm._transport), 0
 
     def _begin_step(self) -> None:
         """Note that this rank needs the others to take a further step; may be repeated."""
@@ -206,6 +208,7 @@ class MixingConfig(StrategyConfig):
         return parts.comm, parts.optimizer(), make(self.topology, parts.comm.size)
 
 
+@added_attributes(bits=None, overlap=False, _copies=None)
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -381,6 +384,7 @@ class GossipConfig(MixingConfig):
         )
 
 
+@added_attributes(_scratch=lambda old: old._biased[:-1].copy())
 class PushSum(Mixing):
     """Stochastic gradient push [1]_: gossip over any directed, connected topology.
 
@@ -397,6 +401,9 @@ class PushSum(Mixing):
        distributed deep learning", ICML 2019, algorithm 1.
     """
 
+    #: the parameters before a state was loaded; a caller who leaves them has written nothing
+    _outdated: Array | None = None
+
     def __init__(
         self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology
     ) -> None:
@@ -408,7 +415,7 @@ class PushSum(Mixing):
         super().start(params)
         self._biased = namespace(params).ones(params.size + 1, params.dtype)
         self._biased[:-1] = params
-        self._scratch = namespace(params).empty_like(params)
+        self._scratch, self._outdated = namespace(params).empty_like(params), None
 
     def _written(self, params: Array) -> Array:
         """Return the change of the biased parameters by what the caller has written to `params`.
@@ -417,6 +424,8 @@ class PushSum(Mixing):
         ranks with many neighbors count more. Beside an optimizer of ours, the values are kept.
         """
         xp, weight = namespace(params), self._biased[-1]
+        if self._outdated is not None and (params == self._outdated).all():
+            return xp.zeros_like(params)
         xp.divide(self._biased[:-1], weight, out=self._scratch)
         xp.subtract(params, self._scratch, out=self._scratch)
         if self.optimizer.lr:
@@ -433,6 +442,7 @@ class PushSum(Mixing):
         biased = self._biased[:-1]
         biased += self._written(params)
         biased -= params
+        self._outdated = None
         self._adapt(params, gradient, samples)
         biased += params
         self._mix(self._biased)
@@ -451,6 +461,7 @@ class PushSum(Mixing):
         """Replace the parameters of all ranks by their mean, in place; collective."""
         super().finish(params)
         self._biased[:-1], self._biased[-1] = params, 1
+        self._outdated = None
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, no copy; local."""
@@ -459,6 +470,8 @@ class PushSum(Mixing):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         super().load_state_dict(state)
+        if self._outdated is None:
+            self._outdated = self._biased[:-1] / self._biased[-1]
         self._biased[:] = state["biased"]
 
 
@@ -472,6 +485,7 @@ class PushSumConfig(MixingConfig):
         return PushSum(*self.mixing(parts))
 
 
+@added_attributes(_undirected=None)
 class ChocoGossip(Mixing):
     r"""Gossip with compressed messages [1]_, algorithm 2.
 
