@@ -214,7 +214,8 @@ class FewBits(ByNodes):
 
     def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
         if self.bits < 2:
-            return TopKShare(nodes, peers, self.shapes or [(n,)], self.bits, self._start_steps)
+            shapes = self.shapes or [(n,)]
+            return TopKShare(nodes, peers, shapes, self.bits, self._start_steps, Passes().buffer)
         return _QuantizedShare(nodes, peers, n, self.bits, xp)
 
 

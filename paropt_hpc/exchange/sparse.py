@@ -237,7 +237,12 @@ def _checked(
         raise ValueError(f"op must be sum or mean, got {op!r}")
     if not device.is_device(dense):
         message, dense = host_array(message, "message"), host_array(dense, "dense_out")
-        dense = dense.reshape(-1) if dense.flags.c_contiguous else dense
+        if not dense.flags.c_contiguous:
+            raise ValueError(
+                f"dense_out must be contiguous in C order, got the strides {dense.strides}; pass "
+                "numpy.ascontiguousarray(...) and keep that array"
+            )
+        dense = np.asarray(dense).reshape(-1)
     memory = memory_of(dense)
     memory.check_array("message", message, (np.dtype(np.uint8),))
     n = memory.check_array("dense_out", dense, FLOATS, writable=True).size

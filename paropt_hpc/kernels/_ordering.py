@@ -31,6 +31,8 @@ def in_order(indices: Any, values: Any, n: int) -> tuple[Any, Any]:
     check_counts(n, indices.size)
     _check_range(indices, n)
     indices = np.require(indices, index_dtype(n), ["C", "A"])
+    if type(values) is np.ndarray:
+        values = np.require(values, requirements=["C", "A"])
     if (indices[:-1] < indices[1:]).all():
         return indices, values
     if isinstance(values, Quantized):

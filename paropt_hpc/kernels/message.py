@@ -146,8 +146,7 @@ def encode(
     TypeError
         If an array has the wrong dtype.
     ValueError
-        If an index occurs twice or is not below n, or an array is strided, misaligned, read-only
-        or too short.
+        If an index occurs twice or is not below n, or `out` is strided, read-only or too short.
     """
     n, _ = check_counts(n)
     try:

@@ -85,9 +85,25 @@ def test_bits_are_those_of_few_bits(comm, bits):
     average, exchange = Averager(comm, bits=bits), FewBits(comm, bits)
     exchange.shapes = [(70, 64), (64,), (1,)]
     exchange.start(4545, np.dtype("f4"))
-    for step in range(3):
+    for step, factor in enumerate([1, 1, 1, 0.01, 1]):
         exchange.finish(expected := flat(drawn(comm.rank, step)))
         assert np.array_equal(flat(average(drawn(comm.rank, step))), expected)
+        exchange.note_clipping(factor), average.note_clipping(factor)
+
+
+@pytest.mark.parametrize("options", METHODS[:5], ids=str)
+def test_nan_reaches_all_ranks_at_once_and_spares_the_next_step(comm, options):
+    average, x = Averager(comm, **options), drawn(comm.rank, 0)[0]
+    assert np.isnan(average(x if comm.rank else x * np.nan)).any()
+    assert np.isfinite(average(x)).all()
+
+
+@pytest.mark.mpi(min_size=2)
+def test_warns_of_a_compressed_loss_and_of_parameters_that_it_cannot_change(comm, caplog):
+    Averager(comm, bits=4)((np.ones(5000), 0.25))
+    assert ("scalars are compressed" in caplog.text) == (comm.rank == 0)
+    with pytest.warns(UserWarning, match="out=model"):
+        Averager(comm, topology="ring")(iter([np.ones(3)]))
 
 
 @pytest.mark.parametrize("options", GOSSIP, ids=str)

@@ -1,7 +1,7 @@
 """Low-rank plus Top-k for one rank's share of a flat gradient."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -35,6 +35,7 @@ class TopKShare:
         shapes: Sequence[tuple[int, ...]],
         bits: float,
         start_steps: int,
+        buffer: Callable[[int, int], Array] | None = None,
     ) -> None:
         regions = plan.consecutive(shapes)
         shares = plan.shares_of(regions, nodes.shares)
@@ -46,7 +47,8 @@ class TopKShare:
         self._mean: TopKMean | None = None
         if nodes.local_rank < len(layouts):
             self._key = plan.key_of((*layouts, peers.size, bits))
-            self._mean = TopKMean(peers, Operations(), layouts[nodes.local_rank], nodes.local_rank)
+            layout = layouts[nodes.local_rank]
+            self._mean = TopKMean(peers, Operations(), layout, nodes.local_rank, buffer=buffer)
 
     def average(self, own: Array) -> int:
         """Replace the share by the mean; a matrix with a NaN on one peer is NaN on all."""

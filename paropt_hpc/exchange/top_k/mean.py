@@ -1,7 +1,7 @@
 """Averages one chunk of a gradient, step after step."""
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -38,8 +38,11 @@ class TopKMean:
         turn: int = 0,
         *,
         holds: bool = False,
+        buffer: Callable[[int, int], Array] | None = None,
     ) -> None:
         self._peers, self._ops, self._turn = peers, ops, turn
+        # A caller without late entries, which outlive a step, may reuse the messages' memory.
+        self._reused = buffer
         self._arrays = Codec(ops, layout, holds=holds)
         self._codec: Codec = self._arrays.fastest()
         self._formats: dict[tuple[range, Code], Format] = {}
@@ -126,7 +129,9 @@ class TopKMean:
 
     def _exchange(self, form: Format) -> Messages:
         pack, combine = partial(self._codec.pack, form), partial(self._codec.combine, form)
-        data = owners.allreduce(self._peers, form.sizes, self._buffer, pack, combine)
+        data = owners.allreduce(
+            self._peers, form.sizes, self._reused or self._buffer, pack, combine
+        )
         return Messages(form, data)
 
     def _buffer(self, _: int, size: int) -> Array:

@@ -1,5 +1,6 @@
 """One call in place of an ``Allreduce``, with compression or by gossip."""
 
+import warnings
 from collections.abc import Iterator, ValuesView
 from copy import deepcopy
 from typing import Any
@@ -16,15 +17,20 @@ from paropt_hpc.train._averager.methods import ByGossip, Step, method_for
 from paropt_hpc.train._averager.packing import Packing
 
 _PLAIN = (np.ndarray, list, tuple, dict, type(None))
+_RETURNS_COPIES = (
+    "gossip returns new arrays and leaves its input alone; to mix the parameters of a PyTorch "
+    "model in place, call gossip(model, out=model)"
+)
 
 
 class Averager:
     """Averages arrays over all ranks, or mixes them with those of the neighbors.
 
     The constructor, every call and `finish` are collective. An `Averager` learns the shapes in its
-    first call, so make one for each model. It never broadcasts: if your ranks must start from equal
-    parameters, use one seed or a broadcast of your own. Fewer than 4,096 entries in all are sent
-    uncompressed.
+    first call, and keeps state for each entry. So pass all arrays of a step in one call, and make
+    another `Averager` for anything else, even of the same shape. It does not broadcast: if your
+    ranks must start from equal parameters, use one seed or a broadcast of your own. Fewer than
+    4,096 entries in all are sent uncompressed.
 
     Parameters
     ----------
@@ -81,7 +87,7 @@ class Averager:
             Floats of NumPy, PyTorch, JAX, CuPy or Numba, which are not changed. Gossip also takes a
             PyTorch module that is `out` too, and mixes its parameters that require a gradient.
         out : like `arrays`, optional
-            Receives the result, so that nothing is allocated. It may be `arrays` itself.
+            Receives the result, so that no array is allocated. It may be `arrays` itself.
 
         Returns
         -------
@@ -104,15 +110,33 @@ class Averager:
         Parameters
         ----------
         arrays, out
-            As in a call. The buffers of a module, such as BatchNorm's statistics, are averaged too.
+            As in a call. The buffers of a module, such as BatchNorm's statistics, are averaged too;
+            those of integers get the values of rank 0. Without `topology`, a module's parameters
+            are left alone.
         """
-        result = self._apply(self._method.finish, arrays, out)
-        if _module_state.is_module(arrays):
+        is_module = out is arrays and _module_state.is_module(arrays)
+        if self._gossips or not is_module:
+            out = self._apply(self._method.finish, arrays, out)
+        if is_module:
             buffers = dict(arrays.named_buffers())
             lines = [f"{name} of shape {tuple(one.shape)}" for name, one in buffers.items()]
             self._agree(lines, "have the same buffers")
             _module_state.average(self.comm, buffers.values(), True)
-        return result
+        return out
+
+    def note_clipping(self, factor: float) -> None:
+        """Say by what the loop has multiplied the last mean; local.
+
+        Below 2 bits, a loop that clips its gradients calls this in every step and on all ranks. The
+        part of a spike that has not arrived yet is then scaled down too.
+
+        Parameters
+        ----------
+        factor : float
+            1 if the gradient was not clipped.
+        """
+        if not isinstance(self._method, ByGossip):
+            self._method.part.note_clipping(float(factor))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, with tensors if the arrays are tensors; local."""
@@ -150,6 +174,8 @@ class Averager:
                 params = {name: one for name, one in out.named_parameters() if one.requires_grad}
                 self._apply(step, params, params)
                 return out
+            if out is None and self._gossips and isinstance(arrays, Iterator):
+                warnings.warn(_RETURNS_COPIES, stacklevel=3)
             arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
         packing = self._packing or self._start(arrays)
         try:

@@ -14,6 +14,11 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.memory import ALL_FLOATS
 
+FOR_MODULES = (
+    "gossip takes a module in place, as gossip(model, out=model); to average its gradients, set "
+    "grads = [p.grad for p in model.parameters()] and call average(grads, out=grads)"
+)
+
 _FLOATS = {dtype.name: dtype for dtype in ALL_FLOATS}
 
 
@@ -39,21 +44,24 @@ def viewed(leaf: Any, name: str) -> Any:
         raise ConfigError(f"{name} is traced by JAX; call the Averager outside of jit and grad")
     if isinstance(leaf, (np.ndarray, np.generic, float, int)) or _is_jax(leaf):
         return np.asarray(leaf)
-    if hasattr(leaf, "named_buffers"):
-        raise ConfigError(
-            f"{name} is a module, which only gossip takes, and in place: gossip(model, out=model); "
-            "to average gradients, pass [p.grad for p in model.parameters()]"
-        )
     if not device.is_device(leaf):
         raise ConfigError(
             f"{name} must be an array of NumPy, PyTorch, JAX, CuPy or Numba, got "
-            f"{type(leaf).__name__}; put arrays into lists, tuples or dicts, alike in every call"
+            f"{type(leaf).__name__}; {_remedy(leaf)}"
         )
     if reason := device.why_none():
         raise ConfigError(f"{name} is on a GPU, but {reason}")
     if not device.view(leaf).contiguous:
         raise ConfigError(f"{name} is on a GPU and must be C-contiguous there; pass a copy")
     return leaf
+
+
+def _remedy(leaf: Any) -> str:
+    if leaf is None:
+        return "pass zeros for a missing gradient, as zero_grad(set_to_none=False) does"
+    if hasattr(leaf, "named_buffers"):
+        return FOR_MODULES
+    return "put arrays into lists, tuples or dicts, as jax.tree.flatten does"
 
 
 def form_of(view: Any, name: str) -> tuple[tuple[int, ...], np.dtype[Any]]:

@@ -1,5 +1,6 @@
 """The exchange or the gossip that the options of an `Averager` stand for."""
 
+import logging
 import zlib
 from collections.abc import Callable
 from functools import partial
@@ -14,7 +15,7 @@ from paropt_hpc.comm.topology import from_matrices, make
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train.strategies.gossip import Gossip
 
@@ -28,8 +29,9 @@ class ByExchange:
     def __init__(self, comm: Communicator, density: float | None, bits: float | None) -> None:
         self.part: Exchange = Dense(comm, overlap=False)
         self.options = "no compression"
-        if density is not None:
-            self.part, self.options = Sparse(comm, TopK(density)), f"density={float(density)}"
+        self._top_k = None if density is None else TopK(float(density))
+        if self._top_k is not None:
+            self.part, self.options = Sparse(comm, self._top_k), f"density={self._top_k.density}"
         elif bits is not None:
             self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
@@ -42,6 +44,12 @@ class ByExchange:
         zero_copy = self._dense and packing.xp is np and len(packing.forms) > 1
         packing.allocate(self._comm.empty if zero_copy else packing.xp.empty)
         self._index = self._counts.add(self._comm._transport)
+        if not self._dense and self._comm.rank == 0 and any(not s for s, _ in packing.forms):
+            logging.getLogger(__name__).warning(
+                "paropt: with %s, scalars are compressed like the other entries; average a loss or "
+                "a metric by an Averager without options",
+                self.options,
+            )
 
     def stop(self) -> None:
         """Prepare another `start`, which clears all the state of an exchange."""
@@ -51,8 +59,12 @@ class ByExchange:
         self._counts.begun[self._index] += 1
         if self._dense:
             self._comm.allreduce(source, "mean", out=target)
-        else:
-            self.part._average_into(source, target)
+            return
+        self.part._average_into(source, target)
+        if self._top_k is not None and self._top_k.nonfinite:
+            # This result shows them on all ranks. The others would spoil many later steps.
+            residual = self._top_k.residual
+            residual[~namespace(residual).isfinite(residual)] = 0
 
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""

@@ -5,6 +5,7 @@ from copy import copy
 from typing import Any
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.train._averager.leaves import FOR_MODULES
 
 SAME_AS_FIRST = "as in the first call; make another Averager for other arrays"
 
@@ -33,6 +34,8 @@ class Structure:
         if self.is_leaf:
             return [tree]
         if _keys_of(tree) != self._keys or (self._keys is None and tree is not None):
+            if hasattr(tree, "named_buffers"):
+                raise ConfigError(f"{name}{self._path} is a module; {FOR_MODULES}")
             found = _described(_keys_of(tree)) or type(tree).__name__
             expected = _described(self._keys) or "None"
             raise ConfigError(f"{name}{self._path} is {found}, expected {expected} {SAME_AS_FIRST}")

@@ -63,6 +63,13 @@ def test_gossip_of_a_module_ends_with_the_mean_of_its_buffers(mpi):
     )
 
 
+def test_buffers_are_averaged_after_gradients_too(mpi):
+    average, model = Averager(mpi), nn.BatchNorm1d(3)
+    average(torch.ones(5))
+    model.running_mean += 2 * mpi.rank
+    assert average.finish(model, out=model).running_mean.tolist() == 3 * [mpi.size - 1]
+
+
 def test_the_sparse_sum_takes_the_result_of_topk(mpi):
     values, indices = torch.randn(50, requires_grad=True).topk(7)
     sparse_allreduce(mpi, message.encode(indices, values, 50), total := torch.empty(5, 10))
