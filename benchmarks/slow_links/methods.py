@@ -177,8 +177,8 @@ def loss_on(model: nn.Module, text: Tensor) -> float:
     return total.item() / len(starts)
 
 
-def schedule(step: int, steps: int) -> float:
+def schedule(step: int, steps: int, warmup: int = WARMUP) -> float:
     """Return the factor of the learning rate: a linear warm-up, then a cosine down to a tenth."""
-    if step < WARMUP:
-        return (step + 1) / WARMUP
-    return 0.55 + 0.45 * math.cos(math.pi * (step - WARMUP) / max(1, steps - WARMUP))
+    if step < warmup:
+        return (step + 1) / warmup
+    return 0.55 + 0.45 * math.cos(math.pi * (step - warmup) / max(1, steps - warmup))
