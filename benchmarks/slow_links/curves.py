@@ -4,9 +4,9 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from statistics import mean
 
-from harness.results import Result
+from harness.results import Result, read
 
-__all__ = ["best_rate", "rate_text", "search_rate", "steps_over_ddp"]
+__all__ = ["best_rate", "rate_text", "search_rate", "steps_over_ddp", "tuned_settings"]
 
 MOST_RATES = 5
 
@@ -50,6 +50,13 @@ def steps_over_ddp(ddp: Mapping[int, float], loss: float) -> float:
     at = min(max(1, sum(one < loss for one, _ in points)), len(points) - 1)
     (low, longer), (high, shorter) = points[at - 1 : at + 1]
     return max(ddp) / math.exp(longer + (shorter - longer) * (loss - low) / (high - low))
+
+
+def tuned_settings() -> Result:
+    """Return the ``lr`` and ``warmup`` that bench_tuned_ddp.py has found for DDP."""
+    reported = [run for run in read("tuned_ddp")["runs"] if run["seed"] == 0]
+    longest = max(reported, key=lambda run: run["steps"])
+    return {key: longest[key] for key in ("lr", "warmup")}
 
 
 def _loss(run: Result) -> float:
