@@ -6,6 +6,7 @@ losses: it trains the GPT of bench_methods.py on a ring of 4 and a mesh of 16 ra
 rates that were best for plain gossip there. times: as in bench_uneven.py, ranks sleep until a
 gradient has taken 60 ms, here on an emulated link of 100 Mbit/s and 50 ms. The methods take turns,
 in a loop of the user's own; gossip is also timed with the exchange of losses of ``paropt train``.
+Gossip in 4 bits is timed with mixing momentum, whose losses are those of bench_gossip_steps.py.
 """
 
 import sys
@@ -32,6 +33,7 @@ from paropt_hpc.comm.emulated_link import sleep_until
 from paropt_hpc.torch import PeriodicSync
 from paropt_hpc.train import SGD
 from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
+from paropt_hpc.train.strategies._mixing_weights import default_momentum
 
 PLAIN = {4: "gossip on a ring", 16: "gossip on a mesh"}
 LINK, TURNS, STEPS = (1e8, 0.05), 3, 2 * LOSS_SYNC_INTERVAL
@@ -49,6 +51,8 @@ def stepper(method: str, comm: Communicator) -> Callable[[], object]:
         return lambda: (optimizer.step(), sync.step())
     params, noise = torch.randn(2, sum(map(torch.numel, model.parameters()))).numpy()
     strategy = engine.strategy_of(method.removesuffix(IN_ENGINE), comm, SGD(1e-3), SIZES["steps"])
+    if engine.OVERLAPPED in method:
+        strategy.mixing_momentum = default_momentum(strategy.topology, 4, overlap=True)
     strategy.start(params)
     return lambda: strategy.step(params, noise.copy())
 

@@ -25,6 +25,10 @@ WAYS = {
     "plain": lambda comm, own: Gossip(comm, own, topology.torus(comm.size)),
     "bits": lambda comm, own: Gossip(comm, own, topology.star(comm.size), bits=4),
     "both": lambda comm, own: Gossip(comm, own, topology.ring(comm.size), bits=4, overlap=True),
+    "momentum": lambda comm, own: Gossip(comm, own, topology.star(comm.size), mixing_momentum=0.9),
+    "all": lambda comm, own: Gossip(
+        comm, own, topology.ring(comm.size), bits=4, overlap=True, mixing_momentum=0.8
+    ),
     "push": lambda comm, own: PushSum(comm, own, topology.star(comm.size)),
     "choco": lambda comm, own: ChocoGossip(comm, own, topology.ring(comm.size), TopK(0.5)),
     "local": lambda comm, own: LocalSGD(comm, own, period=2),
@@ -122,7 +126,7 @@ def test_a_replica_resumes_exactly(comm, way):
     assert np.array_equal(x, y)
 
 
-@pytest.mark.parametrize("way", ["plain", "bits", "both", "push", "choco"])
+@pytest.mark.parametrize("way", ["plain", "bits", "both", "momentum", "push", "choco"])
 def test_later_steps_talk_to_neighbors_only(comm, way):
     replica, operations = Replica(WAYS[way](comm, None), [np.zeros(N)]), set()
     replica.step()

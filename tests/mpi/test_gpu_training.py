@@ -31,6 +31,7 @@ WAYS = {
         "compress": {"method": "topk", "density": 0.2},
     },
     "gossip": {"strategy": {"name": "gossip", "topology": "one-peer-exponential"}},
+    "gossip momentum": {"strategy": {"name": "gossip"}},
     "gossip bits": {"strategy": {"name": "gossip", "bits": 4, "overlap": True}},
     "tracking": {"strategy": {"name": "gossip", "tracking": True, "order": "combine-then-adapt"}},
     "push-sum": {"strategy": {"name": "push-sum", "topology": "exponential"}},

@@ -16,7 +16,8 @@ from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Gossip, LocalSGD, Push
 pytestmark = pytest.mark.mpi(min_size=2)
 
 N = 5000
-COPIES = [{"bits": 4}, {"overlap": True}, {"bits": 4, "overlap": True}]
+COPIES = [{"bits": 4}, {"overlap": True}, {"bits": 4, "overlap": True, "mixing_momentum": 0.8}]
+EXACT = [{}, {"mixing_momentum": 0.9}]
 
 
 def gossip(comm, **options):
@@ -93,7 +94,7 @@ def test_masks_and_a_nan_that_is_undone_are_accepted(comm, options):
 
 
 @pytest.mark.parametrize("steps", [(4, 3), (3, 6), (1, 0)])
-@pytest.mark.parametrize("way", [{}, *COPIES, PushSum, ChocoGossip])
+@pytest.mark.parametrize("way", [*EXACT, *COPIES, PushSum, ChocoGossip])
 def test_unequal_steps_are_named(doomed, way, steps):
     if isinstance(way, dict):
         strategy = gossip(doomed, **way)
@@ -152,7 +153,7 @@ def test_overlap_moves_data_without_a_new_thread(comm, monkeypatch):
     assert all(copy.all() for copy in replica.strategy._copies._copies)
 
 
-@pytest.mark.parametrize("options", [{}, *COPIES])
+@pytest.mark.parametrize("options", [*EXACT, *COPIES])
 @pytest.mark.parametrize("saved_at", [0, 3])
 def test_ranks_that_start_apart_keep_their_mean_and_resume(comm, options, saved_at):
     def mix(strategy, vector, steps):

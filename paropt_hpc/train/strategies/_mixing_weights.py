@@ -1,8 +1,11 @@
 """The weights with which gossip keeps the mean and is stable; no MPI."""
 
+from typing import NamedTuple
+
 import numpy as np
 
 from paropt_hpc.comm import PushTopology, Topology
+from paropt_hpc.comm.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
 
 _ROUNDING = 1e-5  # of a sum of weights, which may have been computed in float32
@@ -15,6 +18,18 @@ _MAX_LATE_EIGENVALUE = 0.9
 # With overlap, a rank's last update is not mixed yet, so that the ranks differ more. Stronger
 # weights make up for it: this factor suits updates with momentum, and costs little without.
 _LATE_GAIN = 2
+# Momentum repeats a rounding error too. These factors on the weights keep the energy that returns
+# at what `_MAX_EIGENVALUE` admits without momentum.
+_MOMENTUM_DAMPING = {2: 0.38, 3: 0.75}
+_MAX_SOLVED_RANKS = 512  # above, eigenvalues take too long and a bound serves
+
+
+class Rule(NamedTuple):
+    """The constants of a step; `stable_factors` explains the first two."""
+
+    gain: float
+    share: float
+    momentum: float
 
 
 def _rows(topology: Topology | PushTopology, step: int = 0) -> list[Neighbors]:
@@ -43,6 +58,63 @@ def undirected(topology: Topology | PushTopology) -> Topology:
     return Topology(f"undirected {topology.name}", topology.size, steps)
 
 
+def is_symmetric(topology: Topology | PushTopology) -> bool:
+    """Return whether all steps have the same, symmetric mixing matrix."""
+    weights = {
+        (i, j): w
+        for i, row in enumerate(_rows(topology))
+        for j, w in zip(row.sources, row.weights, strict=True)
+    }
+    return topology.period == 1 and all(
+        abs(weights.get((j, i), 0) - w) < 1e-6 for (i, j), w in weights.items()
+    )
+
+
+def takes_momentum(topology: Topology | PushTopology) -> bool:
+    """Return whether momentum is stable; complex eigenvalues or changing edges can break it."""
+    return is_periodic(topology) and is_symmetric(topology)
+
+
+def default_momentum(topology: Topology | PushTopology, bits: int | None, overlap: bool) -> float:
+    """Return the momentum that keeps ranks closest under an optimizer's smooth updates, or 0."""
+    if not takes_momentum(topology):
+        return 0.0
+    if bits == 2:  # with more, rounding errors fade too slowly
+        return 0.6
+    return 0.8 if overlap else 0.9
+
+
+def mixing_rule(
+    topology: Topology | PushTopology, bits: int, overlap: bool, momentum: float
+) -> Rule:
+    """Return constants that are stable with any momentum below 1.
+
+    With momentum, the eigenvalues of I - W are scaled to at most 1. Without overlap, SGD is then
+    stable wherever it is with all-reduce. With overlap, an oscillation from step to step gets the
+    same bound as in `stable_factors`; a momentum m scales it by (1 + 2 m) / (1 + m).
+    """
+    if not momentum:
+        return Rule(*stable_factors(topology, bits, overlap), 0.0)
+    gain, share = _MOMENTUM_DAMPING.get(bits, 1.0) / max(1.0, _largest_eigenvalue(topology)), 1.0
+    if overlap and bits != 2:  # whose weights are weak enough, and whose copies lag anyway
+        # A copy must follow faster than the momentum decays, or their two delays oscillate.
+        share = max(0.5, 1 - 1.5 * (1 - momentum))
+        gain *= _MAX_LATE_EIGENVALUE * (2 - share) / share * (1 + momentum) / (1 + 2 * momentum)
+    return Rule(gain, share, momentum)
+
+
+def _largest_eigenvalue(topology: Topology | PushTopology) -> float:
+    """Return that of I - W, without the last digits, in which processors differ."""
+    rows = _rows(topology)
+    diagonal = np.array([1 - row.own_weight for row in rows])
+    if topology.size > _MAX_SOLVED_RANKS:
+        return float(2 * diagonal.max())  # by Gershgorin's theorem
+    negated = np.diag(-diagonal)
+    for rank, row in enumerate(rows):
+        negated[rank, list(row.sources)] = row.weights
+    return round(-float(np.linalg.eigvalsh(negated)[0]), 7)
+
+
 def stable_factors(
     topology: Topology | PushTopology, bits: int, overlap: bool
 ) -> tuple[float, float]:
@@ -59,14 +131,7 @@ def stable_factors(
     damped = min(largest, _MAX_EIGENVALUE.get(bits, 2))
     if not overlap or bits == 2:
         return damped / largest, 1.0
-    weights = {
-        (i, j): w
-        for i, row in enumerate(rows)
-        for j, w in zip(row.sources, row.weights, strict=True)
-    }
-    if topology.period == 1 and all(
-        abs(weights.get((j, i), 0) - w) < 1e-6 for (i, j), w in weights.items()
-    ):
+    if is_symmetric(topology):
         share = 2 * _MAX_LATE_EIGENVALUE / (_LATE_GAIN * largest + _MAX_LATE_EIGENVALUE)
         return _LATE_GAIN, min(1.0, share)
     return min(1.0, _MAX_LATE_EIGENVALUE / largest), 1.0

@@ -18,7 +18,7 @@ from paropt_hpc.comm._neighbor_transfer import NeighborTransfer, polling_thread
 from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels import _gossip, few_bits
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
-from paropt_hpc.train.strategies._mixing_weights import stable_factors
+from paropt_hpc.train.strategies._mixing_weights import Rule
 
 # Copies stay finite, so a message ends with the number of its sender's parameters that are not.
 _COUNT_BYTES = 8
@@ -41,9 +41,11 @@ class PublicCopies:
         self,
         comm: Communicator,
         topology: Topology | PushTopology,
+        rule: Rule,
+        params: Array,
+        *,
         bits: int,
         overlap: bool,
-        params: Array,
     ) -> None:
         self._comm, self._bits, self._overlap = comm, bits, overlap
         self._steps = [topology.neighbors(comm.rank, step) for step in range(topology.period)]
@@ -62,9 +64,9 @@ class PublicCopies:
         self._thread = polling_thread() if overlap else None
         self._transfer: NeighborTransfer | None = None
         self._restored = self._lost = False
-        self._gain, self._share = stable_factors(topology, bits, overlap)
+        self._gain, self._share, self._momentum = rule
 
-    def mix(self, params: Array, step: int) -> None:
+    def mix(self, params: Array, velocity: Array | None, step: int) -> None:
         """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
         host = to_host(params)
         if self._restored:
@@ -74,10 +76,10 @@ class PublicCopies:
             self._send(self._whole, step - 1, counted=0).wait()
             self._restored = False
         if self._overlap:
-            self._pull(host, step - 1)
-        self._publish(host, step)
+            self._pull(host, velocity, step - 1)
+        self._publish(host, velocity, step)
         if not self._overlap:
-            self._pull(host, step)
+            self._pull(host, velocity, step)
         copy_to_device(host, params)
 
     def restore(self, own: Array | None) -> None:
@@ -114,13 +116,19 @@ class PublicCopies:
         self.own[:] = to_host(values)
         self.own[~np.isfinite(self.own)] = 0
 
-    def _publish(self, params: Array, step: int) -> None:
+    def _publish(self, params: Array, velocity: Array | None, step: int) -> None:
         self._nonfinite[0][0] = _gossip.publish(
-            params, self.own, self._share, self._bits, self._message
+            params,
+            self.own,
+            self._share,
+            self._bits,
+            self._message,
+            velocity=velocity,
+            momentum=self._momentum,
         )
         self._transfer = self._send(self._messages, step, counted=self._message.size)
 
-    def _pull(self, params: Array, step: int) -> None:
+    def _pull(self, params: Array, velocity: Array | None, step: int) -> None:
         if arrived := self._wait():
             self._check_sources(step)
         decodes = arrived and self._bits
@@ -128,7 +136,7 @@ class PublicCopies:
             (self._copies[j], self._arrived[j] if decodes else None, self._gain * weight)
             for j, weight in enumerate(self._steps[step % len(self._steps)].weights)
         ]
-        _gossip.pull(params, self.own, self._bits, neighbors)
+        _gossip.pull(params, self.own, self._bits, neighbors, velocity)
 
     def _send(self, buffers: list[Array], step: int, counted: int) -> NeighborTransfer:
         targets, sources, _, _ = self._steps[step % len(self._steps)]

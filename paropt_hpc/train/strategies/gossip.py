@@ -6,6 +6,7 @@ One step of a rank, with x its parameters, g its gradient and W the mixing matri
 adapt-then-combine   x <- W (x - lr g(x))
 combine-then-adapt   x <- W x - lr g(x)
 gradient tracking    y <- W y + g - (last g), then adapt-then-combine with y for g
+mixing momentum      adapt, then x <- W (x + m p), with p the last move of the mixing
 push-sum             the same on (x, 1) with columns that sum to one, for directed graphs
 CHOCO                adapt, then mix public copies, which compressed messages update
 ===================  ==================================================================
@@ -14,6 +15,7 @@ CHOCO                adapt, then mix public copies, which compressed messages up
 """
 
 import logging
+from numbers import Real
 from typing import Annotated, Any, Literal
 
 import numpy as np
@@ -32,13 +34,20 @@ from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.kernels.arrays import Array, all_finite, clip, namespace, norm
+from paropt_hpc.kernels.arrays import Array, all_finite, clip, namespace, norm, to_host
 from paropt_hpc.kernels.few_bits import BITS
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
-from paropt_hpc.train.strategies._mixing_weights import keeps_mean, undirected
+from paropt_hpc.train.strategies._exact_mixing import ExactMixing
+from paropt_hpc.train.strategies._mixing_weights import (
+    default_momentum,
+    keeps_mean,
+    mixing_rule,
+    takes_momentum,
+    undirected,
+)
 from paropt_hpc.train.strategies._public_copies import PublicCopies
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
@@ -46,6 +55,14 @@ __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum
 ORDERS = ("adapt-then-combine", "combine-then-adapt")
 _GAMMA = 0.4
 _NO_TRACKING = "tracking needs exact messages of the same step; leave it out, or bits and overlap"
+_NO_MOMENTUM = (
+    "mixing_momentum is stable only with fixed, symmetric weights, as on a ring or a mesh, without "
+    "tracking, and in the order adapt-then-combine; set it to 0"
+)
+
+
+def _adapts_first(order: str, overlap: bool | None) -> bool:
+    return order == "adapt-then-combine" or bool(overlap)
 
 
 def max_gamma(density: float, random: bool, signs: bool) -> float:
@@ -234,6 +251,18 @@ class Gossip(Mixing):
         With `bits` or `overlap`, a rank keeps a copy of its own parameters and of each neighbor's.
         Values can then leave the range of the neighbors' values, and so break bounds. A NaN does
         not spread: the neighbors warn, and raise `DivergenceError` ten steps later or in `finish`.
+    mixing_momentum : float
+        Nesterov's momentum on the move toward the neighbors [5]_, in [0, 1). It keeps the ranks
+        closer, for one more vector and no more traffic. Take 0.9, or 0.8 with `overlap`, or 0.6
+        with 2 bits. The weights must be fixed and symmetric, and are scaled to have no negative
+        eigenvalue. The mean is preserved, but values can leave the range of the neighbors' values.
+
+    Notes
+    -----
+    In plain gossip, SGD with momentum m is stable only while the rate times the largest curvature
+    is below (1 - m)(1 + e) / e, where -e is the lowest eigenvalue of the weights. For m = 0.9 that
+    is 0.4 on an even ring and 0.27 on a mesh of 16 ranks, against 3.8 with all-reduce. With
+    `mixing_momentum` and without `overlap`, the limit is that of all-reduce.
 
     References
     ----------
@@ -243,6 +272,8 @@ class Gossip(Mixing):
     .. [3] A. Nedic, A. Olshevsky, W. Shi, "Achieving geometric convergence for distributed
        optimization over time-varying graphs", SIAM J. Optim. 27(4), 2017, algorithm 1.
     .. [4] H. Tang et al., "Communication compression for decentralized training", NeurIPS 2018.
+    .. [5] Y. Nesterov, "A method of solving a convex programming problem with convergence
+       rate O(1/k^2)", 1983.
     """
 
     def __init__(
@@ -255,6 +286,7 @@ class Gossip(Mixing):
         *,
         bits: int | None = None,
         overlap: bool = False,
+        mixing_momentum: float = 0.0,
     ) -> None:
         super().__init__(comm, optimizer, topology)
         if order not in ORDERS:
@@ -266,7 +298,14 @@ class Gossip(Mixing):
         if tracking and (bits or overlap):
             raise ConfigError(_NO_TRACKING)
         self.topology = _balanced(topology, comm.rank) or topology
-        self.bits, self.overlap = bits, overlap
+        if not (isinstance(mixing_momentum, float | Real) and 0 <= mixing_momentum < 1):
+            raise ConfigError(f"mixing_momentum must be in [0, 1), got {mixing_momentum!r}")
+        plain = not tracking and _adapts_first(order, overlap)
+        if mixing_momentum and not (plain and takes_momentum(self.topology)):
+            raise ConfigError(f"{_NO_MOMENTUM} (got {topology.name}, {tracking=}, {order})")
+        self.bits, self.overlap, self.mixing_momentum = bits, overlap, float(mixing_momentum)
+        self._velocity: Array | None = None  # on the host; its sum over the ranks stays zero
+        self._exact: ExactMixing | None = None
         self._copies: PublicCopies | None = None
         self.order = order
         self.tracking = tracking
@@ -274,7 +313,10 @@ class Gossip(Mixing):
         self._last: Array | None = None  # this rank's gradient of the step before
 
     def _agreement(self) -> str:
-        return f"{super()._agreement()}, bits={self.bits}, overlap={self.overlap}"
+        return (
+            f"{super()._agreement()}, mixing_momentum={self.mixing_momentum}, "
+            f"bits={self.bits}, overlap={self.overlap}"
+        )
 
     @property
     def _returns_gradient(self) -> bool:
@@ -295,14 +337,25 @@ class Gossip(Mixing):
     def _allocate(self, params: Array) -> None:
         self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
         bits = 0 if self.sent_whole else int(self.bits or 0)
-        if self.comm.size > 1 and (bits or self.overlap):
-            self._copies = PublicCopies(self.comm, self.topology, bits, self.overlap, params)
+        if self.comm.size == 1 or not (bits or self.overlap or self.mixing_momentum):
+            return
+        rule = mixing_rule(self.topology, bits, self.overlap, self.mixing_momentum)
+        if rule.momentum:
+            self._velocity = np.zeros(params.size, params.dtype)
+        if bits or self.overlap:
+            self._copies = PublicCopies(
+                self.comm, self.topology, rule, params, bits=bits, overlap=self.overlap
+            )
+        else:
+            self._exact = ExactMixing(self.comm, self.topology, rule, params)
 
     def _mix(self, buffer: Array) -> None:
-        if self._copies is None:
-            super()._mix(buffer)
+        if self._copies is not None:
+            self._copies.mix(buffer, self._velocity, self._step)
+        elif self._exact is not None and self._velocity is not None:
+            self._exact.mix(buffer, self._velocity)
         else:
-            self._copies.mix(buffer, self._step)
+            super()._mix(buffer)
 
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
@@ -310,6 +363,8 @@ class Gossip(Mixing):
         if self._copies is not None and not all_finite(mean):
             self._copies.check_finite(params)
         params[:] = mean
+        if self._velocity is not None:
+            self._velocity[:] = 0
         if self._copies is not None:
             self._copies.restore(params)
 
@@ -318,7 +373,7 @@ class Gossip(Mixing):
         self._count_step()
         if self.tracking:
             gradient = self._track(gradient)
-        before = self.order == "combine-then-adapt" and not self.overlap
+        before = not _adapts_first(self.order, self.overlap)
         if before:
             self._mix(params)
         self._adapt(params, gradient, None if self.tracking else samples)
@@ -344,6 +399,8 @@ class Gossip(Mixing):
             state |= {"tracked": self._tracked, "last": self._last}
         if self._copies is not None:
             state["public"] = self._copies.own
+        if self._velocity is not None:
+            state["mixing_velocity"] = self._velocity
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -351,6 +408,9 @@ class Gossip(Mixing):
         super().load_state_dict(state)
         if self._copies is not None:
             self._copies.restore(state.get("public"))
+        if self._velocity is not None:
+            saved = state.get("mixing_velocity")
+            self._velocity[:] = 0 if saved is None else to_host(saved)
         if "tracked" in state:
             self._tracked, self._last = state["tracked"].copy(), state["last"].copy()
 
@@ -364,12 +424,23 @@ class GossipConfig(MixingConfig):
     tracking: bool = False  # follow an estimate of the mean gradient
     bits: Literal[2, 3, 4, 8] | None = None  # send quantized differences, in bits per parameter
     overlap: bool | None = False  # let a message travel during the next step
+    # momentum of the move toward the neighbors; a new run takes 0.6 to 0.9 where that is stable
+    mixing_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
+
+    def _stable_momentum(self) -> float:
+        """Return the momentum for a new run, which may resume on any number of ranks."""
+        if self.tracking or not _adapts_first(self.order, self.overlap):
+            return 0.0
+        # On fewer ranks, the directed topologies are symmetric too.
+        return default_momentum(make(self.topology, 4), self.bits, bool(self.overlap))
 
     def check(self, train: TrainConfig, compress: CompressConfig, exchange: ExchangeConfig) -> None:
         """Raise ValueError if settings exclude each other."""
         super().check(train, compress, exchange)
         if self.tracking and self.bits:
             raise ValueError(f"strategy.{_NO_TRACKING}")
+        if self.mixing_momentum and not self._stable_momentum():
+            raise ValueError(f"strategy.{_NO_MOMENTUM}")
 
     def build(self, parts: Parts) -> Gossip:
         """Return the strategy."""
@@ -377,7 +448,12 @@ class GossipConfig(MixingConfig):
         if self.overlap and self.tracking and parts.comm.rank == 0:  # earlier releases took both
             logging.getLogger(__name__).warning("strategy.overlap is not used: %s", _NO_TRACKING)
         return Gossip(
-            *self.mixing(parts), self.order, self.tracking, bits=self.bits, overlap=overlap
+            *self.mixing(parts),
+            self.order,
+            self.tracking,
+            bits=self.bits,
+            overlap=overlap,
+            mixing_momentum=self.mixing_momentum,
         )
 
 

@@ -114,6 +114,27 @@ def test_adam_equals_numpy(kind, dtype, decay, monkeypatch):
     assert native == outcome(trained)
 
 
+@pytest.mark.parametrize("bits", [0, 4])
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+def test_gossip_with_momentum_equals_its_reference(bits, dtype, monkeypatch):
+    def mixed():
+        params, own, other, velocity = vectors = np.random.default_rng(0).random((4, 9001), dtype)
+        vectors[:3, 7], other[8], params[9000] = -np.inf, np.inf, np.inf
+        velocity[9] = np.finfo(dtype).tiny
+        _gossip.extrapolate(params, velocity, 0.9)
+        assert velocity[9] == 0
+        sent = np.zeros(few_bits.nbytes(9001, 4), "u1")
+        assert _gossip.publish(params, own, 0.7, bits, sent, velocity=velocity, momentum=0.8) == 2
+        _gossip.pull(params, own, bits, [(other, sent if bits else None, 1 / 3)] * 2, velocity)
+        assert params[7:9].tolist() == [-np.inf, np.inf]
+        return sent, vectors
+
+    native = outcome(mixed)
+    monkeypatch.setattr(_gossip, "fast_path", lambda *_: None)
+    assert isinstance(native, bytes)
+    assert native == outcome(mixed)
+
+
 @pytest.mark.parametrize("bits", few_bits.BITS)
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 def test_gossip_equals_its_reference(bits, dtype, monkeypatch):
