@@ -10,6 +10,7 @@ them elsewhere. They never change a key that the user has set, nor a run that ha
   and CHOCO's ``gamma`` falls with the density.
 - With SGD, the density rises until the average entry is sent 20 times, or 50 with ``randomk``.
   ``topk`` and ``threshold`` get Nesterov momentum; ``randomk`` and signs get little or none.
+- Gossip mixes with momentum where that is stable.
 """
 
 import json
@@ -29,6 +30,7 @@ from paropt_hpc.train.config import DEFAULTS_FILE, Config, predates_defaults
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
+from paropt_hpc.train.strategies.gossip import GossipConfig
 
 __all__ = ["Defaults", "as_started", "with_fixed_defaults"]
 
@@ -86,6 +88,8 @@ class Defaults:
     def fit_exchange(self, parameters: int, ranks: int, steps: int) -> Config:
         """Choose density, momentum and the like, for a run of so many steps."""
         train, compress = self.config.train, self.config.compress
+        if isinstance(self.config.strategy, GossipConfig):
+            self._choose("strategy.mixing_momentum", self.config.strategy._stable_momentum())
         if compress.method == "none" or why_whole(parameters, ranks):
             return self.config
         own = ("train.lr", "train.momentum", "train.nesterov", "compress.momentum_correction")
@@ -158,7 +162,7 @@ def with_fixed_defaults(config: Config) -> Config:
     """Return the settings as releases without these rules understood them."""
     if config.data.scale == "auto":
         config = _with(config, "data.scale", "max")
-    for key in ("group", "gamma"):  # its other keys are left to `with_defaults_of_then`
+    for key in ("group", "gamma", "mixing_momentum"):  # for others, see `with_defaults_of_then`
         if key in dict(config.strategy):
             config = _with(config, f"strategy.{key}", config.strategy.get(key))
     tables = {name: getattr(config, name) for name in ("model", "train", "compress")}
