@@ -1,28 +1,75 @@
-"""Gossip in 4 bits with overlap on a slow link with a long latency."""
+"""The steps of gossip in 4 bits, and its speed with overlap on a link with a long latency."""
 
 from harness.layout import hardware, table, wrapped
-from harness.results import read
+from harness.results import Result, read
 from pages import methods
 
 PLAIN = {4: "gossip on a ring", 16: "gossip on a mesh"}
 IN_ENGINE = ", in paropt train"
 NAMES = {"4 bits": "all-reduce in 4 bits", "PeriodicSync": "`PeriodicSync`"}
+OVERLAPPED = ", 4 bits with overlap"
+TASKS = {"gpt": "GPT, AdamW", "cnn": "CNN, SGD", "cnn-two-texts": "CNN, SGD, code or prose"}
+
+
+def runs_of(name: str, **case: object) -> list[Result]:
+    """Return the runs of a result that have these values."""
+    return [run for run in read(name)["runs"] if case.items() <= run.items()]
+
+
+def over_ddp(runs: list[Result], task: str = "gpt") -> methods.Point:
+    """Compare runs with DDP's on their task."""
+    baselines = {
+        "gpt": runs_of("tuned_ddp"),
+        "cnn": runs_of("few_bits_steps", task="cnn-sgd"),
+        "cnn-two-texts": runs_of("gossip_steps", task=task),
+    }
+    return methods.point_of(runs, "", 0, baselines[task])
+
+
+def before_tuning(task: str, graph: str, ranks: int, overlap: bool) -> list[Result]:
+    """Return the GPT's runs with the short warm-up and the weight decay of bench_methods.py."""
+    method = f"gossip on a {graph}" + OVERLAPPED * overlap
+    runs = runs_of("gossip" if overlap else "methods", method=method, ranks=ranks)
+    return [run for run in runs if task == "gpt" and run["seed"] < methods.SEEDS]
+
+
+def steps_row(run: Result) -> tuple[str, ...]:
+    """Return the row of a run's case."""
+
+    def cell(runs: list[Result]) -> str:
+        if not runs:
+            return ""
+        point = over_ddp(runs, run["task"])
+        return f"{point.steps:.2f} ({point.spread[1]:.2f})"
+
+    case = {key: run[key] for key in ("task", "graph", "ranks", "overlap")}
+    plain, momentum = (runs_of("gossip_steps", **case, rule=rule) for rule in ("plain", "momentum"))
+    graph = f"{run['graph']} of {run['ranks']}" + ", overlap" * run["overlap"]
+    cells = cell(before_tuning(**case)), cell(plain), f"**{cell(momentum)}**"
+    return TASKS[run["task"]], graph, f"{run['lr']:g}", *cells
+
+
+def steps_table() -> str:
+    """Return the steps over DDP's, and in parentheses those of the worst seed."""
+    cases = runs_of("gossip_steps", rule="momentum", seed=0)
+    cases.sort(key=lambda run: ([*TASKS].index(run["task"]), run["overlap"], run["ranks"]))
+    heads = "task", "topology", "learning rate", "short warm-up", "plain", "mixing momentum"
+    return table(heads, list(map(steps_row, cases)))
 
 
 def measured(ranks: int) -> dict[str, tuple[float, float, float]]:
     """Return each method's steps over DDP's, its seconds per step, and its speedup."""
-    runs = [run for run in read("gossip")["runs"] if run["ranks"] == ranks]
-    trained = [run for run in runs if "loss" in run]
-    (seconds,) = (run["step_s"] for run in runs if "loss" not in run)
+    (seconds,) = (run["step_s"] for run in runs_of("gossip", part="times", ranks=ranks))
     points = methods.points_of(ranks)
-    points[trained[0]["method"]] = methods.point_of(trained, "", 0, methods.of_few_bits())
+    trained = runs_of("gossip_steps", task="gpt", ranks=ranks, overlap=True, rule="momentum")
+    points[PLAIN[ranks] + OVERLAPPED] = over_ddp(trained)
     steps = {name: max(1, points[name.removesuffix(IN_ENGINE)].steps) for name in seconds}
     baseline = steps["4 bits"] * seconds["4 bits"]
     return {name: (steps[name], own, baseline / own / steps[name]) for name, own in seconds.items()}
 
 
 def texts() -> dict[str, str]:
-    """Return the method and the table."""
+    """Return the method and the tables."""
     rows = [
         (NAMES.get(name, name), ranks, f"{steps:.2f}", f"{1e3 * seconds:.0f}", f"**{speedup:.2f}**")
         for ranks in PLAIN
@@ -31,8 +78,12 @@ def texts() -> dict[str, str]:
     text = (
         "The small GPT trains on an emulated link of 100 Mbit/s with a latency of 50 ms, on "
         f"{hardware(read('gossip')['runs'][-1])}. Ranks sleep until a gradient has taken 60 ms, "
-        "and the all-reduce starts when the gradient is complete. Quantized gossip uses the "
-        "learning rate that was best for plain gossip."
+        "and the all-reduce starts when the gradient is complete. Quantized gossip mixes with "
+        "momentum and has the long warm-up; the other methods have the short one."
     )
     heads = "method", "ranks", "steps", "ms per step", "speedup"
-    return {"gossip": wrapped(text), "gossip table": table(heads, rows)}
+    return {
+        "gossip": wrapped(text),
+        "gossip table": table(heads, rows),
+        "gossip steps table": steps_table(),
+    }
