@@ -2,8 +2,8 @@
 
     python benchmarks/slow_links/bench_gossip_steps.py --json FILE [--cases gpt-mesh-16]
 
-The GPT's baseline is that of bench_tuned_ddp.py. Its rates and warm-up were chosen on seed 3, for
-gossip with momentum; the product of rate and weight decay is DDP's. The CNN keeps the settings of
+The GPT's baseline is that of bench_tuned_ddp.py. Its rates and warm-up follow a few runs of seed 3
+with momentum; the product of rate and weight decay is DDP's. The CNN keeps the settings of
 DDP in bench_few_bits_steps.py. With two texts, one half of the ring reads code and the other prose,
 and one rank stands for DDP.
 """

@@ -123,6 +123,7 @@ def test_one_exchange_for_two_models_works_like_two(comm, kind, make):
         replicas = [Replica(kind(comm, SGD(0.1), part), [x]) for part, x in pairs]
         for replica, x in 8 * list(zip(replicas, models, strict=True)):
             replica.step([rng.standard_normal(x.shape, "f4")])
+            replica.load_state_dict(replica.state_dict())
         return np.concatenate(models)
 
     assert np.array_equal(train(one := make(comm), one), train(make(comm), make(comm)))

@@ -60,6 +60,7 @@ def test_what_is_not_stable_is_refused(comm):
         ({"overlap": True}, 0.8),
         ({"mixing_momentum": 0}, 0),
         ({"tracking": True}, 0),
+        ({"tracking": True, "mixing_momentum": 0.9}, 0),
         ({"order": "combine-then-adapt"}, 0),
         ({"topology": "exponential"}, 0),
         ({"topology": "one-peer-exponential"}, 0),

@@ -22,6 +22,8 @@ class Owner(Protocol):
 
 # By the id of an exchange or a compressor, since a user's may not be hashable.
 _owners: "weakref.WeakValueDictionary[int, Owner]" = weakref.WeakValueDictionary()
+# As they were at an owner's start; the next one sets its own before it claims the exchange.
+_shapes: "weakref.WeakKeyDictionary[Owner, Any]" = weakref.WeakKeyDictionary()
 
 
 def claim_exchange(owner: Owner) -> None:
@@ -30,7 +32,9 @@ def claim_exchange(owner: Owner) -> None:
         earlier = _owners.get(part, owner)
         if earlier is not owner and part in _parts(earlier):
             earlier.exchange = _copied(earlier.exchange, {})
+            earlier.exchange.shapes = _shapes[earlier]
         _owners[part] = owner
+    _shapes[owner] = getattr(owner.exchange, "shapes", ())
 
 
 def _parts(owner: Owner) -> list[int]:

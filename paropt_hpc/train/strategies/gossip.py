@@ -57,7 +57,7 @@ _GAMMA = 0.4
 _NO_TRACKING = "tracking needs exact messages of the same step; leave it out, or bits and overlap"
 _NO_MOMENTUM = (
     "mixing_momentum is stable only with fixed, symmetric weights, as on a ring or a mesh, without "
-    "tracking, and in the order adapt-then-combine; set it to 0"
+    "tracking, and in the order adapt-then-combine"
 )
 
 
@@ -302,7 +302,9 @@ class Gossip(Mixing):
             raise ConfigError(f"mixing_momentum must be in [0, 1), got {mixing_momentum!r}")
         plain = not tracking and _adapts_first(order, overlap)
         if mixing_momentum and not (plain and takes_momentum(self.topology)):
-            raise ConfigError(f"{_NO_MOMENTUM} (got {topology.name}, {tracking=}, {order})")
+            raise ConfigError(
+                f"{_NO_MOMENTUM}, got {topology.name}, {tracking=} and {order}; set it to 0"
+            )
         self.bits, self.overlap, self.mixing_momentum = bits, overlap, float(mixing_momentum)
         self._velocity: Array | None = None  # on the host; its sum over the ranks stays zero
         self._exact: ExactMixing | None = None
@@ -439,21 +441,23 @@ class GossipConfig(MixingConfig):
         super().check(train, compress, exchange)
         if self.tracking and self.bits:
             raise ValueError(f"strategy.{_NO_TRACKING}")
-        if self.mixing_momentum and not self._stable_momentum():
-            raise ValueError(f"strategy.{_NO_MOMENTUM}")
 
     def build(self, parts: Parts) -> Gossip:
         """Return the strategy."""
         overlap = bool(self.overlap) and not self.tracking
         if self.overlap and self.tracking and parts.comm.rank == 0:  # earlier releases took both
             logging.getLogger(__name__).warning("strategy.overlap is not used: %s", _NO_TRACKING)
+        momentum = self.mixing_momentum if self._stable_momentum() else 0.0
+        # No error: the value may be a default, in the stored settings of a run on another topology.
+        if momentum != self.mixing_momentum and parts.comm.rank == 0:
+            logging.getLogger(__name__).warning("strategy.%s; it is not used", _NO_MOMENTUM)
         return Gossip(
             *self.mixing(parts),
             self.order,
             self.tracking,
             bits=self.bits,
             overlap=overlap,
-            mixing_momentum=self.mixing_momentum,
+            mixing_momentum=momentum,
         )
 
 
