@@ -16,7 +16,8 @@ from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Gossip, LocalSGD, Push
 pytestmark = pytest.mark.mpi(min_size=2)
 
 N = 5000
-COPIES = [{"bits": 4}, {"overlap": True}, {"bits": 4, "overlap": True}]
+COPIES = [{"bits": 4}, {"overlap": True}, {"bits": 4, "overlap": True, "mixing_momentum": 0.8}]
+EXACT = [{}, {"mixing_momentum": 0.9}]
 
 
 def gossip(comm, **options):
@@ -93,7 +94,7 @@ def test_masks_and_a_nan_that_is_undone_are_accepted(comm, options):
 
 
 @pytest.mark.parametrize("steps", [(4, 3), (3, 6), (1, 0)])
-@pytest.mark.parametrize("way", [{}, *COPIES, PushSum, ChocoGossip])
+@pytest.mark.parametrize("way", [*EXACT, *COPIES, PushSum, ChocoGossip])
 def test_unequal_steps_are_named(doomed, way, steps):
     if isinstance(way, dict):
         strategy = gossip(doomed, **way)
@@ -122,6 +123,7 @@ def test_one_exchange_for_two_models_works_like_two(comm, kind, make):
         replicas = [Replica(kind(comm, SGD(0.1), part), [x]) for part, x in pairs]
         for replica, x in 8 * list(zip(replicas, models, strict=True)):
             replica.step([rng.standard_normal(x.shape, "f4")])
+            replica.load_state_dict(replica.state_dict())
         return np.concatenate(models)
 
     assert np.array_equal(train(one := make(comm), one), train(make(comm), make(comm)))
@@ -152,7 +154,7 @@ def test_overlap_moves_data_without_a_new_thread(comm, monkeypatch):
     assert all(copy.all() for copy in replica.strategy._copies._copies)
 
 
-@pytest.mark.parametrize("options", [{}, *COPIES])
+@pytest.mark.parametrize("options", [*EXACT, *COPIES])
 @pytest.mark.parametrize("saved_at", [0, 3])
 def test_ranks_that_start_apart_keep_their_mean_and_resume(comm, options, saved_at):
     def mix(strategy, vector, steps):
