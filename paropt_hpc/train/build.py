@@ -21,6 +21,7 @@ from paropt_hpc.train.models import MLP, EmbeddingBag, Model, Softmax
 from paropt_hpc.train.ragged import BucketSampler
 from paropt_hpc.train.samplers import ShardedSampler
 from paropt_hpc.train.strategies import Parts, Strategy
+from paropt_hpc.train.strategies._speculation import SPECULATE, check_group
 from paropt_hpc.train.strategies.gossip import Mixing
 
 __all__ = [
@@ -155,6 +156,9 @@ def build_strategy(
     shapes: Sequence[tuple[int, ...]] = (),
 ) -> Strategy:
     """Return the strategy that a configuration names, with its optimizer and compressor."""
+    # A resumed run cannot change its group, but may have another number of workers.
+    if config.strategy.get("staleness_policy") == SPECULATE and not config.run.resume:
+        check_group(config.strategy.get("group"), worker_count(config, comm.size))
     tables = config.train, config.compress, config.exchange
     parts = Parts(comm, *tables, layers, steps_per_epoch, config.run.seed, shapes)
     strategy = config.strategy.build(parts)

@@ -8,6 +8,7 @@ them elsewhere. They never change a key that the user has set, nor a run that ha
   since a few samples would take a full step on their noise.
 - The learning rate falls for samples of large norm, the hidden layer narrows above 65,536 features,
   and CHOCO's ``gamma`` falls with the density.
+- A parameter server speculates, unless the learning rate or its handling of staleness is set.
 - With SGD, the density rises until the average entry is sent 20 times, or 50 with ``randomk``.
   ``topk`` and ``threshold`` get Nesterov momentum; ``randomk`` and signs get little or none.
 """
@@ -29,6 +30,7 @@ from paropt_hpc.train.config import DEFAULTS_FILE, Config, predates_defaults
 from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.delay import ample_density, stable_gamma, stable_rate
 from paropt_hpc.train.evaluation import batches, spread_rows
+from paropt_hpc.train.strategies._speculation import SPECULATE
 
 __all__ = ["Defaults", "as_started", "with_fixed_defaults"]
 
@@ -77,11 +79,22 @@ class Defaults:
             self._choose("model.hidden", [min(width, own) for own in self.config.model.hidden])
         if _is_set(self._given, "train.lr") or self._begun:
             return self.config
-        # The rate is meant for a whole batch, not for the piece of one worker.
-        self._choose("strategy.group", workers)
+        self._fit_server(workers)
         if (built_in or data.regression) and not train.layerwise:
             self._choose("train.lr", min(train.lr, _rate(self.config, data, workers)))
         return self.config
+
+    def _fit_server(self, workers: int) -> None:
+        """Make each batch one update, since the default rate is meant for a whole batch."""
+        own = "group", "staleness_bound", "look_ahead"
+        if not any(_is_set(self._given, f"strategy.{key}") for key in own):
+            self._choose("strategy.staleness_policy", SPECULATE)
+        if not self._speculates:
+            self._choose("strategy.group", workers)
+
+    @property
+    def _speculates(self) -> bool:
+        return bool(self.config.strategy.get("staleness_policy") == SPECULATE)
 
     def fit_exchange(self, parameters: int, ranks: int, steps: int) -> Config:
         """Choose density, momentum and the like, for a run of so many steps."""
@@ -103,7 +116,7 @@ class Defaults:
         if (most := stable_rate(config)) < math.inf:
             # A server hides staleness by looking ahead, for which it needs some momentum.
             ahead = config.strategy.get("look_ahead") and config.compress.method == "quantize"
-            momentum = 0.5 if ahead else 0.0
+            momentum = 0.5 if ahead and not self._speculates else 0.0
             self._choose("train.momentum", momentum)
             self._choose("train.nesterov", momentum > 0)
             # The limit is for data that take the fixed default. The squared error has no bounded

@@ -13,6 +13,7 @@ import math
 
 from paropt_hpc.compress import why_whole
 from paropt_hpc.train.config import Config
+from paropt_hpc.train.strategies._speculation import SPECULATE
 from paropt_hpc.train.strategies.gossip import max_gamma
 
 __all__ = [
@@ -113,6 +114,8 @@ def _warn_if_unstable(config: Config, steps: int) -> None:
 
 
 def _warn_of_small_groups(config: Config, workers: int) -> None:
+    if config.strategy.get("staleness_policy") == SPECULATE:
+        return
     late = config.compress.get("density", 1.0) < 1 or stable_rate(config) < math.inf
     unset = "group" not in config.strategy.model_fields_set
     if late and unset and config.strategy.get("group", workers) < workers:

@@ -27,7 +27,6 @@ from paropt_hpc.comm.polling import wait_until
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels.arrays import (
     Array,
     copy_to_device,
@@ -42,12 +41,20 @@ from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts, StrategyConfig, combine
+from paropt_hpc.train.strategies._server_slice import ServerSlice
+from paropt_hpc.train.strategies._speculation import (
+    DEFAULT_BOUND,
+    SPECULATE,
+    SpeculatingSequencer,
+    check_group,
+)
 from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
 from paropt_hpc.train.strategies.sequencer import Action, Kind, Sequencer
 
 __all__ = ["ParameterServer", "ParameterServerConfig", "count_workers", "default_bound"]
 
-_ARRIVAL, _GRADIENT, _LOG, _REPLY, _PARAMETERS = range(7401, 7406)  # tags
+_ARRIVAL, _GRADIENT, _LOG, _REPLY, _PARAMETERS, _NORM = range(7401, 7407)  # tags
+_GRACE = 2.0  # seconds beyond the timeout, in which the leader names the worker that all wait for
 
 
 def count_workers(size: int, servers: int) -> int:
@@ -81,11 +88,32 @@ def _usual_staleness(workers: int, group: int) -> int:
     return math.ceil((workers - 1) / group)
 
 
+def _sequencer(
+    workers: int, bound: int, policy: str, group: int, synchronous_steps: int | None
+) -> Sequencer:
+    """Return the sequencer of a policy."""
+    if policy == SPECULATE:
+        check_group(group, workers)
+        return SpeculatingSequencer(workers, bound, synchronous_steps)
+    if synchronous_steps is not None:
+        raise ConfigError(
+            f"synchronous_steps needs the staleness policy {SPECULATE!r}, got {policy!r}; "
+            "set that policy, or leave the steps out"
+        )
+    return Sequencer(workers, bound, policy, group)
+
+
 class ParameterServer(Asynchronous):
     """Asynchronous SGD with bounded staleness [1]_, [2]_, [3]_.
 
     A worker sends its gradient and receives the newest parameters. It waits for other workers
     only if the policy requires it.
+
+    Prefer ``policy="speculate"`` with a `bound` of 4, which takes the learning rate, schedule and
+    clipping of all-reduce. An update then has as many gradients as there are workers, and each
+    gradient counts for the update that it was computed for. A worker receives the final parameters,
+    advanced through the incomplete updates before its own by the gradients that they have so far.
+    It waits until the previous update has half of its gradients, and at the bound.
 
     Parameters
     ----------
@@ -104,15 +132,20 @@ class ParameterServer(Asynchronous):
         the reason.
     servers : int
         Number of servers.
-    policy : {"drop", "wait", "sync"}
-        What to do about a gradient that is or would become too stale: discard it and repeat its
-        task, block the faster workers until the slowest has caught up, or synchronize all workers.
+    policy : {"drop", "wait", "sync", "speculate"}
+        The first three group gradients as they arrive. If one is or would become too stale, they
+        discard it and repeat its task, block the faster workers until the slowest has caught up,
+        or synchronize all workers.
     group : int
-        Number of gradients whose mean over samples is one update.
+        Number of gradients whose mean over samples is one update; leave it out with "speculate".
     look_ahead : bool
         Answer a pull with the parameters that momentum predicts for the moment when the gradient
         is applied [4]_: ``ceil((workers - 1) / group)`` updates ahead, as for equally fast
-        workers. At the end of a phase all get the actual parameters.
+        workers. At the end of a phase all get the actual parameters. "speculate" does not use it.
+    clip_norm : float, optional
+        Largest Euclidean norm of the mean gradient of an update, over the slices of all servers.
+    synchronous_steps : int, optional
+        With "speculate", so many first updates wait for all gradients; by default 100.
 
     Attributes
     ----------
@@ -145,16 +178,21 @@ class ParameterServer(Asynchronous):
         policy: str = "drop",
         group: int = 1,
         look_ahead: bool = True,
+        clip_norm: float | None = None,
+        synchronous_steps: int | None = None,
     ) -> None:
         comm = as_communicator(comm)
         super().__init__(comm, optimizer)
         self.workers = count_workers(comm.size, servers)
         self.servers = range(self.workers, comm.size) if comm.size > 1 else range(1)
-        self.sequencer = Sequencer(self.workers, bound, policy, group)
+        self.sequencer = _sequencer(self.workers, bound, policy, group, synchronous_steps)
+        if clip_norm is not None and not clip_norm > 0:
+            raise ConfigError(f"clip_norm must be above 0, got {clip_norm}")
+        self._clip_norm, self._speculates = clip_norm, policy == SPECULATE
         self._ahead = _usual_staleness(self.workers, group) if look_ahead else 0
         self.compressor = compressor
         # A dropped gradient must return to the residual.
-        self._restores = policy == "drop" or self.workers > (bound + 1) * group
+        self._restores = policy == "drop" or self.workers > (bound + 1) * self.sequencer.group
         self._reply = np.zeros(4, np.int64)  # kind, task, version, whether it was dropped
         self._losses = np.zeros(self.workers)
         self._dropped: set[int] = set()
@@ -165,6 +203,8 @@ class ParameterServer(Asynchronous):
         ends = [params.size * i // len(self.servers) for i in range(len(self.servers) + 1)]
         self._slices = [slice(*pair) for pair in itertools.pairwise(ends)]
         self._mail = Mailbox(self.comm) if self.comm.size > 1 else None
+        if self._speculates and self._mail is not None and self.comm.rank != self.servers.start:
+            self._mail.timeout += _GRACE if self._mail.timeout else 0
         self._pulled = pinned_like(params)
         self._pushed: list[NDArray[Any] | None] = [None] * len(self._slices)
         self.compressors: list[Compressor | Whole] = []
@@ -179,7 +219,9 @@ class ParameterServer(Asynchronous):
             part = self._slices[self.comm.rank - self.servers.start]
             values, group = to_host(params, self._pulled), self.sequencer.group
             decoder = None if self.sent_whole else self.compressor
-            self._slice = _Slice(values[part], self.optimizer, decoder, group, self.span)
+            self._slice = ServerSlice(
+                values[part], self.optimizer, group, decoder, self._clip_norm, self._whole_norm
+            )
         self._open()
 
     def _open(self) -> None:
@@ -272,7 +314,8 @@ class ParameterServer(Asynchronous):
             if kind == Kind.ACCEPT:
                 self._slice.accept(payload[0], number)
             elif kind == Kind.UPDATE:
-                self._slice.update()
+                with self.span("update"):
+                    self._slice.update()
             elif kind in (Kind.REPLY, Kind.END):
                 self._reply[:] = kind, number, self.sequencer.version, False
 
@@ -374,11 +417,30 @@ class ParameterServer(Asynchronous):
                     self._slice.accept(payload, number)
                 else:
                     self._dropped.add(worker)
+            elif kind == Kind.SELECT:
+                self._slice.selected = number
             elif kind == Kind.UPDATE:
-                mail.flush()  # the update must not change data that is being sent
-                self._slice.update()
+                if not self._speculates:  # a speculation is a copy
+                    mail.flush()  # the update must not change data that is being sent
+                with self.span("update"):
+                    self._slice.update()
+            elif kind == Kind.SPECULATE:
+                with self.span("update"):
+                    self._slice.speculate(number, overwrite=not mail.unsent())
             else:
                 self._answer(mail, kind, worker, number)
+
+    def _whole_norm(self, own: float) -> float:
+        """Return the norm of a vector from that of this slice; collective among the servers."""
+        if self._mail is None:
+            return own
+        norms = {server: np.array([own]) for server in self.servers}
+        others = [server for server in self.servers if server != self.comm.rank]
+        for server in others:
+            self._mail.send(server, _NORM, norms[self.comm.rank])
+        for server in others:
+            self._mail.receive(server, _NORM, norms[server])
+        return math.hypot(*(one.item() for one in norms.values()))
 
     def _answer(self, mail: Mailbox, kind: int, worker: int, task: int) -> None:
         if self.comm.rank == self.servers.start:
@@ -388,9 +450,12 @@ class ParameterServer(Asynchronous):
             if kind == Kind.REPLY:
                 self._since[worker] = time.monotonic()
         self._dropped.discard(worker)
-        updates = self._ahead if kind == Kind.REPLY else 0
-        mail.send(worker, _PARAMETERS, self._slice.ahead(updates))
-        self._sent += self._slice.params.nbytes
+        values = self._slice.params
+        if kind == Kind.REPLY:
+            predicted = self._slice.speculation
+            values = self.optimizer.ahead(values, self._ahead) if predicted is None else predicted
+        mail.send(worker, _PARAMETERS, values)
+        self._sent += values.nbytes
 
     def _close(self, params: Array) -> None:
         """End a phase: all ranks get the same parameters and counters; collective."""
@@ -432,7 +497,7 @@ class ParameterServer(Asynchronous):
         """
         state: dict[str, Any] = {"sequencer": self.sequencer.state_dict()}
         if self.comm.rank in self.servers:
-            state |= self._slice.state_dict()
+            state |= self._slice.state_dict(with_group=not self._speculates)
         if self.compressors:
             states = [placed(compressor.state_dict(), to_host) for compressor in self.compressors]
             state["compressor"] = _joined(states)
@@ -442,6 +507,7 @@ class ParameterServer(Asynchronous):
         """Restore a saved state of this rank, after `start`; local."""
         state = placed(state, to_host)
         self.sequencer.load_state_dict(state["sequencer"])
+        self.sequencer.open(None)  # a single rank goes on from the restored version
         self._reply[2] = self.optimizer.steps = self.sequencer.version
         if self.comm.rank in self.servers:
             self._slice.load_state_dict(state)
@@ -465,65 +531,6 @@ class ParameterServer(Asynchronous):
         return {"params": states[0]["params"], "strategy": mine}
 
 
-class _Slice:
-    """A server's slice of the parameters, and its current group of gradients."""
-
-    def __init__(
-        self,
-        params: Array,
-        optimizer: Optimizer,
-        compressor: Compressor | None,
-        group: int,
-        span: Span,
-    ) -> None:
-        self.params = params
-        self._span = span
-        self._optimizer = optimizer
-        self._compressor = compressor
-        self._gradient = np.zeros_like(params)
-        self._sum = np.zeros_like(params) if group > 1 else None
-        self._samples = 0
-
-    def accept(self, payload: NDArray[Any], samples: int) -> None:
-        """Add a gradient, dense or as a message, to the group."""
-        if self._compressor is None:
-            self._gradient[:] = payload.view(self._gradient.dtype)
-        else:
-            self._gradient[:] = 0
-            self._compressor.decompress_add(payload, self._gradient)
-        if self._sum is not None:
-            self._gradient *= samples
-            self._sum += self._gradient
-        self._samples += samples
-
-    def update(self) -> None:
-        """Apply the mean of the group."""
-        if self._sum is not None:
-            np.multiply(self._sum, 1 / self._samples, out=self._gradient)
-            self._sum[:] = 0
-        with self._span("update"):
-            self._optimizer.update(self.params, self._gradient)
-        self._samples = 0
-
-    def ahead(self, updates: int) -> Array:
-        """Return the parameters that momentum predicts after so many updates."""
-        return self._optimizer.ahead(self.params, updates)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return optimizer and group, no copy."""
-        state: dict[str, Any] = {"optimizer": self._optimizer.state_dict()}
-        if self._sum is not None:
-            state["group"] = {"samples": self._samples, "sum": self._sum}
-        return state
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a saved state."""
-        self._optimizer.load_state_dict(state["optimizer"])
-        if self._sum is not None:
-            self._sum[:] = state["group"]["sum"]
-            self._samples = int(state["group"]["samples"])
-
-
 def _joined(states: list[dict[str, Any]]) -> dict[str, Any]:
     """Concatenate the vectors of all slices; numbers are taken from the first."""
     return states[0] if len(states) == 1 else combine(states, np.concatenate)
@@ -540,13 +547,19 @@ class ParameterServerConfig(StrategyConfig):
 
     name: Literal["parameter-server"] = "parameter-server"
     servers: Positive = 1  # the last ranks are servers, the others compute gradients
-    # largest staleness of a gradient, in updates; by default 5% of those of an epoch
+    # largest staleness of a gradient, in updates; by default 4 with `speculate`, else 5% of those
+    # of an epoch
     staleness_bound: Annotated[int, Field(ge=0, le=1_000_000)] | None = None
-    staleness_policy: Literal["drop", "wait", "sync"] = "drop"  # what happens at the bound
-    group: Positive = 1  # gradients whose mean is one update; without `train.lr` one per worker
-    look_ahead: bool = True  # pull the parameters that momentum predicts
+    # how to treat stale gradients; a new run takes `speculate` unless it sets `train.lr`, `group`,
+    # `staleness_bound` or `look_ahead`
+    staleness_policy: Literal["drop", "wait", "sync", "speculate"] = "drop"
+    # gradients whose mean is one update; with `speculate` or without `train.lr` one per worker
+    group: Positive = 1
+    look_ahead: bool = True  # pull the parameters that momentum predicts; not used by `speculate`
+    # with `speculate`: the first steps, which wait for all gradients; by default 100
+    synchronous_steps: Annotated[int, Field(ge=0)] | None = None
 
-    in_step, balances, compresses, template = False, True, True, "parameter-server"
+    in_step, balances, compresses, clips, template = False, True, True, True, "parameter-server"
 
     def workers(self, size: int) -> int:
         """Return how many of `size` ranks compute gradients."""
@@ -564,14 +577,20 @@ class ParameterServerConfig(StrategyConfig):
     def build(self, parts: Parts) -> ParameterServer:
         """Return the strategy."""
         workers, bound = self.workers(parts.comm.size), self.staleness_bound
-        updates = -(-parts.steps_per_epoch * workers // self.group)  # in an epoch
+        speculates = self.staleness_policy == SPECULATE
+        group = workers if speculates else self.group
+        updates = -(-parts.steps_per_epoch * workers // group)  # in an epoch
+        if bound is None:
+            bound = DEFAULT_BOUND if speculates else default_bound(updates, workers, group)
         return ParameterServer(
             parts.comm,
             parts.optimizer(updates),
-            default_bound(updates, workers, self.group) if bound is None else bound,
+            bound,
             parts.compressor(),
             servers=self.servers,
             policy=self.staleness_policy,
-            group=self.group,
+            group=group,
             look_ahead=self.look_ahead,
+            clip_norm=parts.train.clip_norm,
+            synchronous_steps=self.synchronous_steps,
         )

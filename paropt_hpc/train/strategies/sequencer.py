@@ -45,6 +45,8 @@ class Kind(IntEnum):
     UPDATE = 2  # apply the group
     REPLY = 3  # send the worker the parameters and task `number`
     END = 4  # send the worker the parameters: the phase is over
+    SELECT = 5  # the next gradient belongs to open update `number`, counted from the oldest
+    SPECULATE = 6  # for the next replies, advance the parameters through `number` open updates
 
 
 class Action(NamedTuple):
@@ -96,7 +98,8 @@ class Sequencer:
             )
         if policy not in POLICIES:
             raise ConfigError(
-                f"the staleness policy must be one of {', '.join(POLICIES)}, got {policy!r}"
+                f"the staleness policy must be one of {', '.join(POLICIES)}, got {policy!r}; "
+                "ParameterServer also takes 'speculate'"
             )
         if group < 1:
             raise ConfigError(f"a group must have at least 1 gradient, got {group}")

@@ -1,0 +1,155 @@
+"""The arithmetic of a parameter server: its slice of the parameters and its open updates.
+
+It sends nothing. A sequencer decides what happens when.
+"""
+
+import copy
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.compress import Compressor
+from paropt_hpc.kernels.arrays import Scratch, add_scaled, norm
+from paropt_hpc.train.optimizers import Optimizer
+
+
+@dataclass
+class _Group:
+    """The gradients that an update has so far."""
+
+    sum: NDArray[Any]  # weighted by their samples
+    samples: int = 0
+    norm: float | None = None  # of the sum over all slices, if it is known
+
+
+class ServerSlice:
+    """A server's slice of the parameters, and the gradients of the updates that are not final.
+
+    Parameters
+    ----------
+    params : ndarray, shape (n,)
+        The final parameters, changed in place.
+    optimizer : Optimizer
+    group : int
+        Number of gradients in a complete update.
+    compressor : Compressor, optional
+        Decodes the gradients.
+    clip_norm : float, optional
+        Largest norm of the mean gradient of an update.
+    whole_norm : callable
+        Turns the norm of this slice of a vector into that of all slices.
+
+    Attributes
+    ----------
+    selected : int
+        The open update to which `accept` adds, counted from the oldest.
+    speculation : ndarray or None
+        The result of the last `speculate`.
+    """
+
+    def __init__(
+        self,
+        params: NDArray[Any],
+        optimizer: Optimizer,
+        group: int,
+        compressor: Compressor | None = None,
+        clip_norm: float | None = None,
+        whole_norm: Callable[[float], float] = float,
+    ) -> None:
+        self.params = params
+        self.selected = 0
+        self.speculation: NDArray[Any] | None = None
+        self._optimizer, self._compressor = optimizer, compressor
+        self._clip_norm, self._whole_norm = clip_norm, whole_norm
+        self._gradient, self._scratch = np.zeros_like(params), Scratch()
+        self._averages = group > 1  # a single gradient is applied as it is, without rounding
+        self._groups = [_Group(np.zeros_like(params) if self._averages else self._gradient)]
+        self._spare_state: dict[str, NDArray[Any]] = {}
+
+    def accept(self, payload: NDArray[Any], samples: int) -> None:
+        """Add a gradient, dense or as a message, to the selected update."""
+        gradient = self._gradient
+        if self._compressor is None:
+            gradient = payload.view(gradient.dtype)
+        else:
+            gradient[:] = 0
+            self._compressor.decompress_add(payload, gradient)
+        while len(self._groups) <= self.selected:
+            self._groups.append(_Group(np.zeros_like(self.params)))
+        group = self._groups[self.selected]
+        if self._averages:
+            add_scaled(group.sum, gradient, samples, self._scratch)
+            group.samples += samples
+        else:
+            group.sum[:] = gradient
+        group.norm = None
+
+    def update(self) -> None:
+        """Apply the oldest open update to the final parameters."""
+        group = self._groups.pop(0)
+        self._optimizer.update(self.params, self._mean(group))
+        if self._averages:
+            group.sum[:] = 0
+        self._groups.append(_Group(group.sum))
+
+    def speculate(self, updates: int, *, overwrite: bool = True) -> None:
+        """Advance a copy of the final parameters through so many open updates, as they are now.
+
+        Without `overwrite` the array of the last speculation stays as it is.
+        """
+        if self.speculation is None or not overwrite:
+            self.speculation = np.empty_like(self.params)
+        self.speculation[:] = self.params
+        if updates:
+            optimizer = _disposable(self._optimizer, self._spare_state)
+            for group in self._groups[:updates]:
+                optimizer.update(self.speculation, self._mean(group))
+
+    def _mean(self, group: _Group) -> NDArray[Any]:
+        """Return the clipped mean of a group, in a vector that the optimizer may overwrite."""
+        factor = 1 / max(1, group.samples)
+        if self._clip_norm is not None:
+            if group.norm is None:
+                group.norm = self._whole_norm(norm(group.sum))
+            if factor * group.norm > self._clip_norm:
+                factor = self._clip_norm / group.norm
+        if self._averages or factor != 1:
+            np.multiply(group.sum, factor, out=self._gradient)
+        return self._gradient
+
+    def state_dict(self, with_group: bool) -> dict[str, Any]:
+        """Return the optimizer and, if asked for, the oldest open update; no copy."""
+        state: dict[str, Any] = {"optimizer": self._optimizer.state_dict()}
+        if with_group and self._averages:
+            state["group"] = {"samples": self._groups[0].samples, "sum": self._groups[0].sum}
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a saved state."""
+        self._optimizer.load_state_dict(state["optimizer"])
+        if "group" in state and self._averages:
+            self._groups[0].sum[:] = state["group"]["sum"]
+            self._groups[0].samples = int(state["group"]["samples"])
+
+
+def _disposable(optimizer: Optimizer, spare: dict[str, NDArray[Any]]) -> Optimizer:
+    """Return a copy of an optimizer, whose buffers reuse the memory in `spare`.
+
+    The copy is deep, since a user's optimizer may keep state outside its buffers.
+    """
+    other = copy.copy(optimizer)
+    copies: dict[int, Any] = {id(one): one for one in (optimizer._rate, optimizer._scratch)}
+    copies[id(optimizer)] = other
+    for name, vector in optimizer._state.items():
+        if name not in spare:
+            spare[name] = np.empty_like(vector)
+        np.copyto(spare[name], vector)
+        copies[id(vector)] = spare[name]
+    for name, value in vars(optimizer).items():
+        with suppress(TypeError):  # a module, a lock or an open file is shared
+            vars(other)[name] = copy.deepcopy(value, copies)
+    return other
