@@ -39,6 +39,13 @@ WAYS = {
 # On more than two ranks.
 NONDETERMINISTIC = {
     "server": {"strategy": {"name": "parameter-server", "staleness_policy": "wait"}},
+    "server, speculating": {
+        "strategy": {
+            "name": "parameter-server",
+            "staleness_policy": "speculate",
+            "synchronous_steps": 2,
+        }
+    },
     "server, topk": {
         "strategy": {"name": "parameter-server", "servers": 1, "group": 2},
         "compress": {"method": "topk", "density": 0.2},

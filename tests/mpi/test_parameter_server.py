@@ -7,14 +7,15 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, DivergenceError
-from paropt_hpc.train import SGD, Config, ParameterServer, Trainer
+from paropt_hpc.train import SGD, Config, ParameterServer, Replica, Trainer
 
 pytestmark = pytest.mark.mpi
 
 N, STEPS = 4096, 12  # large enough to be compressed
+SPECULATING = {"staleness_policy": "speculate", "synchronous_steps": 2}
 
 
 def gradient_of(rank, params, step):
@@ -139,9 +140,10 @@ class Recorder(Trainer):
         self.step.compute_gradient = recorded
 
 
-@pytest.mark.parametrize("policy", ["wait", "sync"])
+@pytest.mark.parametrize("policy", ["wait", "sync", "speculate"])
 def test_every_sample_of_an_epoch_is_seen_once_though_one_rank_is_slow(comm, policy):
     strategy = {"staleness_policy": policy, "staleness_bound": 2}
+    strategy |= SPECULATING if policy == "speculate" else {}
     config = config_of(comm, strategy=strategy, debug={"slow_rank": 0, "slow_factor": 3.0})
     trainer = Recorder(config, comm)
     summary = trainer.run()
@@ -158,6 +160,8 @@ def test_every_sample_of_an_epoch_is_seen_once_though_one_rank_is_slow(comm, pol
         {},
         {"strategy": {"group": 3, "staleness_policy": "sync"}},
         {"compress": {"method": "topk", "density": 0.1}},
+        {"strategy": SPECULATING},
+        {"strategy": SPECULATING, "compress": {"method": "topk", "density": 0.1}},
     ],
 )
 def test_every_variant_learns(comm, settings, folder):
@@ -169,6 +173,46 @@ def test_every_variant_learns(comm, settings, folder):
     assert summary.test_accuracy > 0.85
     if comm.rank == 0:
         assert '"staleness": {"0":' in (folder / "run" / "metrics.jsonl").read_text()
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+def test_the_synchronous_start_has_the_batches_rate_and_clipping_of_allreduce(
+    comm, optimizer, servers
+):
+    train = {"optimizer": optimizer, "epochs": 2, "batch": 359, "lr": 0.05, "clip_norm": 0.1}
+    tables = {"train": train | {"warmup_epochs": 1}, "model": {"hidden": [8], "dtype": "float64"}}
+    strategy = {"staleness_policy": "speculate", "servers": servers if servers < comm.size else 1}
+    served = Trainer(config_of(comm, strategy=strategy, **tables), comm)
+    alone = Trainer(Config(**tables), SerialCommunicator())
+    assert served.run().steps == alone.run().steps
+    assert np.allclose(served.params, alone.params, rtol=0, atol=1e-9)
+
+
+@pytest.mark.parametrize("servers", [1, 2])
+@pytest.mark.parametrize("compressor", [None, TopK(1.0)])
+def test_a_speculation_is_exact_if_all_workers_have_the_same_loss(comm, servers, compressor):
+    """In a user's loop, whose workers differ in their pace and in their number of steps."""
+    options = {"policy": "speculate", "synchronous_steps": 0, "clip_norm": 50.0}
+    servers = servers if servers < comm.size else 1
+    strategy = ParameterServer(comm, SGD(0.1, 0.9), 2, compressor, servers=servers, **options)
+    replica = Replica(strategy, [params := start_params()])
+    for _ in range(2):
+        for _ in range(max(0, 9 - 4 * comm.rank) * strategy.works):
+            time.sleep(0.005 * comm.rank)
+            replica.step([params])
+        replica.finish()
+    sgd, expected = SGD(0.1, 0.9), start_params()
+    for _ in range(strategy.sequencer.version):
+        sgd.update(expected, expected * min(1, 50 / np.linalg.norm(expected)))
+    assert np.allclose(params, expected)
+    assert strategy.sequencer.histogram.sum() == 2 * sum([9, 5, 1][: strategy.workers])
+    assert strategy.sequencer.histogram[1:].any() == (strategy.workers > 1)
+
+
+def test_speculation_refuses_another_group(comm):
+    with pytest.raises(ConfigError, match="got group = 99; leave it out"):
+        Trainer(config_of(comm, strategy=SPECULATING | {"group": 99}), comm)
 
 
 def test_servers_without_a_worker_are_refused(comm):
@@ -194,18 +238,20 @@ def test_a_server_takes_no_steps(comm):
     strategy.finish(params)
 
 
-def test_divergence_is_raised_everywhere(comm):
+@pytest.mark.parametrize("strategy", [{}, SPECULATING])
+def test_divergence_is_raised_everywhere(comm, strategy):
     train = {"epochs": 3, "batch": 120, "lr": 1e30}
     with pytest.raises(DivergenceError, match=r"the loss is nan on rank \d in epoch 1"):
-        Trainer(config_of(comm, train=train), comm).run()
+        Trainer(config_of(comm, train=train, strategy=strategy), comm).run()
     comm.barrier()
 
 
-def test_a_missing_worker_is_reported(world):
+@pytest.mark.parametrize("policy", ["drop", "speculate"])
+def test_a_missing_worker_is_reported(world, policy):
     if world.Get_size() == 1:
         return
     comm = Communicator(world, check=False)
-    strategy = ParameterServer(comm, SGD(0.1), 1)
+    strategy = ParameterServer(comm, SGD(0.1), 1, policy=policy)
     params = start_params()
     strategy.start(params)
     strategy._mail.timeout = 0.5  # only once all ranks have started

@@ -25,6 +25,14 @@ TRAININGS = [
     TOPK | {"strategy": {"name": "localsgd", "period": 3}},
     TOPK | {"strategy": {"name": "choco"}},
     TOPK | {"strategy": {"name": "parameter-server"}},
+    TOPK
+    | {
+        "strategy": {
+            "name": "parameter-server",
+            "staleness_policy": "speculate",
+            "synchronous_steps": 2,
+        }
+    },
     {"strategy": {"name": "gossip", "tracking": True}},
     {"strategy": {"name": "gossip", "topology": "torus", "bits": 4, "overlap": True}},
     *({"strategy": {"name": name}} for name in ("allreduce", "gossip", "push-sum", "async-gossip")),

@@ -63,6 +63,13 @@ WAYS = {
 NONDETERMINISTIC = {
     "async-gossip": {"strategy": {"name": "async-gossip", "lead": 2}},
     "server": {"strategy": {"name": "parameter-server", "staleness_policy": "wait"}},
+    "server, speculating": {
+        "strategy": {
+            "name": "parameter-server",
+            "staleness_policy": "speculate",
+            "synchronous_steps": 2,
+        }
+    },
     "server, topk": {
         "strategy": {"name": "parameter-server"},
         "compress": {"method": "topk", "density": 0.1},
