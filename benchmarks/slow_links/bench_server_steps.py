@@ -24,7 +24,7 @@ import torch
 from harness.results import Result, Runs, runs_parser
 from slow_links.bench_few_bits_steps import TASKS
 from slow_links.bench_tuned_ddp import SEEDS, TUNING_SEED
-from slow_links.bench_uneven import CASES, GRADIENT_S
+from slow_links.bench_uneven import CASES, GRADIENT_S, NEAR
 from slow_links.curves import search_rate, tuned_settings
 from slow_links.flat_model import CLIP_NORM, FlatModel, adamw
 from slow_links.methods import WARMUP, schedule
@@ -89,11 +89,12 @@ def wait(runs: Runs, task: str, first_rate: float, warmup: int) -> None:
 def main() -> None:
     """Train what is not stored yet."""
     parser, parts = runs_parser(__doc__), ["start", "gpt", "wait", "cnn"]
+    warmups = {"tuned": tuned_settings(), "short": {}}
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--starts", nargs="+", type=int, default=[0, 50, 100])
     parser.add_argument("--workers", nargs="+", type=int, choices=(2, 4, 8, 16), default=[4, 16])
-    cases = ["equal", "slow", "stalls"]
-    parser.add_argument("--cases", nargs="+", choices=cases, default=cases)
+    parser.add_argument("--cases", nargs="+", choices=NEAR, default=NEAR)
+    parser.add_argument("--warmups", nargs="+", choices=warmups, default=list(warmups))
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     torch.set_num_threads(1)
@@ -102,7 +103,7 @@ def main() -> None:
         for start, seed in itertools.product(options.starts, range(TUNING_SEED, TUNING_SEED + 3)):
             run(runs, GPT, seed, start=start)
     if "gpt" in options.parts:
-        ways = options.workers, (tuned_settings(), {}), options.cases, SEEDS
+        ways = options.workers, map(warmups.get, options.warmups), options.cases, SEEDS
         for workers, settings, case, seed in itertools.product(*ways):
             run(runs, GPT, seed, workers=workers, case=case, **settings)
     if "wait" in options.parts:

@@ -1,11 +1,14 @@
 """Gossip and a parameter server beside all-reduce, on ranks of unequal speed or far apart.
 
-    python benchmarks/slow_links/bench_uneven.py --json FILE [--parts steps trainings]
+    python benchmarks/slow_links/bench_uneven.py --json FILE [--parts steps trainings speculation]
 
 Ranks sleep until a gradient has taken the time that the case gives it, and PAROPT_LINK emulates
 their network. steps: only the times, with gradients of zeros; that is enough where the result does
 not depend on timing, and bench_methods.py has the losses. trainings: the asynchronous strategies
 train its GPT, in those cases in which their steps are shorter than those of all-reduce.
+speculation: the speculating server trains it with the settings of bench_tuned_ddp.py. A short run
+of all-reduce would see too few stalls. So its time there is that of the slowest gradient in each
+step of the whole training, plus the overhead of a step, which is measured on equal ranks.
 """
 
 import itertools
@@ -20,10 +23,10 @@ import numpy as np
 from harness.launching import launch, slowest
 from harness.results import Result, Runs, read, runs_parser
 from slow_links import engine
-from slow_links.curves import best_rate
-from slow_links.engine import ASYNCHRONOUS, GRAPHS, SERVER
+from slow_links.curves import best_rate, tuned_settings
+from slow_links.engine import ASYNCHRONOUS, GRAPHS, SERVER, SERVERS, SPECULATING
 from slow_links.language_model import GPT, Text
-from slow_links.methods import SIZES, loss_on
+from slow_links.methods import SIZES, WARMUP, loss_on
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.train.optimizers import SGD
@@ -43,6 +46,11 @@ class Case(NamedTuple):
         draws, own = np.random.default_rng([seed, rank]), self.first if rank == 0 else 1
         return lambda: GRADIENT_S * own * (5 if draws.random() < self.stalls else 1)
 
+    def slowest_s(self, workers: int, seed: int, steps: int) -> float:
+        """Return the mean seconds of a step's slowest gradient."""
+        paces = [self.pace(rank, seed) for rank in range(workers)]
+        return sum(max(pace() for pace in paces) for _ in range(steps)) / steps
+
 
 CASES = {
     "equal": Case(),
@@ -50,6 +58,7 @@ CASES = {
     "stalls": Case(stalls=0.1),
     "latency": Case(latency=0.1),
 }
+NEAR = ["equal", "slow", "stalls"]  # the cases with a low latency
 WORTH = 1.1  # a smaller gain in the time of a step does not make up for the steps of any of them
 
 
@@ -79,10 +88,11 @@ def train(jobs: list[Result]) -> list[Result]:
     """Return the final loss and the mean seconds of a step for each training."""
     comm, text = everybody(), Text.read(None)
 
-    def trained(method: str, case: str, lr: float, seed: int, **_: Any) -> Result:
-        pace = CASES[case].pace(comm.rank, seed)
-        model, seconds = engine.train(comm, text, pace, method, lr, seed, **SIZES)
-        return {"loss": loss_on(model, text.report), "step_s": slowest(seconds) / SIZES["steps"]}
+    def trained(method: str, case: str, lr: float, seed: int, **job: Any) -> Result:
+        pace, steps = CASES[case].pace(comm.rank, seed), job.get("steps", SIZES["steps"])
+        options = SIZES | {"steps": steps, "warmup": job.get("warmup", WARMUP)}
+        model, seconds = engine.train(comm, text, pace, method, lr, seed, **options)
+        return {"loss": loss_on(model, text.report), "step_s": slowest(seconds) / steps}
 
     return [trained(**job) for job in jobs]
 
@@ -91,7 +101,7 @@ def measure(runs: Runs, function: Any, jobs: list[Result]) -> None:
     """Run what is missing. Those with equal ranks and links share a job, which is slow to start."""
 
     def needs(job: Result) -> tuple[int, float]:
-        return job["workers"] + (job["method"] == SERVER), CASES[job["case"]].latency
+        return job["workers"] + (job["method"] in SERVERS), CASES[job["case"]].latency
 
     missing = sorted((job for job in jobs if not runs.find(job)), key=needs)
     for (ranks, latency), group in itertools.groupby(missing, needs):
@@ -117,10 +127,27 @@ def trainings(runs: Runs) -> list[Result]:
     return jobs
 
 
+def speculation(runs: Runs, cases: list[str], seeds: int, steps: int) -> None:
+    """Time all-reduce on equal ranks, and train with the speculating server."""
+    baseline = {"part": "speculation", "workers": 4, "method": "all-reduce", "case": "equal"}
+    measure(runs, time_steps, [baseline])
+    overhead_s = runs.find(baseline)["step_s"] - GRADIENT_S
+    job = baseline | {"method": SPECULATING, "steps": steps} | tuned_settings()
+    jobs = [job | {"case": case, "seed": seed} for case in cases for seed in range(seeds)]
+    measure(runs, train, jobs)
+    for run in map(runs.find, jobs):
+        run["allreduce_s"] = overhead_s + CASES[run["case"]].slowest_s(4, run["seed"], steps)
+    runs.keep_only(runs.runs)
+
+
 def main() -> None:
     """Measure what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["steps", "trainings"]
+    parser, parts = runs_parser(__doc__), ["steps", "trainings", "speculation"]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
+    own = parser.add_argument_group("speculation")
+    own.add_argument("--cases", nargs="+", choices=NEAR, default=NEAR)
+    own.add_argument("--seeds", type=int, default=3)
+    own.add_argument("--steps", type=int, default=SIZES["steps"], help="fewer for a trial")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     if "steps" in options.parts:
@@ -133,6 +160,8 @@ def main() -> None:
         measure(runs, time_steps, jobs)
     if "trainings" in options.parts:
         measure(runs, train, trainings(runs))
+    if "speculation" in options.parts:
+        speculation(runs, options.cases, options.seeds, options.steps)
 
 
 if __name__ == "__main__":

@@ -2,19 +2,20 @@
 
 import time
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
-import torch
-from slow_links.language_model import GPT, LENGTH, Text, loss_of_rank
-from slow_links.methods import schedule
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from slow_links.flat_model import CLIP_NORM, FlatModel, adamw
+from slow_links.language_model import GPT, Text
+from slow_links.methods import WARMUP
 
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.emulated_link import sleep_until
 from paropt_hpc.exchange import FewBits
-from paropt_hpc.train.optimizers import AdamW, Optimizer
+from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
 from paropt_hpc.train.strategies import Strategy
+from paropt_hpc.train.strategies._speculation import DEFAULT_BOUND
 from paropt_hpc.train.strategies.allreduce import AllReduce
 from paropt_hpc.train.strategies.async_gossip import AsyncGossip
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
@@ -22,6 +23,8 @@ from paropt_hpc.train.strategies.gossip import Gossip
 from paropt_hpc.train.strategies.parameter_server import ParameterServer, default_bound
 
 SERVER, ASYNCHRONOUS = "parameter server", "async-gossip"
+SPECULATING = "speculating server"
+SERVERS = SERVER, SPECULATING
 GRAPHS = {
     "gossip on a ring": "ring",
     "gossip on a mesh": "torus",
@@ -34,11 +37,15 @@ Pace = Callable[[], float]  # the least seconds that the next gradient takes
 
 
 def strategy_of(method: str, comm: Communicator, optimizer: Optimizer, steps: int) -> Strategy:
-    """Return a strategy. The server is the last rank, and is the only one that cannot clip."""
+    """Return a strategy. A server is the last rank. All clip, but for the server that waits."""
     if method == "all-reduce":
         return AllReduce(comm, optimizer, clip_norm=1.0)
     if method == "4 bits":
         return AllReduce(comm, optimizer, FewBits(comm, 4), clip_norm=1.0)
+    if method == SPECULATING:
+        return ParameterServer(
+            comm, optimizer, DEFAULT_BOUND, policy="speculate", clip_norm=CLIP_NORM
+        )
     if method == SERVER:
         workers = comm.size - 1
         bound = default_bound(steps, workers, workers)
@@ -82,19 +89,11 @@ def train(
     seed: int,
     steps: int,
     windows: int,
+    warmup: int = WARMUP,
     **sizes: int,
 ) -> tuple[GPT, float]:
     """Return the trained model, and the seconds of its training; collective."""
-    torch.manual_seed(seed)
-    model, draws = GPT(text.symbols, **sizes), torch.Generator().manual_seed(seed)
-    starts = torch.randint(len(text.train) - LENGTH, (steps, windows), generator=draws)
-    flat = parameters_to_vector(model.parameters()).detach()
-    vector_to_parameters(flat, model.parameters())  # as views
-
-    def gradient(batch: int, part: int) -> np.ndarray:
-        loss = loss_of_rank(model, text.train, starts[batch], part, comm.size - (method == SERVER))
-        return parameters_to_vector(torch.autograd.grad(loss, list(model.parameters()))).numpy()
-
-    optimizer = AdamW(lambda step: lr * schedule(step, steps), (0.9, 0.99), weight_decay=0.1)
-    strategy = strategy_of(method, comm, optimizer, steps)
-    return model, run(strategy, flat.numpy(), steps, gradient, pace)
+    model = FlatModel(text, seed, steps, windows, **sizes)
+    gradient = partial(model.gradient, parts=comm.size - (method in SERVERS))
+    strategy = strategy_of(method, comm, adamw(lr, steps, warmup), steps)
+    return model.module, run(strategy, model.params, steps, gradient, pace)
