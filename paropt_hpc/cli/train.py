@@ -84,12 +84,12 @@ def _about_straggler(summary: Summary) -> str:
         "others to compute a step, so they wait for it at every synchronisation; check its node "
         "(clock, other jobs, pinning)"
     )
-    # The server needs over twice the steps in our benchmarks, which a smaller wait does not repay.
+    # A server takes a rank and all the traffic; our benchmarks show its gain at this factor.
     if summary.straggler_factor < 4:
         return text
     return (
-        f"{text}, or give it less work: set strategy.name = 'parameter-server', "
-        "strategy.staleness_policy = 'wait', and strategy.group to the number of workers"
+        f"{text}, or give it less work: set strategy.name = 'parameter-server' and "
+        "strategy.staleness_policy = 'speculate'"
     )
 
 
