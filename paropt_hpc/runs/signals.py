@@ -4,7 +4,7 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from types import FrameType, TracebackType
@@ -21,6 +21,8 @@ SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 _SAME_KEY_S = 1.0
 #: the signals that a new `StopRequest` records
 HEEDED: ContextVar[tuple[int, ...]] = ContextVar("HEEDED", default=SIGNALS)
+#: what a `StopRequest` calls after it has recorded SIGTERM
+AT_SIGTERM: ContextVar[Callable[[], None]] = ContextVar("AT_SIGTERM", default=lambda: None)
 _replaced: list[tuple[int, Any, Any]] = []  # signal, our handler, and the former one
 
 
@@ -92,3 +94,5 @@ class StopRequest:
             self.number, self._since = number, time.monotonic()
             if self._awaited and number == signal.SIGINT:
                 _log.info("stopping after %s; Ctrl-C again ends at once", self._awaited)
+        if number == signal.SIGTERM:
+            AT_SIGTERM.get()()
