@@ -4,6 +4,7 @@ T. Stuetzle and H. H. Hoos, "MAX-MIN ant system", Future Generation Computer Sys
 """
 
 import math
+from functools import cached_property
 from typing import ClassVar
 
 import numpy as np
@@ -28,7 +29,8 @@ class AntColony(Algorithm):
     """The MAX-MIN ant system for a single permutation, e.g. a tour of cities.
 
     There is a trail for each pair of cities. An ant deposits 1 on each edge of its closed tour,
-    whatever the value, so that values may have any sign and scale.
+    whatever the value, so that values may have any sign and scale. With asymmetric distances it
+    does so only in the direction of travel.
 
     Parameters
     ----------
@@ -85,7 +87,7 @@ class AntColony(Algorithm):
         check_memory(self.nbytes, f"algorithm.name = 'mmas' with {n} cities", "use 'ga' or 'sa'")
         self._check_population(population, 1)
         self._distances = _checked_distances(distances, n)
-        symmetric = distances is not None and bool((self._distances == self._distances.T).all())
+        symmetric = distances is not None and self._is_symmetric
         if local_search and not symmetric:
             raise ConfigError("local_search needs symmetric distances; leave it out")
         self._local_search = symmetric if local_search is None else local_search
@@ -115,6 +117,10 @@ class AntColony(Algorithm):
         """Return the number of ants."""
         return self._ants
 
+    @cached_property
+    def _is_symmetric(self) -> bool:
+        return bool((self._distances == self._distances.T).all())
+
     def _ask(self) -> Rows:
         kernel = implementation()
         key = kernel.generation_key(self._streams, self.generation)
@@ -140,7 +146,8 @@ class AntColony(Algorithm):
         self._trail *= 1 - self._evaporation
         after = np.roll(tour, -1)
         self._trail[tour, after] += 1
-        self._trail[after, tour] += 1
+        if self._is_symmetric:
+            self._trail[after, tour] += 1
         np.clip(self._trail, self._min_trail, self._max_trail, out=self._trail)
 
     def population(self) -> tuple[Rows, Rows]:

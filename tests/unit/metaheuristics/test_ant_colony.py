@@ -103,3 +103,13 @@ def test_wrong_settings_are_refused():
     ]:
         with pytest.raises(ConfigError, match=text):
             make("mmas", where, **options)
+
+
+@pytest.mark.parametrize("is_symmetric", [False, True])
+def test_the_way_back_is_rewarded_only_if_it_is_as_long(is_symmetric):
+    distances = np.random.default_rng(0).uniform(1, 9, (8, 8))
+    colony = make("mmas", Space(Permutation(8)), distances=distances + is_symmetric * distances.T)
+    colony.tell(x := colony.ask(), np.arange(len(x)))
+    tour, trails = x[0].astype(int), colony.state_dict()["pheromones"]
+    gain = (trails - trails.T)[tour, np.roll(tour, -1)]
+    assert gain == pytest.approx(0 if is_symmetric else 1)
