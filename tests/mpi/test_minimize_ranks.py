@@ -2,15 +2,17 @@
 
 import os
 import time
-from functools import partial
+from functools import cache, partial
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from mpi4py import MPI
+from scipy.optimize import Bounds
 
 from paropt_hpc import minimize
 from paropt_hpc.errors import ConfigError, EvaluationError
+from paropt_hpc.metaheuristics.scipy_api import _same_function
 
 pytestmark = pytest.mark.mpi(min_size=2)
 BOX = [(-1, 5)]
@@ -31,13 +33,70 @@ def misfit(x, data):
         (lambda x: misfit(x, MPI.COMM_WORLD.rank), ()),
         (lambda x, about: misfit(x, about.data), (SimpleNamespace(data=OWN),)),
         ((lambda x: x[0]) if OWN else (lambda x: -x[0]), ()),
-        (np.sum if OWN else np.prod, ()),
+        (lambda x: misfit(x, float(os.environ["SHARD"])), ()),
     ],
-    ids=["args", "partial", "global", "rank", "object", "code", "name"],
+    ids=["args", "partial", "global", "rank", "object", "code", "environment"],
 )
-def test_different_functions_are_refused(comm, f, args, method):
+def test_different_functions_are_no_success(comm, f, args, method, caplog, monkeypatch):
+    monkeypatch.setenv("SHARD", str(comm.rank))
+    result = minimize(f, BOX, None, 40, method, args=args, comm=comm)
+    assert not result.success
+    assert result.fun == comm.gather_scalars(f(result.x, *args))[0]
+    assert ("comm=MPI.COMM_SELF" in caplog.text) == (comm.rank == 0)
+
+
+def test_functions_of_different_names_are_refused(comm):
     with pytest.raises(ConfigError, match=r"comm=MPI\.COMM_SELF"):
-        minimize(f, BOX, None, 40, method, args=args, comm=comm)
+        minimize(np.sum if OWN else np.prod, BOX, comm=comm)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize(
+    "keys", [{"workers": 2}, {"vectorized": True}, {"constraints": Bounds(-1, 3)}]
+)
+def test_different_data_are_noticed_in_each_kind_of_call(comm, keys):
+    assert not minimize(lambda x: (x[0] - OWN[0]) ** 2, BOX, None, 40, comm=comm, **keys).success
+
+
+def test_a_front_of_different_functions_gets_the_values_of_rank_0(comm):
+    result = minimize(lambda x: (x[0] - OWN[0], -x[0]), BOX, None, 60, comm=comm)
+    assert not result.success
+    assert (result.fun == result.x * [1, -1]).all()
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+@pytest.mark.parametrize("width", [10, 1000])
+def test_a_sum_over_the_ranks_is_no_success(comm, width, sign, monkeypatch):
+    def f(x):
+        return sign * MPI.COMM_WORLD.allreduce(misfit(x, 3 * MPI.COMM_WORLD.rank))
+
+    monkeypatch.setattr(_same_function, "_CHEAP", np.inf)  # ranks may share a core
+    keys = {"options": {"population": 12}, "maximize": sign < 0, "comm": comm}
+    result = minimize(f, [(-width, width)] * 2, None, 48, **keys)
+    assert (result.success, result.fun) == (False, f(result.x))
+
+
+@pytest.mark.parametrize("tolerance", [1e-2, 1e-4])
+def test_a_solver_may_start_from_its_last_solution(comm, tolerance, caplog):
+    def f(x, folder):
+        while abs(change := x[0] * np.cos(u[0]) - u[0]) > tolerance:
+            u[0] += change / 2
+        return (u[0] - 0.8) ** 2 + (x[0] - 0.5) ** 2
+
+    u = [1.0]
+    assert minimize(f, [(0, 1)], None, 120, args=(f"scratch-{OWN}",), comm=comm).success
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("kind", ["cached", "heavy tails", "rare"])
+def test_noise_is_a_success(comm, kind):
+    rng = np.random.default_rng(comm.rank)
+    noise = {
+        "cached": cache(lambda x: rng.normal()),
+        "heavy tails": lambda x: rng.standard_cauchy() ** 3,
+        "rare": lambda x: -50 * (rng.random() < 0.03),
+    }[kind]
+    assert minimize(lambda x: misfit(x, 2) + noise(x[0]), BOX, None, 120, comm=comm).success
 
 
 def test_each_rank_may_search_alone():
@@ -57,22 +116,22 @@ def test_ranks_may_differ_in_their_noise_and_folders(noise, caplog):
 def test_equal_functions_get_no_further_call(comm):
     def f(x, about):
         calls.append(x)
-        return misfit(x, about.OWN)  # not the global of that name
+        return misfit(x, about.OWN + about.rank)  # neither the global nor MPI's rank
 
     calls = []
-    result = minimize(f, BOX, None, 16, args=(SimpleNamespace(OWN=2),), comm=comm)
+    result = minimize(f, BOX, None, 16, args=(SimpleNamespace(OWN=2, rank=1),), comm=comm)
     assert comm.gather_scalars(len(calls)).sum() == result.nfev
 
 
-def test_an_expensive_function_gets_a_warning_and_no_further_call(comm, caplog):
-    def f(x):
+def test_an_expensive_function_gets_no_warning_and_no_further_call(comm, caplog):
+    def f(x, folder=f"scratch-{OWN}"):
         calls.append(time.sleep(0.02))
-        return misfit(x, OWN)
+        return misfit(x, 2)
 
     calls = []
     result = minimize(f, BOX, None, 16, comm=comm)
     assert comm.gather_scalars(len(calls)).sum() == result.nfev
-    assert ("comm=MPI.COMM_SELF" in caplog.text) == (comm.rank == 0)
+    assert caplog.messages == []
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -1,110 +1,175 @@
-"""Notices that the ranks of `minimize` have passed different functions or data.
+"""Notices that the ranks of `minimize` have not evaluated one and the same function.
 
-A checksum costs no evaluation, but proves nothing: ranks may differ in a scratch folder or a random
-generator. So only different values at one point are an error.
+Their data may differ, or the function may combine the points of all ranks by a collective. A
+checksum costs no evaluation, but proves nothing: ranks may differ in a scratch folder or a random
+generator. So it only decides whether values are compared.
 """
 
-import dis
-import gc
+import json
 import logging
-import re
-import sys
-import sysconfig
+import warnings
 import zlib
-from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
-from typing import Any
+from types import ModuleType
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.metaheuristics.progress import Outcome
+from paropt_hpc.metaheuristics.scipy_api._reachable import Plain, reachable
 from paropt_hpc.metaheuristics.scipy_api._wording import ALONE
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
 
 _log = logging.getLogger(__name__)
-_LIBRARY = re.compile(rf"(site|dist)-packages|<frozen|{re.escape(sysconfig.get_path('stdlib'))}")
-_RANK = {"rank", "Get_rank", "get_rank", "environ", "getenv"}  # by which code learns its rank
-_MAX_ITEMS = 100_000  # objects in a checksum, and entries of each array
 _CHEAP = 0.01  # seconds for a call
 _REPEATS = 8  # calls that tell noise from a difference
-_RTOL, _ATOL = 1e-5, 1e-12  # nodes round differently
+_JITTER = 1e-6  # share of the way to another point; a cache would hide the noise at the same one
+_RTOL = 1e-5  # nodes round differently
+_NEGLIGIBLE, _NOTABLE, _CLEAR = 1e-9, 1e-5, 1e-3  # shares of the spread of the search's values
+_ABOVE_NOISE, _FAR_ABOVE_NOISE = 3, 100  # multiples of the range of repeated values
 
 
 def may_differ(function: UserFunction, comm: Communicator) -> bool:
     """Return whether the code or data that a function can reach differ among ranks; collective."""
     if comm.size == 1:
         return False
-    queue: list[Any] = [function.f, function.args, function.constraints.each, str(Path.cwd())]
-    checksum, seen = 0, set()
-    for one in queue:
-        if isinstance(one, str | bytes | int | float | complex):
-            checksum = zlib.crc32(one if isinstance(one, bytes) else ascii(one).encode(), checksum)
-        elif id(one) not in seen and len(queue) < _MAX_ITEMS:
-            seen.add(id(one))
-            with suppress(Exception):  # of a foreign object
-                parts = _parts(one, comm.rank)
-                queue += parts[:: 1 + 10 * len(parts) // _MAX_ITEMS]
+    checksum = 0
+    for one in reachable(function.f, function.args, function.constraints.each, str(Path.cwd())):
+        part = comm.rank if _communicates(one) else one
+        if isinstance(part, Plain):
+            checksum = zlib.crc32(
+                part if isinstance(part, bytes) else ascii(part).encode(), checksum
+            )
     return len({*comm.gather_scalars(checksum)}) > 1
 
 
-def _parts(one: Any, rank: int) -> list[Any]:
-    """Return what an object consists of, without the state of libraries."""
-    if isinstance(one, FunctionType):
-        parts = [one.__closure__, one.__defaults__, one.__kwdefaults__]
-        if _LIBRARY.search(one.__code__.co_filename):
-            return parts
-        return parts + _code_parts(one.__code__, one.__globals__, rank)
-    is_globals = isinstance(one, dict) and "__builtins__" in one
-    if is_globals or isinstance(one, ModuleType | logging.Logger | set | frozenset):
-        return []
-    if isinstance(one, type):
-        is_own = _is_own(sys.modules[one.__module__])
-        return [*vars(one).values(), *one.__bases__] if is_own else []
-    if hasattr(type(one), "detach") and hasattr(type(one), "cpu"):  # a tensor
-        one = one.detach().cpu().numpy()
-    if isinstance(one, np.ndarray | np.generic):
-        sample = np.asarray(one).flat[:: 1 + one.size // _MAX_ITEMS]
-        return [sample.tolist() if sample.dtype.hasobject else sample.tobytes()]
-    # Numba's functions hold a random identifier.
-    return [one.py_func] if "py_func" in getattr(one, "__dict__", ()) else gc.get_referents(one)
+def _communicates(one: Any) -> bool:
+    """Return whether an object belongs to a library that keeps the rank out of Python's sight."""
+    module = vars(one).get("__name__") if isinstance(one, ModuleType) else type(one).__module__
+    return module in ("mpi4py.MPI", "torch.distributed")
 
 
-def _is_own(module: ModuleType) -> bool:
-    file = vars(module).get("__file__")
-    return not _LIBRARY.search(file) if file else module.__name__ == "__main__"
+def verified(
+    outcome: Outcome, function: UserFunction, comm: Communicator, *, noisy: bool, resumed: bool
+) -> tuple[Outcome, str | None]:
+    """Evaluate the best point of a cheap function on all ranks together; collective.
 
-
-def _code_parts(code: CodeType, scope: dict[str, Any], rank: int) -> list[Any]:
-    loads = (one for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL")
-    named = [scope.get(one.argval) for one in loads]
-    modules = [vars(one) for one in named if isinstance(one, ModuleType) and _is_own(one)]
-    named += [module.get(name) for module in modules for name in code.co_names]
-    for one in code.co_consts:
-        named += _code_parts(one, scope, rank) if isinstance(one, CodeType) else [one]
-    return [code.co_code, code.co_names, rank * bool(_RANK & {*code.co_names}), *named]
-
-
-def compare_values(function: UserFunction, row: Rows, comm: Communicator, *, noisy: bool) -> None:
-    """Raise if the ranks have different values at a row, and warn if they may have; collective."""
-
-    def values() -> Rows:
-        return np.array(comm.gather_vectors(function.single()(row[None]).columns()[0].tolist()))
-
-    text = "f or its data differ among the ranks, which is harmless only if its values do not"
+    Returns
+    -------
+    outcome : Outcome
+        After a clear difference, with the values that rank 0 has now computed.
+    fault : str or None
+        That difference, and the remedy. One that is not clear is only logged.
+    """
     seconds, calls = comm.gather_vectors([function.seconds, function.calls]).sum(axis=0)
-    if seconds < _CHEAP * calls:
-        if np.allclose(first := values(), first[0], _RTOL, 0):
-            return
-        repeated = np.array([first, *(values() for _ in range(_REPEATS - 1))])
-        noise, gap = np.ptp(repeated, axis=0).max(axis=0), np.ptp(repeated.mean(axis=0), axis=0)
-        if (gap <= 2 * noise).all():
-            return
-        other = int(np.abs(first - first[0]).sum(axis=1).argmax())
-        text = f"at the best point f is {first[0]} on rank 0, but {first[other]} on rank {other}"
-        if not noisy and (gap > _ATOL + noise / _RTOL).any():
-            raise on_every_rank(ConfigError(f"{text}; {ALONE}"))
-    if comm.rank == 0:
-        _log.warning("%s; %s", text, ALONE)
+    if seconds >= _CHEAP * calls or not outcome.is_feasible:
+        return outcome, None
+    rows, values = outcome.front or (np.array([outcome.best_x]), np.array([[outcome.best_f]]))
+    recorded = np.append(values[0], [0.0] * bool(function.constraints))
+    spread = _spread(function, recorded, comm)
+    if resumed and outcome.history:  # this call may have seen only the end of the search
+        spread[0] = np.fmax(spread[0], abs(outcome.history[0].median_f - recorded[0]))
+    first = _together(function, rows[0], comm)
+    if not (abs(first - recorded) > _RTOL * abs(recorded) + _NEGLIGIBLE * spread).any():
+        return outcome, None
+    differences = _differences(*_repeats(function, rows[0], comm), first, recorded)
+    is_notable, is_clear = differences.judged(spread, _RTOL * abs(recorded))
+    text = _described(first, recorded)
+    if is_clear and not noisy:
+        real = np.array([first[0], *(_together(function, row, comm)[0] for row in rows[1:])])
+        if outcome.front is None:
+            return replace(outcome, best_f=float(real[0, 0])), text
+        return replace(outcome, front=(rows, real[:, : function.outputs])), text
+    if (is_notable or is_clear) and comm.rank == 0:
+        _log.warning("%s", text)
+    return outcome, None
+
+
+def _spread(function: UserFunction, best: Rows, comm: Communicator) -> Rows:
+    """Return how far the first values of the search are from the best, for each output."""
+    own = json.dumps([values.tolist() for _, values in function.sample])
+    values = [one for text in comm.gather_texts(own) for one in json.loads(text)]
+    distances = abs(_called(function, np.reshape(values, (-1, len(best)))) - best)
+    # The lower quartile, since most points may have a penalty.
+    positive = [column[column > 0] for column in distances.T]
+    return np.array([np.quantile(one, 0.25) if one.size else np.inf for one in positive])
+
+
+def _called(function: UserFunction, values: Rows) -> Rows:
+    """Replace the values of infeasible points, for which `f` is not called, by NaN in place."""
+    if function.constraints and function.skips:
+        values[values[:, -1] > 0, :-1] = np.nan
+    return values
+
+
+def _together(function: UserFunction, row: Rows, comm: Communicator) -> Rows:
+    """Return what each rank computes for its row, shape (ranks, outputs); NaN for a failure."""
+    own = function.single()(row[None]).columns()[0]
+    return _called(function, np.array(comm.gather_vectors(own.tolist())))
+
+
+def _repeats(function: UserFunction, best: Rows, comm: Communicator) -> tuple[Rows, Rows]:
+    """Return values of the best point while all ranks evaluate it, and while only half of them do.
+
+    Both have shape (repeats, ranks, outputs). The other half returns to early points of the search.
+    That reveals a collective, and lets the memory of a warm-started solver show as noise.
+    """
+    others = [row for row, _ in function.sample] or [best]
+    is_real = np.isinf(function.space.levels)
+    together, apart = [], []
+    for turn in range(_REPEATS):
+        other, is_away = others[turn % len(others)], np.arange(comm.size) % 2 == turn % 2
+        apart.append(_together(function, other if is_away[comm.rank] else best, comm))
+        apart[-1][is_away] = np.nan
+        together.append(_together(function, best + _JITTER * is_real * (other - best), comm))
+    return np.array(together), np.array(apart)
+
+
+class _Differences(NamedTuple):
+    """By how much values of the best point differ; each has shape (outputs,)."""
+
+    noise: Rows
+    among_ranks: Rows
+    from_recorded: Rows
+    #: when other ranks evaluate other points
+    coupling: Rows
+
+    def judged(self, spread: Rows, rounding: Rows) -> tuple[bool, bool]:
+        """Return whether they deserve a warning, and whether the result is clearly wrong."""
+
+        def exceeds(gap: Rows, share: float, multiple: float) -> bool:
+            return bool((gap > rounding + share * spread + multiple * self.noise).any())
+
+        # By itself the recorded value proves nothing: it is the luckiest of the whole search.
+        coupled = np.minimum(self.from_recorded, self.coupling)
+        return (
+            exceeds(np.fmax(self.among_ranks, coupled), _NOTABLE, _ABOVE_NOISE)
+            or exceeds(self.from_recorded, _CLEAR, _FAR_ABOVE_NOISE),
+            exceeds(self.among_ranks, _CLEAR, _FAR_ABOVE_NOISE)
+            or exceeds(coupled, _NEGLIGIBLE, _FAR_ABOVE_NOISE),
+        )
+
+
+def _differences(together: Rows, apart: Rows, first: Rows, recorded: Rows) -> _Differences:
+    together = np.concatenate([first[None], together])
+    with warnings.catch_warnings(action="ignore"):  # all calls of a rank may have failed
+        usual = np.nanmedian(together, axis=0)
+        by_rank = (
+            np.nanmax(together, axis=0) - np.nanmin(together, axis=0),
+            usual - np.nanmin(usual, axis=0),
+            abs(usual - recorded),
+            np.nanmin(abs(apart - usual), axis=0),
+        )
+        return _Differences(*np.nanmax(by_rank, axis=1))
+
+
+def _described(values: Rows, recorded: Rows) -> str:
+    other = 1 + int(np.nansum(abs(values[1:] - values[0]), axis=1).argmax())
+    return (
+        f"the search has recorded {recorded} at its best point, but f is {values[0]} there on rank "
+        f"0 and {values[other]} on rank {other}; f must be the same on all ranks and call no "
+        f"collective, since {ALONE}"
+    )

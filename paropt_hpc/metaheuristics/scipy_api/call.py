@@ -3,7 +3,6 @@
 import logging
 import math
 import re
-import signal
 import zlib
 from contextlib import ExitStack, suppress
 from copy import deepcopy
@@ -19,19 +18,20 @@ from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import search
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
 from paropt_hpc.metaheuristics.progress import Outcome, Standing
-from paropt_hpc.metaheuristics.scipy_api._same_function import compare_values, may_differ
+from paropt_hpc.metaheuristics.scipy_api._same_function import may_differ, verified
+from paropt_hpc.metaheuristics.scipy_api._termination import ending_at_sigterm
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.polishing import polished
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.table import has_values
-from paropt_hpc.runs.signals import HEEDED, SIGNALS
 from paropt_hpc.settings import validate
 
 __all__ = ["Call", "OptimizeResult", "described", "known_outputs"]
 
 _log = logging.getLogger(__name__)
 _MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
+_SAMPLE = 32  # evaluations of each rank that show the spread of the values
 _SHAPE = Status.SHAPE.label
 _BUDGETS = ("generations", "evaluations")
 _UNCONVERGED = ", but the values have not converged; raise maxiter or evaluations, or tol"
@@ -61,9 +61,9 @@ class OptimizeResult(dict[str, Any]):
     nfev, nit : int
         Calls of the function on all ranks together, and generations.
     success : bool
-        False if no point is feasible, all have the same value, or `callback` has ended the search.
-        With `tol`, `atol` or `maxiter` also if the budget has ended before convergence. A search
-        without any value raises.
+        False if no point is feasible, all have the same value, the ranks clearly compute different
+        functions, or `callback` has ended the search. With `tol`, `atol` or `maxiter` also if the
+        budget has ended before convergence. A search without any value raises.
     message, method : str
         Why the search has ended, and its algorithm.
     failures : dict of str to int
@@ -96,6 +96,7 @@ class Call:
     def result(self, outputs: int, polish: Any) -> OptimizeResult:
         """Search, and search anew if the function has another number of objectives."""
         function, is_doubtful = self.function, may_differ(self.function, self.comm)
+        function.sample_size = _SAMPLE if is_doubtful else 0
         if polish is None:  # a search finds points on an equality, but hardly the best one
             polish = function.constraints.has_equalities and outputs == 1 and not self._is_noisy
         config, outcome = self._search(outputs, polish)
@@ -109,21 +110,23 @@ class Call:
             self.settings["run"] |= {"resume": False, "overwrite": True}
             config, outcome = self._search(returned, polish and returned == 1)
         self._check(outcome)
-        best = outcome.best_x if outcome.front is None else next(iter(outcome.front[0]), None)
-        if is_doubtful and best is not None:
-            compare_values(function, best, self.comm, noisy=self._is_noisy)
-        if polish and outcome.front is None and outcome.reason != "target":
+        fault = None
+        if is_doubtful:
+            outcome, fault = verified(
+                outcome, function, self.comm, noisy=self._is_noisy, resumed=config.run.resume
+            )
+        if polish and not fault and outcome.front is None and outcome.reason != "target":
             calls = self._budget - outcome.evaluations + outcome.reused
             sign = float(config.columns(function.space).signs[0])
             method = polish if callable(polish) else None
             outcome = polished(outcome, function, method, self.comm, calls=calls, sign=sign)
-        if outcome.fault is not None and self.comm.rank == 0:
-            _log.warning("%s", outcome.fault)
+        if (fault := fault or outcome.fault) and self.comm.rank == 0:
+            _log.warning("%s", fault)
         skipped = int(self.comm.gather_scalars(function.skipped).sum())
         nfev = outcome.evaluations - outcome.reused + self._wasted - skipped
         is_cut_short = self._is_cut_short(config, outcome)
         with self.comm.raise_on_all_ranks():
-            found = described(function, outcome) | _ending(outcome, is_cut_short)
+            found = described(function, outcome) | _ending(outcome, fault, is_cut_short)
         return OptimizeResult(found, nfev=nfev, method=str(config.algorithm.name))
 
     def _is_cut_short(self, config: SearchConfig, outcome: Outcome) -> bool:
@@ -151,10 +154,11 @@ class Call:
                 reserved = self._budget // 10 if polish else 0
                 settings["budget"]["evaluations"] = self._budget - reserved
                 config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
-                objective = held.enter_context(function.objective(self.workers))
-            # With nothing to save, SIGTERM need not wait for the running evaluations.
-            heeded = tuple(one for one in SIGNALS if config.folder or one != signal.SIGTERM)
-            held.callback(HEEDED.reset, HEEDED.set(heeded))
+                objective = held.enter_context(
+                    function.objective(self.workers, noisy=self._is_noisy)
+                )
+            if not config.folder:
+                objective = held.enter_context(ending_at_sigterm(objective))
             given = objective, function.space, self.guess
             facts = _facts(function) if config.folder else {}
             try:
@@ -234,13 +238,13 @@ def described(function: UserFunction, found: Outcome | Standing) -> OptimizeResu
     return result
 
 
-def _ending(outcome: Outcome, is_cut_short: bool) -> dict[str, Any]:
+def _ending(outcome: Outcome, fault: str | None, is_cut_short: bool) -> dict[str, Any]:
     errors = outcome.errors
     return {
         "error": errors if errors is None or outcome.front is not None else float(errors[0, 0]),
         "nit": outcome.generations,
-        "success": outcome.fault is None and outcome.reason != "callback" and not is_cut_short,
-        "message": outcome.fault or _MESSAGES[outcome.reason] + _UNCONVERGED * is_cut_short,
+        "success": fault is None and outcome.reason != "callback" and not is_cut_short,
+        "message": fault or _MESSAGES[outcome.reason] + _UNCONVERGED * is_cut_short,
         "failures": outcome.failures,
     }
 

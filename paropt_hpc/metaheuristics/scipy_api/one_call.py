@@ -179,11 +179,13 @@ def minimize(
       alone is a success.
     - ``workers`` are forked. If one dies, the search ends with an error. That happens to a parallel
       Numba function which has run before the search; use ``mpiexec`` for it.
+    - Each worker reseeds the global generators of NumPy and PyTorch, and those of NumPy and
+      ``random`` that `f` holds; without `noisy` the latter only after its first call has used them.
     - Ranks share one search, so they compare a checksum of the code and data that the function can
-      reach. If it differs and a call takes under 10 ms, each rank evaluates the best point up to 8
-      times, outside the budget and ``nfev``. Different values are then an error, or a warning if
-      they are noisy. A slower function gets only a warning. Files and compiled code are not
-      compared.
+      reach, apart from files and compiled code. If it differs and a call takes under 10 ms, all
+      ranks evaluate the best point, outside the budget and ``nfev``; 16 more calls tell noise from
+      a difference. If that is clear, there is a warning, `success` is false, and ``fun`` is the
+      value on rank 0. A slower function is not checked.
     - The result has no ``population`` and no ``jac``. The result that the callback gets has the
       population.
     - Bounds that look like the two corners of ``curve_fit`` get a warning.

@@ -1,19 +1,17 @@
 """The function of `minimize` as an objective: row by row, all at once, or in worker processes."""
 
 import multiprocessing as mp
-import os
-import signal
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc._cores import cores_per_rank, usable_cores
+from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -22,8 +20,10 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Scalar,
     Status,
     Vectorised,
+    checked_value,
     from_columns,
 )
+from paropt_hpc.metaheuristics.scipy_api._worker import adopt, evaluate
 from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs._workers import WORKERS
@@ -31,7 +31,6 @@ from paropt_hpc.runs.signals import stop_signal
 
 __all__ = ["UserFunction"]
 
-_in_worker: list[Objective] = []  # of a worker process, which has inherited it by fork
 _SETTLE = 0.25  # seconds in which a scheduler has signalled this process as well as its workers
 _DIED = (
     "a worker process has died; likely f has crashed, has run out of memory, or uses threads or a "
@@ -63,6 +62,9 @@ class UserFunction:
     #: of the calls that have returned, for this rank
     seconds: float = 0.0
     calls: int = 0
+    #: the first rows of this rank that have values, each with these and its violation
+    sample: list[tuple[Rows, Rows]] = field(default_factory=list)
+    sample_size: int = 0
 
     def __post_init__(self) -> None:
         if not callable(self.f):
@@ -108,12 +110,13 @@ class UserFunction:
         return [one[0] for one in self.constraints.excesses(self._points(row[None]), vectors)]
 
     @contextmanager
-    def objective(self, workers: Any) -> Iterator[Objective]:
+    def objective(self, workers: Any, *, noisy: bool = False) -> Iterator[Objective]:
         """Return the objective; `workers` is a number of processes, or a function like `map`."""
         shape: dict[str, Any] = {"outputs": self.outputs, "constrained": bool(self.constraints)}
+        self.sample.clear()
         # Not repeatable: no two ranks call it for the same point, however cheap it is.
         if workers == 1:
-            kind, call = (Vectorised, self._of_rows) if self.vectorized else (Scalar, self._counted)
+            kind, call = (Vectorised, self._noted) if self.vectorized else (Scalar, self._counted)
             yield kind(call, **shape, repeatable=False)
             return
         single = self.single()
@@ -124,13 +127,24 @@ class UserFunction:
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
         count = max(1, cores_per_rank()) if workers == -1 else int(workers)
         # Forked processes need no importable function, and do not start MPI again.
-        with ProcessPoolExecutor(count, mp.get_context("fork"), _adopt, (single,)) as pool:
+        inherited = single, (self.f, self.args, self.constraints.each), noisy
+        pool = ProcessPoolExecutor(count, mp.get_context("fork"), adopt, inherited)
+        with WORKERS.shielding(), pool:
             try:
-                yield _Mapped(self, partial(pool.map, _evaluate_in_worker))
+                yield _Mapped(self, partial(pool.map, evaluate), count)
             except BaseException:  # Ctrl-C does not reach the workers, and the pool waits for them
                 for process in [*pool._processes.values()]:
                     process.kill()
                 raise
+
+    def note(self, rows: Iterable[Rows], returned: Iterable[Any]) -> None:
+        """Add evaluations to `sample`, until it is full."""
+        for row, one in zip(rows, returned, strict=False):
+            if len(self.sample) >= self.sample_size:
+                return
+            values, status, _ = checked_value(one, self.outputs + bool(self.constraints))
+            if not status:
+                self.sample.append((row.copy(), np.array(values, ndmin=1)))
 
     def _of_row(self, row: Rows) -> Any:
         if not self.constraints:
@@ -147,6 +161,12 @@ class UserFunction:
             raise
         if self.constraints and self.skips and values is not None:
             self.skipped += bool(values[-1] != 0)
+        self.note([row], [values])
+        return values
+
+    def _noted(self, rows: Rows) -> Rows:
+        values = self._of_rows(rows)
+        self.note(rows, np.atleast_1d(values))
         return values
 
     def _of_rows(self, rows: Rows) -> Rows:
@@ -173,9 +193,9 @@ class _Mapped:
     repeatable = False
 
     def __init__(
-        self, function: UserFunction, map_rows: Callable[[Any], Iterable[Results]]
+        self, function: UserFunction, map_rows: Callable[[Any], Iterable[Results]], workers: int = 1
     ) -> None:
-        self._function, self._map = function, map_rows
+        self._function, self._map, self.workers = function, map_rows, workers
         self.outputs, self.constrained = function.outputs, bool(function.constraints)
 
     def __call__(self, x: Rows) -> Results:
@@ -190,6 +210,7 @@ class _Mapped:
         columns = np.reshape([one.columns() for one in each], (-1, self.outputs + self.constrained))
         status = np.array([one.status[0] for one in each], np.uint8)
         texts = {i: one.texts[0] for i, one in enumerate(each) if one.texts}
+        self._function.note(x, columns)
         if self.constrained and self._function.skips:
             self._function.skipped += int((columns[:, -1] > 0).sum())
         return from_columns(columns, status, texts, seconds, self)
@@ -200,15 +221,3 @@ class _Mapped:
         status, texts = (SKIPPED, {}) if stop_signal() else (Status.FATAL, {0: _DIED})
         columns = np.full((1, self.outputs + self.constrained), np.nan)
         return from_columns(columns, np.array([status], np.uint8), texts, 0.0, self)
-
-
-def _adopt(objective: Objective) -> None:
-    # Numba ends a forked process by this signal; one that survives it computes wrong values.
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    os.sched_setaffinity(0, usable_cores())
-    WORKERS.join()
-    _in_worker.append(objective)
-
-
-def _evaluate_in_worker(rows: Rows) -> Results:
-    return _in_worker[-1](rows)

@@ -118,3 +118,62 @@ def test_a_pool_of_ranks_does_not_hang(module, pool, comm, expected):
 def test_a_checkpointer_saves_beside_the_workers_of_a_loader(method, early):
     done = run(LOADER.format(method, early))
     assert (done.returncode, "stopped at step 3" in done.stderr) == (75, True), done.stderr
+
+
+def run_at_a_terminal(script):
+    """Run a script in the foreground of a new terminal, whose keyboard is `keys`."""
+    return run(START + "keys, tty = os.openpty()\nos.dup2(os.open(os.ttyname(tty), os.O_RDWR), 0)\n"
+               "signal.alarm(60)\n" + script)  # fmt: skip
+
+
+def test_workers_and_the_user_s_pool_may_use_the_terminal():
+    done = run_at_a_terminal("""
+import multiprocessing
+with multiprocessing.Pool(1) as pool:
+    print(search(lambda x: os.system("stty sane")).fun, pool.apply(os.system, ["stty sane"]))
+""")
+    assert done.stdout == "0.0 0\n"
+
+
+def test_ctrl_c_at_a_terminal_saves():
+    done = run_at_a_terminal("""
+signal.signal(signal.SIGINT, signal.default_int_handler)
+def f(x):
+    os.mkdir("once")
+    os.write(keys, b"\\3")
+    time.sleep(0.5)
+    return 1
+search(f, folder="run")
+""")
+    assert "saved in" in done.stderr
+
+
+def test_workers_at_a_terminal_end_with_their_parent():
+    script = "signal.signal(signal.SIGHUP, signal.SIG_IGN)\nparent = os.getpid()\n"
+    done = run_at_a_terminal(script + "search(lambda x: os.kill(parent, signal.SIGKILL))")
+    assert done.returncode == -signal.SIGKILL
+
+
+def test_a_search_leaves_no_process_and_no_group_behind():
+    script = """
+import multiprocessing
+with multiprocessing.Pool(1) as pool:
+    search(sum)
+    print(pool.apply(os.getpgrp) == os.getpgrp())
+os.waitpid(-1, os.WNOHANG)
+"""
+    done = run(START + script)
+    assert (done.stdout, "ChildProcessError" in done.stderr) == ("True\n", True)
+
+
+def test_sigterm_without_a_folder_can_be_caught_at_once():
+    script = """
+from paropt_hpc.errors import StoppedError
+for method in "auto", "random":
+    try:
+        minimize(lambda x: signal.raise_signal(15) or time.sleep(120), [(0, 1)], method=method)
+    except StoppedError as error:
+        print(error.signal)
+"""
+    done = run(START + script)
+    assert (done.returncode, done.stdout) == (0, "15\n15\n")

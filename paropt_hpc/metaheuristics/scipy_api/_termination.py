@@ -1,0 +1,81 @@
+"""SIGTERM in a call of `minimize` that has no folder, and so nothing to wait for.
+
+The running evaluations are abandoned, and all ranks raise `StoppedError`. If nobody catches it, the
+process ends by the signal, as it does after an uncaught `KeyboardInterrupt`.
+"""
+
+import atexit
+import multiprocessing as mp
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.errors import StoppedError
+from paropt_hpc.metaheuristics.objectives.evaluation import (
+    SKIPPED,
+    Objective,
+    Results,
+    from_columns,
+)
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.runs.signals import AT_SIGTERM, HEEDED, SIGNALS
+
+
+class _Terminated(BaseException):
+    """Not an `Exception`, so that `except Exception` in an objective lets it pass."""
+
+
+class _Abandonable:
+    """An objective that skips its rows from the moment of `abandon`."""
+
+    def __init__(self, objective: Objective) -> None:
+        self._objective, self._is_running, self._is_abandoned = objective, False, False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._objective, name)
+
+    def __call__(self, x: Rows) -> Results:
+        with suppress(_Terminated):
+            try:
+                self._is_running = True
+                if not self._is_abandoned:
+                    return self._objective(x)
+            finally:
+                self._is_running = False
+        columns = np.full((len(x), self.outputs + self.constrained), np.nan)
+        return from_columns(columns, np.full(len(x), SKIPPED, np.uint8), {}, 0.0, self._objective)
+
+    def abandon(self) -> None:
+        """Interrupt the running call, from a signal handler."""
+        self._is_abandoned = True
+        if self._is_running:
+            self._is_running = False
+            raise _Terminated
+
+
+@contextmanager
+def ending_at_sigterm(objective: Objective) -> Iterator[Any]:
+    """Return the objective for a search that SIGTERM ends at once."""
+    abandonable = _Abandonable(objective)
+    with ExitStack() as held:
+        held.callback(AT_SIGTERM.reset, AT_SIGTERM.set(abandonable.abandon))
+        # The user's handler stays, and a worker of a pool would survive the error.
+        if signal.getsignal(signal.SIGTERM) != signal.SIG_DFL or mp.parent_process():
+            heeded = tuple(one for one in SIGNALS if one != signal.SIGTERM)
+            held.callback(HEEDED.reset, HEEDED.set(heeded))
+        try:
+            yield abandonable
+        except StoppedError as error:
+            if error.signal == signal.SIGTERM:
+                atexit.register(_end_if_uncaught, error)
+            raise
+
+
+def _end_if_uncaught(error: StoppedError) -> None:
+    if getattr(sys, "last_value", None) is error:
+        sys.stdout.flush()
+        signal.raise_signal(signal.SIGTERM)

@@ -1,0 +1,77 @@
+"""A process that `minimize` has forked to evaluate rows."""
+
+import multiprocessing as mp
+import os
+import pickle
+import random
+import secrets
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc._cores import usable_cores
+from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Results
+from paropt_hpc.metaheuristics.scipy_api._reachable import reachable
+from paropt_hpc.metaheuristics.space import Rows
+from paropt_hpc.runs._workers import WORKERS
+
+_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
+_inherited: list[Callable[[Rows], Results]] = []
+
+
+def adopt(objective: Objective, users_data: Any, noisy: bool) -> None:
+    """Prepare this process, which has inherited the state of every random generator."""
+    # Numba ends a forked process by this signal; one that survives it computes wrong values.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    os.sched_setaffinity(0, usable_cores())
+    if not WORKERS.join():
+        threading.Thread(target=_end_with_parent, daemon=True).start()
+    _reseed(np.random)
+    if torch := sys.modules.get("torch"):
+        torch.default_generator.seed()
+    generators = [one for one in reachable(users_data) if type(one) in _GENERATORS]
+    for one in generators if noisy else ():
+        _reseed(one)
+    _inherited.append(objective if noisy else _Reseeding(objective, generators))
+
+
+def evaluate(rows: Rows) -> Results:
+    """Evaluate rows by the objective of `adopt`."""
+    return _inherited[-1](rows)
+
+
+class _Reseeding:
+    """Reseeds the generators that the first evaluation advances.
+
+    A function may copy or restore the others, to get the same numbers in every call.
+    """
+
+    def __init__(self, objective: Objective, generators: list[Any]) -> None:
+        self._objective, self._states = objective, [(one, pickle.dumps(one)) for one in generators]
+
+    def __call__(self, rows: Rows) -> Results:
+        results = self._objective(rows)
+        while self._states:
+            generator, state = self._states.pop()
+            if pickle.dumps(generator) != state:
+                _reseed(generator)
+        return results
+
+
+def _reseed(generator: Any) -> None:
+    # No fixed seed could repeat a search: which worker gets a row depends on timing.
+    bits = getattr(generator, "_bit_generator", None)
+    if bits is None:
+        generator.seed()
+    else:
+        bits.state = type(bits)(secrets.randbits(128)).state
+
+
+def _end_with_parent() -> None:
+    if parent := mp.parent_process():
+        parent.join()
+        os._exit(1)
