@@ -9,6 +9,7 @@ import numpy as np
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.cells import UnknownChoice
 from paropt_hpc.metaheuristics.record import Columns, Record, table_files
+from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.spreadsheet import Row
 from paropt_hpc.metaheuristics.table_format import Reader, read_bytes
 
@@ -45,7 +46,7 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
     reader.check_rest()
     rows = [row for row in reader.sheet.rows if not reader.is_remark(row)]
     done = [row for row in rows if reader.has_result(row)]
-    vectors = np.array([_vector(reader, row) for row in done], float).reshape(-1, space.dimension)
+    vectors = _vectors(reader, done)
     parts = zip(done, space.rows_of(vectors), space.contains(vectors), strict=True)
     records = [Record(row.line, x, _values(reader, row)) for row, x, inside in parts if all(inside)]
     _log.log(
@@ -64,18 +65,27 @@ def read_earlier(file: Path, columns: Columns) -> list[Record]:
     return records
 
 
-def _vector(reader: Reader, row: Row) -> list[float]:
-    """Return the point of a row; NaN if it has another choice or another fixed value."""
-    columns = reader.columns
-    try:
-        for index, only in enumerate(columns.fixed, columns.point.stop):
-            if reader.places[index] is not None:
-                reader.parse(row, index, only.parse)
-        return reader.vector(row)
-    except DataError as error:
-        if not isinstance(error.__cause__, UnknownChoice):
-            raise
-        return [np.nan] * columns.space.dimension
+def _vectors(reader: Reader, rows: list[Row]) -> Rows:
+    """Return the points of rows; NaN, with a warning, for another choice or fixed value."""
+    columns, unknown = reader.columns, []
+    vectors = np.full((len(rows), columns.space.dimension), np.nan)
+    for vector, row in zip(vectors, rows, strict=True):
+        try:
+            for index, only in enumerate(columns.fixed, columns.point.stop):
+                if reader.places[index] is not None:
+                    reader.parse(row, index, only.parse)
+            vector[:] = reader.vector(row)
+        except DataError as error:
+            if not isinstance(error.__cause__, UnknownChoice):
+                raise
+            unknown.append(error)
+    if unknown:
+        _log.warning(
+            "earlier results with an unknown choice are left out: %d, such as %s",
+            len(unknown),
+            unknown[0],
+        )
+    return vectors
 
 
 def _values(reader: Reader, row: Row) -> list[float]:

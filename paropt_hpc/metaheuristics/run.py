@@ -1,6 +1,5 @@
 """A search from its settings on either scheduler, with its table and checkpoints."""
 
-import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -10,6 +9,7 @@ from typing import NamedTuple
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import StoppedError, is_on_every_rank
+from paropt_hpc.metaheuristics._idle_ranks import warn_of_idle_ranks
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.calibration.stage import Calibration
@@ -43,7 +43,6 @@ from paropt_hpc.runs import Checkpoints, stopped
 
 __all__ = ["Ended", "Observer", "Run"]
 
-_log = logging.getLogger(__name__)
 _SMALL_SPACE = 1_000_000  # points
 _PAUSE = 5.0  # seconds between two writes of the metrics
 
@@ -80,7 +79,8 @@ class Run:
         """Search by generations."""
         config, place = self.config, self.config.folder
         if self.comm.rank == 0:
-            _warn_of_idle_ranks(objective, algorithms, self.comm.size)
+            is_call = self.problem.exact_budget
+            warn_of_idle_ranks(objective, algorithms, self.comm.size, is_call=is_call)
         search = Search(
             self.comm,
             algorithms,
@@ -333,19 +333,3 @@ class Run:
         outcome = replace(outcome, seconds=outcome.seconds + time.perf_counter() - started)
         added = (outcome.evaluations - ended.outcome.evaluations) * self.config.keeps_evaluations
         return Ended(outcome, ended.found, ended.before + len(done), ended.kept + added)
-
-
-def _warn_of_idle_ranks(objective: Objective, algorithms: list[Algorithm], ranks: int) -> None:
-    """Warn if a generation is too small for all ranks, or for all cores that run programs.
-
-    The default population does not follow from their number, or the result would depend on it.
-    """
-    if not isinstance(objective, Scalar):
-        return  # evaluated all at once, mostly by native code
-    at_once, points = ranks * objective.threads, sum(one.population_size for one in algorithms)
-    if points < at_once:
-        _log.warning(
-            "%d evaluations can run at the same time, but a generation of %r has only %d; "
-            "set algorithm.population = %d to use all ranks and cores",
-            at_once, algorithms[0].name, points, -(-at_once // len(algorithms)),
-        )  # fmt: skip

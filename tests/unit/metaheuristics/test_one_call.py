@@ -1,6 +1,8 @@
 """`minimize`, and what it shares with searches from settings, on both schedulers."""
 
 import re
+import time
+from copy import deepcopy
 from functools import partial
 
 import numpy as np
@@ -184,3 +186,40 @@ def test_a_function_that_always_fails_can_be_fixed(tmp_path, method):
         minimize(lambda x: 1 / 0, BOX, None, 9, method, folder=tmp_path)
     assert isinstance(failed.value.__cause__, ZeroDivisionError)
     assert minimize(bowl, BOX, None, 9, method, folder=tmp_path).failures == {}
+
+
+def test_an_earlier_result_with_a_misspelled_choice_is_named(tmp_path, caplog):
+    (table := tmp_path / "lab.csv").write_text("a,solver,value\n0.5,cg,1\n0.2,lv,0\n")
+    minimize(lambda x: x["a"], {"a": (0, 1), "solver": ["cg", "lu"]}, None, 8, earlier=table)
+    assert "must be one of cg, lu, got 'lv'" in caplog.text
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize(("population", "warnings"), [(5, 1), (7, 0), (8, 0)])
+def test_idle_workers_are_pointed_out_once(population, warnings, caplog):
+    minimize(np.sum, [(0, 1)], None, 20, options={"population": population}, workers=4)
+    assert caplog.text.count("options={'population': 8}") == warnings
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("noisy", [False, True])
+@pytest.mark.parametrize("rng", [np.random, np.random.default_rng(0), np.random.RandomState(0)])
+def test_workers_draw_different_numbers(rng, noisy, tmp_path):
+    def f(x):
+        with (tmp_path / "drawn").open("a") as file:
+            print(rng.random(), file=file)
+        time.sleep(0.002)  # so that both workers get rows
+        return x[0]
+
+    minimize(f, [(0, 1)], None, 30, workers=2, noisy=noisy)
+    draws = (tmp_path / "drawn").read_text().split()
+    assert len(draws) - len({*draws}) <= (not noisy and rng is not np.random)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_workers_keep_common_random_numbers():
+    def f(x, rng):
+        return (x[0] - deepcopy(rng).random()) ** 2
+
+    keys = {"args": (np.random.default_rng(0),), "evaluations": 30}
+    assert minimize(f, [(0, 1)], workers=2, **keys).fun == minimize(f, [(0, 1)], **keys).fun
