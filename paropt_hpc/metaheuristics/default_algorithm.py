@@ -16,6 +16,11 @@ _MANY = 200  # variables, from which on the covariance matrix of CMA-ES is too l
 _EXPLORE = 0.4  # share of the evaluations before the refinement
 
 
+def exploration(evaluations: int) -> int:
+    """Return how many evaluations of a budget ``tpe-cmaes`` spends before its refinement."""
+    return max(10, round(_EXPLORE * min(evaluations, _FEW)))
+
+
 def default_algorithm(
     kinds: Set[str], dimension: int, *, evaluations: int | None, outputs: int, samplers: bool
 ) -> tuple[dict[str, Any], str]:
@@ -51,8 +56,7 @@ def default_algorithm(
         if find_spec("optuna") and find_spec("cmaes"):
             if not real:
                 return {"name": "catcma"}, f"{few}, and categories"
-            explore = max(10, round(_EXPLORE * budget))
-            return {"name": "tpe-cmaes", "explore": explore}, few
+            return {"name": "tpe-cmaes", "explore": exploration(budget)}, few
         missing = f" ({few}: better algorithms for that need {install_hint('optuna', 'cmaes')})"
     if not real:
         return {"name": "ga", **size}, f"there are categories{missing}"

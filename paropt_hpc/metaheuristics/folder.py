@@ -139,6 +139,22 @@ class SearchFolder:
         self._files.close()
 
 
+def resumed_algorithm(config: SearchConfig) -> dict[str, Any] | None:
+    """Return the table ``[algorithm]`` of the run that a search resumes; None for a new search."""
+    path = config.folder
+    if not config.run.resume or path is None:
+        return None
+    check_version(path)
+    if not has_values(path) and (
+        _has_only_failed(_summary_in(path)) or not _has_other_results(path)
+    ):
+        return None
+    if (path / "config.toml").exists():
+        return load_saved(path).algorithm.model_dump()
+    stored = _read_identity(path / "objective.json")
+    return {key.removeprefix("algorithm."): value for key, value in stored.items()}
+
+
 def _summary_in(path: Path) -> dict[str, Any]:
     try:
         return read_summary(path)

@@ -7,10 +7,15 @@ from typing import Any
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.metaheuristics._schedules import fitted_options, open_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
-from paropt_hpc.metaheuristics.folder import SearchFolder, warn_of_other_objective
+from paropt_hpc.metaheuristics.folder import (
+    SearchFolder,
+    resumed_algorithm,
+    warn_of_other_objective,
+)
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, Watch, summary_of
@@ -100,6 +105,7 @@ def search(
         config = config.resolved()
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
+        config = with_schedule(config, space)
         method = config.build_method(
             objective, space, exact_budget=given is not None, objects=objects
         )
@@ -114,7 +120,12 @@ def search(
         for text in measurements.guesses if measurements and comm.rank == 0 else ():
             logging.getLogger(__name__).warning("%s", text)  # before the budget is spent
     earlier = broadcast_records(comm, earlier)
-    problem = Problem(columns, guess, earlier, config.avoids_repeats, given is not None)
+    doubts_names = bool(measurements and not measurements.is_paired and not earlier)
+    # Whoever sets this limit has said how long to try.
+    doubts_names &= config.run.max_failures == type(config.run)().max_failures
+    problem = Problem(
+        columns, guess, earlier, config.avoids_repeats, given is not None, doubts_names
+    )
     with ExitStack() as held:
         folder = None
         with comm.raise_on_all_ranks():
@@ -127,6 +138,19 @@ def search(
             folder.write_history(ended.outcome.history)
             folder.finish(summary)
     return ended.outcome, summary
+
+
+def with_schedule(config: SearchConfig, space: Space) -> SearchConfig:
+    """Return settings whose algorithm fits the budget, or is that of the resumed run; local."""
+    name, given = config.algorithm.name, config.algorithm.model_extra or {}
+    if not (unset := open_options([name] if isinstance(name, str) else name, given)):
+        return config
+    saved = resumed_algorithm(config)
+    if saved is not None and saved.get("name", name) == name:
+        options = {key: value for key, value in saved.items() if key in unset}
+    else:
+        options = fitted_options(unset, given, space, config.limits(), config.islands.count)
+    return config.model_copy(update={"algorithm": config.algorithm.model_copy(update=options)})
 
 
 def _schedule(

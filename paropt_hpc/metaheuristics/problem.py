@@ -28,6 +28,8 @@ class Problem:
     distinct: bool = False
     #: for one island: the budget counts only calls of the objective, and may end a generation
     exact_budget: bool = False
+    #: of a calibration: end if the whole first batch of outputs lacks the measured quantities
+    doubts_names: bool = False
 
 
 def point_keys(space: Space, rows: Rows) -> list[bytes]:

@@ -165,7 +165,8 @@ class SimulatedAnnealing(_Chains):
         temperatures; or ``adaptive`` (M. D. Huang, F. Romeo and A. Sangiovanni-Vincentelli, ICCAD
         1986), faster where the values of the chains differ by less than the temperature.
     steps : int
-        Generations until the end temperature, which then stays constant.
+        Generations until the end temperature, which then stays constant. If it is not given,
+        `minimize` and ``paropt optimize`` fit it and the number of chains to their budget.
     start_temperature : float, optional
         Default: 80% of the first worsening moves are accepted.
     end_temperature : float, optional

@@ -39,6 +39,7 @@ class LSHADE(PopulationAlgorithm):
         Initial number of members, at least 4; default: 18 per column.
     budget : int, optional
         Evaluations in which the population shrinks to 4; default: it does not, which is SHADE.
+        `minimize` and ``paropt optimize`` pass their own budget by default.
     greediness : float
         p: the share of best members toward which trials move.
     archive : float, optional

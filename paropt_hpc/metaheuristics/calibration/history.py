@@ -46,6 +46,8 @@ class History:
     max_failures : int
     exact : bool
         Whether the budget also counts saved simulations that are not on the way of this run.
+    doubts_names : bool
+        See `Tally`.
 
     Attributes
     ----------
@@ -71,9 +73,11 @@ class History:
         first: int,
         max_failures: int,
         exact: bool,
+        doubts_names: bool = False,
     ) -> None:
         self.space, self._measurements, self._simulations = space, measurements, simulations
-        self._budget, self._table, self._tally = budget, table, Tally(max_failures)
+        self._budget, self._table = budget, table
+        self._tally = Tally(max_failures, doubts_names=doubts_names)
         self._started, self._number = time.monotonic(), first
         self._most = (budget.evaluations or math.inf) if exact else math.inf
         self._known: dict[bytes, Simulation] = {}

@@ -10,7 +10,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import CollectiveTimeout
-from paropt_hpc.metaheuristics.objectives.evaluation import Scalar, Status
+from paropt_hpc.metaheuristics.objectives.evaluation import Scalar
 from paropt_hpc.metaheuristics.objectives.measurements import Measurements
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.space import Rows
@@ -63,7 +63,7 @@ class Simulations:
     ) -> None:
         self._comm, self._objective, self._request = comm, objective, request
         self._measurements, self._patience = measurements, Patience(comm)
-        self.signal, self._is_futile = 0, False
+        self.signal = 0
 
     def led_by(self, lead: Callable[[], _T]) -> _T | None:
         """Call `lead` on rank 0, while the others serve its calls of `run`; collective."""
@@ -90,7 +90,7 @@ class Simulations:
         tasks = [*enumerate(rows.tolist(), first)]
         size = self._comm.size if self._comm.size > 1 else len(tasks)
         for start in range(0, len(tasks), size):
-            if not (self.signal or self._is_futile):
+            if not self.signal:
                 self._wave(self._shared(tasks[start : start + size]), keep)
 
     def _shared(self, tasks: Sequence[Any]) -> list[Any]:
@@ -109,7 +109,6 @@ class Simulations:
         self.signal = max(signal for signal, _ in gathered)
         for one in (Simulation(*fields) for _, own in gathered for fields in own):
             self._patience.learn(0.0 if one.status else one.seconds)
-            self._is_futile |= one.status == Status.FATAL
             if not (one.status and self.signal):
                 keep(one)
 
@@ -129,7 +128,7 @@ class Simulations:
                 number, row = tasks[i]
                 simulation = Simulation(number, row, [], int(status), cause, seconds)
                 keep(simulation if status else self._with_values(simulation, values))
-            return not self._request.number and status != Status.FATAL
+            return not self._request.number
 
         if tasks and not self._request.number:
             self._objective.observer = observe

@@ -114,6 +114,7 @@ class Calibration:
             first=before.evaluations + (before.generations > 0),  # islands count from 1
             max_failures=self.config.run.max_failures,
             exact=self.config.algorithm.is_least_squares,
+            doubts_names=self.problem.doubts_names and before.best_x is None,
         )  # fmt: skip
         history.observer = lambda: self._tell(history, before)
         resumed = len(history.records)

@@ -7,6 +7,7 @@ migrations.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import cycle
 from typing import Any, Literal, NamedTuple, Self
 
 import numpy as np
@@ -16,6 +17,7 @@ from paropt_hpc.comm import topology as topologies
 from paropt_hpc.comm.topology import Topology
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics._schedules import own_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, Rows, blocks, make
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.space import Space
@@ -165,7 +167,8 @@ def make_islands(
     seed : int
         Determines the seeds of all islands.
     options
-        Options of every algorithm, as for :func:`.make`.
+        Options of every algorithm, as for :func:`.make`. The `steps` of ``sa`` and the `budget` of
+        ``lshade`` go to their own islands only.
     """
     if count < 1:
         raise ConfigError(f"there must be at least 1 island, got {count}")
@@ -179,7 +182,10 @@ def make_islands(
     seeds = [int(philox(seed, "island", i).integers(1 << 62)) for i in range(count)]
     if count == 1:
         seeds = [seed]  # one island gives the result of the algorithm alone
-    return [make(listed[i % len(listed)], space, seed=s, **options) for i, s in enumerate(seeds)]
+    return [
+        make(name, space, seed=own, **own_options(name, listed, options))
+        for name, own in zip(cycle(listed), seeds)
+    ]
 
 
 def emigrants(algorithm: Algorithm, migration: Migration, rng: np.random.Generator) -> Migrants:

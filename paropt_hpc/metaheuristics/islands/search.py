@@ -49,6 +49,7 @@ from paropt_hpc.metaheuristics.islands.migration import (
 )
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.islands.separate_checkpoints import SeparateCheckpoints, part_of
+from paropt_hpc.metaheuristics.objectives._missing_output import FIRST_BATCH, wrong_names
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Status, Tally, as_objective
 from paropt_hpc.metaheuristics.problem import Problem
 from paropt_hpc.metaheuristics.progress import Clock, Moment, Outcome, Standing, Watch
@@ -152,6 +153,7 @@ class Search:
         self._stride = 1
         self._history: list[Moment] = []
         self._problem = problem
+        self._doubts_names = problem is not None and problem.doubts_names
         self._sign = 1.0 if problem is None else float(problem.columns.signs[0])
         self._cache = None if problem is None else self._prepare(problem, objective)
 
@@ -217,10 +219,12 @@ class Search:
         self._policy = SavePolicy()
         with self._requested() as request:
             while True:
-                until = self._next(every, budget) if watch is None else self._synced + 1
+                is_stepwise = watch is not None or self._doubts_names
+                until = self._synced + 1 if is_stepwise else self._next(every, budget)
                 reports = self._advance(until, budget, lambda: clock.up or request.number > 0)
                 reason = self._reason(reports, budget)
                 stopped = any(report.stopped for report in reports)
+                self._check_names(reports)
                 if watch is not None and not stopped:
                     halt, watch = self._watched(watch, reports[0])
                     reason = reason or halt
@@ -451,6 +455,15 @@ class Search:
         if self.groups == 1 and self._cache is not None and self._cache.is_full:
             return "exhausted"
         return "convergence"
+
+    def _check_names(self, reports: list[Report]) -> None:
+        """Raise if no island could read an output of a calibration's first batch; collective."""
+        self._doubts_names = self._doubts_names and not any(r.counts[Status.OK] for r in reports)
+        if self._doubts_names and not any(report.stopped for report in reports):
+            own = json.dumps([cause for island in self._islands for cause in island.tally.missing])
+            causes = [cause for text in self.comm.gather_texts(own) for cause in json.loads(text)]
+            if len(causes) >= FIRST_BATCH:
+                raise on_every_rank(wrong_names(causes))
 
     def _watched(self, watch: Watch, report: Report) -> tuple[str, Watch | None]:
         """Return why a watch ends the search, and the watch if it is still active; collective."""

@@ -1,17 +1,14 @@
 """Finds what a simulator has computed for a measured quantity, at the measured abscissae."""
 
 import math
-import re
 from contextlib import suppress
-from difflib import get_close_matches
-from itertools import islice
 from typing import BinaryIO, NamedTuple
 
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives._accuracy import interpolation_error, last_digit
-from paropt_hpc.metaheuristics.objectives.evaluation import FatalError
+from paropt_hpc.metaheuristics.objectives._missing_output import MissingOutput
 from paropt_hpc.metaheuristics.objectives.json_result import json_value
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards, lines_forwards
 from paropt_hpc.metaheuristics.objectives.measured import Measured
@@ -27,10 +24,6 @@ from paropt_hpc.metaheuristics.objectives.result import ResultReader, ending
 from paropt_hpc.metaheuristics.space import Rows
 
 __all__ = ["Counterpart", "Simulated"]
-
-_TROUBLE = re.compile(r"(?i)error|fail|diverg|no\w*.converg|abort|unstable|g[ai]v\w+ up|\bnan\b")
-_ALIKE = 0.85  # similarity of a name and its misspelling
-_LAST_LINES = 3  # of an output, in which a solver says that it has given up
 
 
 class Simulated(NamedTuple):
@@ -49,15 +42,7 @@ class Simulated(NamedTuple):
 class Counterpart:
     """Reads the simulated values of a quantity."""
 
-    def __init__(
-        self,
-        measured: Measured,
-        about: MeasuredConfig,
-        comma: Comma | None,
-        *,
-        is_paired: bool = False,
-    ) -> None:
-        self.is_paired = is_paired
+    def __init__(self, measured: Measured, about: MeasuredConfig, comma: Comma | None) -> None:
         self._measured, self._about, self._comma = measured, about, comma
         self._key = f"measured.{measured.name}"
         self._x = None if measured.x is None else about.output_x or measured.columns[0]
@@ -89,19 +74,6 @@ class Counterpart:
 
     def read(self, file: BinaryIO, source: str) -> Simulated:
         """Return the values in an output, which messages call `source`; raises RuntimeError."""
-        try:
-            simulated = self._read(file, source)
-        except RuntimeError as error:
-            if self.is_paired or not self._is_complete(file, source):
-                raise
-            raise FatalError(
-                f"{error}; the output looks complete, so correct the names in {self._key}; if "
-                "only this point has failed, let objective.must_print show that"
-            ) from None
-        self.is_paired = True
-        return simulated
-
-    def _read(self, file: BinaryIO, source: str) -> Simulated:
         if self._reader is not None:
             return self._selected(self._reader, file, source)
         try:
@@ -118,33 +90,6 @@ class Counterpart:
             return self._scaled(self._in_order(points, origin), origin)
         return self._at(points, origin)
 
-    def _is_complete(self, file: BinaryIO, source: str) -> bool:
-        """Return whether an unusable output has a table that spans the measurements.
-
-        Then the settings are wrong, as with a misspelled label. Other failures may be the point's.
-        """
-        if any(map(_TROUBLE.search, islice(lines_backwards(file), _LAST_LINES))):
-            return False
-        x, likelier = self._measured.x, self._measured.likelier_x
-        if x is not None:
-            with suppress(RuntimeError):
-                points, _ = self._points(file, source, self._x)
-                return self._spans(points, likelier) and not self._spans(points, x)
-        elif isinstance(label := self._selectors().get("label"), str):
-            words = {*re.findall(r"\w+", " ".join(islice(lines_backwards(file), _LAST_LINES)))}
-            # Not mode1 for mode2, which is another quantity.
-            others = {word for word in words if word[:-1] != label[:-1]}
-            return label not in words and bool(get_close_matches(label, others, 1, _ALIKE))
-        # The abscissae come first, or after an index.
-        tables = (find_columns(lines_forwards(file), i, 3 - i, comma=self._comma) for i in (1, 2))
-        return any(self._spans(one.points, at) for one in tables if one for at in (x, likelier))
-
-    def _spans(self, points: list[Point], wanted: Rows | None) -> bool:
-        x = np.array([point.x for point in points]) * self._about.x_scale
-        if wanted is None or not (np.diff(x) >= 0).all():
-            return False
-        return bool(x[0] <= wanted.min() and wanted.max() <= x[-1] + 1e-4 * abs(x[-1]))
-
     def _scaled(
         self, values: Rows, origin: str, printed: Rows | None = None, bias: Rows | None = None
     ) -> Simulated:
@@ -154,7 +99,10 @@ class Counterpart:
         return Simulated(values * scale, origin, resolution * abs(scale), bias * scale)
 
     def _selected(self, reader: ResultReader, file: BinaryIO, source: str) -> Simulated:
-        reading = reader.read(file, source)
+        try:
+            reading = reader.read(file, source)
+        except RuntimeError as error:
+            raise MissingOutput(str(error)) from None
         if not all(map(math.isfinite, reading.values)):
             raise RuntimeError(f"read {reading}")
         return self._scaled(np.array(reading.values), reading.origin)
@@ -172,7 +120,7 @@ class Counterpart:
         if isinstance(x, str) and (points := self._labelled_points(file, x, source)):
             kind = "label" if isinstance(y, str) else "column"
             return points, f"{kind} {y!r}{_below(below)} against the label {x!r}"
-        raise RuntimeError(
+        raise MissingOutput(
             f"{source} has no table with the column {names}{_below(below)}; {ending(file)}; "
             f"{self._key}.output, output_x and output_y name others"
         )
@@ -279,7 +227,7 @@ def _json_points(file: BinaryIO, x: str, y: str, source: str) -> list[Point]:
         except ValueError as error:
             raise RuntimeError(f"in {source}, {error}") from None
         if not (isinstance(value, list) and value):
-            raise RuntimeError(f"{source} has no JSON object with a list {key!r}; {ending(file)}")
+            raise MissingOutput(f"{source} has no JSON object with a list {key!r}; {ending(file)}")
         lists.append([one if isinstance(one, float) else math.nan for one in value])
     if len(lists[0]) != len(lists[1]):
         raise RuntimeError(f"in {source}, the lists {x!r} and {y!r} differ in length")

@@ -23,6 +23,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError, EvaluationError
+from paropt_hpc.metaheuristics.objectives._missing_output import (
+    FIRST_BATCH,
+    is_missing_output,
+    wrong_names,
+)
 from paropt_hpc.metaheuristics.objectives.numbering import ROWS, RUNNING
 from paropt_hpc.metaheuristics.objectives.threads import run_in_threads
 from paropt_hpc.runs.signals import handling
@@ -67,10 +72,6 @@ class Status(IntEnum):
 _LABELS = (
     "ok", "raised", "NaN", "infinite", "None", "wrong shape", "out of time", "pruned", "fatal",
 )  # fmt: skip
-
-
-class FatalError(RuntimeError):
-    """A failure that any other point would have too, so that the search ends at once."""
 
 
 class NotFinite(float):
@@ -295,7 +296,7 @@ class Scalar:
 
     def _again(self, row: Rows, value: Any, code: int, text: str) -> tuple[Any, int, str]:
         for _ in range(self.retries):
-            if code and code != Status.FATAL:
+            if code:
                 value, code, text = self._try(row.copy())
         return value, code, text
 
@@ -305,8 +306,6 @@ class Scalar:
             value = self._alarm.call(self.function, row)
         except _Overdue:
             return None, Status.TIMEOUT, f"took longer than {self._alarm.seconds} s"
-        except FatalError as error:
-            return None, Status.FATAL, str(error)
         except TimeoutError as error:
             return None, Status.TIMEOUT, error_text(error)
         except (Exception, SystemExit) as error:
@@ -448,12 +447,18 @@ class Tally:
     ----------
     limit : int
         Number of failures in a row that ends the search.
+    doubts_names : bool
+        Whether it also ends if a first batch of outputs lacks the measured quantities.
     """
 
-    def __init__(self, limit: int = 1000) -> None:
+    _doubts_names = False
+    #: the causes of such failures on this rank, as long as no evaluation has succeeded
+    missing: tuple[str, ...] = ()
+
+    def __init__(self, limit: int = 1000, *, doubts_names: bool = False) -> None:
         if limit < 1:
             raise ConfigError(f"max_failures must be at least 1, got {limit}")
-        self.limit = limit
+        self.limit, self._doubts_names = limit, doubts_names
         self.evaluations = 0
         self.counts = np.zeros(len(Status), np.int64)
         self.examples: dict[int, str] = {}  # the first cause of each status, seen on this rank
@@ -473,6 +478,8 @@ class Tally:
         self._worst, self._row = max(self._worst, int(failed.max())), int(failed[-1])
         for row, text in results.texts.items():
             self.examples.setdefault(int(status[row]), text)
+        if not self.counts[Status.OK]:
+            self.missing += tuple(filter(is_missing_output, results.texts.values()))
         if self.counts[Status.FATAL]:
             self.examples = {Status.FATAL: self.examples.get(Status.FATAL, "")}
 
@@ -497,7 +504,13 @@ class Tally:
     @property
     def exhausted(self) -> bool:
         """Whether too many evaluations in a row have failed; the same on all ranks of a group."""
-        return self._worst >= self.limit or bool(self.counts[Status.FATAL])
+        return self._worst >= self.limit or bool(self.counts[Status.FATAL]) or self._has_wrong_names
+
+    @property
+    def _has_wrong_names(self) -> bool:
+        return (
+            self._doubts_names and not self.counts[Status.OK] and len(self.missing) >= FIRST_BATCH
+        )
 
     @property
     def failures(self) -> dict[str, int]:
@@ -510,6 +523,8 @@ class Tally:
         cause = causes[0] if causes else "unknown"
         if self.counts[Status.FATAL]:
             return EvaluationError(self.examples[Status.FATAL] or cause)
+        if self._has_wrong_names:
+            return wrong_names(self.missing)
         return EvaluationError(
             f"{self._worst} evaluations in a row have failed ({counted} of {self.evaluations}); "
             f"the first cause: {cause}; fix the objective or raise max_failures ({self.limit})"

@@ -1,7 +1,6 @@
 """Measured quantities: their values, abscissae and uncertainties, from the settings or a table."""
 
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -39,8 +38,6 @@ class Measured(NamedTuple):
     rivals: tuple[Column, ...] = ()
     #: the columns that have entries, but no part in this quantity
     unused: tuple[Column, ...] = ()
-    #: a rising rival of abscissae that only count or name the rows
-    likelier_x: Rows | None = None
 
     def assumed_uncertainty(self) -> Rows:
         """Return 1 % of the spread of a curve, or of each value; 0 where there is none.
@@ -118,7 +115,6 @@ def _from_file(
         labels = [_cell(row, x) for row in rows]
     left_out = len(sheet.table.rows) - len(rows)
     at = None if x is None or labels else sheet.numbers(rows, x)
-    counts_rows = at is None or (at[0] in (0, 1) and (np.diff(at) == 1).all())
     return Measured(
         name,
         sheet.numbers(rows, y),
@@ -129,7 +125,6 @@ def _from_file(
         labels,
         tuple(sheet.column(i, None) for i in rivals),
         tuple(sheet.column(i, None) for i in filled if i not in (x, y, error)),
-        sheet.first_rising(rows, rivals) if counts_rows else None,
     )
 
 
@@ -229,13 +224,6 @@ class _Sheet(NamedTuple):
         if faults:
             raise self.fault(*faults[0])
         return numbers
-
-    def first_rising(self, rows: list[TextRow], places: list[int]) -> Rows | None:
-        for place in places:
-            with suppress(DataError):
-                if (np.diff(numbers := self.numbers(rows, place)) > 0).all():
-                    return numbers
-        return None
 
     def fault(
         self, row: TextRow, text: str, remedy: str = "correct or remove this line"

@@ -67,6 +67,7 @@ class Measurements:
         is_paired: bool = False,
     ) -> None:
         self.quantities: list[Quantity] = []
+        self.is_paired = is_paired
         first = 0
         files = {
             name: one.file and Path(one.file).expanduser().resolve() for name, one in tables.items()
@@ -81,7 +82,7 @@ class Measurements:
                 )
             part = slice(first, first := first + len(measured.y))
             path = None if file is None else normal(file)
-            counterpart = Counterpart(measured, about, comma, is_paired=is_paired)
+            counterpart = Counterpart(measured, about, comma)
             self.quantities.append(Quantity(measured, counterpart, path, part))
         self.guesses = [_guess(one.measured) for one in self.quantities if one.measured.rivals]
         self.warnings = [*self.guesses, *_unused_columns(self.quantities, files)]

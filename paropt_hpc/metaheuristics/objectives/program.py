@@ -16,11 +16,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.objectives._missing_output import MissingOutput
 from paropt_hpc.metaheuristics.objectives.command import Command
 from paropt_hpc.metaheuristics.objectives.complaints import Complaints
 from paropt_hpc.metaheuristics.objectives.counterparts import Simulated
 from paropt_hpc.metaheuristics.objectives.deck import Deck, Paths, is_inside
-from paropt_hpc.metaheuristics.objectives.evaluation import FatalError, NotFinite
+from paropt_hpc.metaheuristics.objectives.evaluation import NotFinite
 from paropt_hpc.metaheuristics.objectives.measurements import Measurements, Quantity
 from paropt_hpc.metaheuristics.objectives.mpi_programs import find_library
 from paropt_hpc.metaheuristics.objectives.numbering import evaluation_name
@@ -375,16 +376,12 @@ def _read(read: Callable[[BinaryIO, str], _T], folder: Path, name: Path | None) 
 
 
 def _simulated(quantity: Quantity, folder: Path) -> Simulated:
-    """Read a quantity; if it is in a file of a similar name, the settings are wrong."""
-    name, counterpart = quantity.output, quantity.counterpart
-    if name and not counterpart.is_paired and not (folder / name).exists():
-        for other in get_close_matches(name.name, [one.name for one in folder.iterdir()], 3, 0.85):
-            try:
-                _read(counterpart._read, folder, Path(other))
-            except RuntimeError:
-                continue
-            raise FatalError(f"the program left no {name}, but {other}; set output = {other!r}")
-    return _read(counterpart.read, folder, name)
+    """Read a quantity; the error for a missing file names a similar one."""
+    name = quantity.output
+    if name and not (folder / name).exists():
+        similar = get_close_matches(name.name, [one.name for one in folder.iterdir()], 1, 0.85)
+        raise MissingOutput(", but ".join([f"the program left no {name}", *similar]))
+    return _read(quantity.counterpart.read, folder, name)
 
 
 def _compared(measurements: Measurements, folder: Path) -> Comparison:

@@ -30,7 +30,8 @@ class Refining(Parzen):
     startup : int
         Number of random points before the model of TPE is used.
     explore : int
-        Evaluations of the first phase, best 30 to 50% of the budget.
+        Evaluations of the first phase, best 30 to 50% of the budget. By default `minimize` and
+        ``paropt optimize`` take 40%, and at most 200.
     sigma : float
         First standard deviation of CMA-ES, as a share of each range.
     population : int

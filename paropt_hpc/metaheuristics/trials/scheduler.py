@@ -228,7 +228,8 @@ class Manager:
         problem: Problem,
         should_end: Callable[[], bool] | None = None,
     ) -> None:
-        self._tally, self._should_end = Tally(max_failures), should_end
+        self._tally = Tally(max_failures, doubts_names=problem.doubts_names)
+        self._should_end = should_end
         first, step = part
         if not 0 <= first < step:
             raise ConfigError(f"part must be (k, n) with 0 <= k < n, got {part}")

@@ -138,18 +138,43 @@ def test_a_guess_amid_output_that_ends_too_early():
     assert "ends too early" in summary["causes"]["raised"]
 
 
-@pytest.mark.parametrize("name", ["least-squares", "de", "random"])
-def test_a_wrong_column_costs_one_evaluation(name, monkeypatch):
+ALGORITHMS = [
+    {"algorithm": {"name": "least-squares"}},
+    {"algorithm": {"name": "random"}},
+    {"algorithm": {"name": "de", "population": 24}},
+    {"algorithm": {"name": "de", "population": 6}, "islands": {"count": 4}},
+]
+
+
+@pytest.mark.parametrize("tables", ALGORITHMS)
+def test_a_wrong_column_costs_one_batch(tables, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # one program at a time
     monkeypatch.setattr(os, "sched_setaffinity", lambda *_: None)
     wrong = {"y": {"file": "lab.csv", "output_y": "level"}}
-    with pytest.raises(EvaluationError, match=r"no table with the column 'level'.*looks complete"):
-        fit(measured=wrong, algorithm={"name": name}, objective={"retries": 2})
-    assert len(rows()) == len([*Path("run/evaluations").iterdir()]) == 1
+    with pytest.raises(
+        EvaluationError, match=r"no table with the column 'level'.*correct the names"
+    ):
+        fit(measured=wrong, **tables)
+    assert 20 <= len(rows()) < 30
+
+
+@pytest.mark.parametrize("tables", ALGORITHMS)
+def test_a_solver_may_give_up_at_most_points(tables):
+    config = settings(budget={"evaluations": 48}, **tables)
+    iterations = 'BEGIN { if (a > 2) { print "iteration residual\\n0 1\\n50 0.1"; exit } }\n'
+    Path("model.awk").write_text(iterations + Path("model.awk").read_text())
+    summary = minimise(config, SerialCommunicator())
+    assert summary["best"]["a"] <= 2
+    assert summary["failures"]["raised"] > 3
+
+
+def test_a_limit_of_failures_replaces_the_first_batch():
+    with pytest.raises(EvaluationError, match=r"max_failures \(30\)"):
+        fit(measured={"y": {"value": 4, "label": "other"}}, run={"max_failures": 30})
 
 
 def test_a_misspelled_label_or_file_ends_the_search():
-    with pytest.raises(EvaluationError, match=r"correct the names in measured\.y"):
+    with pytest.raises(EvaluationError, match=r"totall.*correct the names"):
         fit(measured={"y": {"value": 4, "label": "totall"}})
     command = "sh -c 'awk -v a={a} -v k={k} -f model.awk > results.txt'"
     with pytest.raises(EvaluationError, match=r"left no result\.txt, but results\.txt"):

@@ -264,33 +264,6 @@ def test_dates_are_no_abscissae():
         quantity(file="lab.csv")
 
 
-@pytest.mark.parametrize(
-    ("text", "keys", "output", "is_fatal"),
-    [
-        ("t,T\n0,1\n1,1\n", {}, "time temp\n0 0\n1 9\ndone\n", True),
-        ("t,T\n0,1\n1,1\n", {"output_y": 3}, "t T\n0 0\n1 9\n", True),
-        ("No,t,T\n1,0,1\n2,1,1\n", {}, "t T\n0 0\n1 9\n", True),
-        ("No,time,T\n1,0,1\n2,1,1\n", {"output_x": "t"}, "t T\n0 0\n1 9\n", True),
-        ("note,T,t\nok,1,0\nwarm,1,1\n", {}, "t T\n0 0\n1 9\n", True),
-        ("t,T\n0,1\n1,1\n", {}, "", False),
-        ("t,T\n0,1\n1,1\n", {}, "step residual\n0 1\n1 99\ndiverged\n", False),
-        ("t,T,sd\n0,1,0.1\n1,1,0.1\n", {}, "t T\n0 0\n0.5 9\n", False),
-    ],
-)
-def test_only_a_complete_output_shows_wrong_settings(text, keys, output, is_fatal):
-    Path("lab.csv").write_text(text)
-    with pytest.raises(RuntimeError) as raised:
-        read(output, file="lab.csv", **keys)
-    assert ("looks complete" in str(raised.value)) == is_fatal
-
-
-def test_settings_that_have_matched_an_output_are_not_doubted():
-    counterpart = quantity(**CURVE).counterpart
-    counterpart.read(io.BytesIO(b"t T\n0 0\n3 30\n"), "out")
-    with pytest.raises(RuntimeError, match=r"name others$"):
-        counterpart.read(io.BytesIO(b"t U\n0 0\n3 30\n"), "out")
-
-
 def test_measurements_beyond_the_memory_are_refused(monkeypatch):
     Path("lab.csv").write_text("t,T\n" + "0.5,4.5\n" * 10_000)
     monkeypatch.setattr("paropt_hpc.runs._memory._cgroup_limit", lambda: 10**6)

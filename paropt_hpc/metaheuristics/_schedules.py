@@ -1,0 +1,70 @@
+"""The options by which an algorithm ends its schedule with the budget.
+
+They never depend on the number of ranks, or the result would too.
+``benchmarks/search/bench_classics.py`` measures those of simulated annealing.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.default_algorithm import exploration
+from paropt_hpc.metaheuristics.space import Space
+
+#: the option of each algorithm that sets the length of its schedule
+LENGTHS = {"sa": "steps", "lshade": "budget", "tpe-cmaes": "explore"}
+_CHAINS, _STEPS = 20, 2000  # of annealing without a budget
+_MOVES_PER_NUMBER = 100
+_MOVES_PER_PAIR = 3  # of places in a permutation
+_LAST_MEMBERS = 4  # of L-SHADE
+
+
+def open_options(names: Sequence[str], given: Mapping[str, Any]) -> set[str]:
+    """Return the options of some algorithms that follow from the budget, since they are unset."""
+    unset = {LENGTHS[name] for name in names if name in LENGTHS} - {*given}
+    # Given steps were chosen for the usual chains, and all islands share `population`.
+    return unset | ({"population"} - {*given}) if unset and {*names} == {"sa"} else unset
+
+
+def fitted_options(
+    unset: set[str], given: Mapping[str, Any], space: Space, budget: Budget, islands: int
+) -> dict[str, int]:
+    """Return values for those of the `open_options` that the budget determines."""
+    evaluations = budget.evaluations and max(1, budget.evaluations // islands)
+    values = {}
+    chains = given.get("population", _CHAINS)
+    if evaluations and "population" in unset:
+        # One chain that settles beats several that do not.
+        moves = min(_moves(space), evaluations, budget.generations or evaluations)
+        chains = values["population"] = min(evaluations // moves, _CHAINS)
+    is_valid = isinstance(chains, int) and chains > 0  # or the algorithm refuses it
+    if is_valid and (steps := _steps(space, budget, evaluations and -(-evaluations // chains))):
+        values["steps"] = steps
+    if evaluations:
+        values["explore"] = exploration(evaluations)
+        # Within a number of generations, fewer members would only mean fewer evaluations.
+        if (budget.generations or evaluations) * _LAST_MEMBERS >= evaluations:
+            values["budget"] = evaluations
+    return {key: value for key, value in values.items() if key in unset}
+
+
+def own_options(name: str, names: Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of islands of one algorithm, without the schedules of the others."""
+    others = {LENGTHS.get(one) for one in names if one != name}
+    return {key: value for key, value in options.items() if key not in others}
+
+
+def _steps(space: Space, budget: Budget, affordable: int | None) -> int:
+    """Return the generations in which annealing cools down; 0 if the budget does not tell."""
+    steps = min(filter(None, (affordable, budget.generations)), default=0)
+    if budget.target is None and budget.seconds is None:
+        return steps
+    # The counts may then be far beyond what the user means to wait for.
+    return min(steps, max(_STEPS, _moves(space)))
+
+
+def _moves(space: Space) -> int:
+    """Return how many moves a chain of simulated annealing needs to settle."""
+    orders = [one.size or 1 for one in space.variables.values() if one.kind == "permutation"]
+    numbers = space.dimension - sum(orders)
+    return _MOVES_PER_NUMBER * numbers + _MOVES_PER_PAIR * sum(n * n for n in orders)

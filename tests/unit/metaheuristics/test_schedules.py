@@ -1,0 +1,79 @@
+"""A new search fits the schedule of its algorithm to the budget, and a resumed one keeps it."""
+
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
+from paropt_hpc.metaheuristics.minimise import minimise, with_schedule
+from paropt_hpc.settings import validate
+
+BERLIN = Path(__file__).parents[3] / "benchmarks/search/tsplib/berlin52.tsp"
+
+
+def settings(algorithm, budget, **tables):
+    base = {"objective": {"benchmark": "sphere", "dimension": 2}, "algorithm": algorithm}
+    return validate(SearchConfig, base | {"budget": budget} | tables, "test")
+
+
+def run(name, budget, **tables):
+    return minimise(settings({"name": name}, budget, **tables), SerialCommunicator())
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "budget", "added"),
+    [
+        ("sa", {}, {"evaluations": 1000}, {"population": 5, "steps": 200}),
+        ("sa", {}, {"evaluations": 7}, {"population": 1, "steps": 7}),
+        ("sa", {}, {"evaluations": 10**6}, {"population": 20, "steps": 50_000}),
+        ("sa", {}, {"evaluations": 10**9, "target": 1.0}, {"population": 20, "steps": 2000}),
+        ("sa", {}, {"evaluations": 500, "generations": 50}, {"population": 10, "steps": 50}),
+        ("sa", {}, {"generations": 50}, {"steps": 50}),
+        ("sa", {}, {"seconds": 5.0}, {}),
+        ("sa", {"population": 8}, {"evaluations": 1000}, {"steps": 125}),
+        ("sa", {"steps": 70}, {"evaluations": 1000}, {}),
+        ("lshade", {}, {"evaluations": 1000}, {"budget": 1000}),
+        ("lshade", {}, {"evaluations": 1000, "generations": 20}, {}),
+        ("tpe-cmaes", {}, {"evaluations": 60}, {"explore": 24}),
+    ],
+)
+def test_only_unset_options_follow_from_the_budget(name, given, budget, added):
+    config = settings({"name": name} | given, budget)
+    assert with_schedule(config, config.columns().space).algorithm.options() == given | added
+
+
+def test_islands_of_several_algorithms_fit_their_shares(tmp_path):
+    keys = {"islands": {"count": 3}, "run": {"dir": str(tmp_path)}}
+    run(["sa", "lshade", "de"], {"evaluations": 600}, **keys)
+    assert load_saved(tmp_path).algorithm.options() == {"steps": 10, "budget": 200}
+
+
+@pytest.mark.parametrize("first", [{"evaluations": 60}, {"target": 1e9}])
+@pytest.mark.parametrize("name", ["sa", "lshade"])
+def test_a_resumed_search_keeps_its_schedule_or_its_lack_of_one(name, first, tmp_path):
+    folder = {"dir": str(tmp_path), "resume": True}
+    run(name, first, run=folder)
+    saved = load_saved(tmp_path).algorithm
+    assert bool(saved.options()) == ("evaluations" in first)
+    resumed = run(name, {"evaluations": 120}, run=folder)
+    _, (whole,) = settings(saved.model_dump(), first).build()
+    while whole.evaluations < 120:
+        whole.tell(x := whole.ask(), (x**2).sum(axis=1))
+    assert resumed["best_row"] == whole.best_x.tolist()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_annealing_ends_cold(seed):
+    box, comm = [(-5.12, 5.12)] * 10, SerialCommunicator()
+    assert minimize(lambda x: x @ x, box, method="sa", seed=seed, comm=comm).fun < 1e-3
+
+
+@pytest.mark.slow
+@pytest.mark.full
+def test_annealing_finds_a_short_tour():
+    keys = {"budget": {"evaluations": 20_000}, "objective": {"tsplib": str(BERLIN)}}
+    assert median(run("sa", run={"seed": i}, **keys)["best_f"] for i in range(3)) < 1.11 * 7542
