@@ -12,6 +12,7 @@ from paropt_hpc.errors import EvaluationError
 from paropt_hpc.experiments import optimise
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
+from paropt_hpc.metaheuristics.minimise import with_schedule
 from paropt_hpc.metaheuristics.objectives.deck import Entry
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Rows
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
@@ -54,7 +55,7 @@ def check_search(config: SearchConfig, comm: Communicator) -> None:
 def _built(config: SearchConfig) -> tuple[Objective | None, Space]:
     """Return objective and space, after all checks with which a search starts."""
     objective, space = config.objective_and_space()
-    method = config.build_method(objective, space, exact_budget=False)
+    method = with_schedule(config, space).build_method(objective, space, exact_budget=False)
     budget = config.limits(method.limit if isinstance(method, Sampler) else None)
     if isinstance(method, Sampler):
         method.check_budget(budget.evaluations)
