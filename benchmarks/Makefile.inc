@@ -37,12 +37,13 @@ bench-gpu: build $(VENV)/.test-tools  ## build, test and measure the CUDA kernel
 	@$(BIN)/python benchmarks/kernels/bench_cuda.py --json benchmarks/results/cuda.json
 
 # Optimisers of other packages, in a separate environment.
-SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo cma coco-experiment
+SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo simanneal cma coco-experiment
 SEARCH       := $(VENV)/search/bin/python
 bench-search: build $(VENV)/.search-baselines  ## compare metaheuristics with baselines: speed, quality, BBOB
 	@$(BIN)/python benchmarks/search/bench_metaheuristics.py --baselines $(SEARCH) --repeats 3 \
 	  --json benchmarks/results/metaheuristics.json
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
+	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json
 	@$(BIN)/python benchmarks/search/bench_search_memory.py --json benchmarks/results/search_memory.json
 	@$(BIN)/python benchmarks/search/bench_search_ranks.py --json benchmarks/results/search_ranks.json
 	@$(BIN)/python benchmarks/report.py

@@ -152,6 +152,12 @@ def keep(path: Path, shares: dict[str, dict[str, dict[str, float]]]) -> None:
     write(path, result, adds=True)
 
 
+def import_from(python: str) -> None:
+    """Make the packages of another interpreter's environment importable."""
+    command = [python, "-c", "import sysconfig; print(sysconfig.get_path('platlib'))"]
+    sys.path.append(subprocess.check_output(command, text=True).strip())
+
+
 def main() -> None:
     """Measure and print a table."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
@@ -164,13 +170,7 @@ def main() -> None:
     )
     options = parser.parse_args()
     if options.baselines:
-        command = [
-            options.baselines,
-            "-c",
-            "import sysconfig; print(sysconfig.get_path('platlib'))",
-        ]
-        found = subprocess.run(command, capture_output=True, text=True, check=True)
-        sys.path.append(found.stdout.strip())
+        import_from(options.baselines)
     solvers = {name: {**OURS, **BASELINES}[name] for name in options.solvers}
     for instances in options.instances:
         shares = {str(d): measure(solvers, instances, d) for d in options.dimensions}
