@@ -1,4 +1,4 @@
-"""Find ranks that have taken unequal numbers of gossip steps.
+"""Find ranks that have taken unequal numbers of steps, in gossip or with an `Averager`.
 
 A collective cannot compare the numbers: a rank with a step too many waits for its neighbors, and
 never enters it. So each rank sends its number to the next one, which reads it wherever it waits.
@@ -12,7 +12,7 @@ import numpy as np
 from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, RankFailed
 
-_TAG, _OPERATION = 7331, "the comparison of gossip steps"
+_TAG, _OPERATION = 7331, "the comparison of steps"
 
 
 class UnequalSteps(CollectiveMismatch, RankFailed):
@@ -69,9 +69,10 @@ class StepCounts:
 
     def _give_up(self, index: int, steps: int) -> None:
         reason = (
-            f"all ranks must take equally many steps of gossip, but rank {self._previous} has "
+            f"all ranks must take equally many steps, but rank {self._previous} has "
             f"finished after {steps} steps and rank {self._transport.rank} is at step "
-            f"{self.begun[index]}; give each rank the same number of batches, or use AsyncGossip"
+            f"{self.begun[index]}; give each rank the same number of batches, or gossip by "
+            "AsyncGossip"
         )
         self._transport.interrupt(reason)
         raise UnequalSteps(reason)

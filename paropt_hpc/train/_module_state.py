@@ -40,7 +40,8 @@ def average(comm: Communicator, tensors: Iterable[Any], counts: bool) -> None:
         if tensor.is_floating_point():
             # The mean of the differences leaves a constant as it is, even an infinite one.
             own, differences = _values(tensor), np.zeros_like(values)
-            np.subtract(own, values, out=differences, where=(own != values) & counts)
+            base = np.where(np.isfinite(values), values, 0)
+            np.subtract(own, base, out=differences, where=(own != values) & counts)
             comm.allreduce(differences)
             with np.errstate(invalid="ignore"):
                 values += differences / ranks

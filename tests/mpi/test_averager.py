@@ -120,7 +120,15 @@ def test_a_topology_is_a_name_an_object_or_a_matrix(comm):
     torus, own = topology.torus(comm.size), np.eye(comm.size)[comm.rank]
     matrix = topology.mixing_matrix(torus)
     for graph in "mesh", torus, matrix, matrix.tolist():
-        assert np.allclose(Averager(comm, topology=graph)(own), matrix[comm.rank])
+        assert np.allclose(
+            Averager(comm, topology=graph, mixing_momentum=0)(own), matrix[comm.rank]
+        )
+
+
+def test_momentum_is_the_default_where_it_is_stable(comm):
+    changing = [topology.mixing_matrix(topology.ring(comm.size)), np.eye(comm.size)]
+    for options, momentum in (GOSSIP[0], 0.9), (GOSSIP[1], 0.8), ({"topology": changing}, 0.0):
+        assert f"mixing_momentum={momentum}" in Averager(comm, **options).state_dict()["options"]
 
 
 @pytest.mark.parametrize("options", METHODS, ids=str)
@@ -179,6 +187,7 @@ def test_refuses_options(comm):
         ({"density": 0.1, "bits": 4}, "exclude each other"),
         ({"density": 0.1, "topology": "ring"}, "exclude each other"),
         ({"overlap": True}, "pass a topology too"),
+        ({"mixing_momentum": 0.9}, "pass a topology too"),
         ({"density": 0}, r"density must be in \(0, 1\]"),
         ({"density": "1%"}, "density must be a number"),
         ({"bits": True}, "bits must be a number"),

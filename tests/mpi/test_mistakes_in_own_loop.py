@@ -8,7 +8,7 @@ import pytest
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology, topology
 from paropt_hpc.comm._neighbor_transfer import polling_thread
-from paropt_hpc.compress import TopK
+from paropt_hpc.compress import Quantize, TopK
 from paropt_hpc.errors import ConfigError, DivergenceError, RankFailed
 from paropt_hpc.exchange import Dense, FewBits, Sparse
 from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Gossip, LocalSGD, PushSum, Replica
@@ -73,11 +73,10 @@ def test_directed_weights_that_keep_the_mean_stay(comm):
 
 
 @pytest.mark.parametrize("options", COPIES)
-@pytest.mark.parametrize("value", [np.nan, np.inf])
 @pytest.mark.parametrize("steps", [2, 20])
-def test_a_nan_on_one_rank_raises_and_spares_the_others(doomed, options, value, steps):
+def test_a_nan_on_one_rank_raises_and_spares_the_others(doomed, options, steps):
     replica = Replica(gossip(doomed, **options), [x := np.zeros(N)])
-    x[7] = value if doomed.rank == 1 else 1
+    x[7] = np.nan if doomed.rank == 1 else 1
     with pytest.raises((DivergenceError, RankFailed), match="rank 1 has NaN or infinity in 1 "):
         (take_and_finish if steps == 2 else take)(replica, steps)
     assert np.isfinite(x).all() == (doomed.rank != 1)
@@ -91,6 +90,15 @@ def test_masks_and_a_nan_that_is_undone_are_accepted(comm, options):
     x[3] = 0
     take_and_finish(replica, 15)
     np.testing.assert_array_equal(x[:5], [-np.inf, np.nan, np.inf, 0, 0])
+
+
+@pytest.mark.parametrize("options", COPIES)
+def test_infinities_of_one_rank_only_get_a_warning(comm, caplog, options):
+    replica = Replica(gossip(comm, **options), [x := np.zeros(N)])
+    x[0] = -np.inf if comm.rank == 1 else 0
+    take_and_finish(replica, 15)
+    assert x[:2].tolist() == [-np.inf, 0]
+    assert comm.rank or caplog.text.count("rank 1 has NaN or infinity") == 1
 
 
 @pytest.mark.parametrize("steps", [(4, 3), (3, 6), (1, 0)])
@@ -110,6 +118,7 @@ def test_unequal_steps_are_named(doomed, way, steps):
     ("kind", "make"),
     [
         (AllReduce, lambda comm: TopK(0.05)),
+        (AllReduce, lambda comm: Quantize("int8")),
         (AllReduce, Dense),
         (AllReduce, lambda comm: FewBits(comm, 2)),
         (AllReduce, lambda comm: FewBits(comm, 1, start_steps=0)),

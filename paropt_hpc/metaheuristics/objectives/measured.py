@@ -38,6 +38,8 @@ class Measured(NamedTuple):
     rivals: tuple[Column, ...] = ()
     #: the columns that have entries, but no part in this quantity
     unused: tuple[Column, ...] = ()
+    #: not used; the pickles of release 0.6.0 have this field
+    likelier_x: Rows | None = None
 
     def assumed_uncertainty(self) -> Rows:
         """Return 1 % of the spread of a curve, or of each value; 0 where there is none.

@@ -46,6 +46,11 @@ class Averager:
         stochastic mixing matrix. Pass parameters then, not gradients.
     overlap : bool
         With `topology`, let a message travel during the next step.
+    mixing_momentum : float, optional
+        With `topology`, the momentum on the move toward the neighbors; see `Gossip`. By default it
+        is 0.6 to 0.9 for fixed, symmetric weights, and otherwise 0. Values can then leave the range
+        of the neighbors' values. With 0, and without `bits` and `overlap`, a call multiplies by the
+        mixing matrix.
 
     Attributes
     ----------
@@ -66,12 +71,15 @@ class Averager:
         bits: float | None = None,
         topology: Any = None,
         overlap: bool = False,
+        mixing_momentum: float | None = None,
     ) -> None:
         self.comm = as_communicator(comm)
         if not isinstance(self.comm, Communicator):
             raise ConfigError(f"comm must be a communicator such as MPI.COMM_WORLD, got {comm!r}")
         with self.comm.raise_on_all_ranks():
-            self._method = method_for(self.comm, density, bits, topology, bool(overlap))
+            self._method = method_for(
+                self.comm, density, bits, topology, overlap=bool(overlap), momentum=mixing_momentum
+            )
         self._agree([self._method.options], "pass the same options")
         self._packing: Packing | None = None
         self._loaded: dict[str, Any] | None = None  # a state that waits for the first call

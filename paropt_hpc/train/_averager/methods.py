@@ -17,6 +17,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train._averager.packing import Packing
+from paropt_hpc.train.strategies._mixing_weights import default_momentum
 from paropt_hpc.train.strategies.gossip import Gossip
 
 # From a vector to another one, or to itself; collective.
@@ -75,16 +76,23 @@ class ByExchange:
 class ByGossip:
     """A weighted mean over the neighbors in every step."""
 
-    def __init__(self, comm: Communicator, topology: Any, bits: Any, overlap: bool) -> None:
+    def __init__(
+        self, comm: Communicator, topology: Any, bits: Any, overlap: bool, momentum: float | None
+    ) -> None:
         if isinstance(topology, str):
             topology = make(topology, comm.size)
         elif not hasattr(topology, "neighbors"):
             topology = from_matrices(topology)
-        self._new = partial(Gossip, comm, None, topology, bits=bits, overlap=overlap)
+        checked: Any = Gossip(comm, None, topology).topology  # one that keeps the mean
+        if momentum is None:
+            momentum = default_momentum(topology, bits, overlap)
+        self._new = partial(
+            Gossip, comm, None, checked, bits=bits, overlap=overlap, mixing_momentum=momentum
+        )
         self.part = self._new()
         self.options = (
             f"a topology with the checksum {_checksum(topology):08x}, "
-            f"bits={bits and int(bits)}, overlap={overlap}"
+            f"bits={bits and int(bits)}, overlap={overlap}, mixing_momentum={float(momentum)}"
         )
 
     def start(self, packing: Packing, arrays: Any) -> None:
@@ -121,7 +129,7 @@ def _checksum(topology: Any) -> int:
 
 
 def method_for(
-    comm: Communicator, density: Any, bits: Any, topology: Any, overlap: bool
+    comm: Communicator, density: Any, bits: Any, topology: Any, *, overlap: bool, momentum: Any
 ) -> ByExchange | ByGossip:
     """Return the method, or raise ConfigError; local."""
     for name, value in ("density", density), ("bits", bits):
@@ -133,11 +141,12 @@ def method_for(
             "bits for quantization"
         )
     if topology is None:
-        if overlap:
-            raise ConfigError("overlap=True is for gossip; pass a topology too, or leave it out")
+        if overlap or momentum:
+            option = "overlap=True" if overlap else f"mixing_momentum={momentum}"
+            raise ConfigError(f"{option} is for gossip; pass a topology too, or leave it out")
         return ByExchange(comm, density, bits)
     if density is not None:
         raise ConfigError(
             f"density={density} and topology exclude each other; compress gossip with bits=4"
         )
-    return ByGossip(comm, topology, bits, overlap)
+    return ByGossip(comm, topology, bits, overlap, momentum)

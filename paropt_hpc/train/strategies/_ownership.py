@@ -12,6 +12,7 @@ from paropt_hpc.compress import Compressor
 from paropt_hpc.compress.values import ValueEncoder
 from paropt_hpc.compress.whole import Whole
 from paropt_hpc.exchange.exchange import Exchange
+from paropt_hpc.exchange.quantized import QuantizedMean
 
 
 class Owner(Protocol):
@@ -47,6 +48,6 @@ def _copied(part: Any, copies: dict[int, Any]) -> Any:
     if id(part) not in copies:
         made = copies[id(part)] = copy.copy(part)
         for name, value in vars(part).items():
-            if isinstance(value, Exchange | Compressor | ValueEncoder | Whole):
+            if isinstance(value, Exchange | Compressor | QuantizedMean | ValueEncoder | Whole):
                 setattr(made, name, _copied(value, copies))
     return copies[id(part)]

@@ -20,10 +20,11 @@ from paropt_hpc.kernels import _gossip, few_bits
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
 from paropt_hpc.train.strategies._mixing_weights import Rule
 
-# Copies stay finite, so a message ends with the number of its sender's parameters that are not.
-_COUNT_BYTES = 8
+# Copies stay finite, so a message ends with the number of its sender's parameters that are not, and
+# the number of NaNs among them. Only these raise: infinities may be a mask or a bound.
+_COUNT_BYTES = 16
 # Steps in which a loop may undo a NaN itself. `paropt train` reports it sooner, with the loss.
-_NONFINITE_STEPS = 10
+_NAN_STEPS = 10
 
 
 class PublicCopies:
@@ -57,7 +58,7 @@ class PublicCopies:
         self.own, *self._copies = (one[:-_COUNT_BYTES].view(params.dtype) for one in self._whole)
         self._message, *self._arrived = (one[:-_COUNT_BYTES] for one in self._messages)
         self._nonfinite = [one[-_COUNT_BYTES:].view(np.int64) for one in self._messages]
-        self._nonfinite_steps: dict[int, int] = {}  # in a row, by source
+        self._nan_steps: dict[int, int] = {}  # in a row, by source; only those with a warning
         self._set_own(params)
         for copy in self._copies:
             copy[:] = self.own
@@ -91,24 +92,24 @@ class PublicCopies:
 
     def check_finite(self, params: Array) -> None:
         """Raise on all ranks if their mean would spread a NaN that mixing has not; collective."""
-        counts = self._comm.gather_scalars(int(np.sum(~np.isfinite(to_host(params)))))
+        counts = self._comm.gather_scalars(int(np.isnan(to_host(params)).sum()))
         if extra := int(counts.max() - counts.min()):
             reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
             raise on_every_rank(DivergenceError(reason))
 
     def _check_sources(self, step: int) -> None:
-        """Warn, and later raise, if a source has a NaN or an infinity that this rank lacks."""
-        own, *counts = (count.item() for count in self._nonfinite)
+        """Warn of a source's infinities and NaNs that this rank lacks, and later raise for NaNs."""
+        (own, own_nans), *counts = (pair.tolist() for pair in self._nonfinite)
         sources = self._steps[step % len(self._steps)].sources
-        for source, count in zip(sources, counts, strict=False):
-            earlier = self._nonfinite_steps.pop(source, 0)
-            if count <= own:
+        for source, (count, nans) in zip(sources, counts, strict=False):
+            earlier = self._nan_steps.pop(source, None)
+            if (extra := max(count - own, nans - own_nans)) <= 0:
                 continue
-            self._nonfinite_steps[source] = earlier + 1
-            reason = _divergence(source, self._comm.rank, count - own)
-            if earlier == 0:
+            self._nan_steps[source] = (earlier or 0) + 1 if nans > own_nans else 0
+            reason = _divergence(source, self._comm.rank, extra)
+            if earlier is None:
                 logging.getLogger(__name__).warning("paropt: %s", reason)
-            elif earlier == _NONFINITE_STEPS:
+            elif self._nan_steps[source] > _NAN_STEPS:
                 self._comm.interrupt(reason)
                 raise DivergenceError(reason)
 
@@ -117,7 +118,7 @@ class PublicCopies:
         self.own[~np.isfinite(self.own)] = 0
 
     def _publish(self, params: Array, velocity: Array | None, step: int) -> None:
-        self._nonfinite[0][0] = _gossip.publish(
+        count = _gossip.publish(
             params,
             self.own,
             self._share,
@@ -126,6 +127,7 @@ class PublicCopies:
             velocity=velocity,
             momentum=self._momentum,
         )
+        self._nonfinite[0][:] = count, count and np.count_nonzero(np.isnan(params))
         self._transfer = self._send(self._messages, step, counted=self._message.size)
 
     def _pull(self, params: Array, velocity: Array | None, step: int) -> None:

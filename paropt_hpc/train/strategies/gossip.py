@@ -225,7 +225,9 @@ class MixingConfig(StrategyConfig):
         return parts.comm, parts.optimizer(), make(self.topology, parts.comm.size)
 
 
-@added_attributes(bits=None, overlap=False, _copies=None)
+@added_attributes(
+    bits=None, overlap=False, mixing_momentum=0.0, _copies=None, _exact=None, _velocity=None
+)
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
