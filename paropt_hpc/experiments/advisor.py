@@ -63,8 +63,10 @@ HIGH = 0.30  # share of communication above which it is worth changing something
 WORTH_TUNING = 1.1
 DENSITY = 0.01
 _TOP_K = f"Top-k {DENSITY:.0%}"
+_SERVER = "parameter server"
 _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
+_STEPS[_SERVER] = 1.1  # if it speculates
 ACCUMULATE = 4
 PERIOD = 8  # steps of local SGD between two averages
 _LOSS = 16  # bytes of loss and stop flag, which a rank sends to the others in every step
@@ -388,14 +390,13 @@ def _server(work: Workload, machine: Machine, memory: float) -> Way:
     compute = work.step_seconds + work.sample_seconds * work.batch / workers
     seconds = max(compute + 2 * message, workers * message)
     return Way(
-        "parameter server",
+        _SERVER,
         seconds,
         max(0.0, 1 - compute / seconds),
         memory,
         False,
-        'strategy.name = "parameter-server"\nstrategy.staleness_policy = "wait"\n'
-        f"strategy.group = {workers}",
-        "more steps: pays only if one rank is several times as slow",
+        'strategy.name = "parameter-server"\nstrategy.staleness_policy = "speculate"',
+        f"about {_STEPS[_SERVER] - 1:.0%} more steps: pays if a rank is slower or ranks stall",
     )
 
 

@@ -82,6 +82,12 @@ def test_a_server_is_bound_by_its_link_or_by_its_worker():
     assert one_worker.seconds == pytest.approx(0.001 + 0.256 + 2 * message)
 
 
+def test_the_advised_server_speculates_and_pays_in_steps():
+    server = named(ways(WORK, machine(125e6)), "parameter server")
+    assert 'staleness_policy = "speculate"' in server.settings
+    assert server.to_loss > server.seconds
+
+
 def test_an_untuned_choice_is_predicted_and_reported():
     """On a network below 1 Gbit/s, the untuned plan keeps recursive doubling for too long."""
     small = replace(WORK, parameters=5_000)
