@@ -251,8 +251,8 @@ class StrategyConfig(Choice):
             )
         if train.clip_norm and not self.clips:
             raise ValueError(
-                f"train.clip_norm needs strategy.name = 'allreduce' or a kind of gossip, got "
-                f"{self.name!r}"
+                f"train.clip_norm needs strategy.name = 'allreduce', 'parameter-server' or a kind "
+                f"of gossip, got {self.name!r}"
             )
         given = {
             "train.accumulate": train.accumulate > 1,
