@@ -23,7 +23,7 @@ NAMES = {
     "PeriodicSync": "`PeriodicSync`",
     "Top-k": "plain Top-k, 1%",
     **{name: name for name in ("gossip on a ring", "gossip on a mesh", "gossip with one peer")},
-    "parameter server": "parameter server",
+    "parameter server": "parameter server, `wait`",
 }
 
 

@@ -36,7 +36,7 @@ def gain(runs: list[Result], workers: int, method: str, case: str) -> tuple[floa
 
 def gains() -> dict[tuple[int, str], dict[str, tuple[float, bool]]]:
     """Return the gains by workers and method, and by case."""
-    runs = read("uneven")["runs"]
+    runs = [run for run in read("uneven")["runs"] if run["part"] != "speculation"]
     ways = sorted(
         {(run["workers"], run["method"]) for run in runs if run["method"] != "all-reduce"}
     )
@@ -53,7 +53,7 @@ def cell(factor: float, to_a_loss: bool) -> str:
 def texts() -> dict[str, str]:
     """Return the table."""
     rows = [
-        (method, workers, *(cell(*one) for one in each.values()))
+        (methods.NAMES.get(method, method), workers, *(cell(*one) for one in each.values()))
         for (workers, method), each in gains().items()
     ]
     text = (

@@ -1,0 +1,81 @@
+"""The steps of the parameter server in a simulation, and its speedup on real ranks."""
+
+from collections import defaultdict
+from statistics import mean
+
+from harness.layout import hardware, span, table, wrapped
+from harness.results import Result, read
+from pages.methods import SEEDS, Point, point_of
+from pages.uneven import CASES
+from slow_links.curves import tuned_settings
+
+MODELS = {"gpt-adamw": "GPT, AdamW", "cnn-sgd": "CNN, SGD"}
+
+
+def grouped(runs: list[Result], *keys: str) -> list[tuple[tuple, list[Result]]]:
+    """Return the runs by their values of some keys, in the order of those."""
+    groups = defaultdict(list)
+    for run in runs:
+        groups[tuple(run[key] for key in keys)].append(run)
+    return sorted(groups.items())
+
+
+def beside_ddp(runs: list[Result]) -> Point:
+    """Compare runs with those of DDP that have the same model, warm-up and seeds."""
+    task, ddp = runs[0].get("task"), read("tuned_ddp")["runs"]
+    if runs[0]["warmup"] != tuned_settings()["warmup"]:
+        ddp = [run for run in read("few_bits_steps")["runs"] if run["task"] == task]
+    return point_of(runs, "", 0, ddp)
+
+
+def steps_cells(runs: list[Result]) -> tuple[str, str, int]:
+    """Return the steps over DDP's, their range over the seeds, and the number of seeds."""
+    point = beside_ddp(runs)
+    return f"**{point.steps:.2f}**", span(point.spread, ".2f"), len(runs)
+
+
+def steps_table(runs: list[Result]) -> str:
+    """Return the steps on the seeds that nothing was tuned on."""
+    reported = [run for run in runs if run["seed"] < SEEDS]
+    groups = grouped(reported, "task", "policy", "lr", "warmup", "workers", "case")
+    rows = [
+        (MODELS[task], f"`{policy}`", *settings, CASES[case], *steps_cells(own))
+        for (task, policy, *settings, case), own in groups
+    ]
+    heads = "model", "policy", "learning rate", "warm-up", "workers", "case"
+    return table((*heads, "steps", "range", "seeds"), rows)
+
+
+def start_table(runs: list[Result]) -> str:
+    """Return steps and time by the length of the synchronous start."""
+    tried = [run for run in runs if run["seed"] >= SEEDS and run["policy"] == "speculate"]
+    rows = [
+        (start, *steps_cells(own), f"{mean(run['step_time'] for run in own):.2f}")
+        for (start,), own in grouped(tried, "start")
+    ]
+    return table(("synchronous steps", "steps", "range", "seeds", "step time in gradients"), rows)
+
+
+def speedup_texts(runs: list[Result]) -> dict[str, str]:
+    """Return the speedups on real ranks."""
+    rows = []
+    for (case,), own in grouped(runs, "case"):
+        theirs, ours = (mean(run[key] for run in own) for key in ("allreduce_s", "step_s"))
+        speedup = theirs / ours / max(1, beside_ddp(own).steps)
+        times = (f"{1e3 * one:.0f} ms" for one in (theirs, ours))
+        rows.append((CASES[case], *times, *steps_cells(own), f"**{speedup:.2f}**"))
+    heads = "case", "step of all-reduce", "of the server", "steps", "range", "seeds", "speedup"
+    text = (
+        f"Four workers and a server train the GPT on {hardware(runs[0])}, with DDP's tuned "
+        "settings. The speedup is to the same loss, and includes the synchronous start. A step of "
+        "all-reduce is calculated: the slowest gradient, plus the overhead measured on equal ranks."
+    )
+    return {"server speedup": wrapped(text), "server speedup table": table(heads, rows)}
+
+
+def texts() -> dict[str, str]:
+    """Return the tables."""
+    runs = read("server_steps")["runs"]
+    timed = [run for run in read("uneven")["runs"] if "allreduce_s" in run]
+    tables = {"server steps table": steps_table(runs), "server start table": start_table(runs)}
+    return tables | (speedup_texts(timed) if timed else {})
