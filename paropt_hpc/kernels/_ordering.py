@@ -18,16 +18,21 @@ def without_tensor(given: Any) -> Any:
 def in_order(indices: Any, values: Any, n: int) -> tuple[Any, Any]:
     """Return ascending indices of ``index_dtype(n)``, and their values; neither input changes.
 
-    Arrays on a GPU pass through the host. Arguments of a wrong type or shape are returned as they
-    are, for the encoder to refuse.
+    Arrays on a GPU pass through the host. Indices of that dtype, and arguments of a wrong type or
+    shape, are returned as they are, for the encoder to check.
     """
-    if device.is_device(indices) and device.view(indices).contiguous:
+    view = device.view(indices) if device.is_device(indices) else indices
+    if not isinstance(view, np.ndarray | device.View) or len(view.shape) != 1:
+        return indices, values
+    if view.dtype.kind not in "iu" or view.dtype.itemsize < 4 or view.dtype == index_dtype(n):
+        return indices, values
+    if isinstance(view, device.View):
+        if not view.contiguous:
+            raise ValueError("indices must be contiguous, got a strided array; pass a copy")
         moves = device.is_device(values) and device.view(values).contiguous
         found = in_order(device.as_host(indices), device.as_host(values) if moves else values, n)
         values = device.to_device_like(found[1], values) if moves else values
         return device.to_device_like(found[0], indices), values
-    if not isinstance(indices, np.ndarray) or indices.dtype.kind not in "iu" or indices.ndim != 1:
-        return indices, values
     check_counts(n, indices.size)
     _check_range(indices, n)
     indices = np.require(indices, index_dtype(n), ["C", "A"])

@@ -121,10 +121,10 @@ def encode(
 
     Parameters
     ----------
-    indices : array of integers, shape (k,), or None
-        Distinct positions below n, in any order, as ``numpy.argpartition`` and ``torch.topk``
-        return them. Ascending ones of ``index_dtype(n)`` are fastest, and quantized values need
-        ascending ones. None stands for all n, which take no bytes.
+    indices : array, shape (k,), or None
+        Distinct positions below n. Those of ``index_dtype(n)`` must be ascending. Other integers of
+        32 or 64 bits, as ``numpy.argpartition`` and ``torch.topk`` return them, are sorted in a
+        copy, unless the values are quantized. None stands for all n, which take no bytes.
     values : array, shape (k,), float32 or float64, or Quantized
         Plain values, whose bits are all kept, those of a NaN included; or the result of
         `quantize.encode` for k values.
@@ -146,25 +146,13 @@ def encode(
     TypeError
         If an array has the wrong dtype.
     ValueError
-        If an index occurs twice or is not below n, or `out` is strided, read-only or too short.
+        If the indices are not as above, or an array is strided,
+        misaligned, read-only or too short.
     """
     n, _ = check_counts(n)
-    try:
-        return _encode_ascending(indices, values, n, out, codec)
-    except (TypeError, ValueError):  # the kernel checks the order anyway, so sorting comes second
-        values = without_tensor(values)
-    if indices is not None:
+    values = without_tensor(values)
+    if type(indices) is not np.ndarray or indices.dtype != index_dtype(n):
         indices, values = in_order(without_tensor(indices), values, n)
-    return _encode_ascending(indices, values, n, out, codec)
-
-
-def _encode_ascending(
-    indices: NDArray[Any] | None,
-    values: NDArray[Any] | Quantized,
-    n: int,
-    out: NDArray[np.uint8] | None,
-    codec: Codec | str,
-) -> NDArray[np.uint8]:
     k, found = n, None if codec == "auto" else index_codec.resolve(codec)
     memory = memory_of(values.data if isinstance(values, Quantized) else values)
     if indices is not None:

@@ -347,6 +347,8 @@ def test_the_old_hook_sends_no_more_than_its_name_says(monkeypatch, size, values
     model = DistributedDataParallel(nn.Linear(WIDTH, 2000))
     model.register_comm_hook(QuantizeState(values, model=model), quantize_hook)
     counted = []
+    # The fast entry of the sparse all-reduce would count in native code.
+    monkeypatch.setattr("paropt_hpc.exchange._sparse_native.try_unchecked", lambda *_: None)
     for step in range(3):
         if step == 2:
             monkeypatch.setattr(

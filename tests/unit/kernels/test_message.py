@@ -264,8 +264,8 @@ def test_codec_full_needs_all_entries(path):
         )
     with pytest.raises(ValueError, match="codec full must have all 9 entries, got 5"):
         message.encode(I5, X5, 9, codec="full")
-    with pytest.raises(ValueError, match="distinct, got 0 twice"):
-        message.encode(I5 // 2, X5, 5)
+    with pytest.raises(ValueError, match="ascending, got 4 before 3"):
+        message.encode(I5[::-1].copy(), X5, 5)
     with pytest.raises(ValueError, match="auto or full without indices, got 'rice'"):
         message.encode(None, X5, 5, codec="rice")
 
@@ -518,7 +518,7 @@ I5 = np.arange(5, dtype=np.uint32)
         (lambda: message.encode(I5.astype(float), X5, 9), TypeError, "indices must be uint32"),
         (lambda: message.encode(I5, X5, 4), ValueError, r"k must be in \[0, 4\], got 5"),
         (lambda: message.encode(I5, X5, 9, np.empty(9, np.uint8)), ValueError, "out must have at"),
-        (lambda: message.encode(I5 // 2, X5, 9), ValueError, "distinct, got 0 twice"),
+        (lambda: message.encode(I5[::-1].copy(), X5, 9), ValueError, "ascending, got 4 before 3"),
         (lambda: message.max_bytes(9, 2, np.float16), TypeError, "dtype must be float32 or"),
         (lambda: message.decode_add(b"", X5[::2]), ValueError, "dense must be contiguous"),
         (lambda: message.decode_add(b"", X5.astype(int)), TypeError, "dense must be float32 or"),

@@ -14,7 +14,7 @@ def expected():
     return message.encode(*topk.select(X, 30)[:2], X.size).tobytes()
 
 
-@pytest.mark.parametrize("dtype", ["i8", "u8", "i4", "u4", "u1", ">i8"])
+@pytest.mark.parametrize("dtype", ["i8", "u8", "i4", ">i8"])
 def test_any_order_and_integer_type_give_the_same_message(path, dtype):
     for indices in CHOSEN.astype(dtype), CHOSEN.astype(dtype)[::-1], np.sort(CHOSEN).astype(dtype):
         values = X[indices]
