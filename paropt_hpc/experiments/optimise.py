@@ -24,6 +24,8 @@ from paropt_hpc.train.defaults import with_fixed_defaults
 __all__ = ["TuneConfig", "load_tuning", "optimise"]
 
 _FITTED = "defaults follow the data"  # a fact that searches of earlier releases lack
+# Keys of a strategy that release 0.6.0 did not store, and the setting whose default came with each.
+_NEWER_DEFAULTS = {"mixing_momentum": "mixing_momentum", "synchronous_steps": "staleness_policy"}
 
 
 @old_members("objective", "schedule")
@@ -113,6 +115,7 @@ def optimise(
     check_agreement(comm, config.model_dump(mode="json"))
     # A search that began with fixed defaults keeps them: its values must stay comparable.
     fitted = _records(comm, config, _FITTED)
+    unknown = [key for key in _NEWER_DEFAULTS if not _records(comm, config, f"strategy.{key}")]
     with comm.raise_on_all_ranks():
         base = Path(config.objective.train)
         training = _trial_config(base, {}, fitted)
@@ -120,7 +123,8 @@ def optimise(
     _check_same_training(comm, training)
 
     def objective(trial: Trial) -> float:
-        return _value(_trial_config(base, trial.params, fitted), trial, config.objective.figure)
+        own = _without_newer_defaults(_trial_config(base, trial.params, fitted), unknown)
+        return _value(own, trial, config.objective.figure)
 
     facts = {"train.epochs": training.train.epochs} | ({_FITTED: True} if fitted else {})
     for section, values in identity(training).items():
@@ -128,7 +132,18 @@ def optimise(
         facts |= {f"{section}.{key}".rstrip("."): value for key, value in named.items()}
     if not _records(comm, config, "strategy.overlap") or training.strategy.get("tracking"):
         facts.pop("strategy.overlap", None)
+    for key in unknown:
+        if not training.strategy.get(key):
+            facts.pop(f"strategy.{key}", None)
     return sample(config, comm, observer, training=objective, facts=facts)
+
+
+def _without_newer_defaults(config: Config, unknown: list[str]) -> Config:
+    """Mark settings as given, so that the trials of an older search all train by one rule."""
+    strategy = config.strategy
+    kept = [_NEWER_DEFAULTS[key] for key in unknown if key in dict(strategy)]
+    strategy = strategy.model_copy(update={key: strategy.get(key) for key in kept})
+    return config.model_copy(update={"strategy": strategy})
 
 
 def _records(comm: Communicator, config: SearchConfig, fact: str) -> bool:

@@ -23,7 +23,8 @@ def open_options(names: Sequence[str], given: Mapping[str, Any]) -> set[str]:
     """Return the options of some algorithms that follow from the budget, since they are unset."""
     unset = {LENGTHS[name] for name in names if name in LENGTHS} - {*given}
     # Given steps were chosen for the usual chains, and all islands share `population`.
-    return unset | ({"population"} - {*given}) if unset and {*names} == {"sa"} else unset
+    of_chains = {"population", "redraw"} - {*given}
+    return unset | of_chains if unset and {*names} == {"sa"} else unset
 
 
 def fitted_options(
@@ -37,6 +38,8 @@ def fitted_options(
         # One chain that settles beats several that do not.
         moves = min(_moves(space), evaluations, budget.generations or evaluations)
         chains = values["population"] = min(evaluations // moves, _CHAINS)
+        if chains < _CHAINS:  # so few may all start where the function fails
+            values["redraw"] = True
     is_valid = isinstance(chains, int) and chains > 0  # or the algorithm refuses it
     if is_valid and (steps := _steps(space, budget, evaluations and -(-evaluations // chains))):
         values["steps"] = steps

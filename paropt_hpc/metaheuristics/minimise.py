@@ -105,7 +105,7 @@ def search(
         config = config.resolved()
         objective, space, guess = given or (*config.objective_and_space(), None)
         guess = config.guess(space) if guess is None else guess
-        config = with_schedule(config, space)
+        config = with_schedule(config, space, needs_spread=getattr(watch, "has_tolerance", False))
         method = config.build_method(
             objective, space, exact_budget=given is not None, objects=objects
         )
@@ -140,7 +140,9 @@ def search(
     return ended.outcome, summary
 
 
-def with_schedule(config: SearchConfig, space: Space) -> SearchConfig:
+def with_schedule(
+    config: SearchConfig, space: Space, *, needs_spread: bool = False
+) -> SearchConfig:
     """Return settings whose algorithm fits the budget, or is that of the resumed run; local."""
     name, given = config.algorithm.name, config.algorithm.model_extra or {}
     if not (unset := open_options([name] if isinstance(name, str) else name, given)):
@@ -149,6 +151,8 @@ def with_schedule(config: SearchConfig, space: Space) -> SearchConfig:
     if saved is not None and saved.get("name", name) == name:
         options = {key: value for key, value in saved.items() if key in unset}
     else:
+        if needs_spread or given.get("cooling") == "adaptive":  # both compare many chains
+            unset -= {"population"}
         options = fitted_options(unset, given, space, config.limits(), config.islands.count)
     return config.model_copy(update={"algorithm": config.algorithm.model_copy(update=options)})
 

@@ -1,6 +1,7 @@
 """A run of gossip is not taken for one with other settings, whichever release has begun it."""
 
 import json
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -72,6 +73,32 @@ def test_a_tuning_compares_overlap_if_it_has_stored_it(settings):
     del facts["strategy.overlap"]
     file.write_text(json.dumps(facts))
     optimise(config, SerialCommunicator())
+
+
+@pytest.mark.parametrize(
+    ("name", "fact", "key"),
+    [
+        ("gossip", "mixing_momentum", "mixing_momentum"),
+        ("parameter-server", "synchronous_steps", "staleness_policy"),
+    ],
+)
+def test_an_older_tuning_keeps_its_rule(settings, monkeypatch, name, fact, key):
+    def value(config, *_):
+        is_fixed.append(key in config.strategy.model_fields_set)
+        return 0.0
+
+    monkeypatch.setattr(sys.modules[optimise.__module__], "_value", value)
+    settings.write_text(settings.read_text().replace("gossip", name))
+    is_fixed, file = [], Path("tuning/objective.json")
+    tables = {"objective": {"train": str(settings)}, "run": {"dir": "tuning", "resume": True}}
+    tables |= {"space": {"train.lr": {"low": 0.01, "high": 0.1}}, "algorithm": {"name": "random"}}
+    for count in 1, 2, 3, 4:
+        config = SearchConfig.model_validate(tables | {"budget": {"evaluations": count}})
+        optimise(config, SerialCommunicator())
+        if count == 2:
+            del (facts := json.loads(file.read_text()))[f"strategy.{fact}"]
+            file.write_text(json.dumps(facts))
+    assert is_fixed == [False, False, True, True]
 
 
 @pytest.mark.parametrize("name", ["gossip", "async-gossip"])

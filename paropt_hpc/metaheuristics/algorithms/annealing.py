@@ -28,6 +28,7 @@ from paropt_hpc.metaheuristics.space import Permutation, Space
 __all__ = ["COOLINGS", "ParallelTempering", "SimulatedAnnealing", "exchange"]
 
 COOLINGS = ("geometric", "lundy-mees", "adaptive")
+_FIRST_STEP = 0.1  # relative to the range
 _ACCEPTED = 0.44  # target acceptance rate, optimal in one dimension (G. O. Roberts et al. 1997)
 
 
@@ -47,7 +48,7 @@ class _Chains(PopulationAlgorithm):
         self, space: Space, *, seed: int, population: int, constraints: Constraints | None
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
-        self._step = np.full(self._size, 0.1)  # relative to the range
+        self._step = np.full(self._size, _FIRST_STEP)
         self._temperature = np.zeros(self._size)  # zero: not known yet
         self._penalty = math.inf  # from this value on a point counts as failed
         self._numbers = np.flatnonzero(np.array(space.kinds) != "permutation")
@@ -171,7 +172,12 @@ class SimulatedAnnealing(_Chains):
         Default: 80% of the first worsening moves are accepted.
     end_temperature : float, optional
         Default: 1e-6 times the start temperature.
+    redraw : bool
+        Whether chains without a starting point jump to random points until one has a value. A
+        fitted schedule with few chains sets it.
     """
+
+    _redraws = False  # also of objects that earlier releases have pickled
 
     def __init__(
         self,
@@ -183,6 +189,7 @@ class SimulatedAnnealing(_Chains):
         steps: int = 2000,
         start_temperature: float | None = None,
         end_temperature: float | None = None,
+        redraw: bool = False,
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
@@ -200,12 +207,19 @@ class SimulatedAnnealing(_Chains):
             )
         self._cooling, self._steps = cooling, steps
         self._start, self._end = start_temperature, end_temperature
-        self._first = 0.0
+        self._first, self._redraws = 0.0, redraw
 
     _state: ClassVar[dict[str, str]] = {
         **_Chains._state,
         "first_temperature": "_first",
     }
+
+    def _ask(self) -> Rows:
+        may_jump = self._redraws and self._guess is None and self._earlier is None
+        if may_jump and self.generation and not np.isfinite(self._keys()).any():
+            self._step[:] = _FIRST_STEP
+            return self.space.sample(self._size, self._rng("move"))
+        return super()._ask()
 
     def _set_temperature(self, rise: Rows) -> None:
         if self._first == 0:

@@ -30,10 +30,10 @@ def adopt(objective: Objective, users_data: Any, noisy: bool) -> None:
     os.sched_setaffinity(0, usable_cores())
     if not WORKERS.join():
         threading.Thread(target=_end_with_parent, daemon=True).start()
-    _reseed(np.random)
-    if torch := sys.modules.get("torch"):
-        torch.default_generator.seed()
     generators = [one for one in reachable(users_data) if type(one) in _GENERATORS]
+    generators.append(np.random)
+    if torch := sys.modules.get("torch"):
+        generators.append(torch.default_generator)
     for one in generators if noisy else ():
         _reseed(one)
     _inherited.append(objective if noisy else _Reseeding(objective, generators))
@@ -47,19 +47,25 @@ def evaluate(rows: Rows) -> Results:
 class _Reseeding:
     """Reseeds the generators that the first evaluation advances.
 
-    A function may copy or restore the others, to get the same numbers in every call.
+    A function may copy or restore the others, to get the same numbers in every call. The first
+    evaluation itself may draw data to keep, which must be equal in all workers.
     """
 
     def __init__(self, objective: Objective, generators: list[Any]) -> None:
-        self._objective, self._states = objective, [(one, pickle.dumps(one)) for one in generators]
+        self._objective, self._states = objective, [(one, _state(one)) for one in generators]
 
     def __call__(self, rows: Rows) -> Results:
         results = self._objective(rows)
         while self._states:
             generator, state = self._states.pop()
-            if pickle.dumps(generator) != state:
+            if _state(generator) != state:
                 _reseed(generator)
         return results
+
+
+def _state(generator: Any) -> bytes:
+    state = generator.get_state() if hasattr(generator, "get_state") else generator
+    return pickle.dumps(state.tolist() if hasattr(state, "tolist") else state)
 
 
 def _reseed(generator: Any) -> None:

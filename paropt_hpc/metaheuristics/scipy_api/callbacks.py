@@ -47,10 +47,14 @@ class Callbacks:
             self._names_convergence = any(one.kind >= one.KEYWORD_ONLY for one in second)
 
     @property
+    def has_tolerance(self) -> bool:
+        """Whether a small spread of the values ends the search."""
+        return self.tol is not None or self.atol is not None
+
+    @property
     def is_active(self) -> bool:
         """Whether it needs further calls."""
-        converges = self.tol is not None or self.atol is not None
-        judges = converges or self.is_unconverged
+        judges = self.has_tolerance or self.is_unconverged
         return self.callback is not None or self.disp or judges or self.doubts_outputs
 
     def __call__(self, standing: Standing) -> str:

@@ -213,7 +213,16 @@ def test_workers_draw_different_numbers(rng, noisy, tmp_path):
 
     minimize(f, [(0, 1)], None, 30, workers=2, noisy=noisy)
     draws = (tmp_path / "drawn").read_text().split()
-    assert len(draws) - len({*draws}) <= (not noisy and rng is not np.random)
+    assert len(draws) - len({*draws}) <= (not noisy)
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_workers_keep_data_that_the_first_call_draws():
+    def f(x, data, rng=np.random):
+        return (x[0] - data.setdefault("target", rng.random())) ** 2
+
+    keys = {"args": ({},), "evaluations": 30}
+    assert minimize(f, [(0, 1)], workers=2, **keys).fun == minimize(f, [(0, 1)], **keys).fun
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -11,6 +11,7 @@ from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import minimise, with_schedule
 from paropt_hpc.settings import validate
 
+FEW = {"redraw": True}
 BERLIN = Path(__file__).parents[3] / "benchmarks/search/tsplib/berlin52.tsp"
 
 
@@ -26,14 +27,15 @@ def run(name, budget, **tables):
 @pytest.mark.parametrize(
     ("name", "given", "budget", "added"),
     [
-        ("sa", {}, {"evaluations": 1000}, {"population": 5, "steps": 200}),
-        ("sa", {}, {"evaluations": 7}, {"population": 1, "steps": 7}),
+        ("sa", {}, {"evaluations": 1000}, {"population": 5, "steps": 200, **FEW}),
+        ("sa", {}, {"evaluations": 7}, {"population": 1, "steps": 7, **FEW}),
         ("sa", {}, {"evaluations": 10**6}, {"population": 20, "steps": 50_000}),
         ("sa", {}, {"evaluations": 10**9, "target": 1.0}, {"population": 20, "steps": 2000}),
-        ("sa", {}, {"evaluations": 500, "generations": 50}, {"population": 10, "steps": 50}),
+        ("sa", {}, {"evaluations": 500, "generations": 50}, {"population": 10, "steps": 50, **FEW}),
         ("sa", {}, {"generations": 50}, {"steps": 50}),
         ("sa", {}, {"seconds": 5.0}, {}),
         ("sa", {"population": 8}, {"evaluations": 1000}, {"steps": 125}),
+        ("sa", {"cooling": "adaptive"}, {"evaluations": 1000}, {"steps": 50}),
         ("sa", {"steps": 70}, {"evaluations": 1000}, {}),
         ("lshade", {}, {"evaluations": 1000}, {"budget": 1000}),
         ("lshade", {}, {"evaluations": 1000, "generations": 20}, {}),
@@ -77,3 +79,16 @@ def test_annealing_ends_cold(seed):
 def test_annealing_finds_a_short_tour():
     keys = {"budget": {"evaluations": 20_000}, "objective": {"tsplib": str(BERLIN)}}
     assert median(run("sa", run={"seed": i}, **keys)["best_f"] for i in range(3)) < 1.11 * 7542
+
+
+def test_a_tolerance_is_not_met_by_a_single_chain():
+    result = minimize(lambda x: x @ x, [(-5, 5)] * 10, method="sa", evaluations=200, tol=0.01)
+    assert (result.nfev, result.success) == (200, False)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_single_chain_leaves_a_start_that_fails(seed):
+    def f(x):
+        return (x - 3) @ (x - 3) if (x > 1).all() else float("nan")
+
+    assert minimize(f, [(-5, 5)] * 3, method="sa", evaluations=300, seed=seed).fun < 0.5
