@@ -373,13 +373,14 @@ def _drifting(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
         converges=False,
     )
     peers = min(2, machine.ranks - 1)
+    on_a_ring = "; with tuned Adam, 1.02 times the steps on 4 ranks and 1.45 on 16"
     kinds = (("one peer", "one-peer-exponential", 1), ("ring", "ring", peers))
     for name, topology, messages in kinds:
         yield plain.way(
             f"gossip, {name}",
             messages * machine.message(n),
             f'strategy.name = "gossip"\nstrategy.topology = "{topology}"',
-            "parameters agree only in the mean",
+            "parameters agree only in the mean" + (on_a_ring if topology == "ring" else ""),
             converges=False,
         )
 
