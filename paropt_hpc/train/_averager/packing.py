@@ -70,6 +70,10 @@ class Packing:
         The first must not be changed unless it is the second. The function then returns the result
         as the user gets it; it is None if that is `out` as it stands.
         """
+        if self._structure.is_leaf and self._are_like([arrays, out], 2 * self._parts, True):
+            source = arrays.ravel()
+            if out is arrays or not np.may_share_memory(arrays, out):
+                return source, source if out is arrays else out.ravel(), None
         given = self._structure.leaves(arrays, "arrays")
         sources, plain = self._views(given, "arrays", writable=out is arrays)
         single = len(given) == 1
