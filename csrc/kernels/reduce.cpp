@@ -101,12 +101,28 @@ std::size_t entries_below(const Sparse<T, I>* vectors, std::size_t count, std::s
   return std::accumulate(counts.begin(), counts.end(), std::size_t{0});
 }
 
+// Multiply the sums of a block that the entries [from[v], to[v]) of the vectors have made. All are
+// read before any is written, since an index may occur in several vectors.
+template <class T, class I>
+void scale_sums(T* block, std::size_t begin, const Sparse<T, I>* vectors,
+                const std::vector<std::size_t>& from, const std::vector<std::size_t>& to,
+                T factor) {
+  T scaled[kBlock / sizeof(T)];
+  const auto for_places = [&](auto visit) {
+    for (std::size_t v = 0; v < from.size(); ++v) {
+      for (std::size_t at = from[v]; at < to[v]; ++at) visit(vectors[v].indices[at] - begin);
+    }
+  };
+  for_places([&](std::size_t place) { scaled[place] = block[place] * factor; });
+  for_places([&](std::size_t place) { block[place] = scaled[place]; });
+}
+
 // scatter_sum for the indices [first, n).
 template <class T, class I>
 void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* vectors,
                std::size_t count, T scale, T after, bool stream) {
   alignas(kLine) T cached[kBlock / sizeof(T)];
-  auto next = counts_below(vectors, count, first);
+  auto next = counts_below(vectors, count, first), before = next;
   // The first block ends at a cache line, so that all others begin at one.
   const std::size_t odd = reinterpret_cast<std::uintptr_t>(dense + first) % kLine / sizeof(T);
   std::size_t end = 0;
@@ -120,7 +136,7 @@ void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* v
       const auto& [indices, values, k] = vectors[v];
       next[v] = PAROPT_DISPATCH(add_below(block, begin, end, indices, values, next[v], k, scale));
     }
-    if (after != 1) PAROPT_DISPATCH(scale_block(block, end - begin, after));
+    if (after != 1) scale_sums(block, begin, vectors, before, next, after), before = next;
     if (!streams) continue;
     PAROPT_DISPATCH(stream_lines(reinterpret_cast<char*>(dense + begin),
                                  reinterpret_cast<char*>(block), bytes));

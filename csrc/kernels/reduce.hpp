@@ -30,7 +30,7 @@ struct Sparse {
 // that of scatter_add for one vector after the other on zeros. dense is written once, block by
 // block; the stores bypass the caches if it is long. Throws std::invalid_argument, before anything
 // is written, unless the indices of each vector are strictly ascending and below n. The finished
-// sums are multiplied by `after` in the same pass.
+// sums are multiplied by `after`, which is positive, in the same pass.
 template <class T, class I>
 void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
                  T after = 1);

@@ -5,11 +5,6 @@ PAROPT_TARGET void add_block(T* out, const T* in, std::size_t n) {
   for (std::size_t i = 0; i < n; ++i) out[i] += in[i];
 }
 
-template <class T>
-PAROPT_TARGET void scale_block(T* block, std::size_t n, T factor) {
-  for (std::size_t i = 0; i < n; ++i) block[i] *= factor;
-}
-
 template <class I>
 PAROPT_TARGET I largest(const I* indices, std::size_t k) {
   I most = 0;

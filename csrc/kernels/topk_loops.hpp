@@ -51,6 +51,19 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t add_at_least64(float* residual,
   return hits;
 }
 
+#elif PAROPT_LEVEL == 1
+
+// The sums are compared in registers: loads of what was just stored would wait for it.
+PAROPT_TARGET PAROPT_ALWAYS_INLINE std::uint64_t add_at_least64(float* residual,
+                                                                const float* gradient,
+                                                                std::uint32_t bound) {
+  __m256 sums[8];
+  for (int j = 0; j < 8; ++j)
+    sums[j] = _mm256_loadu_ps(residual + 8 * j) + _mm256_loadu_ps(gradient + 8 * j);
+  for (int j = 0; j < 8; ++j) _mm256_storeu_ps(residual + 8 * j, sums[j]);
+  return at_least64(reinterpret_cast<const float*>(sums), bound);
+}
+
 #endif
 
 // ---- candidates of a block ---------------------------------------------------------------------
