@@ -82,7 +82,14 @@ def test_annealing_finds_a_short_tour():
 
 
 def test_a_tolerance_is_not_met_by_a_single_chain():
-    result = minimize(lambda x: x @ x, [(-5, 5)] * 10, method="sa", evaluations=200, tol=0.01)
+    result = minimize(
+        lambda x: x @ x,
+        [(-5, 5)] * 10,
+        method="sa",
+        comm=SerialCommunicator(),
+        evaluations=200,
+        tol=0.01,
+    )
     assert (result.nfev, result.success) == (200, False)
 
 
@@ -91,4 +98,5 @@ def test_a_single_chain_leaves_a_start_that_fails(seed):
     def f(x):
         return (x - 3) @ (x - 3) if (x > 1).all() else float("nan")
 
-    assert minimize(f, [(-5, 5)] * 3, method="sa", evaluations=300, seed=seed).fun < 0.5
+    keys = {"method": "sa", "comm": SerialCommunicator(), "evaluations": 300, "seed": seed}
+    assert minimize(f, [(-5, 5)] * 3, **keys).fun < 0.5
