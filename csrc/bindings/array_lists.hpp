@@ -20,11 +20,11 @@ inline bool are_like(const pybind11::list& arrays, const pybind11::list& models,
     PyObject *const one = PyList_GET_ITEM(arrays.ptr(), i), *const other =
                                                                 PyList_GET_ITEM(models.ptr(), i);
     if (Py_TYPE(one) != plain || Py_TYPE(other) != plain) return false;
-    const auto &a = *pybind11::detail::array_proxy(one), &b = *pybind11::detail::array_proxy(other);
-    if ((a.flags & flags) != flags) return false;
-    if (a.descr != b.descr && !Api::get().PyArray_EquivTypes_(a.descr, b.descr)) return false;
-    if (!std::equal(a.dimensions, a.dimensions + a.nd, b.dimensions, b.dimensions + b.nd))
-      return false;
+    const auto a = pybind11::reinterpret_borrow<pybind11::array>(one);
+    const auto b = pybind11::reinterpret_borrow<pybind11::array>(other);
+    if ((a.flags() & flags) != flags) return false;
+    if (!Api::get().PyArray_EquivTypes_(a.dtype().ptr(), b.dtype().ptr())) return false;
+    if (!std::equal(a.shape(), a.shape() + a.ndim(), b.shape(), b.shape() + b.ndim())) return false;
   }
   return true;
 }
