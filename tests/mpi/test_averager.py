@@ -201,9 +201,9 @@ def test_refuses_options(comm):
 
 
 def test_changed_arrays_are_refused_and_nothing_is_lost(comm):
-    average, twin = Averager(comm, density=0.1), Averager(comm, density=0.1)
+    average, control = Averager(comm, density=0.1), Averager(comm, density=0.1)
     x = drawn(comm.rank, 0)[0]
-    average({"w": [x]}), twin(x)
+    average({"w": [x]}), control(x)
     for arrays, out, text in [
         ({"w": [x.T]}, None, r"arrays\['w'\]\[0\] has the shape \(64, 70\) .* expected \(70, 64\)"),
         ({"w": [x.astype("f8")]}, None, "float64, expected .* float32"),
@@ -217,7 +217,7 @@ def test_changed_arrays_are_refused_and_nothing_is_lost(comm):
     ]:
         with pytest.raises(ConfigError, match=text):
             average(arrays, out=out)
-    assert np.array_equal(average({"w": [x]})["w"][0], twin(x))
+    assert np.array_equal(average({"w": [x]})["w"][0], control(x))
 
 
 @pytest.mark.mpi(min_size=2)
