@@ -34,3 +34,6 @@ else:
         if name == "Averager":
             return import_module("paropt_hpc.train").Averager
         return _deprecation.missing_name(__name__, name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})
