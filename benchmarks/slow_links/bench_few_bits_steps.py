@@ -165,6 +165,7 @@ TASKS = {
     # The same batches: each rank has one kind of text, or, as the control, both.
     "two-kinds": TWO_TEXTS._replace(order=[0, 1, 2, 3, 4, 5, 6, 7]),
     "two-kinds-mixed": TWO_TEXTS._replace(order=[0, 2, 4, 6, 1, 3, 5, 7]),
+    "wide-two-kinds": TWO_TEXTS._replace(model=wide_gpt, lr=3e-3, ranks=(8,), order=list(range(8))),
     "distilgpt2-long": Task(
         CutVocabulary, clipped_adamw, 1e-4, 400, 2, (4,), 1, used_tokens, linear
     ),
@@ -315,7 +316,7 @@ def main() -> None:
     bits = {"type": json.loads, "choices": few_bits.BITS + plan.BITS, "default": [4, 2, 1]}
     parser.add_argument("--bits", nargs="+", **bits)
     parser.add_argument("--seeds", nargs="+", type=int, help="default: 0 1 2; 0 if pretrained")
-    parser.add_argument("--ranks", nargs="+", type=int, default=[2, 4, 16], help="leave out others")
+    parser.add_argument("--ranks", nargs="+", type=int, default=[2, 4, 8, 16], help="only these")
     parser.add_argument("--forget", action="store_true", help="replace their runs, but not DDP's")
     parser.add_argument("--processes", type=int, default=2)
     options = parser.parse_args()
