@@ -216,7 +216,7 @@ test-release: build $(VENV)/.torch  ## the last release's quick tests on today's
 
 test-tools: build $(VENV)/.finetune-tools $(NVRTC) $(OTHER_MPI)
 
-KERNELS := $(wildcard csrc/base/*.cpp csrc/kernels/*.cpp)
+KERNELS := $(wildcard csrc/base/*.cpp csrc/kernels/*/*.cpp)
 
 FUZZ_SECONDS ?= 60
 SANITIZE := -fsanitize=address,undefined -fno-sanitize-recover=undefined -fno-omit-frame-pointer -O1 -g1 \
@@ -242,7 +242,7 @@ fuzz-tools:
 
 DECODERS := $(filter-out %/sgd.cpp,$(KERNELS)) csrc/collectives/sparse_allreduce.cpp \
             tests/fuzz/fuzz_sparse_allreduce.cpp
-$(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp tests/fake/*.hpp) | fuzz-tools
+$(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp) | fuzz-tools
 	@mkdir -p $(@D)
 	clang++ -std=c++17 -O1 -g1 -ffp-contract=off -Icsrc -fno-sanitize-recover=undefined \
 	  -fsanitize=fuzzer,address,undefined $< $(DECODERS) -o $@
@@ -282,7 +282,7 @@ portable: $(VENV)/portable/here $(VENV)/portable/$(AARCH64)  ## check that the k
 	  there=$$($(QEMU) -L /usr/$(AARCH64) $(VENV)/portable/$(AARCH64)) && \
 	  echo "here $$here, aarch64 $$there" && test "$$here" = "$$there"
 
-$(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(KERNELS) $(wildcard csrc/*/*.hpp tests/fake/*.hpp)
+$(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(KERNELS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp)
 	@command -v $(AARCH64)-g++ >/dev/null && test -n "$(QEMU)" || { \
 	  echo "aarch64 needs a cross compiler and QEMU: apt-get install g++-$(AARCH64) qemu-user-static"; exit 1; }
 	@mkdir -p $(@D)

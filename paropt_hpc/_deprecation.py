@@ -157,6 +157,18 @@ def missing_name(module: str, name: str) -> Any:
     return compat("lookup:attribute")(module, name)
 
 
+def keep_flat_paths(package: str) -> None:
+    """Let each imported ``package.folder.module`` also be ``package.module``, as it was released.
+
+    Both paths give the same object, and without a warning, since pickles contain the old one.
+    """
+    for path, module in sys.modules.copy().items():
+        if path.startswith(f"{package}.") and path.count(".") == package.count(".") + 2:
+            name = path.rpartition(".")[2]
+            sys.modules[f"{package}.{name}"] = module
+            vars(sys.modules[package]).setdefault(name, module)
+
+
 class CallableModule(ModuleType):
     """A module that hides an old function of the same name in its package."""
 

@@ -105,7 +105,8 @@ def worker(file: Path) -> None:
     """Measure as one of the ranks; the file has the options, and gets the rows."""
     from mpi4py import MPI
 
-    from paropt_hpc.comm import Communicator, native
+    from paropt_hpc.comm import Communicator
+    from paropt_hpc.comm.core import native
 
     options, rows = json.loads(file.read_text()), []
     os.sched_setaffinity(0, {options["cores"][MPI.COMM_WORLD.rank]})

@@ -161,7 +161,7 @@ def worker(file: Path) -> None:
     """Measure as one of the ranks; the file has the options, and gets the rows."""
     from mpi4py import MPI
 
-    from paropt_hpc.comm import native
+    from paropt_hpc.comm.core import native
     from paropt_hpc.compress import why_whole
 
     options, world, rows = json.loads(file.read_text()), MPI.COMM_WORLD, []

@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 from scale import cluster
 
-from paropt_hpc.comm.cost_model import CostModel, Shape
+from paropt_hpc.comm.network.cost_model import CostModel, Shape
 from paropt_hpc.exchange import sparse_ranges
 
 NEAR = 1.1  # a choice this near to the best one counts as right

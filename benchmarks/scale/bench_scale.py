@@ -28,7 +28,7 @@ from scale import agreement, cluster
 from scale.bounds import lower_bound
 from scale.cluster import Call, Machine
 
-from paropt_hpc.comm.cost_model import SizeRange
+from paropt_hpc.comm.network.cost_model import SizeRange
 
 FLAT = ("recursive_doubling", "halving_doubling", "ring")
 SPARSE = ("sparse-allgather", "sparse-split", "sparse-reselect", "gossip-one-peer")

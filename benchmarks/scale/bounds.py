@@ -2,8 +2,8 @@
 
 from scale.cluster import HOST_LATENCY, LINKS, SEND, Machine
 
-from paropt_hpc.comm.cost_model import SizeRange
-from paropt_hpc.comm.ring_allreduce import DEFAULT_SEGMENT_BYTES
+from paropt_hpc.comm.allreduce.ring_allreduce import DEFAULT_SEGMENT_BYTES
+from paropt_hpc.comm.network.cost_model import SizeRange
 
 
 def lower_bound(machine: Machine, way: SizeRange, nbytes: int) -> float:

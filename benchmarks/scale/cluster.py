@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from harness.results import ROOT
 
-from paropt_hpc.comm.cost_model import Choice, Shape, SizeRange
-from paropt_hpc.comm.ring_allreduce import DEFAULT_SEGMENT_BYTES
+from paropt_hpc.comm.allreduce.ring_allreduce import DEFAULT_SEGMENT_BYTES
+from paropt_hpc.comm.network.cost_model import Choice, Shape, SizeRange
 
 # Seconds from one rank to another, and bytes per second.
 LINKS = {"1 Gbit/s": (50e-6, 1.25e8), "10 Gbit/s": (5e-6, 1.25e9), "100 Gbit/s": (2e-6, 12.5e9)}

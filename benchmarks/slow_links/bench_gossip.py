@@ -29,7 +29,7 @@ from slow_links.language_model import GPT, Text
 from slow_links.methods import SIZES
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.emulated_link import sleep_until
+from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.torch import PeriodicSync
 from paropt_hpc.train import SGD
 from paropt_hpc.train.step import LOSS_SYNC_INTERVAL

@@ -10,7 +10,7 @@ from slow_links.language_model import GPT, Text
 from slow_links.methods import WARMUP
 
 from paropt_hpc.comm import Communicator, topology
-from paropt_hpc.comm.emulated_link import sleep_until
+from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.exchange import FewBits
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.step import LOSS_SYNC_INTERVAL

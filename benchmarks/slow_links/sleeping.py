@@ -9,7 +9,7 @@ import torch.distributed as dist
 from slow_links.language_model import GPT
 from torch import Tensor, nn
 
-from paropt_hpc.comm.emulated_link import sleep_until
+from paropt_hpc.comm.network.emulated_link import sleep_until
 
 BACKWARD = 2 / 3  # of a step
 

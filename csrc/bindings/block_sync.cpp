@@ -8,7 +8,7 @@
 #include <optional>
 
 #include "arrays.hpp"
-#include "kernels/block_sync.hpp"
+#include "kernels/topk/block_sync.hpp"
 
 namespace py = pybind11;
 

@@ -1,4 +1,4 @@
-// The bindings of kernels/block_sync.hpp, a part of the module _native.
+// The bindings of kernels/topk/block_sync.hpp, a part of the module _native.
 #pragma once
 
 #include <pybind11/pybind11.h>

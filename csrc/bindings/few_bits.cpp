@@ -5,8 +5,8 @@
 #include <pybind11/stl.h>
 
 #include "arrays.hpp"
-#include "kernels/few_bits.hpp"
-#include "kernels/gossip.hpp"
+#include "kernels/gossip/gossip.hpp"
+#include "kernels/quantization/few_bits.hpp"
 
 namespace py = pybind11;
 namespace few_bits = paropt::few_bits;

@@ -1,4 +1,4 @@
-// The bindings of kernels/few_bits.hpp, a part of the module _native.
+// The bindings of kernels/quantization/few_bits.hpp, a part of the module _native.
 #pragma once
 
 #include <pybind11/pybind11.h>

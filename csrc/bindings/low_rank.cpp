@@ -9,8 +9,8 @@
 
 #include "arrays.hpp"
 #include "base/parallel.hpp"
-#include "kernels/low_rank.hpp"
-#include "kernels/subspace.hpp"
+#include "kernels/low_rank/low_rank.hpp"
+#include "kernels/low_rank/subspace.hpp"
 
 namespace py = pybind11;
 namespace low_rank = paropt::low_rank;

@@ -1,4 +1,4 @@
-// The bindings of kernels/low_rank.hpp, a part of the module _native.
+// The bindings of kernels/low_rank/low_rank.hpp, a part of the module _native.
 #pragma once
 
 #include <pybind11/pybind11.h>

@@ -13,7 +13,7 @@
 namespace paropt::bindings {
 namespace {
 
-// The collectives have the numbers of paropt_hpc.comm.lanes.OPERATIONS.
+// The collectives have the numbers of paropt_hpc.comm.core.lanes.OPERATIONS.
 enum class Operation {
   allreduce,
   allgather,
@@ -30,7 +30,7 @@ enum class Operation {
   swap
 };
 constexpr int kOperations = 13;
-constexpr int kSwapTag = 7310;  // as in paropt_hpc.comm._batch
+constexpr int kSwapTag = 7310;  // as in paropt_hpc.comm.transfers._batch
 
 struct Volume {
   std::uint64_t sent = 0;

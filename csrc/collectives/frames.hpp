@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "base/common.hpp"
-#include "kernels/message.hpp"
+#include "kernels/sparse_allreduce/message.hpp"
 
 namespace paropt {
 

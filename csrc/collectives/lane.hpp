@@ -32,7 +32,7 @@ enum class Algorithm {
   mpi
 };
 
-// How vectors of up to so many bytes are reduced; see paropt_hpc.comm.cost_model.SizeRange.
+// How vectors of up to so many bytes are reduced; see paropt_hpc.comm.network.cost_model.SizeRange.
 struct SizeRange {
   std::size_t limit;
   Algorithm algorithm;

@@ -1,4 +1,5 @@
-// The sum over all ranks of sparse vectors, which travel as the messages of kernels/message.hpp.
+// The sum over all ranks of sparse vectors, which travel as the messages of
+// kernels/sparse_allreduce/message.hpp.
 //
 // paropt_hpc/exchange/sparse_schemes.py describes the schemes, names their papers, and is the
 // reference. Nothing here calls MPI: the bytes move through SparseTransport.
@@ -10,7 +11,7 @@
 
 #include "base/workspace.hpp"
 #include "frames.hpp"
-#include "kernels/sparse_kernels.hpp"
+#include "kernels/sparse_allreduce/sparse_kernels.hpp"
 #include "sparse_ranges.hpp"
 #include "team.hpp"
 

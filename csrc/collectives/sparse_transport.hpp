@@ -25,7 +25,8 @@ class LaneTransport final : public SparseTransport {
 
   Algorithm dense_algorithm = Algorithm::ring;
 
-  // Bytes as paropt_hpc.comm.traffic counts them, and collectives, since the caller reset them.
+  // Bytes as paropt_hpc.comm.network.traffic counts them, and collectives, since the caller reset
+  // them.
   struct Usage {
     std::uint64_t sent = 0, received = 0, rounds = 0;
   } usage;

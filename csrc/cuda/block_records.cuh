@@ -1,11 +1,11 @@
 // The Top-k of up to kSyncBlock entries and their Elias-Fano record, with values of two bits.
 //
 // A block of threads holds the entries in shared memory, and all its threads call each function.
-// The bytes are those of kernels/block_sync.hpp, and may begin at any address.
+// The bytes are those of kernels/topk/block_sync.hpp, and may begin at any address.
 #pragma once
 
 #include "cuda/subspace.cuh"
-#include "kernels/quantize_scalars.hpp"
+#include "kernels/quantization/quantize_scalars.hpp"
 
 namespace paropt::cuda::low_rank_kernels {
 

@@ -1,10 +1,10 @@
-// kernels/few_bits.hpp for arrays on the GPU: the same results, bit for bit, in order on `stream`.
+// kernels/quantization/few_bits.hpp for arrays on the GPU: the same results, bit for bit, in order on `stream`.
 // The gradient is one array of n entries, and messages are aligned to 4 bytes.
 #pragma once
 
 #include <cuda_runtime.h>
 
-#include "kernels/few_bits.hpp"
+#include "kernels/quantization/few_bits.hpp"
 
 namespace paropt::cuda {
 

@@ -3,7 +3,7 @@
 #pragma once
 
 #include "cuda/warp.cuh"
-#include "kernels/few_bits_format.hpp"
+#include "kernels/quantization/few_bits_format.hpp"
 
 namespace paropt::cuda::few_bits_kernels {
 

@@ -8,7 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "kernels/index_codec.hpp"
+#include "kernels/index_encoding/index_codec.hpp"
 
 namespace paropt::cuda {
 

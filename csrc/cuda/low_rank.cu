@@ -1,8 +1,8 @@
-// The arithmetic on the matrices of a chunk; see low_rank.cuh, and kernels/low_rank.cpp for its
+// The arithmetic on the matrices of a chunk; see low_rank.cuh, and kernels/low_rank/low_rank.cpp for its
 // meaning. A kernel that begins with a Tile has a block for each tile, and with a Work one for each
 // matrix.
 #include "cuda/low_rank_products.cuh"
-#include "kernels/few_bits_format.hpp"
+#include "kernels/quantization/few_bits_format.hpp"
 
 #ifndef __CUDACC_RTC__
 #include "cuda_common.cuh"

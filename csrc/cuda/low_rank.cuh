@@ -1,4 +1,4 @@
-// kernels/low_rank.hpp on a GPU, with bitwise identical results.
+// kernels/low_rank/low_rank.hpp on a GPU, with bitwise identical results.
 //
 // NVRTC compiles no host code, so paropt_hpc/torch/compression/cuda/codec.py puts the kernels in
 // order, for both compilers. Each takes one struct, and covers all matrices or records of a chunk.

@@ -1,4 +1,4 @@
-// The thin matrix products of low_rank.cu, in the order of kernels/low_rank_format.hpp.
+// The thin matrix products of low_rank.cu, in the order of kernels/low_rank/low_rank_format.hpp.
 //
 // A block sums one segment of the terms, and a later kernel adds these partial sums in their order.
 // cuBLAS would choose the order by the GPU.

@@ -3,7 +3,7 @@
 // is the CRC.
 
 #include "cuda_common.cuh"
-#include "kernels/message_format.hpp"
+#include "kernels/common/message_format.hpp"
 #include "message.cuh"
 
 namespace paropt::cuda {

@@ -4,7 +4,7 @@
 
 #include <type_traits>
 
-#include "kernels/quantize_scalars.hpp"
+#include "kernels/quantization/quantize_scalars.hpp"
 #include "quantize.cuh"
 #include "quantize_values.cuh"
 

@@ -7,7 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "kernels/quantize.hpp"
+#include "kernels/quantization/quantize.hpp"
 
 namespace paropt::cuda {
 

@@ -2,8 +2,8 @@
 #pragma once
 
 #include "cuda_common.cuh"
-#include "kernels/quantize.hpp"
-#include "kernels/quantize_scalars.hpp"
+#include "kernels/quantization/quantize.hpp"
+#include "kernels/quantization/quantize_scalars.hpp"
 
 namespace paropt::cuda {
 

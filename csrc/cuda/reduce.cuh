@@ -6,7 +6,7 @@
 #include <cstddef>
 #include <cstdint>
 
-#include "kernels/reduce.hpp"
+#include "kernels/sparse_allreduce/reduce.hpp"
 
 namespace paropt::cuda {
 

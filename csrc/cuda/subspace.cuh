@@ -1,10 +1,10 @@
-// Sums and orthonormal bases in the order of kernels/subspace.hpp, for a block of threads.
+// Sums and orthonormal bases in the order of kernels/low_rank/subspace.hpp, for a block of threads.
 //
 // A team is half a warp, with one thread for each of the lanes in which the CPU sums a row.
 #pragma once
 
 #include "cuda/warp.cuh"
-#include "kernels/low_rank_format.hpp"
+#include "kernels/low_rank/low_rank_format.hpp"
 
 namespace paropt::cuda::low_rank_kernels {
 

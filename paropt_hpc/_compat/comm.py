@@ -6,7 +6,7 @@ from typing import Any
 
 from paropt_hpc import exchange
 from paropt_hpc.comm import Communicator, Request
-from paropt_hpc.comm.cost_model import Table
+from paropt_hpc.comm.network.cost_model import Table
 from paropt_hpc.kernels.message import header
 from paropt_hpc.runs import write_atomically
 

@@ -9,7 +9,7 @@ import typer
 
 from paropt_hpc.cli import console
 from paropt_hpc.comm import world
-from paropt_hpc.comm.cost_model import Shape
+from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments import advisor, calibration
 from paropt_hpc.train import load_config

@@ -31,10 +31,10 @@ from paropt_hpc.cli.submit import SubmitCommand, submit_command
 from paropt_hpc.cli.train import train_command
 from paropt_hpc.cluster import describe, in_job, inspect, preflight, run_selftest
 from paropt_hpc.comm import world
-from paropt_hpc.comm.cost_model import Table, table_path
-from paropt_hpc.comm.ending import abort, finish
+from paropt_hpc.comm.core.ending import abort, finish
 from paropt_hpc.comm.launcher import launched_rank, launched_size
 from paropt_hpc.comm.measure import measure
+from paropt_hpc.comm.network.cost_model import Table, table_path
 from paropt_hpc.errors import (
     ConfigError,
     EvaluationError,

@@ -9,7 +9,9 @@ from typing import NamedTuple
 
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc._mpi_import import BrokenLibraryError
-from paropt_hpc.comm import Communicator, gpu_mpi, native
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.gpu import gpu_mpi
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.backend import import_extension

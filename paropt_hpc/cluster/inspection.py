@@ -15,8 +15,9 @@ import numpy as np
 from paropt_hpc import CORES, __version__
 from paropt_hpc._commit import commit
 from paropt_hpc.cluster.environment import Fact
-from paropt_hpc.comm import Communicator, native
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import launched_size, local_device, srun_plugin
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs.versions import commits_differ

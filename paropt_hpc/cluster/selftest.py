@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import Communicator, native, topology
+from paropt_hpc.comm import Communicator, topology
+from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import sparse_allreduce

@@ -3,15 +3,16 @@
 Importing this package does not start MPI: functions import ``mpi4py.MPI`` when they need it.
 """
 
+from paropt_hpc import _deprecation
+from paropt_hpc.comm.allreduce.ring_allreduce import ring_allreduce
 from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
+from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage
 from paropt_hpc.comm.launcher import world
-from paropt_hpc.comm.neighbor_exchange import NeighborMessage
-from paropt_hpc.comm.point_to_point import ReceiveRequest
-from paropt_hpc.comm.request import Request
-from paropt_hpc.comm.ring_allreduce import ring_allreduce
+from paropt_hpc.comm.network.traffic import OperationTraffic, Traffic
 from paropt_hpc.comm.topology import PushTopology, Topology
-from paropt_hpc.comm.traffic import OperationTraffic, Traffic
+from paropt_hpc.comm.transfers.point_to_point import ReceiveRequest
 
 __all__ = [
     "Collectives",
@@ -27,3 +28,5 @@ __all__ = [
     "ring_allreduce",
     "world",
 ]
+
+_deprecation.keep_flat_paths(__name__)

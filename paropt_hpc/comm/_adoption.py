@@ -4,8 +4,8 @@ import sys
 from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
+from paropt_hpc.comm.allreduce.ring_allreduce import check_communicator
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.ring_allreduce import check_communicator
 
 if TYPE_CHECKING:
     from mpi4py import MPI

@@ -1,8 +1,8 @@
 """Refuse the arguments of a collective on one rank, without a check that every call pays for."""
 
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.lanes import abandoned
-from paropt_hpc.comm.polling import poll
+from paropt_hpc.comm.core.lanes import abandoned
+from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.errors import on_every_rank
 
 _TAG = 7307

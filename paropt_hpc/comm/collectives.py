@@ -1,8 +1,8 @@
 """The collectives of a communicator on arrays.
 
 They behave like those of MPI with the same names, and check their arguments before anything is
-sent. All of them use :mod:`paropt_hpc.comm.transport`; :mod:`paropt_hpc.comm.dense_reducer`
-implements the dense all-reduces.
+sent. All of them use :mod:`paropt_hpc.comm.core.transport`;
+:mod:`paropt_hpc.comm.allreduce.dense_reducer` implements the dense all-reduces.
 """
 
 from __future__ import annotations
@@ -14,15 +14,17 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import data_movement, gpu_collectives, neighbor_exchange
-from paropt_hpc.comm._spelling import op_name, spelled
-from paropt_hpc.comm.buffers import DTYPES
-from paropt_hpc.comm.cost_model import Choice, Shape
-from paropt_hpc.comm.dense_reducer import DenseReducer
+from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer
+from paropt_hpc.comm.core._spelling import op_name, spelled
+from paropt_hpc.comm.core.buffers import DTYPES
+from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gossip import neighbor_exchange
+from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.comm.messages import Messages
-from paropt_hpc.comm.request import Request
+from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.topology import PushTopology, Topology
-from paropt_hpc.comm.transport import Transport
+from paropt_hpc.comm.transfers import data_movement
 from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
@@ -77,7 +79,7 @@ class Collectives(Messages):
             Floats of 16 to 64 bits, complex numbers, signed or unsigned integers, or bool; the same
             size and dtype on all ranks. Overwritten with the result unless `out` is given. Or an
             array on a GPU, on all ranks: it is sent by a GPU-aware MPI or else in segments through
-            pinned memory of the host; see :mod:`paropt_hpc.comm.gpu_mpi`.
+            pinned memory of the host; see :mod:`paropt_hpc.comm.gpu.gpu_mpi`.
         op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"} or MPI.Op
             A mean needs floats. For the first four a NaN on any rank gives NaN. The last three are
             bitwise and need integers or bool. For bool, "sum" and "max" are "or", "prod" and "min"
@@ -86,7 +88,7 @@ class Collectives(Messages):
             GPU support none of these, only the first four.
         algorithm : str
             ``"auto"``: the fastest for this size as measured by ``paropt tune-comm``, else as
-            predicted by :class:`paropt_hpc.comm.cost_model.CostModel`. Beyond 8 KiB it sends
+            predicted by a model of latency and bandwidth. Beyond 8 KiB it sends
             16-bit floats between nodes in 16 bits, and so rounds the sum of a node once more.
             ``"ring"``, ``"recursive_doubling"``, ``"halving_doubling"``: messages between all
             ranks. The ring sends 16-bit floats as they are, the others as float32.

@@ -15,27 +15,28 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, cast
 
 from paropt_hpc._deprecation import old_members
-from paropt_hpc.comm import _batch, native
-from paropt_hpc.comm._arrival import await_ranks
-from paropt_hpc.comm._duplex import duplex_bytes
-from paropt_hpc.comm._entries import NO_ENTRIES
-from paropt_hpc.comm._neighbor_transfer import settle
-from paropt_hpc.comm._spelling import no_attribute
-from paropt_hpc.comm.collectives import Collectives
-from paropt_hpc.comm.cost_model import Choice, agreed_table
-from paropt_hpc.comm.emulated_link import agreed_link
-from paropt_hpc.comm.ending import abort
-from paropt_hpc.comm.gpu_allreduce import Gpu
-from paropt_hpc.comm.lanes import LaneOptions, abandoned
-from paropt_hpc.comm.point_to_point import make_subgroup, unfinished
-from paropt_hpc.comm.ring_allreduce import (
+from paropt_hpc.comm.allreduce.ring_allreduce import (
     DEFAULT_SEGMENT_BYTES,
     MAX_COUNT,
     check_communicator,
     segment_length,
 )
-from paropt_hpc.comm.traffic import Traffic
-from paropt_hpc.comm.transport import Transport
+from paropt_hpc.comm.collectives import Collectives
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core._arrival import await_ranks
+from paropt_hpc.comm.core._duplex import duplex_bytes
+from paropt_hpc.comm.core._entries import NO_ENTRIES
+from paropt_hpc.comm.core._spelling import no_attribute
+from paropt_hpc.comm.core.ending import abort
+from paropt_hpc.comm.core.lanes import LaneOptions, abandoned
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gossip._neighbor_transfer import settle
+from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
+from paropt_hpc.comm.network.cost_model import Choice, agreed_table
+from paropt_hpc.comm.network.emulated_link import agreed_link
+from paropt_hpc.comm.network.traffic import Traffic
+from paropt_hpc.comm.transfers import _batch
+from paropt_hpc.comm.transfers.point_to_point import make_subgroup, unfinished
 from paropt_hpc.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Communicator(Collectives):
     mpi_comm : mpi4py.MPI.Intracomm
         Duplicated: the caller keeps it, and messages on it do not mix with ours.
     backend : {"auto", "native", "reference"}, optional
-        See :func:`paropt_hpc.comm.native.select`; looked up once, here.
+        See :func:`paropt_hpc.comm.core.native.select`; looked up once, here.
     segment_bytes, max_count : int
         See :func:`paropt_hpc.comm.ring_allreduce`.
     node_size : int, optional
@@ -82,7 +83,7 @@ class Communicator(Collectives):
         The same among the ranks of this node.
     node_ranks : tuple of int
         The ranks of this node; over an emulated link only this rank.
-    shape : paropt_hpc.comm.cost_model.Shape
+    shape : paropt_hpc.comm.network.cost_model.Shape
         Numbers of ranks and nodes, for the choice of an algorithm; over an emulated link every rank
         is a node.
 
@@ -147,7 +148,7 @@ class Communicator(Collectives):
     def network(self) -> str:
         """A label for every output if the network is emulated, else empty.
 
-        See :mod:`paropt_hpc.comm.emulated_link`.
+        See :mod:`paropt_hpc.comm.network.emulated_link`.
         """
         link = self._transport.options.link
         return "" if link is None else link.label

@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
+from paropt_hpc.comm.core.polling import poll, wait_until
 from paropt_hpc.comm.mailbox import Mailbox
-from paropt_hpc.comm.polling import poll, wait_until
 from paropt_hpc.errors import CollectiveTimeout
 
 __all__ = ["Inbox", "Received"]

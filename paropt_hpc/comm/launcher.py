@@ -12,9 +12,9 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from paropt_hpc.comm import native
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
+from paropt_hpc.comm.core import native
 from paropt_hpc.errors import (
     ConfigError,
     MPIMismatchError,

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.buffers import as_bytes, grown
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.emulated_link import sleep_until
-from paropt_hpc.comm.pacing import send_over
-from paropt_hpc.comm.polling import Testable, wait_until
+from paropt_hpc.comm.core.buffers import as_bytes, grown
+from paropt_hpc.comm.core.polling import Testable, wait_until
+from paropt_hpc.comm.network.emulated_link import sleep_until
+from paropt_hpc.comm.network.pacing import send_over
 
 if TYPE_CHECKING:
     from mpi4py import MPI

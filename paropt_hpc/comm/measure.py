@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.cost_model import CostModel, Link, Shape, Table, shape_key
+from paropt_hpc.comm.network.cost_model import CostModel, Link, Shape, Table, shape_key
 
 __all__ = ["measure"]
 

@@ -10,15 +10,18 @@ from typing import Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import _batch, agreement, gpu_collectives, neighbor_exchange, point_to_point
-from paropt_hpc.comm._entries import NO_ENTRIES, Entries
-from paropt_hpc.comm._spelling import spelled
-from paropt_hpc.comm.buffers import as_bytes, host_array
-from paropt_hpc.comm.neighbor_exchange import NeighborMessage
-from paropt_hpc.comm.point_to_point import ReceiveRequest
-from paropt_hpc.comm.request import Request
+from paropt_hpc.comm.core import agreement
+from paropt_hpc.comm.core._entries import NO_ENTRIES, Entries
+from paropt_hpc.comm.core._spelling import spelled
+from paropt_hpc.comm.core.buffers import as_bytes, host_array
+from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gossip import neighbor_exchange
+from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage
+from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.comm.topology import PushTopology, Topology
-from paropt_hpc.comm.transport import Transport
+from paropt_hpc.comm.transfers import _batch, point_to_point
+from paropt_hpc.comm.transfers.point_to_point import ReceiveRequest
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.kernels import device
 

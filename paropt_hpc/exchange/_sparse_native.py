@@ -8,8 +8,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.buffers import host_array
-from paropt_hpc.comm.cost_model import Choice
+from paropt_hpc.comm.core.buffers import host_array
+from paropt_hpc.comm.network.cost_model import Choice
 from paropt_hpc.exchange._sparse_reference import Arguments
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels.backend import native_module

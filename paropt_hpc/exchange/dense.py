@@ -14,7 +14,7 @@ from pydantic import Field
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.comm.request import Request
+from paropt_hpc.comm.core.request import Request
 from paropt_hpc.compress import Compressor
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig

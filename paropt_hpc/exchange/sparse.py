@@ -9,8 +9,8 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm._spelling import op_name
-from paropt_hpc.comm.buffers import host_array
+from paropt_hpc.comm.core._spelling import op_name
+from paropt_hpc.comm.core.buffers import host_array
 from paropt_hpc.compress import Compressor, Quantize, RandomK, TopK, Whole, why_whole
 from paropt_hpc.errors import ConfigError, MessageError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.cost_model import Link
+from paropt_hpc.comm.network.cost_model import Link
 
 __all__ = [
     "Load",
@@ -59,7 +59,7 @@ def choose_scheme(load: Load, link: Link, dense_seconds: float, work: Work) -> s
                  rounds, more in P-1
     split        ``(P-1 + 2 L) a + (P-1)/P m / b + g(u)`` for lengths, parts, status and
                  sums, and ``2 k c + k d + v/P c + v d`` for computing
-    dense        the time by :class:`paropt_hpc.comm.cost_model.CostModel`, and ``k d``
+    dense        the time by :class:`paropt_hpc.comm.network.cost_model.CostModel`, and ``k d``
     ===========  ==================================================================
 
     The time to write the dense result is the same for all and left out.

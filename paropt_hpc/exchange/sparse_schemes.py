@@ -35,8 +35,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.buffers import grown
-from paropt_hpc.comm.gpu_allreduce import Gpu
+from paropt_hpc.comm.core.buffers import grown
+from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import sparse_ranges
 from paropt_hpc.exchange.owners import Combined, reduce_at_owners

@@ -42,7 +42,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from paropt_hpc._deprecation import old_arguments
-from paropt_hpc.comm.cost_model import Choice, CostModel, Shape
+from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS

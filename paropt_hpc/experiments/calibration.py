@@ -10,9 +10,10 @@ from statistics import median
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import Communicator, SerialCommunicator, native
-from paropt_hpc.comm.cost_model import CostModel, Shape, Table, table_path
-from paropt_hpc.comm.emulated_link import parse_bandwidth
+from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.network.cost_model import CostModel, Shape, Table, table_path
+from paropt_hpc.comm.network.emulated_link import parse_bandwidth
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse

@@ -149,7 +149,7 @@ def _sources() -> dict[str, str]:
     """Read the files of csrc: the copies in an installed package, else those of the checkout."""
     here = Path(__file__).parent
     folder = here / "csrc" if (here / "csrc").is_dir() else here.parents[1] / "csrc"
-    files = (one for one in folder.glob("*/[!.]*") if one.suffix in (".cu", ".cuh", ".hpp"))
+    files = (one for one in folder.rglob("[!.]*") if one.suffix in (".cu", ".cuh", ".hpp"))
     return {str(one.relative_to(folder)): one.read_text(encoding="utf-8") for one in files}
 
 

@@ -39,7 +39,7 @@ class Hint:
     __slots__ = ("words",)
 
     def __init__(self) -> None:
-        self.words = np.zeros(5, np.uint64)  # Hint of csrc/kernels/topk.hpp
+        self.words = np.zeros(5, np.uint64)  # Hint of csrc/kernels/topk/topk.hpp
 
 
 def select(

@@ -8,7 +8,7 @@ from typing import Any
 from paropt_hpc import __version__
 from paropt_hpc._commit import commit
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm.layout import ranks_text
+from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.runs.checkpoint import flatten
 from paropt_hpc.runs.versions import COMMIT, commits_differ

@@ -11,7 +11,7 @@ from typing import Any
 import torch.distributed as dist
 
 from paropt_hpc.comm import Communicator, SerialCommunicator
-from paropt_hpc.comm.polling import Background
+from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.torch.backend import work
 from paropt_hpc.torch.backend.creation import interrupt_at_exit
 from paropt_hpc.torch.gloo import GlooCommunicator

@@ -4,8 +4,8 @@
 #include <deque>
 #include <vector>
 
-#include "kernels/low_rank.hpp"
-#include "kernels/subspace.hpp"
+#include "kernels/low_rank/low_rank.hpp"
+#include "kernels/low_rank/subspace.hpp"
 
 struct TestChunk {
   std::deque<std::vector<float>> arrays;

@@ -4,8 +4,9 @@ import ml_dtypes
 import numpy as np
 from mpi4py import MPI
 
-from paropt_hpc.comm import Communicator, _node, native
-from paropt_hpc.comm.cost_model import SizeRange
+from paropt_hpc.comm import Communicator, _node
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.network.cost_model import SizeRange
 
 FLAT = ("ring", "recursive_doubling", "halving_doubling")
 

@@ -8,10 +8,11 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc.comm import Communicator, native
-from paropt_hpc.comm.buffers import DTYPES
-from paropt_hpc.comm.library_reduce import ALL_DTYPES, has_kernel
-from paropt_hpc.comm.ring_allreduce import OPS
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce.library_reduce import ALL_DTYPES, has_kernel
+from paropt_hpc.comm.allreduce.ring_allreduce import OPS
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core.buffers import DTYPES
 from paropt_hpc.errors import CollectiveMismatch, ConfigError
 
 pytestmark = pytest.mark.mpi

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc.comm import Communicator, _arrival
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core import _arrival
 
 
 @pytest.mark.mpi(min_size=2)

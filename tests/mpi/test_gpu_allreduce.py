@@ -5,8 +5,8 @@ import ml_dtypes
 import numpy as np
 import pytest
 
-from paropt_hpc.comm import gpu_allreduce, gpu_mpi
-from paropt_hpc.comm.buffers import DTYPES
+from paropt_hpc.comm.core.buffers import DTYPES
+from paropt_hpc.comm.gpu import gpu_allreduce, gpu_mpi
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import device, message, quantize

@@ -4,11 +4,8 @@ import fake_gpu
 import numpy as np
 import pytest
 
-from paropt_hpc.comm import (
-    PushTopology,
-    gpu_allreduce,
-    topology,
-)
+from paropt_hpc.comm import PushTopology, topology
+from paropt_hpc.comm.gpu import gpu_allreduce
 from paropt_hpc.compress import TopK
 from paropt_hpc.train import SGD, AsyncGossip, ChocoGossip, ParameterServer
 

@@ -4,7 +4,7 @@ import fake_gpu
 import numpy as np
 import pytest
 
-from paropt_hpc.comm import gpu_allreduce
+from paropt_hpc.comm.gpu import gpu_allreduce
 from paropt_hpc.exchange import Dense
 from paropt_hpc.kernels import device
 from paropt_hpc.train import SGD, AllReduce, Config, Trainer

@@ -8,7 +8,8 @@ import pytest
 from mpi4py import MPI
 from placed_ranks import all_reduction_faults, counted, movement_faults, placed
 
-from paropt_hpc.comm import Communicator, _duplex, communicator, topology
+from paropt_hpc.comm import Communicator, communicator, topology
+from paropt_hpc.comm.core import _duplex
 from paropt_hpc.errors import CollectiveMismatch
 
 pytestmark = pytest.mark.mpi(min_size=2)

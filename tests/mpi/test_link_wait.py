@@ -6,8 +6,8 @@ import time
 import numpy as np
 import pytest
 
-from paropt_hpc.comm import point_to_point
-from paropt_hpc.comm.polling import Background
+from paropt_hpc.comm.core.polling import Background
+from paropt_hpc.comm.transfers import point_to_point
 
 pytestmark = pytest.mark.mpi(min_size=2)
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core.polling import wait_until
 from paropt_hpc.comm.mailbox import AsyncAllgather, Mailbox
-from paropt_hpc.comm.polling import wait_until
 from paropt_hpc.errors import CollectiveTimeout
 
 pytestmark = pytest.mark.mpi

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology, topology
-from paropt_hpc.comm._neighbor_transfer import polling_thread
+from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
 from paropt_hpc.compress import Quantize, TopK
 from paropt_hpc.errors import ConfigError, DivergenceError, RankFailed
 from paropt_hpc.exchange import Dense, FewBits, Sparse

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from mpi4py import MPI
 
 from paropt_hpc.comm import ring_allreduce
-from paropt_hpc.comm.ring_allreduce import OPS, chunk_begin, ring_volume
+from paropt_hpc.comm.allreduce.ring_allreduce import OPS, chunk_begin, ring_volume
 
 pytestmark = pytest.mark.mpi
 

@@ -6,14 +6,14 @@
 
 #include "../fake/low_rank_chunk.hpp"
 #include "base/common.hpp"
-#include "kernels/block_sync.hpp"
-#include "kernels/few_bits.hpp"
-#include "kernels/index_codec.hpp"
-#include "kernels/message.hpp"
-#include "kernels/quantize.hpp"
-#include "kernels/reduce.hpp"
-#include "kernels/sgd.hpp"
-#include "kernels/topk.hpp"
+#include "kernels/index_encoding/index_codec.hpp"
+#include "kernels/optimizers/sgd.hpp"
+#include "kernels/quantization/few_bits.hpp"
+#include "kernels/quantization/quantize.hpp"
+#include "kernels/sparse_allreduce/message.hpp"
+#include "kernels/sparse_allreduce/reduce.hpp"
+#include "kernels/topk/block_sync.hpp"
+#include "kernels/topk/topk.hpp"
 
 namespace {
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import torch
 
-from paropt_hpc.comm.gpu_allreduce import Staging
+from paropt_hpc.comm.gpu.gpu_allreduce import Staging
 from paropt_hpc.kernels import device
 
 SIDE_STREAM = 77

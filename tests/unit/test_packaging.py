@@ -144,18 +144,18 @@ def test_only_another_mpi_or_other_flags_cause_a_rebuild(clone, tmp_path):
 
 def test_a_changed_header_recompiles_the_sources_that_include_it(clone, tmp_path):
     environment = {"MPICXX": str(mpi(tmp_path / "mpi"))}
-    (clone / "csrc/kernels/topk.cpp").write_text('#include "topk.hpp"\n')
-    (clone / "csrc/kernels/topk.hpp").touch()
+    (clone / "csrc/kernels/topk/topk.cpp").write_text('#include "topk.hpp"\n')
+    (clone / "csrc/kernels/topk/topk.hpp").touch()
     build(clone, **environment)
-    later = (clone / "csrc/kernels/topk.hpp").stat().st_mtime + 60
-    os.utime(clone / "csrc/kernels/topk.hpp", (later, later))
+    later = (clone / "csrc/kernels/topk/topk.hpp").stat().st_mtime + 60
+    os.utime(clone / "csrc/kernels/topk/topk.hpp", (later, later))
     assert compiled(build(clone, **environment)) == {"topk"}
 
 
 @pytest.mark.parametrize(
     ("change", "rebuilds"),
     [
-        ("touch csrc/kernels/topk.cpp", True),
+        ("touch csrc/kernels/topk/topk.cpp", True),
         ("echo 1 > paropt_hpc/setup.bash", True),
         ("echo 1 > 'paropt_hpc/a copy.py'", True),
         ("rm paropt_hpc/__init__.py", True),

@@ -30,7 +30,7 @@ NOTICE = "the slower Python collectives are used"
 PAROPT_WITH_UNKNOWN_MPI = """
 from mpi4py import MPI
 MPI.Get_library_version = lambda: "Other MPI 1.0"
-from paropt_hpc.comm import native
+from paropt_hpc.comm.core import native
 native._loaded_family = lambda: ""
 from paropt_hpc.cli import main
 main()

@@ -1,7 +1,7 @@
 """The state of one chunk, and the five calls of a step in array operations.
 
-This is the reference implementation of ``csrc/kernels/low_rank.hpp``, and the codec of devices
-that cannot run our CUDA kernels.
+This is the reference implementation of ``csrc/kernels/low_rank/low_rank.hpp``, and the codec of
+devices that cannot run our CUDA kernels.
 """
 
 import bisect

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from paropt_hpc._cores import cores_per_rank
-from paropt_hpc.comm import Communicator, native
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.experiments.bench.cases import Cases, using_threads
 from paropt_hpc.experiments.bench.collectives import Sweeps

@@ -204,7 +204,7 @@ def max_chosen_bytes(n: int, k: int) -> int:
 
 
 def max_encoded_bytes(n: int, k: int, codec: int) -> int:
-    """Return the largest size in bytes, by the bound of csrc/kernels/index_codec.cpp."""
+    """Return the largest size in bytes, by the bound of csrc/kernels/index_encoding."""
     if codec == _BITMAP:
         return _ceil_div(n, 8)
     if codec == _RAW:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator, SerialCommunicator, world
-from paropt_hpc.comm._arrival import is_in_pool
+from paropt_hpc.comm.core._arrival import is_in_pool
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
 from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings

@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.inbox import Inbox
-from paropt_hpc.comm.layout import ranks_text
+from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
 from paropt_hpc.errors import (
     CollectiveTimeout,

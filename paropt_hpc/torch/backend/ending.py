@@ -67,7 +67,7 @@ def _failure() -> str:
 
 def _end_all() -> None:
     sys.stderr.flush()
-    from paropt_hpc.comm.ending import abort
+    from paropt_hpc.comm.core.ending import abort
 
     abort(1)
     # MPI has not started here. Launchers end the others after a signal, not after every status.

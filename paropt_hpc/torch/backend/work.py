@@ -20,7 +20,7 @@ import torch
 from torch.distributed import DistBackendError
 from torch.futures import Future
 
-from paropt_hpc.comm.polling import poll
+from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch._private import MessageMethods, Work
@@ -224,7 +224,7 @@ class Message(MessageMethods, Work):
 
     Parameters
     ----------
-    request : paropt_hpc.comm.request.Request
+    request : paropt_hpc.comm.core.request.Request
     result : list of Tensor
     arrived : callable, optional
         Called once when the message has arrived.

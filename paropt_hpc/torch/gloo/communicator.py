@@ -11,13 +11,15 @@ import numpy as np
 import torch.distributed as dist
 from numpy.typing import NDArray
 
-from paropt_hpc.comm import Communicator, agreement, emulated_link
-from paropt_hpc.comm.buffers import as_bytes
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.allreduce.ring_allreduce import DEFAULT_SEGMENT_BYTES, MAX_COUNT
 from paropt_hpc.comm.collectives import Collectives
-from paropt_hpc.comm.cost_model import Choice
-from paropt_hpc.comm.data_movement import check_parts
-from paropt_hpc.comm.lanes import LaneOptions
-from paropt_hpc.comm.ring_allreduce import DEFAULT_SEGMENT_BYTES, MAX_COUNT
+from paropt_hpc.comm.core import agreement
+from paropt_hpc.comm.core.buffers import as_bytes
+from paropt_hpc.comm.core.lanes import LaneOptions
+from paropt_hpc.comm.network import emulated_link
+from paropt_hpc.comm.network.cost_model import Choice
+from paropt_hpc.comm.transfers.data_movement import check_parts
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.torch._private import PrefixStore, Store

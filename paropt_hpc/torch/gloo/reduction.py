@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.dense_reducer import DenseReducer, _Reduction
+from paropt_hpc.comm.allreduce.dense_reducer import DenseReducer, _Reduction
 from paropt_hpc.exchange.owners import Combined, reduce_at_owners
 from paropt_hpc.torch.gloo.transport import GlooTransport
 

@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.cost_model import Shape
-from paropt_hpc.comm.lanes import LaneOptions
+from paropt_hpc.comm.core.lanes import LaneOptions
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.comm.patience import HOW_TO_WAIT
-from paropt_hpc.comm.transport import Transport
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.torch._private import Store
 from paropt_hpc.torch.gloo.connecting import connect

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.comm.buffers import host_array
+from paropt_hpc.comm.core.buffers import host_array
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._step_counts import StepCounts
+from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.topology import from_matrices, make
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError

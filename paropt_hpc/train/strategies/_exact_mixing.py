@@ -7,7 +7,7 @@ would turn these errors into a drift of the mean. Differences of equal values ar
 import numpy as np
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm._neighbor_transfer import NeighborTransfer
+from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer
 from paropt_hpc.kernels import _gossip
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
 from paropt_hpc.train.strategies._mixing_weights import Rule

@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 
 from paropt_hpc.comm import PushTopology, Topology
-from paropt_hpc.comm.neighbor_exchange import is_periodic
+from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
 
 _ROUNDING = 1e-5  # of a sum of weights, which may have been computed in float32

@@ -14,7 +14,7 @@ import logging
 import numpy as np
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm._neighbor_transfer import NeighborTransfer, polling_thread
+from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer, polling_thread
 from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels import _gossip, few_bits
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host

@@ -32,8 +32,8 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Topology
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm.core.polling import Testable, wait_until
 from paropt_hpc.comm.mailbox import Mailbox
-from paropt_hpc.comm.polling import Testable, wait_until
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, pinned_like

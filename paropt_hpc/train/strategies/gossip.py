@@ -28,8 +28,8 @@ from paropt_hpc.comm import (
     Topology,
 )
 from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.comm._step_counts import StepCounts
-from paropt_hpc.comm.neighbor_exchange import is_periodic
+from paropt_hpc.comm.gossip._step_counts import StepCounts
+from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.core.polling import wait_until
 from paropt_hpc.comm.mailbox import Mailbox
-from paropt_hpc.comm.polling import wait_until
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import ExchangeConfig

@@ -12,7 +12,7 @@ import trainings
 import transformers
 from trainings import STEPS, Model, assert_equal_ranks, rows, samples, trained
 
-from paropt_hpc.comm.traffic import Traffic
+from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import PeriodicSync
 

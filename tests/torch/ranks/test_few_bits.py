@@ -27,7 +27,7 @@ from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.comm.traffic import Traffic
+from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.kernels.few_bits import padded
 from paropt_hpc.torch import Checkpointer, Muon, MuonAdamW, compress_gradients

@@ -15,7 +15,7 @@ from regression import equal_on_all_ranks, of_all_ranks, vector
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.comm.traffic import Traffic
+from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.top_k import schedule
 from paropt_hpc.kernels.backend import native_module

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.comm.buffers import as_bytes, as_floats, grown
+from paropt_hpc.comm.core.buffers import as_bytes, as_floats, grown
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])

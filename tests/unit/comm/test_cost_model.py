@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import measure
-from paropt_hpc.comm.cost_model import Choice, CostModel, Link, Shape, Table, table_path
+from paropt_hpc.comm.network.cost_model import Choice, CostModel, Link, Shape, Table, table_path
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.advisor import Machine
 

@@ -5,9 +5,9 @@ import time
 import numpy as np
 import pytest
 
-from paropt_hpc.comm.cost_model import Choice, Shape
-from paropt_hpc.comm.emulated_link import EmulatedLink, sleep_until
-from paropt_hpc.comm.pacing import PacedThread
+from paropt_hpc.comm.network.cost_model import Choice, Shape
+from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
+from paropt_hpc.comm.network.pacing import PacedThread
 from paropt_hpc.errors import ConfigError
 
 PAYLOAD = 0.955  # share of a link that frames, IP and TCP leave

@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from paropt_hpc.comm import gpu_mpi, native
-from paropt_hpc.comm.gpu_mpi import Awareness, through_mpi
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.gpu import gpu_mpi
+from paropt_hpc.comm.gpu.gpu_mpi import Awareness, through_mpi
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.errors import ConfigError
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from paropt_hpc.comm import long_waits
+from paropt_hpc.comm.core import long_waits
 
 
 @pytest.mark.parametrize(("length", "reports"), [(59, 0), (100, 3), (300, 1)])

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from paropt_hpc.comm import native
+from paropt_hpc.comm.core import native
 from paropt_hpc.errors import ConfigError
 
 OTHER = Path(sys.prefix) / "other-mpi" / "built" / "paropt_hpc"
@@ -77,7 +77,7 @@ def test_built_for_a_missing_mpi(run_python, tmp_path):
 
 
 NOT_BUILT = """
-from paropt_hpc.comm import native
+from paropt_hpc.comm.core import native
 native.importlib.util.find_spec = lambda name: None
 """
 
@@ -94,7 +94,7 @@ def test_not_built_but_asked_for(run_python):
 
 
 def test_built_here_is_accepted(run_python):
-    done = run_python("from paropt_hpc.comm import native\nprint(native.load().built_with())")
+    done = run_python("from paropt_hpc.comm.core import native\nprint(native.load().built_with())")
     assert done.stdout.startswith(("MPICH", "Open MPI", "MPI")), done.stderr
 
 
@@ -119,7 +119,7 @@ def test_reference_needs_no_module(monkeypatch):
 
 RENAMED = """
 from mpi4py import MPI
-from paropt_hpc.comm import native
+from paropt_hpc.comm.core import native
 for text in "HPE HMPT 2.23", "FUJITSU MPI Library 4.0.0", "Open MPI v5.0.0", "MPICH 4.0", "":
     MPI.Get_library_version = lambda: text
     native.load.cache_clear()
@@ -136,7 +136,7 @@ def test_the_version_text_does_not_matter(run_python):
 
 OTHER_HEADERS = """
 import numpy.random.mtrand, unittest
-from paropt_hpc.comm import native
+from paropt_hpc.comm.core import native
 from paropt_hpc.errors import MPIMismatchError
 module, load = native.load(), native.load.__wrapped__
 module.built_with = lambda: "MPI 3.1"

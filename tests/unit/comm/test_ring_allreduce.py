@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paropt_hpc.comm.ring_allreduce import (
+from paropt_hpc.comm.allreduce.ring_allreduce import (
     MAX_COUNT,
     chunk_begin,
     ring_volume,

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from paropt_hpc.comm.cost_model import CostModel, Link, Shape
+from paropt_hpc.comm.network.cost_model import CostModel, Link, Shape
 from paropt_hpc.exchange.sparse_ranges import (
     Load,
     Work,

@@ -1,0 +1,53 @@
+"""The wait for all ranks before a communicator is made, since MPI's own calls wait in silence."""
+
+import logging
+import math
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from paropt_hpc.comm.core.lanes import abandoned
+from paropt_hpc.comm.core.polling import drive_mpi
+from paropt_hpc.errors import CollectiveTimeout
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+_MIN_SECONDS = 10.0  # imports let ranks start further apart than they are later
+
+
+def await_ranks(mpi_comm: "MPI.Intracomm", timeout: float) -> None:
+    """Wait for all ranks; at the timeout, raise in a pool and warn elsewhere.
+
+    Outside a pool, a rank may take any time to prepare its data.
+    """
+    seconds = max(timeout, _MIN_SECONDS) if timeout else math.inf
+    request, deadline = mpi_comm.Ibarrier(), time.monotonic() + seconds
+    pause = 5e-5
+    while not request.Test():
+        if not drive_mpi():
+            time.sleep(pause := min(1.03 * pause, 1e-3))
+        if time.monotonic() > deadline:
+            text = (
+                f"not all {mpi_comm.Get_size()} ranks have made this call within {seconds:g} s; "
+                "to work on this rank alone, as under mpi4py.futures, pass comm=MPI.COMM_SELF; "
+                "if they are only slow, raise PAROPT_TIMEOUT"
+            )
+            if is_in_pool():
+                abandoned.append(request)
+                raise CollectiveTimeout(text)
+            logging.getLogger("paropt_hpc.comm._arrival").warning("still waiting: %s", text)
+            deadline = math.inf
+
+
+def is_in_pool() -> bool:
+    """Return whether the other ranks serve ``mpi4py.futures``, and so cannot join a collective."""
+    if (core := sys.modules.get("mpi4py.futures._core")) is None:
+        return False
+    with suppress(RuntimeError):  # this is no worker
+        return bool(sys.modules["mpi4py.futures"].get_comm_workers())
+    # The root has no public sign. Should these change, `await_ranks` still names the remedy.
+    manages = any("(_manager)" in thread.name for thread in threading.enumerate())
+    return manages or getattr(core, "SharedPool", None) is not None

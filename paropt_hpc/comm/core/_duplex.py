@@ -1,0 +1,60 @@
+"""How long a message may be if a link is to stay busy in both directions.
+
+A library announces a long message, and sends it when the receiver has answered. Over Open MPI's
+TCP, that answer queues behind all data that the receiver is sending, so the two directions take
+turns. Messages below the eager limit need no answer, but cost more processor time.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from paropt_hpc.comm.core import native
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+UNLIMITED = 1 << 30
+_EAGER_LIMIT, _HEADER = 64 * 1024, 1024  # Open MPI's default for TCP, and room for its header
+_DEVICES = Path("/sys/class")
+
+
+def duplex_bytes(comm: MPI.Intracomm) -> int:
+    """Return the limit for a communicator, the same on all ranks; the first call is collective."""
+    from mpi4py import MPI
+
+    if comm.Get_attr(_key()) is None and not native.is_open_mpi():
+        comm.Set_attr(_key(), UNLIMITED)
+    if comm.Get_attr(_key()) is None:
+        host = comm.Split_type(MPI.COMM_TYPE_SHARED)
+        own = UNLIMITED if host.Get_size() == comm.Get_size() else _limit_between_hosts()
+        host.Free()
+        comm.Set_attr(_key(), comm.allreduce(own, MPI.MIN))
+    return int(comm.Get_attr(_key()) or UNLIMITED)
+
+
+def _limit_between_hosts() -> int:
+    transports = os.environ.get("OMPI_MCA_btl", "")  # noqa: SIM112  (case-sensitive)
+    if _has_fabric() and ("tcp" not in transports or transports.startswith("^")):
+        return UNLIMITED
+    limit = os.environ.get("OMPI_MCA_btl_tcp_eager_limit", "")  # noqa: SIM112  (case-sensitive)
+    return max(int(limit) if limit.isdecimal() else _EAGER_LIMIT, 8 * _HEADER) - _HEADER
+
+
+def _has_fabric() -> bool:
+    """Return whether this host has an active RDMA port, which Open MPI prefers to TCP."""
+    with suppress(OSError):
+        ports = _DEVICES.glob("infiniband/*/ports/*/state")
+        return any(_DEVICES.glob("cxi/*")) or any("ACTIVE" in port.read_text() for port in ports)
+    return False
+
+
+@cache
+def _key() -> int:
+    from mpi4py import MPI
+
+    return MPI.Comm.Create_keyval()

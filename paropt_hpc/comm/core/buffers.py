@@ -1,0 +1,200 @@
+"""Checks that every collective makes on its arrays before the first byte is sent.
+
+Nothing here copies. An array that cannot be used directly is an error, because a result written to
+a silent copy would never reach the caller.
+"""
+
+import sys
+from contextlib import suppress
+from typing import Any
+
+import ml_dtypes
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.core._spelling import is_in_place, no_array
+from paropt_hpc.kernels import device
+
+__all__ = [
+    "DTYPES",
+    "FLOATS",
+    "as_bytes",
+    "as_floats",
+    "as_numbers",
+    "grown",
+    "numbers_on_gpu",
+    "pair_on_gpu",
+]
+
+DTYPES = tuple(
+    np.dtype(dtype)
+    for dtype in (np.float32, np.float64, np.float16, ml_dtypes.bfloat16, np.int32, np.int64)
+)
+"""Dtypes that our kernels reduce. 16-bit floats are summed in float32 and rounded once."""
+
+FLOATS = DTYPES[:2]
+"""Dtypes of a weighted average, as in gossip."""
+
+
+def as_floats(buffer: object) -> NDArray[Any]:
+    """View a writable float32 or float64 buffer as a vector; see :func:`as_numbers`."""
+    return _as_vector(buffer, "buffer", FLOATS, True)
+
+
+def as_numbers(
+    buffer: object,
+    name: str = "buffer",
+    *,
+    writable: bool = True,
+    dtypes: tuple[np.dtype[Any], ...] = DTYPES,
+) -> NDArray[Any]:
+    """Check a buffer, and view it as a vector.
+
+    Parameters
+    ----------
+    buffer : ndarray, any shape, contiguous, aligned
+        Of one of `dtypes`.
+    name : str
+        Name of the argument, for error texts.
+    writable : bool
+        Whether it must be writable.
+    dtypes : tuple of dtype
+        Default: float32, float64, float16, bfloat16 (of ml_dtypes), int32 and int64.
+
+    Returns
+    -------
+    ndarray, shape (n,)
+        A view, never a copy.
+
+    Raises
+    ------
+    TypeError
+        Not an array, or of another dtype.
+    ValueError
+        Strided, misaligned or read-only.
+    """
+    return _as_vector(buffer, name, dtypes, writable)
+
+
+def numbers_on_gpu(
+    array: object,
+    name: str = "buffer",
+    *,
+    writable: bool = True,
+    dtypes: tuple[np.dtype[Any], ...] = DTYPES,
+) -> device.View:
+    """Check an array on a GPU, and return its attributes; raise as `as_numbers`."""
+    if not device.is_device(array):
+        raise TypeError(f"{name} must be on the GPU like buffer, got {type(array).__name__}")
+    view = device.view(array)
+    _check_dtype(view.dtype, name, dtypes)
+    if not view.contiguous:
+        raise ValueError(f"{name} must be contiguous, got a strided array; pass a copy and keep it")
+    if writable and not view.writable:
+        raise ValueError(f"{name} must be writable, got a read-only array; pass a copy")
+    return view
+
+
+def pair_on_gpu(
+    buffer: object, out: object | None, dtypes: tuple[np.dtype[Any], ...] = DTYPES
+) -> tuple[device.View, device.View]:
+    """Check the input and the output of a collective on a GPU; `out` None stands for in place."""
+    source = numbers_on_gpu(buffer, writable=out is None, dtypes=dtypes)
+    if out is None:
+        return source, source
+    target = numbers_on_gpu(out, "out", dtypes=dtypes)
+    if (target.dtype, target.shape) != (source.dtype, source.shape):
+        raise ValueError(
+            f"out must match buffer, {source.shape} {source.dtype}, "
+            f"got {target.shape} {target.dtype}"
+        )
+    distance = abs(target.pointer - source.pointer)
+    if 0 < distance < source.size * source.dtype.itemsize:
+        raise ValueError("out must be buffer itself or not overlap it; pass a copy")
+    return source, target
+
+
+def as_bytes(buffer: object, name: str = "buffer", *, writable: bool = True) -> NDArray[np.uint8]:
+    """View a contiguous array of plain numbers as bytes; `name` is for error texts."""
+    array = _as_array(buffer, name)
+    if array.dtype.hasobject:
+        raise TypeError(f"{name} must hold plain numbers, got dtype {array.dtype}")
+    if writable:
+        _check_writable(array, name)
+    return array.reshape(-1).view(np.uint8)
+
+
+def for_kernel(flat: NDArray[Any], op: str) -> NDArray[Any]:
+    """View complex numbers as reals, and unsigned as signed ones, if the result is the same."""
+    if flat.dtype.kind == "c" and op != "prod":
+        return flat.view(f"f{flat.itemsize // 2}")
+    return flat.view(f"i{flat.itemsize}") if flat.dtype.kind == "u" and op == "sum" else flat
+
+
+def grown(scratch: NDArray[np.uint8], nbytes: int) -> NDArray[np.uint8]:
+    """Return `scratch` if it has `nbytes`, else a new buffer of at least 1.5 times its size."""
+    if scratch.size >= nbytes:
+        return scratch
+    return np.empty(max(nbytes, scratch.size + scratch.size // 2), dtype=np.uint8)
+
+
+def _as_vector(
+    buffer: object, name: str, dtypes: tuple[np.dtype[Any], ...], writable: bool
+) -> NDArray[Any]:
+    array = _as_array(buffer, name)
+    _check_dtype(array.dtype, name, dtypes)
+    if writable:
+        _check_writable(array, name)
+    flat = array.reshape(-1)
+    # A dtype may spell out the native byte order, which the buffer protocol then passes on.
+    return flat if flat.dtype.byteorder in "=|" else flat.view(flat.dtype.newbyteorder("="))
+
+
+def _check_dtype(dtype: np.dtype[Any], name: str, dtypes: tuple[np.dtype[Any], ...]) -> None:
+    # Compare dtypes, not types, to refuse big-endian numbers.
+    if dtype not in dtypes:
+        *others, last = map(str, dtypes)
+        known = f"{', '.join(others)} or {last}" if others else last
+        raise TypeError(f"{name} must be {known}, got {dtype}; convert it with astype")
+
+
+def host_array(given: Any, name: str) -> NDArray[Any]:
+    """View a tensor on the CPU, or an object with DLPack or the buffer protocol, as an array."""
+    if isinstance(given, np.ndarray):
+        return given
+    if isinstance(given, np.generic) or is_in_place(given):  # both export a buffer
+        raise no_array(name, given)
+    try:
+        if hasattr(given, "detach"):  # a tensor of PyTorch; NumPy has no bfloat16 of its own
+            if str(given.dtype) != "torch.bfloat16":
+                return np.asarray(given.detach().numpy())
+            halves = given.detach().view(sys.modules["torch"].int16)
+            return np.asarray(halves.numpy()).view(ml_dtypes.bfloat16)
+        if hasattr(given, "__dlpack__"):
+            return np.from_dlpack(given)
+    except (BufferError, RuntimeError, TypeError) as error:
+        raise TypeError(
+            f"{name} must be a numpy.ndarray or in the host's memory: {error}"
+        ) from None
+    with suppress(TypeError):
+        return np.asarray(memoryview(given))
+    raise no_array(name, given)
+
+
+def _as_array(given: object, name: str) -> NDArray[Any]:
+    buffer = host_array(given, name)
+    if buffer.flags.fnc:
+        buffer = buffer.T
+    if not buffer.flags.c_contiguous:
+        raise ValueError(
+            f"{name} must be contiguous, got strides {buffer.strides} for shape {buffer.shape}; "
+            "pass numpy.ascontiguousarray(...) and keep that array"
+        )
+    if not buffer.flags.aligned:
+        raise ValueError(f"{name} must be aligned to its {buffer.itemsize}-byte elements; copy it")
+    return buffer
+
+
+def _check_writable(array: NDArray[Any], name: str) -> None:
+    if not array.flags.writeable:
+        raise ValueError(f"{name} must be writable, got a read-only array; pass a copy")

@@ -1,0 +1,32 @@
+"""Tell the user for whom a rank waits, long before the timeout ends the wait."""
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+__all__ = ["LongWaits"]
+
+_log = logging.getLogger("paropt_hpc.comm.long_waits")  # programs configure it by this name
+
+_PAUSE = 5.0  # seconds without a look after which a wait counts as ended
+
+
+class LongWaits:
+    """Logs one warning for each wait that lasts `seconds`."""
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+        self._wait: object = None
+        self._due = math.inf
+        self._looked = -math.inf
+
+    def look(self, wait: object, missing: Callable[[], str]) -> None:
+        """Note that a wait goes on; `wait` is any value that differs from one wait to the next."""
+        now = time.monotonic()
+        if wait != self._wait or now - self._looked > _PAUSE:
+            self._wait, self._due = wait, now + self._seconds
+        self._looked = now
+        if now >= self._due:
+            self._due = math.inf
+            _log.warning("paropt: still waiting after %g s: %s", self._seconds, missing())

@@ -1,0 +1,1 @@
+"""The exchanges between the neighbors of a topology."""

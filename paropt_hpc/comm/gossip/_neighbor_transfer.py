@@ -1,0 +1,98 @@
+"""Messages to and from a rank's neighbors that travel while it computes."""
+
+import atexit
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.core.buffers import as_bytes
+from paropt_hpc.comm.core.polling import Background
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.network.pacing import _Thread
+from paropt_hpc.comm.transfers._batch import Batch
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
+
+_TAG, _OPERATION = 7311, "neighbor_exchange"
+_POLL_SECONDS = 0.002
+_open: list["NeighborTransfer"] = []
+
+
+class NeighborTransfer:
+    """Begins to send `payload` to the `targets`, and to fill a buffer from each source; local.
+
+    MPI moves bytes only while it is called. So a `background` thread, if there is one, polls until
+    `wait`. The traffic counts `counted` bytes per message.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        payload: NDArray[Any],
+        targets: Sequence[int],
+        incoming: Mapping[int, NDArray[Any]],
+        *,
+        counted: int,
+        background: _Thread | None = None,
+    ) -> None:
+        from mpi4py import MPI
+
+        began, own = transport.begin(), as_bytes(payload)
+        self.transport = transport
+        receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
+        self._batch = Batch(transport, _TAG, [(rank, own) for rank in targets], receives)
+        if counted:
+            volume = counted * len(targets), counted * len(incoming)
+            transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
+        self._idle = Background(_POLL_SECONDS, transport.module)
+        self._polling = threading.Lock()
+        _open.append(self)
+        _settle_before_finalize(MPI)
+        if background is not None:
+            background.start(self._poll)
+
+    def wait(self) -> None:
+        """Wait until all messages are sent and received, with the communicator's timeout."""
+        self.stop_polling()
+        self._batch.wait(_OPERATION)
+        if self in _open:  # after a failure it stays, since MPI may still use its buffers
+            _open.remove(self)
+
+    def stop_polling(self) -> None:
+        """Take the messages back from the thread, even if it has not come to them yet."""
+        self._idle.set(True)
+        with self._polling:
+            pass
+
+    def _poll(self) -> None:
+        with self._polling, suppress(Exception):  # the batch keeps its error for `wait`
+            if not self._idle.awaited.is_set():
+                self._batch.advance(self._idle)
+
+
+@cache
+def polling_thread() -> _Thread | None:
+    """Return the one thread for all transfers of this process; None if MPI allows no threads."""
+    from mpi4py import MPI
+
+    return _Thread("paropt-gossip") if MPI.Query_thread() == MPI.THREAD_MULTIPLE else None
+
+
+@atexit.register
+def settle(transport: Transport | None = None) -> None:
+    """Complete the open transfers of a communicator, or of all: neighbors may still need them."""
+    for transfer in [one for one in _open if transport in (None, one.transport)]:
+        transfer.stop_polling()
+        if not (transfer.transport.failed or transfer.transport.freed):
+            with suppress(CollectiveTimeout, RankFailed, RuntimeError):
+                transfer.wait()
+
+
+@cache
+def _settle_before_finalize(mpi: Any) -> None:
+    """MPI_Finalize first deletes the attributes of MPI_COMM_SELF."""
+    mpi.COMM_SELF.Set_attr(mpi.Comm.Create_keyval(delete_fn=lambda *_: settle()), True)

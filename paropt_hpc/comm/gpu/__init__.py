@@ -1,0 +1,1 @@
+"""The collectives on arrays on a GPU."""

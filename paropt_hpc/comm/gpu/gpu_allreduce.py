@@ -1,0 +1,236 @@
+"""Three ways to send arrays on a GPU to other ranks.
+
+staged
+    In segments through pinned memory of the host, where any collective works on them. While one
+    segment is reduced, the next is copied from the GPU and the previous one back to it.
+MPI
+    Directly by a GPU-aware MPI library; see :mod:`paropt_hpc.comm.gpu.gpu_mpi`.
+NCCL
+    Through CuPy, if every rank has its own GPU.
+"""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.allreduce.ring_allreduce import ring_sum, segment_length
+from paropt_hpc.comm.core._watchdog import blocking
+from paropt_hpc.comm.gpu.gpu_mpi import through_mpi
+from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
+from paropt_hpc.kernels import device
+
+if TYPE_CHECKING:
+    from paropt_hpc.comm.core.transport import Transport
+
+__all__ = ["STAGE_BYTES", "Gpu", "Staging"]
+
+STAGE_BYTES = 4 << 20
+"""Size of a segment: large enough for the bandwidth of the bus, small enough to overlap copies."""
+
+_SLOTS = 3  # one is copied from the GPU, one reduced, one copied back
+_OPS = {"sum": "NCCL_SUM", "mean": "NCCL_SUM", "min": "NCCL_MIN", "max": "NCCL_MAX"}
+_TYPES = {"float32": "NCCL_FLOAT32", "float64": "NCCL_FLOAT64"}
+_TYPES |= {"int32": "NCCL_INT32", "int64": "NCCL_INT64"}
+
+
+class _Slot(NamedTuple):
+    """Pinned memory for one segment, and the stream on which its copies run in order."""
+
+    memory: NDArray[np.uint8]
+    stream: device.Stream
+
+
+class Staging:
+    """Pinned memory of one communicator, allocated at the first use."""
+
+    def __init__(self) -> None:
+        self._slots: list[_Slot] = []
+        self._number = -1  # of the GPU
+
+    @property
+    def memory_bytes(self) -> int:
+        """Bytes of pinned memory."""
+        return sum(slot.memory.size for slot in self._slots)
+
+    def run(
+        self,
+        source: device.View | None,
+        target: device.View | None,
+        work: Callable[[NDArray[Any]], object],
+    ) -> None:
+        """Call `work` for each segment, with a copy of `source`; copy the result to `target`.
+
+        Either may be None. Waits for their streams first, and for all copies at the end.
+        """
+        near = source or target
+        assert near is not None
+        cuts = _cut(near.size, near.dtype.itemsize)
+        slots = self._taken(near, len(cuts))
+        for array in {near, target or near}:
+            device.synchronize(array)
+
+        def part(number: int) -> NDArray[Any]:
+            cut = cuts[number]
+            size = (cut.stop - cut.start) * near.dtype.itemsize
+            return slots[number % _SLOTS].memory[:size].view(near.dtype)
+
+        def fetch(number: int) -> None:
+            if source is not None and number < len(cuts):
+                to = part(number)
+                address = source.pointer + cuts[number].start * to.itemsize
+                slots[number % _SLOTS].stream.copy(to.ctypes.data, address, to.nbytes)
+
+        try:
+            fetch(0)
+            for number, cut in enumerate(cuts):
+                stream, segment = slots[number % _SLOTS].stream, part(number)
+                stream.wait()
+                fetch(number + 1)
+                work(segment)
+                if target is not None:
+                    address = target.pointer + cut.start * segment.itemsize
+                    stream.copy(address, segment.ctypes.data, segment.nbytes)
+        finally:
+            for slot in slots:
+                slot.stream.wait()
+
+    def _taken(self, near: device.View, count: int) -> list[_Slot]:
+        """Return slots for `count` segments of the array `near`, for its GPU."""
+        if not count:
+            return []
+        number = device.required().device_of(near.pointer)
+        size = min(STAGE_BYTES, near.size * near.dtype.itemsize)
+        kept = self._slots
+        if self._number != number or (kept and kept[0].memory.size < size):
+            kept = []
+        while len(kept) < min(count, _SLOTS):
+            kept.append(_Slot(device.pinned(size, np.uint8), device.Stream(number)))
+        self._slots, self._number = kept, number
+        return kept
+
+
+def _cut(n: int, itemsize: int) -> list[slice]:
+    length = max(1, STAGE_BYTES // itemsize)
+    return [slice(first, min(first + length, n)) for first in range(0, n, length)]
+
+
+class Gpu:
+    """Buffers and connections of one communicator for arrays on a GPU."""
+
+    def __init__(self) -> None:
+        self.staging = Staging()
+        self._below = np.empty(0, np.uint8)  # pinned
+        self._above: dict[int, device.DeviceArray] = {}
+        self._direct: bool | None = None
+        self._nccl: Any = None
+
+    def copy_to_host(self, message: Any) -> NDArray[np.uint8]:
+        """Copy a message from a GPU to pinned memory, which the next call overwrites."""
+        size = device.view(message).size
+        if self._below.size < size:
+            self._below = device.pinned(size + size // 2, np.uint8)
+        return device.as_host(message, self._below[:size])
+
+    def copy_to_device(
+        self, message: NDArray[np.uint8], near: device.View, slot: int = 0
+    ) -> device.DeviceArray:
+        """Copy a message to the GPU of `near`; the next call for the same slot overwrites it."""
+        cuda = device.required()
+        number = cuda.device_of(near.pointer) if near.pointer else cuda.current_device()
+        kept = self._above.get(slot)
+        if kept is None or kept.size < message.size or kept.number != number:
+            kept = device.DeviceArray(message.size + message.size // 2, np.uint8, number)
+            self._above[slot] = kept
+        cuda.copy_to_device(device.view(kept).pointer, message, near.stream)
+        return kept[: message.size]
+
+    def direct(self, transport: Transport) -> bool:
+        """Return whether all ranks pass GPU addresses to MPI; the first call is collective."""
+        if self._direct is None:
+            try:
+                own: bool | str = through_mpi()
+            except ConfigError as error:
+                own = str(error)
+            transport.barrier("allreduce")
+            gathered = transport.mpi.allgather(own)
+            fault = next((answer for answer in gathered if isinstance(answer, str)), None)
+            if fault is not None:
+                raise on_every_rank(ConfigError(fault))
+            self._direct = all(gathered)
+        return self._direct
+
+    # Each returns the name of the algorithm, and the bytes sent, without those of a library.
+
+    def ring(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+        """Sum or average floats by our ring over a GPU-aware MPI, in place."""
+        v = device.view(array)
+        device.synchronize(v)
+        segment = segment_length(v.dtype.itemsize, STAGE_BYTES, transport.options.max_count)
+        wait = partial(transport.wait, "allreduce")
+        with device.selected(v):
+            sent = ring_sum(transport.mpi, device.vector(array), segment, wait)
+        if op == "mean":
+            device.divide(array, transport.size)
+        return "ring", sent
+
+    def library(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+        """Reduce by the all-reduce of a GPU-aware MPI, in place."""
+        from mpi4py import MPI
+
+        v, flat = device.view(array), device.vector(array)
+        device.synchronize(v)
+        mpi_op = {"min": MPI.MIN, "max": MPI.MAX}.get(op, MPI.SUM)
+        step = transport.options.max_count
+        transport.barrier("allreduce")
+        for begin in range(0, flat.size, step):
+            with blocking(transport, "allreduce"):
+                transport.mpi.Allreduce(MPI.IN_PLACE, flat[begin : begin + step], op=mpi_op)
+        if op == "mean":
+            device.divide(array, transport.size)
+        return "mpi", 0
+
+    def nccl(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
+        """Reduce by NCCL, in place; every rank must have its own GPU."""
+        v = device.view(array)
+        if v.dtype.name not in _TYPES:
+            raise TypeError(
+                f"algorithm 'nccl' takes {', '.join(_TYPES)}, got {v.dtype}; use 'auto'"
+            )
+        nccl = device.nccl()
+        with device.cupy().cuda.Device(device.required().device_of(v.pointer)):
+            if self._nccl is None:
+                self._nccl = _join(transport, nccl, device.required().current_device())
+            kind, reduction = getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op])
+            self._nccl.allReduce(v.pointer, v.pointer, v.size, kind, reduction, v.stream)
+        device.synchronize(v)
+        if op == "mean":
+            device.divide(array, transport.size)
+        return "nccl", 0
+
+
+def _join(transport: Transport, nccl: Any, number: int) -> Any:
+    """Return an NCCL communicator of all ranks; collective."""
+    own = f"{platform.node()} {device.devices()[number].uuid} {int(bool(nccl.available))}"
+    transport.barrier("allreduce")
+    gathered = transport.mpi.allgather(own)
+    if not all(text.endswith("1") for text in gathered):
+        cuda = device.cupy().cuda.runtime.runtimeGetVersion() // 1000
+        remedy = install_hint(f"nvidia-nccl-cu{cuda}")
+        raise on_every_rank(ConfigError(f"algorithm 'nccl' needs NCCL; {remedy}, or use 'auto'"))
+    shared = next((text for text in gathered if gathered.count(text) > 1), None)
+    if shared is not None:
+        ranks = [rank for rank, text in enumerate(gathered) if text == shared]
+        raise on_every_rank(
+            ConfigError(
+                f"algorithm 'nccl' needs a GPU for every rank, but ranks {ranks[0]} and {ranks[1]} "
+                f"share one on {shared.split()[0]}; start as many ranks as GPUs, or use 'auto'"
+            )
+        )
+    name = transport.mpi.bcast(nccl.get_unique_id() if transport.rank == 0 else None)
+    return nccl.NcclCommunicator(transport.size, name, transport.rank)

@@ -1,0 +1,330 @@
+"""Choose the fastest all-reduce, by a cost model or by a table measured on the machine.
+
+A communicator chooses once, for ranges of sizes. If its network was not measured, it takes the
+algorithm that loses least in the worse of two cases, 1 Gbit/s Ethernet and 100 Gbit/s InfiniBand.
+The formulas are in :mod:`paropt_hpc.comm.network._costs`. For the sparse all-reduce see
+:func:`paropt_hpc.exchange.sparse_ranges.choose_scheme`.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
+from functools import lru_cache
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from paropt_hpc._deprecation import old_members
+from paropt_hpc.comm.network._costs import (
+    FLAT,
+    CostModel,
+    Levels,
+    Link,
+    Shape,
+    best_algorithm,
+    best_levels,
+)
+from paropt_hpc.errors import ConfigError, on_every_rank
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+__all__ = [
+    "ALGORITHMS",
+    "Choice",
+    "CostModel",
+    "Link",
+    "Shape",
+    "Table",
+    "agreed_table",
+    "shape_key",
+    "table_path",
+]
+
+ALGORITHMS = ("mpi", "ring", "recursive_doubling", "halving_doubling", "shared", "hierarchical")
+
+_VERSION = 1
+_SHORT = 8 * 1024  # bytes; for fewer, latency counts and not bytes
+# The sizes at which the model's ranges may end: 32 in each octave, up to a terabyte.
+_LIMITS = tuple(nbytes << power for power in range(35) for nbytes in range(32, 64))
+
+_SLOW = Link(5e-5, 1.25e8)  # Ethernet of 1 Gbit/s
+# What an unknown network may be. Data that arrives from it is not in the core's cache.
+_FAST = CostModel(node_latency=7e-7, memory_bandwidth=3e10, nominal=True)
+_UNKNOWN = (replace(_FAST, link_latency=_SLOW.latency, link_bandwidth=_SLOW.bandwidth), _FAST)
+
+
+@dataclass(frozen=True)
+@old_members("save")
+class Table:
+    """The fastest algorithms as measured, by shape and size."""
+
+    # Key: shape as "ranks x nodes x leaders". Value: (largest size in bytes, algorithm), sizes
+    # ascending; the last algorithm is also for all larger sizes.
+    choices: dict[str, list[tuple[int, str]]]
+    # Key: shape. Value: latency and bandwidth of messages.
+    links: dict[str, Link] = field(default_factory=dict)
+
+    def link(self, shape: Shape) -> Link | None:
+        """Return the measured link; None if this shape was not measured."""
+        return self.links.get(shape_key(shape))
+
+    def choose(self, nbytes: int, shape: Shape) -> str | None:
+        """Return the fastest algorithm for a size; None if this shape was not measured."""
+        rows = self.choices.get(shape_key(shape), [])
+        name = next(
+            (name for limit, name in rows if nbytes <= limit), rows[-1][1] if rows else None
+        )
+        return name if name in (*shape.algorithms(), "mpi") else None
+
+    def reach(self, algorithm: str, shape: Shape) -> int | None:
+        """Return the size in bytes up to which an algorithm is chosen; None for every size."""
+        rows = self.choices.get(shape_key(shape), [])
+        limit = 0
+        for upto, name in rows:
+            if name != algorithm:
+                return limit
+            limit = upto
+        return None
+
+    def merged(self, other: Table) -> Table:
+        """Return this table, updated with the shapes of `other`."""
+        return Table({**self.choices, **other.choices}, {**self.links, **other.links})
+
+    def to_json(self) -> str:
+        """Return the table as text for `load`."""
+        return json.dumps({"version": _VERSION, **asdict(self)}, indent=1) + "\n"
+
+    @classmethod
+    def load(cls, path: Path) -> Table:
+        """Read a table; raise :class:`ConfigError` if it is invalid."""
+        try:
+            content = json.loads(path.read_text())
+            if content["version"] != _VERSION:
+                raise ValueError(f"version {content['version']}, expected {_VERSION}")
+            choices = {
+                str(key): [(int(limit), _known(name)) for limit, name in rows]
+                for key, rows in content["choices"].items()
+            }
+            links = {
+                str(key): Link(float(latency), float(bandwidth))
+                for key, (latency, bandwidth) in content.get("links", {}).items()
+            }
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ConfigError(
+                f"{path} is not a table of collectives ({type(error).__name__}: {error}); measure "
+                "a new one with paropt tune-comm, or remove the file"
+            ) from error
+        return cls(choices, links)
+
+
+def table_path() -> Path:
+    """Return the path of this machine's table: ``PAROPT_TUNING``, else in the user's cache."""
+    named = os.environ.get("PAROPT_TUNING")
+    if named:
+        return Path(named)
+    cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return Path(cache) / "paropt-hpc" / "collectives.json"
+
+
+class SizeRange(NamedTuple):
+    """How vectors of up to `limit` bytes are reduced."""
+
+    limit: int
+    algorithm: str
+    narrow: str  # the algorithm for 16-bit floats
+    between: str  # the algorithm between the nodes of a hierarchical all-reduce
+    stripes: int  # of that; the ring has one for each rank of the largest node
+
+
+@lru_cache(maxsize=256)
+def _modelled(models: tuple[CostModel, ...], shape: Shape, smallest: int) -> tuple[SizeRange, ...]:
+    """Return the plan for a network that may be any of `models`.
+
+    The formulas use only correctly rounded operations, so ranks on different processors agree.
+    """
+
+    def choose(nbytes: int) -> tuple[str, str, str, int]:
+        levels = best_levels(models, nbytes, shape, smallest)
+        algorithm = best_algorithm(models, nbytes, shape, levels)
+        between = levels.between if shape.node_size > 1 else algorithm
+        return algorithm, _narrow(algorithm, nbytes, shape), between, levels.stripes
+
+    def range_from(first: int) -> SizeRange:
+        chosen = choose(_LIMITS[first])
+        end = bisect_left(_LIMITS, True, first + 1, key=lambda nbytes: choose(nbytes) != chosen)
+        return SizeRange(_LIMITS[end - 1], *chosen)
+
+    plan = [range_from(0)]
+    while plan[-1].limit < _LIMITS[-1]:
+        plan.append(range_from(_LIMITS.index(plan[-1].limit) + 1))
+    return tuple(plan)
+
+
+def _tuned(plan: Sequence[SizeRange], table: Table, shape: Shape) -> list[SizeRange]:
+    """Return a plan with the algorithms of a table, where that has any."""
+    rows = table.choices.get(shape_key(shape), [])
+    limits = {one.limit for one in plan} | {_SHORT} | {n for n, _ in rows if 0 <= n < _LIMITS[-1]}
+    ranges = []
+    for limit in sorted(limits):
+        one = _range_of(plan, limit)
+        name = table.choose(limit, shape) or one.algorithm
+        ranges.append(one._replace(limit=limit, algorithm=name, narrow=_narrow(name, limit, shape)))
+    return [[*same][-1] for _, same in groupby(ranges, lambda one: one[1:])]
+
+
+def _narrow(algorithm: str, nbytes: int, shape: Shape) -> str:
+    """Return the algorithm for 16-bit floats: long vectors cross the network without widening."""
+    if shape.nodes == 1 or nbytes <= _SHORT:
+        return algorithm
+    return "hierarchical_narrow" if shape.has_levels else "ring"
+
+
+def _range_of(plan: Sequence[SizeRange], nbytes: int) -> SizeRange:
+    return next((one for one in plan if nbytes <= one.limit), plan[-1])
+
+
+class Choice:
+    """Chooses the algorithm for each size on one communicator; local, the same on all ranks.
+
+    Parameters
+    ----------
+    shape : Shape
+    table : Table, optional
+        Measurements for any shapes.
+    native : bool
+        Whether the native module is available; without it only ``"ring"`` and ``"mpi"`` work.
+    smallest : int, optional
+        Ranks of the smallest node; by default all nodes are equal.
+
+    Attributes
+    ----------
+    plan : list of SizeRange
+        By ascending limits; the last range is also for all larger sizes.
+    """
+
+    def __init__(
+        self,
+        shape: Shape,
+        table: Table | None = None,
+        *,
+        native: bool = True,
+        smallest: int | None = None,
+    ) -> None:
+        self._shape = shape
+        self._table = table
+        self._native = native
+        measured = None if table is None else table.link(shape)
+        self._measured = measured is not None or shape.nodes == 1
+        model = CostModel()
+        self._model = model if measured is None else model.measured(measured, shape)
+        self._smallest = smallest or shape.node_size
+        models = (self._model,) if self._measured else _UNKNOWN
+        self._modelled = _modelled(models, shape, self._smallest)
+        self.plan = list(self._modelled) if table is None else _tuned(self._modelled, table, shape)
+
+    def choose(self, algorithm: str, nbytes: int, *, narrow: bool = False) -> str:
+        """Return `algorithm`, or for ``"auto"`` the fastest for a buffer of `nbytes`.
+
+        Raises
+        ------
+        ValueError
+            The algorithm is unknown.
+        ConfigError
+            The algorithm cannot be used here.
+        """
+        if algorithm == "nccl":
+            raise ConfigError(
+                "algorithm 'nccl' is for arrays on a GPU, got one on the host; use 'auto'"
+            )
+        if algorithm not in ("auto", *ALGORITHMS):
+            raise ValueError(
+                f"algorithm must be one of auto, {', '.join(ALGORITHMS)}, got {algorithm!r}"
+            )
+        if self._shape.ranks == 1:
+            return algorithm
+        if algorithm == "auto":
+            if not self._native:
+                return "ring"
+            found = _range_of(self.plan, nbytes)
+            return found.narrow if narrow else found.algorithm
+        self._check(algorithm)
+        return algorithm
+
+    def ours(self, nbytes: int) -> str:
+        """Return the fastest of our algorithms, which give the same bits on all ranks."""
+        chosen = self.choose("auto", nbytes)
+        return _range_of(self._modelled, nbytes).algorithm if chosen == "mpi" else chosen
+
+    def predicted(self, nbytes: int) -> tuple[Link, float]:
+        """Return the link, and the predicted seconds of our dense all-reduce of `nbytes`.
+
+        This is for sparse exchanges, which are used on slow networks. So a network between nodes
+        that was not measured is assumed to be Ethernet of 1 Gbit/s.
+        """
+        model = self._model if self._measured else self._model.measured(_SLOW, self._shape)
+        return model.link(self._shape), self.seconds(self.ours(nbytes), nbytes, model)
+
+    def seconds(self, algorithm: str, nbytes: int, model: CostModel | None = None) -> float:
+        """Predict the seconds of an all-reduce by this plan, on its own network or on `model`.
+
+        ``"mpi"`` is assumed to be as fast as the ring.
+        """
+        if self._shape.ranks == 1:
+            return 0.0
+        name = "ring" if algorithm == "mpi" else algorithm
+        found = _range_of(self.plan, nbytes)
+        levels = Levels(found.between, found.stripes, self._smallest)
+        return (model or self._model).seconds(name, nbytes, self._shape, levels)
+
+    def shared_reach(self) -> int:
+        """Return the size in bytes up to which ``"auto"`` is ``"shared"`` on one node."""
+        reach = None if self._table is None else self._table.reach("shared", self._shape)
+        return sys.maxsize if reach is None else reach
+
+    def _check(self, algorithm: str) -> None:
+        if algorithm in ("mpi", "ring"):
+            return
+        if not self._native:
+            raise ConfigError(f"algorithm {algorithm!r} needs the native module; use 'ring'")
+        if algorithm not in FLAT and not self._shape.shares_memory:
+            raise ConfigError(f"algorithm {algorithm!r} needs shared memory; use 'ring'")
+        if algorithm == "shared" and self._shape.nodes > 1:
+            raise ConfigError("algorithm 'shared' works inside one node; use 'hierarchical'")
+
+
+def agreed_table(comm: MPI.Intracomm) -> Table | None:
+    """Read the measured table on rank 0, and return it on all ranks; None without one; collective.
+
+    Raises
+    ------
+    ConfigError
+        On every rank, if the table is invalid.
+    """
+    found: Table | Exception | None = None
+    if comm.Get_rank() == 0:
+        try:
+            path = table_path()
+            found = Table.load(path) if path.exists() else None
+        except Exception as error:
+            found = error
+    found = comm.bcast(found)
+    if isinstance(found, Exception):
+        raise on_every_rank(found)
+    return found
+
+
+def shape_key(shape: Shape) -> str:
+    """Return the key of a shape in a table."""
+    return f"{shape.ranks} x {shape.nodes} x {shape.leaders}"
+
+
+def _known(name: Any) -> str:
+    if name not in ALGORITHMS:
+        raise ValueError(f"unknown algorithm {name!r}")
+    return str(name)

@@ -1,0 +1,164 @@
+"""Emulate a slow network: every rank behaves as if it had its own host with its own link.
+
+``PAROPT_LINK=100Mbit,1ms`` sets bandwidth and latency. Data still moves at full speed; the receiver
+then waits until the link would have transferred it. A link is full duplex. In each direction it
+serves one transfer after the other, over all communicators and threads.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import re
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from paropt_hpc.comm.network.cost_model import Link, Shape, Table, shape_key
+from paropt_hpc.comm.network.layout import ranks_text
+from paropt_hpc.errors import ConfigError, on_every_rank
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+__all__ = ["EmulatedLink", "agreed_link", "parse_bandwidth", "sleep_until"]
+
+_log = logging.getLogger("paropt_hpc.comm.emulated_link")  # programs configure it by this name
+
+VARIABLE = "PAROPT_LINK"
+_PAYLOAD = 0.955  # of the bandwidth: the rest goes to Ethernet frames, IP and TCP
+_LOOK_SECONDS = 0.1  # between checks whether another rank has failed
+_SHORT = 1e-4  # approximate precision of `time.sleep` in seconds
+_PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12}
+_BANDWIDTH = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([kKmMgGtT]?)(bit|b|B)(?:/s|ps)?\s*")
+_LATENCY = re.compile(r"\s*(\d+(?:\.\d+)?)\s*(us|ms|s)\s*")
+_SECONDS = {"us": 1e-6, "ms": 1e-3, "s": 1.0}
+
+
+class _Direction:
+    """One direction of a link, which serves one transfer after the other."""
+
+    def __init__(self) -> None:
+        self._free_at = 0.0
+        self._lock = threading.Lock()
+
+    def occupy(self, seconds: float, since: float) -> float:
+        """Reserve it for `seconds`, from `since` or when it is next free; return the end."""
+        with self._lock:
+            self._free_at = max(self._free_at, since) + seconds
+            return self._free_at
+
+
+class EmulatedLink:
+    """The link of one rank; times are those of ``time.perf_counter``.
+
+    Parameters
+    ----------
+    text : str
+        Bandwidth and optional latency (default 0): ``100Mbit,1ms``.
+
+    Attributes
+    ----------
+    bandwidth : float
+        Payload bytes per second, in each direction.
+    latency : float
+        Seconds from one rank to another.
+    label : str
+        Description of the network for every output.
+
+    Raises
+    ------
+    ConfigError
+        The text cannot be read.
+    """
+
+    def __init__(self, text: str) -> None:
+        bandwidth, comma, latency = text.partition(",")
+        try:
+            self.bandwidth = _PAYLOAD * parse_bandwidth(bandwidth)
+            self.latency = _parse_latency(latency) if comma else 0.0
+        except ConfigError as error:
+            raise ConfigError(
+                f"{VARIABLE} must be a bandwidth and an optional latency, such as 100Mbit,1ms, "
+                f"got {text!r}: {error}"
+            ) from None
+        self.label = f"emulated, {text.replace(' ', '')}"
+        self.outgoing, self.incoming = _Direction(), _Direction()
+
+    def seconds(self, nbytes: int, latencies: int = 1) -> float:
+        """Return the seconds to transfer `nbytes`, with `latencies` consecutive messages."""
+        return nbytes / self.bandwidth + latencies * self.latency
+
+    def table(self, shape: Shape) -> Table:
+        """Return the table that a measurement of this link would give, to choose algorithms."""
+        return Table({}, {shape_key(shape): Link(self.latency, self.bandwidth)})
+
+
+def parse_bandwidth(text: str) -> float:
+    """Return bytes per second of ``25Gbit``, ``100Mbit/s``, ``40Gbps`` or ``12.5GB/s``.
+
+    Raises
+    ------
+    ConfigError
+        If it cannot be read, or is 0.
+    """
+    match = _BANDWIDTH.fullmatch(text)
+    amount = float(match[1]) * _PREFIXES[match[2].lower()] if match else 0.0
+    if match is None or amount == 0:
+        raise ConfigError(f"bandwidth {text!r} cannot be read; write 25Gbit, 100Mbit/s or 12.5GB/s")
+    return amount if match[3] == "B" else amount / 8
+
+
+def _parse_latency(text: str) -> float:
+    match = _LATENCY.fullmatch(text)
+    if match is None:
+        raise ConfigError(f"latency {text!r} cannot be read; write 50us, 1ms or 0.1s")
+    return float(match[1]) * _SECONDS[match[2]]
+
+
+def agreed_link(comm: MPI.Intracomm) -> EmulatedLink | None:
+    """Return the link set by ``PAROPT_LINK``, None if it is unset; collective.
+
+    Raises
+    ------
+    ConfigError
+        On every rank, if the value cannot be read or differs between ranks.
+    """
+    texts = comm.allgather(os.environ.get(VARIABLE, "").strip())
+    if len(set(texts)) > 1:
+        where = {text: [r for r, other in enumerate(texts) if other == text] for text in texts}
+        groups = [f"{text!r} on rank {ranks_text(tuple(ranks))}" for text, ranks in where.items()]
+        raise on_every_rank(
+            ConfigError(
+                f"the ranks disagree on {VARIABLE}: {', '.join(groups)}; set the same value on all "
+                "ranks"
+            )
+        )
+    try:
+        return _link_of_process(texts[0]) if texts[0] else None
+    except ConfigError as error:
+        raise on_every_rank(error) from None
+
+
+@functools.cache
+def _link_of_process(text: str) -> EmulatedLink:
+    """Return the link that all communicators of this process share."""
+    from mpi4py import MPI
+
+    link = EmulatedLink(text)
+    if MPI.COMM_WORLD.Get_rank() == 0:
+        _log.warning("the network is %s: times are those of such a link", link.label)
+    return link
+
+
+def sleep_until(moment: float, look: Callable[[], None] = lambda: None) -> None:
+    """Sleep until a time of ``time.perf_counter``; `look` is called repeatedly, and may raise.
+
+    It returns early if the rest is too short to sleep. The next transfer then starts later, because
+    the link is still reserved.
+    """
+    while (left := moment - time.perf_counter()) > _SHORT:
+        look()
+        time.sleep(min(left, _LOOK_SECONDS))

@@ -1,0 +1,1 @@
+"""Messages between two ranks, and the collectives that move data without reducing it."""

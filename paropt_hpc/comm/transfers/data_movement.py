@@ -1,0 +1,274 @@
+"""Collectives that move arrays of any dtype between ranks, as bytes.
+
+An array with a part for every rank has the parts in the order of the ranks. The part of a rank for
+itself is copied without MPI.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
+from paropt_hpc.comm.core.buffers import as_bytes, host_array
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.transfers.point_to_point import bytes_of, post_receive, post_send
+from paropt_hpc.errors import CollectiveMismatch, on_every_rank
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+__all__ = ["allgather", "alltoall", "broadcast", "check_parts", "check_root", "gather", "scatter"]
+
+_TAG = 7308
+
+Bytes = NDArray[np.uint8]
+
+
+def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> None:
+    """Carry out :meth:`.Communicator.allgather`."""
+    began = transport.begin()
+    buffer, out = in_memory_order(buffer, out)
+    own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
+    place = check_parts(transport, ("buffer", buffer), ("out", out))
+    transport.check_same_call("allgather", f"{buffer.size} {buffer.dtype} of each rank")
+    if transport.lane is not None:
+        transport.entries.allgather(own, result, None)
+    else:
+        _copy(own, place)
+        _by_library(
+            transport,
+            "allgather",
+            own.size,
+            lambda kind: transport.mpi.Iallgather(_in_place(), [result, kind]),
+        )
+    transport.finish("allgather", began, *2 * (own.size * (transport.size - 1),))
+
+
+def broadcast(transport: Transport, buffer: NDArray[Any], root: int = 0) -> None:
+    """Carry out :meth:`.Communicator.broadcast`."""
+    began = transport.begin()
+    buffer, store = host_array(buffer, "buffer"), None
+    if transport.rank != root:
+        buffer, _, store = in_c_order(buffer, None)
+    elif buffer.flags.fnc:
+        buffer = np.ascontiguousarray(buffer)
+    flat = as_bytes(buffer, writable=transport.rank != root)
+    check_root(transport, root)
+    transport.check_same_call("broadcast", f"{flat.size} bytes from {root}")
+    if transport.size > 1:
+        transport.broadcast(flat, root, "broadcast")
+    if store is not None:
+        store()
+    volume = (flat.size * (transport.size - 1), 0) if transport.rank == root else (0, flat.size)
+    transport.finish("broadcast", began, *volume)
+
+
+def gather(
+    transport: Transport, buffer: NDArray[Any], out: NDArray[Any] | None = None, root: int = 0
+) -> None:
+    """Carry out :meth:`.Communicator.gather`."""
+    began = transport.begin()
+    check_root(transport, root)
+    buffer = host_array(buffer, "buffer")
+    own, result, sent, received = as_bytes(buffer, writable=False), None, buffer.nbytes, 0
+    if transport.rank == root:
+        buffer, out = in_memory_order(buffer, out)
+        result = as_bytes(out, "out")
+        place = check_parts(transport, ("buffer", buffer), ("out", out))
+        sent, received = 0, result.size - own.size
+    transport.check_same_call("gather", f"{buffer.size} {buffer.dtype} of each rank to {root}")
+
+    def begin(kind: MPI.Datatype) -> MPI.Request:
+        if result is None:
+            return transport.mpi.Igather([own, kind], None, root)
+        return transport.mpi.Igather(_in_place(), [result, kind], root)
+
+    if transport.lane is not None:
+        transport.entries.gather(own, result, root)
+    else:
+        if result is not None:
+            _copy(own, place)
+        _by_library(transport, "gather", own.size, begin)
+    transport.finish("gather", began, sent, received)
+
+
+def scatter(
+    transport: Transport, buffer: NDArray[Any] | None, out: NDArray[Any], root: int = 0
+) -> None:
+    """Carry out :meth:`.Communicator.scatter`."""
+    began = transport.begin()
+    check_root(transport, root)
+    out = host_array(out, "out")
+    result, whole, sent, received = as_bytes(out, "out"), None, 0, out.nbytes
+    if transport.rank == root:
+        buffer, out = in_memory_order(buffer, out)
+        whole = as_bytes(buffer, writable=False)
+        place = check_parts(transport, ("out", out), ("buffer", buffer))
+        sent, received = whole.size - result.size, 0
+    transport.check_same_call("scatter", f"{out.size} {out.dtype} to each rank from {root}")
+
+    def begin(kind: MPI.Datatype) -> MPI.Request:
+        if whole is None:
+            return transport.mpi.Iscatter(None, [result, kind], root)
+        return transport.mpi.Iscatter([whole, kind], _in_place(), root)
+
+    if transport.lane is not None:
+        transport.entries.scatter(whole, result, root)
+    else:
+        if whole is not None:
+            _copy(place, result)
+        _by_library(transport, "scatter", result.size, begin)
+    transport.finish("scatter", began, sent, received)
+
+
+def alltoall(
+    transport: Transport,
+    buffer: NDArray[Any],
+    out: NDArray[Any],
+    send_counts: Sequence[int] | None = None,
+    recv_counts: Sequence[int] | None = None,
+) -> None:
+    """Carry out :meth:`.Communicator.alltoall`."""
+    began = transport.begin()
+    buffer, out = in_memory_order(buffer, out)
+    _check_dtypes(("buffer", buffer), ("out", out))
+    own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
+    outgoing = _cut(own, buffer, "buffer", send_counts, transport.size)
+    incoming = _cut(result, out, "out", recv_counts, transport.size)
+    if np.may_share_memory(buffer, out):
+        raise ValueError("out must not overlap buffer; pass a copy")
+    mine = transport.rank
+    if outgoing[mine].size != incoming[mine].size:
+        raise ValueError(
+            f"send_counts[{mine}] and recv_counts[{mine}] must be equal on rank {mine}, got "
+            f"{outgoing[mine].size // buffer.itemsize} and {incoming[mine].size // out.itemsize}"
+        )
+    transport.check_same_call("alltoall", str(buffer.dtype))
+    _compare_counts(transport, outgoing, incoming)
+    if transport.lane is not None:
+        counts = (list(map(len, parts)) for parts in (outgoing, incoming))
+        transport.call(transport.entries.alltoall, "alltoall", own, result, *counts)
+    else:
+        _copy(outgoing[mine], incoming[mine])
+        transport.complete(_swap(transport, outgoing, incoming), "alltoall")
+    sent, received = (sum(map(len, parts)) - len(parts[mine]) for parts in (outgoing, incoming))
+    transport.finish("alltoall", began, sent, received)
+
+
+def check_parts(
+    transport: Transport, part: tuple[str, NDArray[Any]], whole: tuple[str, Any]
+) -> NDArray[np.uint8]:
+    """Check an array against one with a part for every rank; return the part of this rank.
+
+    Parameters
+    ----------
+    part, whole : tuple
+        Name for error texts, and array. The array of `part` may be this rank's part of `whole`.
+
+    Raises
+    ------
+    TypeError, ValueError
+        The dtypes differ, the sizes do not match, or the arrays overlap otherwise.
+    """
+    _check_dtypes(part, whole)
+    (name, array), (whole_name, parts) = part, whole
+    if parts.size != transport.size * array.size:
+        raise ValueError(
+            f"{whole_name} must have {array.size} elements for each of {transport.size} ranks like "
+            f"{name}, {transport.size * array.size} in all, got {parts.size}"
+        )
+    begin = transport.rank * array.nbytes
+    flat: Bytes = parts.reshape(-1).view(np.uint8)
+    place = flat[begin : begin + array.nbytes]
+    if np.may_share_memory(array, parts) and array.ctypes.data != place.ctypes.data:
+        raise ValueError(
+            f"{name} must be part {transport.rank} of {whole_name}, that of this rank, or not "
+            "overlap it; pass a copy"
+        )
+    return place
+
+
+def check_root(transport: Transport, root: int) -> None:
+    """Raise ValueError unless `root` is a rank."""
+    if not 0 <= root < transport.size:
+        raise ValueError(f"root must be in [0, {transport.size}), got {root}")
+
+
+def _in_place() -> Any:
+    """Return ``MPI.IN_PLACE``; imported late, since one rank runs without an MPI library."""
+    from mpi4py import MPI
+
+    return MPI.IN_PLACE
+
+
+def _by_library(
+    transport: Transport, operation: str, nbytes: int, begin: Callable[[Any], MPI.Request]
+) -> None:
+    """Run a collective of the MPI library; `begin` starts it with a datatype for `nbytes`."""
+    if transport.size == 1:
+        return
+    with bytes_of(nbytes, transport.options.max_count) as kind:
+        request = begin(kind)
+    transport.complete([request], operation)
+
+
+def _check_dtypes(first: tuple[str, NDArray[Any]], second: tuple[str, NDArray[Any]]) -> None:
+    (name, array), (other_name, other) = first, second
+    if array.dtype != other.dtype:
+        raise TypeError(f"{other_name} must be {array.dtype} like {name}, got {other.dtype}")
+
+
+def _copy(source: Bytes, target: Bytes) -> None:
+    if source.ctypes.data != target.ctypes.data:
+        target[:] = source
+
+
+def _cut(
+    flat: Bytes, array: NDArray[Any], name: str, counts: Sequence[int] | None, size: int
+) -> list[Bytes]:
+    """Split the bytes of an array into the parts of all ranks."""
+    argument = "send_counts" if name == "buffer" else "recv_counts"
+    if counts is None:
+        if array.size % size:
+            raise ValueError(
+                f"{name} must have the same number of elements for each of {size} ranks, "
+                f"got {array.size}; or pass {argument}"
+            )
+        counts = [array.size // size] * size
+    if len(counts) != size or min(counts) < 0 or sum(counts) != array.size:
+        raise ValueError(
+            f"{argument} must be {size} counts whose sum is {array.size}, the size of {name}, "
+            f"got {list(counts)}"
+        )
+    ends = [end * array.itemsize for end in accumulate(counts)]
+    return [flat[begin:end] for begin, end in zip([0, *ends], ends, strict=False)]
+
+
+def _compare_counts(transport: Transport, outgoing: list[Bytes], incoming: list[Bytes]) -> None:
+    """In checking mode, compare the counts of senders and receivers."""
+    if not transport.checks:
+        return
+    own = np.array([[part.size for part in parts] for parts in (outgoing, incoming)])
+    gathered = transport.gather_to_check(own.reshape(-1), "alltoall").reshape(-1, 2, transport.size)
+    sent, expected = gathered[:, 0], gathered[:, 1].T
+    if (sent != expected).any():
+        source, target = np.argwhere(sent != expected)[0]
+        transport.leave()
+        raise on_every_rank(
+            CollectiveMismatch(
+                f"rank {source} sends {sent[source, target]} bytes to rank {target}, which expects "
+                f"{expected[source, target]}; send_counts and recv_counts must match"
+            )
+        )
+
+
+def _swap(transport: Transport, outgoing: list[Bytes], incoming: list[Bytes]) -> list[MPI.Request]:
+    """Begin to send and receive the parts of all other ranks; the order differs between ranks."""
+    others = [(transport.rank + step) % transport.size for step in range(1, transport.size)]
+    receives = [post_receive(transport, incoming[rank], rank, _TAG) for rank in reversed(others)]
+    return receives + [post_send(transport, outgoing[rank], rank, _TAG) for rank in others]
