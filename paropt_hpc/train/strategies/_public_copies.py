@@ -7,9 +7,13 @@ So neither overlap nor quantization changes the mean of the parameters.
 With `bits`, a message is the quantized difference from the last copy, as in CHOCO-SGD (Koloskova
 et al., ICML 2019). A rank keeps each neighbor's copy, as in DCD-PSGD (Tang et al., NeurIPS 2018):
 their weighted sum alone would collect rounding errors, which then act in every step.
+
+With overlap, a long message travels in two halves. A rank sends the next first half while it still
+waits for the last second half, so that the link does not idle for a latency in every step.
 """
 
 import logging
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -25,6 +29,31 @@ from paropt_hpc.train.strategies._mixing_weights import Rule
 _COUNT_BYTES = 16
 # Steps in which a loop may undo a NaN itself. `paropt train` reports it sooner, with the loss.
 _NAN_STEPS = 10
+_MIN_HALF_BYTES = 32 * 1024  # below, further messages cost more than they save
+
+
+@dataclass
+class _Segment:
+    """Parameters that are mixed and sent together."""
+
+    entries: slice
+    bytes: slice  # of a message; the last segment is open-ended, and so has the counts
+    transfer: NeighborTransfer | None = None
+
+    def wait(self) -> bool:
+        """Complete the open transfer; return whether there was one."""
+        transfer, self.transfer = self.transfer, None
+        if transfer is not None:
+            transfer.wait()
+        return transfer is not None
+
+
+def _segments(params: Array, bits: int, overlap: bool) -> list[_Segment]:
+    half = few_bits.padded(params.size // 2)
+    cut = few_bits.nbytes(half, bits) if bits else half * params.dtype.itemsize
+    if not overlap or cut < _MIN_HALF_BYTES:
+        return [_Segment(slice(None), slice(None))]
+    return [_Segment(slice(half), slice(cut)), _Segment(slice(half, None), slice(cut, None))]
 
 
 class PublicCopies:
@@ -63,7 +92,7 @@ class PublicCopies:
         for copy in self._copies:
             copy[:] = self.own
         self._thread = polling_thread() if overlap else None
-        self._transfer: NeighborTransfer | None = None
+        self._segments = _segments(params, bits, overlap)
         self._restored = self._lost = False
         self._gain, self._share, self._momentum = rule
 
@@ -76,16 +105,24 @@ class PublicCopies:
             # It belongs to no step: a resumed run reports the bytes of an uninterrupted one.
             self._send(self._whole, step - 1, counted=0).wait()
             self._restored = False
-        if self._overlap:
-            self._pull(host, velocity, step - 1)
-        self._publish(host, velocity, step)
-        if not self._overlap:
-            self._pull(host, velocity, step)
+        nonfinite = 0
+        for segment in self._segments:
+            vectors = host[segment.entries], None if velocity is None else velocity[segment.entries]
+            if self._overlap:
+                self._pull(segment, *vectors, step - 1)
+            nonfinite += self._publish(segment, *vectors)
+            if last := segment is self._segments[-1]:
+                self._nonfinite[0][:] = nonfinite, nonfinite and np.count_nonzero(np.isnan(host))
+            buffers = [one[segment.bytes] for one in self._messages]
+            segment.transfer = self._send(buffers, step, counted=last * self._message.size)
+            if not self._overlap:
+                self._pull(segment, *vectors, step)
         copy_to_device(host, params)
 
     def restore(self, own: Array | None) -> None:
         """Continue from a saved copy, or from the next parameters; all ranks must call it."""
-        self._wait()
+        for segment in self._segments:
+            segment.wait()
         self._restored, self._lost = True, own is None
         if own is not None:
             self._set_own(own)
@@ -117,28 +154,27 @@ class PublicCopies:
         self.own[:] = to_host(values)
         self.own[~np.isfinite(self.own)] = 0
 
-    def _publish(self, params: Array, velocity: Array | None, step: int) -> None:
-        count = _gossip.publish(
+    def _publish(self, segment: _Segment, params: Array, velocity: Array | None) -> int:
+        """Write a segment's message, and return how many of its parameters are not finite."""
+        return _gossip.publish(
             params,
-            self.own,
+            self.own[segment.entries],
             self._share,
             self._bits,
-            self._message,
+            self._message[segment.bytes],
             velocity=velocity,
             momentum=self._momentum,
         )
-        self._nonfinite[0][:] = count, count and np.count_nonzero(np.isnan(params))
-        self._transfer = self._send(self._messages, step, counted=self._message.size)
 
-    def _pull(self, params: Array, velocity: Array | None, step: int) -> None:
-        if arrived := self._wait():
+    def _pull(self, segment: _Segment, params: Array, velocity: Array | None, step: int) -> None:
+        if (arrived := segment.wait()) and segment is self._segments[-1]:
             self._check_sources(step)
-        decodes = arrived and self._bits
+        decodes, weights = arrived and self._bits, self._steps[step % len(self._steps)].weights
         neighbors = [
-            (self._copies[j], self._arrived[j] if decodes else None, self._gain * weight)
-            for j, weight in enumerate(self._steps[step % len(self._steps)].weights)
+            (copy[segment.entries], message[segment.bytes] if decodes else None, self._gain * w)
+            for copy, message, w in zip(self._copies, self._arrived, weights, strict=False)
         ]
-        _gossip.pull(params, self.own, self._bits, neighbors, velocity)
+        _gossip.pull(params, self.own[segment.entries], self._bits, neighbors, velocity)
 
     def _send(self, buffers: list[Array], step: int, counted: int) -> NeighborTransfer:
         targets, sources, _, _ = self._steps[step % len(self._steps)]
@@ -146,13 +182,6 @@ class PublicCopies:
         return NeighborTransfer(
             transport, buffers[0], targets, incoming, counted=counted, background=self._thread
         )
-
-    def _wait(self) -> bool:
-        """Complete the open transfer; return whether there was one."""
-        transfer, self._transfer = self._transfer, None
-        if transfer is not None:
-            transfer.wait()
-        return transfer is not None
 
 
 def _buffers(count: int, nbytes: int) -> list[Array]:
