@@ -56,8 +56,17 @@ class Server:
     def arrive(self, worker, more=True):
         """Return the workers that are answered."""
         version, task, pulled = self.busy.pop(worker)
-        gradient, answered = pulled + np.sin(task + START), []
         actions = self.sequencer.arrive(worker, version if more else -1, 1 + task % 3, more=more)
+        return self.carry_out(actions, task, pulled + np.sin(task + START))
+
+    def burst(self, workers):
+        """Return those that are answered after several have arrived."""
+        self.sequencer.hold()
+        assert not any(map(self.arrive, workers))
+        return self.carry_out(self.sequencer.release())
+
+    def carry_out(self, actions, task=None, gradient=None):
+        answered = []
         for kind, other, number in actions:
             if kind == Kind.SELECT:
                 self.slice.selected = number
@@ -101,7 +110,8 @@ def next_worker(server, order):
 def test_pulls_and_result_are_those_of_a_replay(optimizer, sequencer, first, stop, order):
     server = Server(sequencer, range(first, stop), optimizer)
     while not sequencer.closed:
-        for worker in server.arrive(next_worker(server, order)):
+        burst = {next_worker(server, order) for _ in range(order.randint(1, 3))}
+        for worker in server.burst(burst):
             _, task, pulled = server.busy[worker]
             assert np.allclose(pulled, server.replayed(task // server.workers))
     assert sorted(server.tasks) == list(range(first, stop))
@@ -220,3 +230,11 @@ def test_a_stored_run_keeps_its_policy(tmp_path, own, policy):
         trainer = Trainer(config, SerialCommunicator(), DATA)
         assert trainer.run().steps == epochs
         assert trainer.strategy.sequencer.policy == policy
+
+
+def test_workers_that_arrive_together_get_the_final_parameters():
+    server = Server(SpeculatingSequencer(4, 4, 0), None)
+    assert server.burst([2, 0, 3, 1]) == [2, 0, 3, 1]
+    assert all(np.array_equal(pulled, server.slice.params) for *_, pulled in server.busy.values())
+    assert (server.passes, server.sequencer.blocked) == (0, 0)
+    assert (server.burst([0]), server.sequencer.blocked) == ([], 1)
