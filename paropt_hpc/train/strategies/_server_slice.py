@@ -4,6 +4,7 @@ It sends nothing. A sequencer decides what happens when.
 """
 
 import copy
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,7 +24,21 @@ class _Group:
 
     sum: NDArray[Any]  # weighted by their samples
     samples: int = 0
-    norm: float | None = None  # of the sum over all slices, if it is known
+    gradients: int = 0
+    energy: float = 0.0  # their squared norms, weighted likewise; only for clipping
+    norm: float | None = None  # the `expected_norm` over all slices, if it is known
+
+    def expected_norm(self, complete: int) -> float:
+        """Return the norm of the sum, less the noise that `complete` gradients would average out.
+
+        Clipped by its own norm, a partial mean would predict too short a step, which costs steps.
+        """
+        length = norm(self.sum)
+        if not 1 < self.gradients < complete or not length:
+            return length
+        present = self.gradients / complete
+        noise = (self.samples * self.energy / length / length - 1) / (self.gradients - 1)
+        return length * math.sqrt(1 - (1 - present) * min(1.0, noise))
 
 
 class ServerSlice:
@@ -66,6 +81,7 @@ class ServerSlice:
         self._optimizer, self._compressor = optimizer, compressor
         self._clip_norm, self._whole_norm = clip_norm, whole_norm
         self._gradient, self._scratch = np.zeros_like(params), Scratch()
+        self._complete = group
         self._averages = group > 1  # a single gradient is applied as it is, without rounding
         self._groups = [_Group(np.zeros_like(params) if self._averages else self._gradient)]
         self._spare_state: dict[str, NDArray[Any]] = {}
@@ -86,11 +102,16 @@ class ServerSlice:
             group.samples += samples
         else:
             group.sum[:] = gradient
+        group.gradients += 1
         group.norm = None
+        if self._clip_norm is not None and group.gradients < self._complete:
+            length = norm(gradient)
+            group.energy += samples * length * length
 
     def update(self) -> None:
         """Apply the oldest open update to the final parameters."""
         group = self._groups.pop(0)
+        group.gradients, group.norm = self._complete, None  # no further one will come
         self._optimizer.update(self.params, self._mean(group))
         if self._averages:
             group.sum[:] = 0
@@ -114,7 +135,7 @@ class ServerSlice:
         factor = 1 / max(1, group.samples)
         if self._clip_norm is not None:
             if group.norm is None:
-                group.norm = self._whole_norm(norm(group.sum))
+                group.norm = self._whole_norm(group.expected_norm(self._complete))
             if factor * group.norm > self._clip_norm:
                 factor = self._clip_norm / group.norm
         if self._averages or factor != 1:

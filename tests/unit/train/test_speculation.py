@@ -90,7 +90,11 @@ class Server:
         for batch in sorted(one for one in self.pushed if one < before):
             gradients, weights = zip(*self.pushed[batch], strict=True)
             mean = np.average(gradients, axis=0, weights=weights)
-            optimizer.update(params, mean * min(1, CLIP_NORM / np.linalg.norm(mean)))
+            square, count = mean @ mean, len(gradients)
+            if count > 1 and batch >= min(self.pushed) + self.sequencer.version:  # it is open
+                variance = np.average(np.square(gradients - mean).sum(1), weights=weights)
+                square -= (1 - count / self.workers) * min(square, variance / (count - 1))
+            optimizer.update(params, mean * min(1, CLIP_NORM / np.sqrt(square)))
         return params
 
 
@@ -238,3 +242,15 @@ def test_workers_that_arrive_together_get_the_final_parameters():
     assert all(np.array_equal(pulled, server.slice.params) for *_, pulled in server.busy.values())
     assert (server.passes, server.sequencer.blocked) == (0, 0)
     assert (server.burst([0]), server.sequencer.blocked) == ([], 1)
+
+
+@pytest.mark.parametrize("noise", [0, 1, 3])
+def test_half_of_the_gradients_predict_the_length_of_a_clipped_step(noise):
+    gradients = 1 + noise * np.random.default_rng(0).standard_normal((8, 20_000))
+    server = ServerSlice(np.zeros(20_000), SGD(1.0), 8, clip_norm=1.0)
+    for count, gradient in enumerate(gradients, 1):
+        server.accept(gradient, 1)
+        if count == 4:
+            server.speculate(1)
+    server.update()
+    assert server.speculation.mean() == pytest.approx(server.params.mean(), rel=0.01 * noise + 1e-9)
