@@ -1,6 +1,7 @@
 """``paropt bench``: what our kernels and collectives gain on this machine."""
 
 import math
+import os
 import time
 from pathlib import Path
 from typing import Annotated
@@ -11,6 +12,8 @@ from paropt_hpc.cli import console
 from paropt_hpc.comm import world
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.experiments.bench import output
+from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
+from paropt_hpc.experiments.bench._selection import chosen_lengths, chosen_names
 from paropt_hpc.experiments.bench.run import run_bench
 
 __all__ = ["bench_command"]
@@ -22,18 +25,32 @@ def bench_command(
         typer.Option("--dir", help="Folder of the results; by default runs/bench-DATE-TIME."),
     ] = None,
     seconds: Annotated[float, typer.Option(help="Approximate time limit.")] = 60,
+    collectives: Annotated[
+        list[str] | None,
+        typer.Option(help=f"Comma-separated: all, or some of {', '.join(COLLECTIVES)}."),
+    ] = None,
+    sizes: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="Bytes of the collectives: a list such as 8,64K,1M, or a range such as 1K:4M in "
+            "factors of 4. All are measured, even past the time limit."
+        ),
+    ] = None,
+    kernels: Annotated[
+        bool,
+        typer.Option("--kernels", help="Time the kernels even with --collectives or --sizes."),
+    ] = False,
 ) -> None:
     """Benchmark the collectives and kernels against this machine's MPI and NumPy.
 
-    All-reduce, gossip and the sparse all-reduce are swept from 8 bytes to 64 MB. Each kernel is
-    timed with one thread and with all of the rank's threads, next to a memory copy. If every rank
-    has a GPU, all-reduce, Top-k and index encoding are also timed there, and the kernels of
-    compress_gradients are checked and compared with plain PyTorch. Writes tables, a chart and JSON.
-
-    The baselines are MPI's Allreduce for all-reduce, Sendrecv or Allgather plus NumPy for gossip
-    and the sparse all-reduce, a bfloat16 conversion for 4-bit quantization, and NumPy for the other
-    kernels (without encoding, for those of PeriodicSync).
+    The collectives are swept from 8 bytes to 64 MiB. A size is rounded up to equal parts for all
+    ranks where that is needed, and to 16 KiB for 4 bits. Each kernel is timed with one thread and
+    with all of the rank's threads, next to a memory copy. If every rank has a GPU, all-reduce,
+    Top-k and index encoding are also timed there, and the kernels of compress_gradients are checked
+    and compared with plain PyTorch. Writes tables, a chart and JSON, and ends with the cases in
+    which MPI is faster.
     """
+    kernels = kernels or not (collectives or sizes)
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
     with world() as comm:
         with comm.raise_on_all_ranks():
@@ -41,10 +58,15 @@ def bench_command(
                 raise ConfigError(f"--seconds must be positive and finite, got {seconds:g}")
             if comm.network:
                 raise ConfigError("PAROPT_LINK slows our collectives but not MPI's; unset it")
+            names = chosen_names(collectives or ["all"], COLLECTIVES)
+            memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // comm.node_size
+            lengths = chosen_lengths(sizes, memory) if sizes else ()
+            if comm.size == 1 and not kernels:
+                raise ConfigError("collectives need several ranks, got 1; use mpiexec -n 2 ...")
             if comm.rank == 0:
                 output.prepare(folder)
                 console.note(f"measuring for up to about {seconds:g} s")
-        measured = run_bench(comm, seconds)
+        measured = run_bench(comm, seconds, names, lengths, kernels=kernels)
     if comm.rank == 0:
         console.line(output.text_of(measured))
         if not output.save(measured, folder):

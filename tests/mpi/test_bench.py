@@ -3,12 +3,17 @@
 import pytest
 
 from paropt_hpc.comm import world
+from paropt_hpc.errors import ParoptError
+from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
+from paropt_hpc.experiments.bench.collectives import Sweeps
 from paropt_hpc.experiments.bench.run import run_bench
+from paropt_hpc.experiments.bench.timing import Timer
 
 pytestmark = pytest.mark.mpi
 
 
-def test_all_ranks_have_the_times_of_the_slowest():
+def test_all_ranks_have_the_times_of_the_slowest(monkeypatch):
+    monkeypatch.setattr("paropt_hpc.experiments.bench.run.LENGTHS", (5000,))
     with world() as comm:
         rows = run_bench(comm, 1e-9).rows
         assert len({*comm.gather_texts(str([row.median_s for row in rows]))}) == 1
@@ -17,3 +22,71 @@ def test_all_ranks_have_the_times_of_the_slowest():
     for row in rows:
         if row.work in ("all-reduce", "sparse sum"):
             assert row.bus_bandwidth == pytest.approx((2 - 2 / comm.size) * 8 / row.median_s)
+
+
+class Scripted(Timer):
+    """Makes each call once. The baseline and the last setting take 1 s, and all others 2 s."""
+
+    def measure(self, calls, before):
+        for call in calls.values():
+            before()
+            call()
+        *others, baseline = calls
+        fast = [baseline, *[name for name in others if "=" in name][-1:]]
+        return {name: [1.0 if name in fast else 2.0] for name in calls}
+
+
+def swept(name, n=20_001):
+    with world() as comm:
+        timer = Scripted("", slowest=lambda seconds: 1.0)
+        sweeps = Sweeps(comm, timer, gpu=False, names=[name])
+        sweeps.subjects()[0](n)
+    return timer.rows, sweeps.losses
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", COLLECTIVES)
+def test_a_loss_gets_a_setting_that_has_run_for_this_collective(name):
+    expected = {
+        "allreduce": 'algorithm="mpi"',
+        "iallreduce": 'algorithm="shared"',
+        "sparse_allreduce": 'scheme="dense"',
+        "allreduce_4bit": "bits=None",
+        "gossip_4bit": "bits=None",
+    }
+    assert {loss.setting for loss in swept(name)[1]} == {expected.get(name)}
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", [name for name in COLLECTIVES if name != "barrier"])
+def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):
+    real = COLLECTIVES[name]
+
+    def idle(comm, x):
+        return real.prepare(comm, x)._replace(ours={"idle": lambda: None})
+
+    monkeypatch.setitem(COLLECTIVES, name, real._replace(prepare=idle))
+    with pytest.raises(ParoptError, match="the result is wrong"):
+        swept(name)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    ("name", "least", "most"),
+    [
+        ("allreduce_4bit", 0.12, 0.15),
+        ("gossip_4bit", 0.12, 0.15),
+        ("sparse_allreduce", 0.005, 0.05),
+    ],
+)
+def test_the_shown_bandwidth_counts_compressed_bytes(name, least, most):
+    own = swept(name)[0][0]
+    assert least < 1e9 * own.bus_rate / own.bus_bandwidth < most
+
+
+@pytest.mark.mpi(min_size=2)
+def test_chosen_sizes_are_all_measured_and_nothing_else():
+    with world() as comm:
+        rows = run_bench(comm, 1e-9, ["gossip_4bit", "barrier"], (1, 2, 5000), kernels=False).rows
+    cases = [row.case for row in rows if row.baseline]
+    assert cases == ["4-bit gossip, 4,096", "4-bit gossip, 5,000", "barrier, 0"]

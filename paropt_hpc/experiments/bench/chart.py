@@ -1,65 +1,93 @@
 """The picture of ``paropt bench``: curves against size. Importing it needs matplotlib."""
 
+import math
 import textwrap
+from collections.abc import Callable
+from functools import partial
 
 from matplotlib.axes import Axes
+from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
-from matplotlib.ticker import EngFormatter, LogLocator
+from matplotlib.ticker import LogLocator
 
-from paropt_hpc.experiments.bench.timing import Row, grouped
+from paropt_hpc.experiments.bench._selection import size_text
+from paropt_hpc.experiments.bench.timing import Row, compared, grouped
 
-_COLUMNS = 4
+_COLUMNS, _PANELS = 3, 6
 
 
-def chart(rows: list[Row], title: str, threads: object) -> Figure:
-    """Draw time and bus bandwidth of each collective, and the throughput of each kernel."""
-    sweeps = grouped((row for row in rows if row.bus_bandwidth), lambda row: row.work)
-    kernels = grouped((row for row in rows if not row.bus_bandwidth), lambda row: row.work)
-    top, lines = 2 * bool(sweeps), -(-len(kernels) // _COLUMNS)
-    figure = Figure(figsize=(13, 0.8 + 2.9 * (top + lines)), layout="constrained")
-    grid = figure.add_gridspec(top + lines, 1)
-    for line in range(top):
-        places = grid[line].subgridspec(1, len(sweeps))
-        for column, own in enumerate(sweeps.values()):
-            draw_collective(figure.add_subplot(places[column]), own, bandwidth=line == 1)
-    below = [grid[top + line].subgridspec(1, _COLUMNS) for line in range(lines)]
-    for at, own in enumerate(kernels.values()):
-        _draw_kernel(figure.add_subplot(below[at // _COLUMNS][at % _COLUMNS]), own, threads)
+def chart(rows: list[Row], title: str) -> Figure:
+    """Draw the collectives in up to six panels or, if there are no curves, a bar for each call."""
+    panels = _panels(rows) or [partial(_draw_bars, rows=rows)]
+    lines = 1 + (len(panels) > _COLUMNS)
+    figure = Figure(figsize=(13, 5 if len(panels) == 2 else 8), layout="constrained")
+    for at, draw in enumerate(panels, 1):
+        draw(figure.add_subplot(lines, -(-len(panels) // lines), at))
     figure.suptitle("\n".join(textwrap.fill(line, 130) for line in title.splitlines()))
     return figure
+
+
+def _panels(rows: list[Row]) -> list[Callable[[Axes], None]]:
+    sweeps = [*grouped((row for row in rows if row.bus_bandwidth), lambda row: row.work).values()]
+    if all(own[0].bytes == own[-1].bytes for own in sweeps):
+        return []
+    panels: list[Callable[[Axes], None]] = [
+        partial(draw_collective, rows=own, bandwidth=bandwidth)
+        for bandwidth in ((False, True) if len(sweeps) <= _COLUMNS else (False,))
+        for own in sweeps
+    ]
+    if len(panels) > _PANELS:
+        panels[_PANELS - 1 :] = [partial(_draw_speedups, sweeps=sweeps[_PANELS - 1 :])]
+    return panels
 
 
 def draw_collective(axis: Axes, rows: list[Row], *, bandwidth: bool) -> None:
     """Draw the time or the bus bandwidth of each candidate; baselines are dashed."""
     for name, own in grouped(rows, lambda row: row.candidate).items():
-        values = [
-            (row.bus_bandwidth or 0) / 1e9 if bandwidth else 1e6 * row.median_s for row in own
-        ]
+        values = [row.bus_rate if bandwidth else 1e6 * row.median_s for row in own]
         style = "k.--" if own[0].baseline else ".-"
         axis.plot([row.bytes for row in own], values, style, label=name)
-    _finish(axis, rows[0].work, "bus bandwidth, GB/s" if bandwidth else "time, µs")
+    _finish(axis, rows, "bus bandwidth, GB/s" if bandwidth else "time, µs")
+    axis.legend(fontsize="small", frameon=False)
 
 
-def _draw_kernel(axis: Axes, rows: list[Row], threads: object) -> None:
-    for name, own in grouped(rows, lambda row: row.candidate).items():
-        sizes, style = [row.bytes for row in own], ".--" if own[0].baseline else ".-"
-        (line,) = axis.plot(sizes, [row.rate for row in own], style, label=name)
-        if rates := [row.threaded_rate for row in own if row.threaded_rate]:
-            axis.plot(
-                sizes, rates, "^-", color=line.get_color(), label=f"{name}, {threads} threads"
-            )
-    if copies := {row.bytes: row.copy_rate for row in rows if row.copy_rate}:
-        axis.plot(list(copies), list(copies.values()), "k.:", label="copy of memory")
-    _finish(axis, rows[0].work, "GB/s")
-    low, high = axis.get_ylim()
-    axis.set_ylim(low / 10, high)  # room for the legend
+def _draw_speedups(axis: Axes, sweeps: list[list[Row]]) -> None:
+    """Draw a heat map, since so many curves would hide each other."""
+    style = partial(axis.scatter, s=220, marker="s", cmap="RdBu", edgecolors="lightgray")
+    for rows in sweeps:
+        ratios = {own.bytes: ratio for own, _, ratio in compared(rows)}  # the default comes last
+        names = [rows[0].work] * len(ratios)
+        cells = style([*ratios], names, c=[*ratios.values()], norm=LogNorm(1 / 4, 4))
+    axis.set(title="speedup over mpi4py", ylim=(len(sweeps) - 0.5, -0.5))
+    axis.tick_params(labelsize="small")
+    _size_axis(axis, max(sweeps, key=len))
+    scale = axis.inset_axes((1.03, 0, 0.04, 1))
+    axis.figure.colorbar(cells, scale, ticks=LogLocator(2), format="{x:g}", extend="both")
+    scale.minorticks_off()
 
 
-def _finish(axis: Axes, title: str, label: str) -> None:
-    axis.set(title=title, ylabel=label, xscale="log", yscale="log")
-    axis.xaxis.set_major_locator(LogLocator(numticks=5))
-    axis.xaxis.set_major_formatter(EngFormatter("B"))
-    axis.yaxis.set_major_formatter("{x:g}")
+def _draw_bars(axis: Axes, rows: list[Row]) -> None:
+    largest = {f"{own.work}: {own.candidate}": ratio for own, _, ratio in compared(rows)}
+    axis.bar_label(axis.barh([*largest], [*largest.values()]), fmt="%.2f", padding=3)
+    axis.axvline(1, color="lightgray", linestyle="--")
+    axis.set_xlabel("speedup over the baseline, at the largest size")
+    axis.invert_yaxis()
+
+
+def _size_axis(axis: Axes, rows: list[Row]) -> None:
+    sizes = sorted({row.bytes for row in rows}, reverse=True)
+    ticks = sizes[:: math.ceil(len(sizes) / 4)]
+    axis.set_xscale("log")
+    axis.set_xticks(ticks, [*map(size_text, ticks)])
     axis.minorticks_off()
+
+
+def _finish(axis: Axes, rows: list[Row], label: str) -> None:
+    axis.set(title=rows[0].work, ylabel=label, yscale="log")
+    _size_axis(axis, rows)
+    low, high = axis.get_ylim()
+    if high < 300 * low:  # powers of ten alone might leave a single tick
+        axis.set_ylim(low / 2, high * 2)
+        axis.yaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    axis.yaxis.set_major_formatter("{x:,.10g}")
     axis.grid(alpha=0.3)
-    axis.legend(fontsize="x-small", frameon=False, ncols=1 + len(axis.lines) // 6)

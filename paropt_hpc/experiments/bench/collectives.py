@@ -1,122 +1,117 @@
-"""The collectives of ``paropt bench``, each beside what a user of mpi4py would write."""
+"""Check and time the collectives of ``paropt bench``."""
 
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from paropt_hpc.comm import topology
-from paropt_hpc.exchange import SumMemory, sparse_allreduce
-from paropt_hpc.experiments.bench.cases import DENSITY, Placement
-from paropt_hpc.experiments.bench.timing import Call, in_a_row
-from paropt_hpc.kernels import device, message
+from paropt_hpc.comm import Communicator
+from paropt_hpc.experiments.bench import _advice
+from paropt_hpc.experiments.bench._comparisons import COLLECTIVES, Comparison, Vector
+from paropt_hpc.experiments.bench.cases import Placement
+from paropt_hpc.experiments.bench.timing import Call, Row, Timer, in_a_row
+from paropt_hpc.kernels import device
 
-_MAX_CALLS, _BATCH_ENTRIES = 50, 1 << 15  # short messages are timed in loops, as OSU does
+# Short messages are timed in loops, as OSU does. These are the limits of a loop.
+_MAX_CALLS, _BATCH_ENTRIES, _BATCH_SECONDS = 50, 1 << 15, 2e-3
+_QUANTIZATION_ERROR = 0.4  # relative; a call that does nothing is off by 1 or more
 
 
 class Sweeps(Placement):
-    """Times the collectives on vectors of float32."""
+    """Times the named collectives on vectors of float32, and collects our `losses`."""
+
+    def __init__(
+        self, comm: Communicator, timer: Timer, *, gpu: bool, names: Iterable[str] = COLLECTIVES
+    ) -> None:
+        super().__init__(comm, timer, gpu=gpu)
+        self.losses: list[_advice.Loss] = []
+        self._names = [name for name in names if name == "allreduce" or not gpu]
 
     def subjects(self) -> list[Callable[[int], None]]:
         """Return the measurements, each a collective function of the length of the vector."""
-        if self._comm.size == 1:
-            return []
-        return [self._allreduce] if self._gpu else [self._allreduce, self._gossip, self._sparse]
+        return [partial(self._measure, name) for name in self._names if self._comm.size > 1]
 
-    @property
-    def _ring_share(self) -> float:
-        return 2 * (self._comm.size - 1) / self._comm.size
+    def _measure(self, name: str, n: int) -> None:
+        collective = COLLECTIVES[name]
+        n = collective.fit(n, self._comm.size)
+        case = self._name(collective.title or name, n)
+        if any(row.case == case for row in self._timer.rows):  # two lengths were rounded alike
+            return
+        fresh, x = self._rng.random(n, dtype=np.float32) - 0.5, np.empty(n, np.float32)
+        calls, own = collective.prepare(self._comm, x), self._placed(x) if self._gpu else x
+        if self._gpu:
+            ours = {key: self._call(self._comm.allreduce, own, "sum", key) for key in calls.ours}
+            calls = calls._replace(ours=ours)
 
-    def _allreduce(self, n: int) -> None:
-        from mpi4py import MPI
+        def rewrite(scale: float | None = None) -> None:
+            # Quantized gossip sends changes, so the values must change.
+            for buffer in calls.buffers:
+                np.multiply(fresh[: buffer.size], scale or self._rng.uniform(0.5, 1), buffer)
+            if self._gpu:
+                device.put(x, own)
 
-        own, theirs = self._vectors(n)
-        ours = {
-            name: self._call(self._comm.allreduce, own, "sum", name) for name in ("ring", "auto")
-        }
-        library: Call = partial(MPI.COMM_WORLD.Allreduce, MPI.IN_PLACE, theirs)
-        self._compare("all-reduce", (own, theirs), ours, {"MPI": library}, self._ring_share)
-
-    def _gossip(self, n: int) -> None:
-        from mpi4py import MPI
-
-        (own, theirs), rank, size = self._vectors(n), self._comm.rank, self._comm.size
-        hops = [
-            ((rank + hop) % size, (rank - hop) % size, np.zeros_like(theirs))
-            for hop in sorted({1, size - 1})
-        ]
-        weight, sendrecv = np.float32(1 / (1 + len(hops))), MPI.COMM_WORLD.Sendrecv
-
-        def by_hand() -> None:
-            for target, source, received in hops:
-                sendrecv(theirs, target, 0, received, source)
-            for _, _, received in hops:
-                np.add(theirs, received, theirs)
-            np.multiply(theirs, weight, theirs)
-
-        ours = {
-            "neighbor_exchange": self._call(self._comm.neighbor_exchange, own, topology.ring(size))
-        }
-        self._compare("gossip", (own, theirs), ours, {"Sendrecv and NumPy": by_hand}, len(hops))
-
-    def _sparse(self, n: int) -> None:
-        from mpi4py import MPI
-
-        (own, theirs), k, memory = self._vectors(n), max(1, int(n * DENSITY)), SumMemory()
-        indices = np.sort(self._rng.choice(n, k, replace=False)).astype(np.uint32)
-        values, room = theirs[:k].copy(), np.zeros(message.max_bytes(n, k, np.float32), np.uint8)
-        gathered = np.tile(indices, self._comm.size), np.tile(values, self._comm.size)
-
-        def encoded() -> None:
-            sparse_allreduce(
-                self._comm, message.encode(indices, values, n, room), own, memory=memory
-            )
-
-        def by_hand() -> None:
-            MPI.COMM_WORLD.Allgather(indices, gathered[0])
-            MPI.COMM_WORLD.Allgather(values, gathered[1])
-            theirs[:] = 0
-            np.add.at(theirs, *gathered)
-
-        ours: dict[str, Call] = {"sparse_allreduce": encoded}
-        self._compare(
-            "sparse sum", (own, theirs), ours, {"Allgather and NumPy": by_hand}, self._ring_share
+        sent = self._check(case, calls, own, rewrite)
+        label = "MPI" if name == "allreduce" else collective.baseline  # a key of stored results
+        calls = self._looped(calls)
+        rows = self._timer.case(
+            case, calls.ours, {label: calls.baseline}, moved=x.nbytes, before=rewrite
         )
+        for row in rows.values():
+            row.bus_bandwidth = calls.bus_share * row.bytes / row.median_s
+            if calls.baseline_bytes is not None:
+                row.sent_bytes = calls.baseline_bytes if row.baseline else sent
+        limit = _advice.MARGIN * rows[label].median_s
+        # The baseline works on the host, so it cannot replace a call on a GPU.
+        if not self._gpu and (slow := [row for row in rows.values() if row.median_s > limit]):
+            self._seek_remedies(slow, calls, collective.baseline, rewrite)
 
-    def _vectors(self, n: int) -> tuple[Any, NDArray[np.float32]]:
-        """Return our vector and the baseline's, with the same values."""
-        values = self._rng.random(n, dtype=np.float32)
-        return self._placed(values), values
+    def _check(
+        self, case: str, calls: Comparison, own: Vector, rewrite: Callable[[float], None]
+    ) -> float:
+        """Raise unless we agree with the baseline; return the most bytes that a rank has sent."""
+        rewrite(1)
+        expected = _result(calls.baseline(), calls.buffers)
+        for call in calls.ours.values():
+            if not calls.is_exact:  # the first message of gossip is not quantized
+                rewrite(0.5)
+                call()
+            rewrite(1)
+            before, returned = self._comm.traffic.bytes_sent, call()
+            sent = self._comm.traffic.bytes_sent - before
+            error = _result(returned, (self._on_host(own), *calls.buffers[1:]))
+            self._expect(case, error.shape == expected.shape)
+            np.abs(np.subtract(error, expected, error), error)
+            if calls.is_exact:  # but for rounding, since the order of the terms differs
+                self._expect(case, error.max(initial=0) <= 1e-5 * self._comm.size)
+            else:
+                self._expect(case, error.mean() <= _QUANTIZATION_ERROR * abs(expected).mean())
+        return float(self._comm.gather_scalars(sent).max())
 
-    def _compare(
-        self,
-        work: str,
-        vectors: tuple[Any, NDArray[np.float32]],
-        ours: dict[str, Call],
-        baseline: dict[str, Call],
-        bus_share: float,
+    def _looped(self, calls: Comparison) -> Comparison:
+        """Let each call time a loop, and return the seconds of one collective."""
+        self._timer.synchronise()
+        began = time.perf_counter()
+        calls.baseline()
+        in_time = int(_BATCH_SECONDS / self._timer.slowest(time.perf_counter() - began))
+        times = min(_MAX_CALLS, _BATCH_ENTRIES // max(1, calls.buffers[0].size), in_time)
+        loop = partial(in_a_row, times=max(1, times), operations=calls.collectives_per_call)
+        ours, settings = (
+            {key: loop(call) for key, call in side.items()} for side in (calls.ours, calls.settings)
+        )
+        return calls._replace(ours=ours, settings=settings, baseline=loop(calls.baseline))
+
+    def _seek_remedies(
+        self, slow: list[Row], calls: Comparison, baseline: str, rewrite: Call
     ) -> None:
-        """Check and time calls that work in place, and send `bus_share` times a vector's bytes."""
-        own, theirs = vectors
-        fresh, case = theirs.copy(), self._name(work, theirs.size)
+        """Time losing calls again, in turns with each setting that might help."""
+        again = {row.candidate: calls.ours[row.candidate] for row in slow}
+        again |= {**calls.settings, baseline: calls.baseline}
+        seconds = self._timer.measure(again, rewrite)
+        found = (_advice.confirmed(row, seconds, baseline, calls.settings) for row in slow)
+        self.losses += filter(None, found)
 
-        def rewrite() -> None:
-            theirs[:] = fresh
-            device.put(fresh, own) if self._gpu else np.copyto(own, fresh)
 
-        for call in ours.values():
-            for step in (rewrite, call, *baseline.values()):
-                step()
-            theirs -= self._on_host(own)  # the order of the terms differs, and so the rounding
-            self._expect(case, np.abs(theirs, out=theirs).max() <= 1e-5 * self._comm.size)
-        calls = max(1, min(_MAX_CALLS, _BATCH_ENTRIES // fresh.size))
-        ours, baseline = (
-            {name: in_a_row(call, calls) for name, call in side.items()}
-            for side in (ours, baseline)
-        )
-        for row in self._timer.case(
-            case, ours, baseline, moved=fresh.nbytes, before=rewrite
-        ).values():
-            row.bus_bandwidth = bus_share * row.bytes / row.median_s
+def _result(returned: object, buffers: tuple[Vector, ...]) -> Vector:
+    """Return a copy of the messages that a call has returned, or else of its buffers."""
+    return np.concatenate(returned if isinstance(returned, list) else buffers).view(np.float32)

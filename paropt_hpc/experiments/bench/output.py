@@ -7,8 +7,9 @@ from dataclasses import asdict
 from pathlib import Path
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.experiments.bench._advice import advice
 from paropt_hpc.experiments.bench.run import Measured
-from paropt_hpc.experiments.bench.timing import Row, grouped, time_text
+from paropt_hpc.experiments.bench.timing import Row, compared, grouped
 from paropt_hpc.runs import replacing, write_atomically
 
 __all__ = ["prepare", "save", "text_of"]
@@ -34,7 +35,7 @@ def save(measured: Measured, folder: Path) -> bool:
     """Write all files; return whether there is a chart, which needs matplotlib."""
     ratios = [
         {"case": own.case, "ours": own.candidate, "best_baseline": other.candidate, "ratio": ratio}
-        for own, other, ratio in _compared(measured.rows)
+        for own, other, ratio in compared(measured.rows)
     ]
     result = asdict(measured) | {"ratios": ratios}
     write_atomically(folder / _JSON, json.dumps(result, indent=1) + "\n")
@@ -43,51 +44,54 @@ def save(measured: Measured, folder: Path) -> bool:
 
 
 def text_of(measured: Measured) -> str:
-    """Return machine, tables and notes as Markdown, aligned for a terminal."""
-    sweeps = grouped((row for row in measured.rows if row.bus_bandwidth), lambda row: row.work)
-    tables = [*map(_sweep_table, sweeps.values()), _kernel_table(measured)]
-    return "\n\n".join([_title(measured), *tables, "\n".join(measured.notes)])
+    """Return machine, tables, notes and advice as Markdown, aligned for a terminal."""
+    sweeps = grouped((row for row in measured.rows if row.is_collective), lambda row: row.work)
+    parts = [_title(measured), *map(_sweep_table, sweeps.values())]
+    if kernels := [row for row in measured.rows if not row.is_collective]:
+        parts.append(_kernel_table(kernels, measured.provenance["threads"]))
+    parts.append("\n".join(measured.notes))
+    if sweeps:
+        parts.append(advice(measured.losses, measured.rows))
+    return "\n\n".join(parts)
 
 
 def _sweep_table(rows: list[Row]) -> str:
     """Return a line for each size, with time and bus bandwidth of each candidate."""
-    names = grouped(rows, lambda row: row.candidate)
-    lines = [[f"{rows[0].work}, bytes", *(head for name in names for head in (name, "bus GB/s"))]]
+    names = [*grouped(rows, lambda row: row.candidate)]
+    heads = (head for name in names for head in (f"{name}, us", "bus GB/s"))
+    lines = [[f"{rows[0].work}, bytes", *heads, "speedup" + f" of {names[-2]}" * (len(names) > 2)]]
     for own in grouped(rows, lambda row: row.case).values():
-        pairs = ((time_text(row.median_s), _rate((row.bus_bandwidth or 0) / 1e9)) for row in own)
-        lines.append([f"{own[0].bytes:,}", *(cell for pair in pairs for cell in pair)])
+        cells = (x for row in own for x in (f"{1e6 * row.median_s:,.1f}", f"{row.bus_rate:.4f}"))
+        *_, default, baseline = own
+        lines.append([f"{default.bytes:,}", *cells, f"{baseline.median_s / default.median_s:.2f}"])
     return _table(lines)
 
 
-def _kernel_table(measured: Measured) -> str:
+def _kernel_table(rows: list[Row], threads: object) -> str:
     """Return a line for each kernel, at its largest size."""
-    compared = _compared([row for row in measured.rows if not row.bus_bandwidth])
-    largest = {(own.work, own.candidate): (own, other, ratio) for own, other, ratio in compared}
-    every = f"GB/s, all {measured.provenance['threads']}"
-    lines = [["kernel", "MB", "GB/s, 1 thread", every, "GB/s, copy", "baseline", "speed-up"]]
+    largest = {(one[0].work, one[0].candidate): one for one in compared(rows)}
+    every = [f"GB/s, {threads} threads"] * (threads != 1)
+    lines = [["kernel", "MB", "GB/s, 1 thread", *every, "GB/s, copy", "baseline", "speedup"]]
     for own, other, ratio in largest.values():
-        rates = own.bytes / 1e6, own.rate, own.threaded_rate or own.rate, own.copy_rate
+        rates = own.bytes / 1e6, own.rate, *[own.threaded_rate] * len(every), own.copy_rate
         lines.append(
             [f"{own.work}: {_label(own)}", *map(_rate, rates), _label(other), f"{ratio:.2f}"]
         )
-    return _table(lines)
+    return _table(lines, left=("kernel", "baseline"))
 
 
 def _rate(value: float | None) -> str:
     return "" if value is None else f"{value:.3g}" if value >= 0.1 else f"{value:.4f}"
 
 
-def _table(lines: list[list[str]]) -> str:
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    lines.insert(1, ["-" * width for width in widths])
-    return "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
-
-
-def _compared(rows: list[Row]) -> list[tuple[Row, Row, float]]:
-    """Return each row of ours, the best baseline of its case, and how many times as fast we are."""
-    best = {row.case: row for row in sorted(rows, key=lambda row: -row.median_s) if row.baseline}
-    ours = (row for row in rows if not row.baseline)
-    return [(row, best[row.case], best[row.case].median_s / row.median_s) for row in ours]
+def _table(lines: list[list[str]], left: tuple[str, ...] = ()) -> str:
+    """Return a table that is aligned to the right, except below the heads in `left`."""
+    columns = []
+    for head, *cells in zip(*lines, strict=True):
+        width = max(map(len, [head, *cells]))
+        align = str.ljust if head in left else str.rjust
+        columns.append([align(cell, width) for cell in (head, align(":", width, "-"), *cells)])
+    return "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
 
 
 def _label(row: Row) -> str:
@@ -109,7 +113,7 @@ def _draw(measured: Measured, path: Path) -> bool:
     from paropt_hpc.experiments.bench.chart import chart
 
     title = f"{_title(measured)}\n{measured.warning}"
-    figure = chart(measured.rows, title, measured.provenance["threads"])
+    figure = chart(measured.rows, title)
     with replacing(path) as file:
         figure.savefig(file, dpi=100, format="png")
     return True

@@ -6,14 +6,16 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import local_device
+from paropt_hpc.experiments.bench._advice import Loss
+from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
 from paropt_hpc.experiments.bench.cases import Cases, using_threads
 from paropt_hpc.experiments.bench.collectives import Sweeps
 from paropt_hpc.experiments.bench.machine import machine
@@ -26,6 +28,7 @@ LENGTHS = (10**5, 10**6, 10**7)
 SWEEP = (2, *(4**power for power in range(2, 13)))  # entries of float32: 8 bytes to 64 MiB
 _MAX_REPEATS = 1000
 _MIN_TURNS = 5  # one checks, one warms up, and three are timed
+_SWEEP_SHARE = 0.8  # of the time at most; the kernels get what is left
 
 
 @dataclass
@@ -36,42 +39,54 @@ class Measured:
     rows: list[Row]
     notes: list[str]
     warning: str = ""  # if the timings were disturbed
+    losses: list[Loss] = field(default_factory=list)
 
 
-def run_bench(comm: Communicator, seconds: float) -> Measured:
-    """Time all cases in about so many seconds; collective over all ranks of the job."""
+def run_bench(
+    comm: Communicator,
+    seconds: float,
+    collectives: Collection[str] = COLLECTIVES,
+    lengths: tuple[int, ...] = (),
+    *,
+    kernels: bool = True,
+) -> Measured:
+    """Time the cases in about so many seconds; collective over all ranks of the job.
+
+    The collectives are timed at all given `lengths`, or else at those of `SWEEP` that time allows.
+    """
     timer = Timer(
         "bench", _MAX_REPEATS, comm.barrier, lambda own: float(comm.gather_scalars(own).max())
     )
     about = machine() | {"ranks": comm.size, "nodes": comm.shape.nodes, "kernels": backend.name()}
     about["command"] = shlex.join(["paropt", *sys.argv[1:]])
     about["mpi"] = native.library() if comm.size > 1 else None
-    notes = _notes(comm)
+    notes = _notes(comm, kernels=kernels)
     cases, began = Cases(comm, timer, gpu=False), time.perf_counter()
-    subjects, sweeps = cases.subjects(), Sweeps(comm, timer, gpu=False).subjects()
+    on_host = Sweeps(comm, timer, gpu=False, names=collectives)
+    subjects, sweeps = cases.subjects(), on_host.subjects()
     about["threads"] = cases.threads
     if comm.gather_scalars(device.count()).all():
         number = local_device(comm, device.count())
         device.required().set_device(number)  # unlike device.use, this needs no CuPy
         about["gpu"] = device.devices()[number].name
         subjects += Cases(comm, timer, gpu=True).subjects()
-        sweeps += Sweeps(comm, timer, gpu=True).subjects()
+        sweeps[1:1] = Sweeps(comm, timer, gpu=True, names=collectives).subjects()
         notes.append(f"GPU: {about['gpu']}. The baselines MPI and NumPy work on the host.")
     else:
         notes.append("GPUs are timed if every rank has one; see paropt info.")
-    subjects += _compression_on_gpu(comm, timer, notes)
-    queued = _queued_seconds()
+    subjects = subjects + _compression_on_gpu(comm, timer, notes) if kernels else []
+    queued, share = _queued_seconds(), _SWEEP_SHARE if kernels else 1
     with using_threads(1):
-        swept = _ascend(sweeps, timer, seconds / 2, SWEEP)
-        kernels = _ascend(subjects, timer, seconds - timer.slowest(time.perf_counter() - began))
-    short = [own for own in swept if len(own) < len(SWEEP)]
-    if short := short + [own for own in kernels if len(own) < len(LENGTHS)]:
-        names = "; ".join(own[-1][-1].work for own in short)
+        swept = _ascend(sweeps, timer, share * seconds, lengths or SWEEP, complete=bool(lengths))
+        local = _ascend(subjects, timer, seconds - timer.slowest(time.perf_counter() - began))
+    short = [own for own in swept if len(own) < len(lengths or SWEEP) and own[0][0].bytes]
+    if short := short + [own for own in local if len(own) < len(LENGTHS)]:
+        names = "; ".join(own[0][-1].work for own in short)
         notes.append(f"Longer vectors need more --seconds: {names}.")
-    rows = [row for own in swept + kernels for length in own for row in length]
+    rows = [row for own in swept + local for length in own for row in length]
     waited = timer.slowest((_queued_seconds() - queued) / (time.perf_counter() - began))
     warning = disturbance(rows, waited)
-    return Measured(about, rows, [*notes, warning] if warning else notes, warning)
+    return Measured(about, rows, [*notes, warning] if warning else notes, warning, on_host.losses)
 
 
 def disturbance(rows: list[Row], waited: float) -> str:
@@ -118,8 +133,10 @@ def _ascend(
     timer: Timer,
     seconds: float,
     lengths: tuple[int, ...] = (),
+    *,
+    complete: bool = False,
 ) -> list[list[list[Row]]]:
-    """Return the rows of each subject at each length that fits into the time.
+    """Return the rows of each subject at each length that fits into the time, or at all.
 
     Short vectors come first, so that a lack of time costs no subject more than its long ones.
     All times are those of the slowest rank, so all ranks decide alike.
@@ -128,11 +145,12 @@ def _ascend(
     rows: list[list[list[Row]]] = [[] for _ in subjects]
     cases = list(itertools.product(enumerate(lengths), zip(subjects, rows, strict=True)))
     for done, ((stage, n), (subject, own)) in enumerate(cases):
-        share = (seconds - timer.slowest(time.perf_counter() - began)) / (len(cases) - done)
-        if stage:
+        left = seconds - timer.slowest(time.perf_counter() - began)
+        if stage and not complete:
             turn = sum(row.min_s for row in own[-1]) * n / lengths[stage - 1]
-            if len(own) < stage or _MIN_TURNS * turn > share:
+            if len(own) < stage or _MIN_TURNS * turn > left:
                 continue
+        share = left / (len(cases) - done)
         # The rest is for inputs and checks, and for the long vectors.
         timer.budget_s, first = share / 2 * (stage + 1) / len(lengths), len(timer.rows)
         subject(n)
@@ -140,13 +158,15 @@ def _ascend(
     return rows
 
 
-def _notes(comm: Communicator) -> list[str]:
+def _notes(comm: Communicator, *, kernels: bool) -> list[str]:
     notes = [
         "Medians of the slowest rank, for vectors of float32; sparse vectors hold 1% of them. "
-        "Collectives and speed-ups are with one thread.",
-        "Bus bandwidth is the size over the time, times 2 (P - 1) / P on P ranks for the sums, and "
-        "times the neighbors on a ring for gossip.",
-        "GB/s count the bytes of the dense vector, or for index codecs those of the indices, which "
+        "Collectives and speedups are with one thread.",
+        "A collective's size is that of its longest buffer. Bus bandwidth is as in nccl-tests; for "
+        "gossip on a ring, the sparse sum and 4 bits it counts the bytes that a rank sends.",
+    ]
+    notes += kernels * [
+        "A kernel's GB/s count the dense vector, or for index codecs the indices, which "
         "are in the cache. The copy moves as many bytes, with one thread.",
         "Few bits stand beside a plain conversion to bfloat16, which leaves about four times the "
         "bytes; an average is of 4 messages.",

@@ -35,14 +35,14 @@ def hot(call: Call, times: int = 7) -> Callable[[], Seconds]:
     return run
 
 
-def in_a_row(call: Call, times: int) -> Call:
-    """Return a call that times itself: the mean of several in a row."""
+def in_a_row(call: Call, times: int, operations: int = 1) -> Call:
+    """Return a call that times itself: the mean of several in a row, per operation in it."""
 
     def run() -> Seconds:
         started = time.perf_counter()
         for _ in range(times):
             call()
-        return Seconds((time.perf_counter() - started) / times)
+        return Seconds((time.perf_counter() - started) / (times * operations))
 
     return run
 
@@ -61,7 +61,8 @@ class Row:
     share_of_bandwidth: float | None = None  # time of the limit / median_s; None without a limit
     bits_per_index: float | None = None
     threaded_s: float | None = None  # the median with all threads of a rank, if it has several
-    bus_bandwidth: float | None = None  # of a collective, in bytes per second
+    bus_bandwidth: float | None = None  # of a collective, in uncompressed bytes per second
+    sent_bytes: float | None = None  # by a rank, in the cases with compression
 
     @property
     def work(self) -> str:
@@ -72,6 +73,17 @@ class Row:
     def rate(self) -> float:
         """GB/s."""
         return self.bytes / self.median_s / 1e9
+
+    @property
+    def is_collective(self) -> bool:
+        """Whether it is no kernel."""
+        return self.bus_bandwidth is not None
+
+    @property
+    def bus_rate(self) -> float:
+        """The bus bandwidth in GB/s, of the bytes that travel."""
+        rate = self.bus_bandwidth if self.sent_bytes is None else self.sent_bytes / self.median_s
+        return (rate or 0) / 1e9
 
     @property
     def threaded_rate(self) -> float | None:
@@ -90,6 +102,13 @@ def grouped(rows: Iterable[Row], key: Callable[[Row], str]) -> dict[str, list[Ro
     for row in rows:
         groups.setdefault(key(row), []).append(row)
     return groups
+
+
+def compared(rows: list[Row]) -> list[tuple[Row, Row, float]]:
+    """Return each row of ours, the best baseline of its case, and how many times as fast we are."""
+    best = {row.case: row for row in sorted(rows, key=lambda row: -row.median_s) if row.baseline}
+    ours = (row for row in rows if not row.baseline)
+    return [(row, best[row.case], best[row.case].median_s / row.median_s) for row in ours]
 
 
 @dataclass
