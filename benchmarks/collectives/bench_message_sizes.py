@@ -23,7 +23,8 @@ def main() -> None:
     with world() as comm:
         bench = Bench("message sizes", options.repeats, comm.barrier, slowest, quiet=comm.rank > 0)
         bench.extra["mpi"] = native.library()
-        for subject in Sweeps(comm, bench, gpu=False).subjects():
+        names = "allreduce", "gossip", "sparse_allreduce"
+        for subject in Sweeps(comm, bench, gpu=False, names=names).subjects():
             for n in sorted({*SWEEP, 1 << 13, 1 << 23}):
                 subject(n)
     bench.finish(options)
