@@ -42,37 +42,19 @@ def calls_of(comm: Any, x: np.ndarray, y: np.ndarray, part: np.ndarray) -> dict[
     """Return our call and that of mpi4py by name."""
     from mpi4py import MPI
 
+    from paropt_hpc.experiments.bench._comparisons import plain_calls
+
     world, other = MPI.COMM_WORLD, 1 - comm.rank
 
     def ping_pong(send: Any, recv: Any) -> None:
         (send if other else recv)(x, other)
         (recv if other else send)(x, other)
 
-    return {
-        "allreduce": (lambda: comm.allreduce(x), lambda: world.Allreduce(MPI.IN_PLACE, x)),
-        "reduce_scatter": (
-            lambda: comm.reduce_scatter(x, part),
-            lambda: world.Reduce_scatter_block(x, part),
-        ),
-        "allgather": (lambda: comm.allgather(part, x), lambda: world.Allgather(part, x)),
-        "alltoall": (lambda: comm.alltoall(x, y), lambda: world.Alltoall(x, y)),
-        "broadcast": (
-            lambda: (comm.broadcast(x, 0), comm.broadcast(x, 1)),
-            lambda: (world.Bcast(x, 0), world.Bcast(x, 1)),
-        ),
-        "gather": (
-            lambda: (comm.gather(part, x, 0), comm.gather(part, x, 1)),
-            lambda: (world.Gather(part, x, 0), world.Gather(part, x, 1)),
-        ),
-        "scatter": (
-            lambda: (comm.scatter(x, part, 0), comm.scatter(x, part, 1)),
-            lambda: (world.Scatter(x, part, 0), world.Scatter(x, part, 1)),
-        ),
+    return plain_calls(comm, x, y, part) | {
         "send, recv": (
             lambda: ping_pong(comm.send, comm.recv),
             lambda: ping_pong(world.Send, world.Recv),
         ),
-        "barrier": (lambda: comm.barrier(), lambda: world.Barrier()),
     }
 
 
