@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# The microbenchmarks: all-reduce, Top-k and index coding beside MPI and NumPy.
-#   sbatch slurm/bench.sbatch [--seconds 60] [--dir FOLDER]
+# The microbenchmarks: collectives and kernels beside MPI and NumPy.
+#   sbatch slurm/bench.sbatch [--collectives allreduce,gossip] [--sizes 1K:4M] [--seconds 60]
 # The nodes are exclusive, because other jobs would change the timings.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2
-#SBATCH --ntasks-per-node=1
-#SBATCH --cpus-per-task=1
+#SBATCH --cpus-per-task=2
 #SBATCH --time=00:10:00
 # SITE: what your cluster asks for. A line counts if it begins with a single #.
 ##SBATCH --partition=NAME
@@ -23,5 +22,8 @@
 # module load python openmpi
 # source ~/paropt/bin/activate
 
+# Fill the smallest node with ranks, unless sbatch was given --ntasks-per-node.
+cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)
+ranks=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
-exec paropt run -- paropt bench "$@"
+exec paropt run --ntasks-per-node="$ranks" -- paropt bench "$@"

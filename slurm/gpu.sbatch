@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Data-parallel training on GPUs.
-#   sbatch slurm/gpu.sbatch run.toml --set train.device=gpu
+#   sbatch slurm/gpu.sbatch run.toml [--set KEY=VALUE ...]
 # Start one rank for each GPU: a rank uses the GPU of its place on the node.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
@@ -25,4 +25,4 @@
 # source ~/paropt/bin/activate
 
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
-exec paropt run -- paropt train "$@" --resume
+exec paropt run -- paropt train --set train.device=gpu "$@" --resume

@@ -13,6 +13,11 @@ __all__ = ["examples"]
 
 # The sizes are small, so that any cluster runs the files as they are.
 _JOB = Job(Path(), Path(), nodes=2, mpi="", site={"hint": "nomultithread"})
+_FILL = (
+    "# Fill the smallest node with ranks, unless sbatch was given --ntasks-per-node.",
+    r"""cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)""",
+    "ranks=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}",
+)
 
 
 def examples() -> dict[str, str]:
@@ -21,8 +26,9 @@ def examples() -> dict[str, str]:
         _example("train", "run.toml [--set KEY=VALUE ...]", cpus_per_task=2),
         _example(
             "gpu",
-            "run.toml --set train.device=gpu",
+            "run.toml [--set KEY=VALUE ...]",
             "Start one rank for each GPU: a rank uses the GPU of its place on the node.",
+            words=Words(subject='--set train.device=gpu "$@"'),
             ntasks_per_node=2,
             gpus_per_node=2,
         ),
@@ -58,10 +64,11 @@ def examples() -> dict[str, str]:
         ),
         _example(
             "bench",
-            "[--seconds 60] [--dir FOLDER]",
+            "[--collectives allreduce,gossip] [--sizes 1K:4M] [--seconds 60]",
             "The nodes are exclusive, because other jobs would change the timings.",
-            title="The microbenchmarks: all-reduce, Top-k and index coding beside MPI and NumPy",
-            words=Words(subject='paropt bench "$@"'),
+            title="The microbenchmarks: collectives and kernels beside MPI and NumPy",
+            words=Words(subject='paropt bench "$@"', ranks_per_node='"$ranks"', preamble=_FILL),
+            cpus_per_task=2,
             seconds=600,
             site={**_JOB.site, "exclusive": ""},
         ),

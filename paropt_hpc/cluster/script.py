@@ -63,6 +63,8 @@ class Words(NamedTuple):
     log: str = "%x-%j.out"
     parts: str = '"$SLURM_ARRAY_TASK_COUNT"'  # the number of array elements
     working_folder: str = ""
+    ranks_per_node: str = ""  # if only the running job knows them
+    preamble: tuple[str, ...] = ()  # lines that set the variables of these words
 
 
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
@@ -71,7 +73,14 @@ def compose(job: Job, heading: Sequence[str], words: Words) -> str:
     site, setup, run = [*_site(job)], [*_setup(job, words)], [*_run(job, words)]
 
     def text() -> str:
-        head = ["#!/usr/bin/env bash", *comments, "#", *_size(job), *site, *_fixed(job, words)]
+        head = [
+            "#!/usr/bin/env bash",
+            *comments,
+            "#",
+            *_size(job, words),
+            *site,
+            *_fixed(job, words),
+        ]
         return "\n".join([*head, "", *setup, "", *run, ""])
 
     # Only as many of the user's lines are joined as the length requires.
@@ -93,7 +102,7 @@ def _in_one_line(text: str) -> str:
     return "$'" + re.sub(r"([\\'])", r"\\\1", text).replace("\n", r"\n") + "'"
 
 
-def _size(job: Job) -> Iterator[str]:
+def _size(job: Job, words: Words) -> Iterator[str]:
     yield "# SITE: the size of the job. Each rank starts one thread for each of its CPUs."
     if job.max_nodes:
         yield f"#SBATCH --nodes={job.nodes}-{job.max_nodes}"
@@ -104,7 +113,8 @@ def _size(job: Job) -> Iterator[str]:
         yield f"#SBATCH --nodes={job.nodes}"
         if job.ntasks:
             yield f"#SBATCH --ntasks={job.ntasks}"
-        yield f"#SBATCH --ntasks-per-node={job.ntasks_per_node}"
+        if not words.ranks_per_node:
+            yield f"#SBATCH --ntasks-per-node={job.ntasks_per_node}"
     yield f"#SBATCH --cpus-per-task={job.cpus_per_task}"
     if job.gpus_per_node:
         yield "# Per node, not per task: a rank that sees only its own GPU cannot copy to another."
@@ -155,6 +165,7 @@ def _setup(job: Job, words: Words) -> Iterator[str]:
 def _run(job: Job, words: Words) -> Iterator[str]:
     kind = KINDS[job.template]
     cleans_up = any(_EXIT_TRAP.search(line) for line in job.setup)
+    yield from words.preamble
     yield "# `paropt run` takes the place of srun. " + (
         "With exec the trap above would not run."
         if cleans_up
@@ -162,7 +173,9 @@ def _run(job: Job, words: Words) -> Iterator[str]:
     )
     if kind.reason:
         yield f"# {kind.reason}"
-    supervisor = " ".join([*([] if cleans_up else ["exec"]), words.paropt, "run", *_options(job)])
+    supervisor = " ".join(
+        [*([] if cleans_up else ["exec"]), words.paropt, "run", *_options(job, words)]
+    )
     program = words.subject
     if kind.command:
         paropt = words.paropt if job.template == "steps" else words.rank
@@ -172,11 +185,11 @@ def _run(job: Job, words: Words) -> Iterator[str]:
     yield " ".join(parts) if len(" ".join(parts)) <= 100 else " \\\n  ".join(parts)
 
 
-def _options(job: Job) -> Iterator[str]:
+def _options(job: Job, words: Words) -> Iterator[str]:
     if job.mpi:
         yield f"--mpi={shlex.quote(job.mpi)}"
-    if job.max_nodes:
-        yield f"--ntasks-per-node={job.ntasks_per_node}"
+    if job.max_nodes or words.ranks_per_node:
+        yield f"--ntasks-per-node={words.ranks_per_node or job.ntasks_per_node}"
     if job.signal_seconds != signal_seconds(job.seconds):
         yield f"--signal-before={job.signal_seconds}"
     if job.max_restarts != MAX_RESTARTS:

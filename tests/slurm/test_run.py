@@ -245,7 +245,10 @@ def test_hyperthreads_are_named_and_can_be_avoided(monkeypatch):
 )
 def test_a_file_runs_a_configuration(slurm, folder, name, text, ranks):
     (folder / "my run.toml").write_text(text)
-    job = Job(slurm, folder, ROOT / f"slurm/{name}.sbatch", "my run.toml", "--set", "run.seed=5")
+    settings = ["--set", "run.seed=5"] + ["--set", "train.device=cpu"] * (
+        name == "gpu"
+    )  # fake GPUs
+    job = Job(slurm, folder, ROOT / f"slurm/{name}.sbatch", "my run.toml", *settings)
     assert job.end() == ("COMPLETED", 0), job.log()
     assert json.loads((folder / "runs/my run/summary.json").read_text())["ranks"] == ranks
     settings = (folder / "runs/my run/config.toml").read_text()
@@ -276,7 +279,7 @@ def test_the_file_for_tunings(slurm, folder):
 def test_the_file_for_the_microbenchmarks(slurm, folder):
     job = Job(slurm, folder, ROOT / "slurm/bench.sbatch", "--seconds=2", "--dir=out")
     assert job.end() == ("COMPLETED", 0), job.log()
-    assert json.loads((folder / "out/bench.json").read_text())["provenance"]["ranks"] == 2
+    assert json.loads((folder / "out/bench.json").read_text())["provenance"]["ranks"] == 4
 
 
 @pytest.mark.parametrize(

@@ -66,6 +66,24 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         assert f"`{name}`" in (ROOT / "slurm" / "README.md").read_text()
 
 
+@pytest.mark.parametrize(
+    ("name", "variables", "expected"),
+    [
+        ("bench", {}, "--ntasks-per-node=32 -- paropt bench x"),
+        ("bench", {"SLURM_JOB_CPUS_PER_NODE": "128,48(x2),64"}, "--ntasks-per-node=24 "),
+        ("bench", {"SLURM_NTASKS_PER_NODE": "1"}, "--ntasks-per-node=1 "),
+        ("gpu", {}, "paropt train --set train.device=gpu x"),
+    ],
+)
+def test_a_file_uses_what_it_reserves(tmp_path, name, variables, expected):
+    (tmp_path / "paropt").write_text('#!/bin/sh\necho "$@"\n')
+    (tmp_path / "paropt").chmod(0o755)
+    environ = {"SLURM_JOB_CPUS_PER_NODE": "64(x2)", "SLURM_CPUS_PER_TASK": "2"} | variables
+    environ["PATH"] = f"{tmp_path}:/usr/bin:/bin"
+    command = "bash", ROOT / "slurm" / f"{name}.sbatch", "x"
+    assert expected in subprocess.check_output(command, env=environ, text=True)
+
+
 def test_all_scripts_are_valid_shell(tmp_path):
     for template, most in itertools.product(sbatch.TEMPLATES, (None, 8)):
         text = render(replace(job(template), max_nodes=most), tmp_path)
