@@ -37,31 +37,36 @@ def main() -> None:
     parser.add_argument("--mpiexec", default="mpiexec", help="launcher of the MPI in use")
     mpiexec = parser.parse_args().mpiexec
     link = os.environ.setdefault("PAROPT_LINK", "100Mbit,1ms")
+    print(f"Training examples/digits_*.toml on 2 ranks, with PAROPT_LINK={link}")
     train_to_the_same_loss(mpiexec)
-    subprocess.run([PAROPT, "compare", *FOLDERS.values(), "--plot", CHART], check=True)
-    print(f"The chart as a picture: {CHART}")
+    subprocess.run(
+        [PAROPT, "compare", *FOLDERS.values(), "--no-table", "--plot", CHART], check=True
+    )
+    print(f"The chart as a picture: {CHART}. All metrics: paropt compare runs/demo-*")
     print("Harder tasks and more ranks add steps, above all for gossip: see docs/choosing.md.\n")
     print(verdict(link))
 
 
 def train_to_the_same_loss(mpiexec: str) -> None:
     """Train each way equally long, then epoch by epoch until it has the dense run's loss."""
-    for way in WAYS:
+    for number, (way, name) in enumerate(WAYS.items(), 1):
+        print(f"[{number}/{len(WAYS)}] {name:<23} ... ", end="", flush=True)
         train(mpiexec, way, EPOCHS, "run.overwrite=true")
         # The learning rate is constant after its warm-up, so a run can simply be extended.
         for epochs in range(EPOCHS + 1, MAX_EPOCHS + 1):
             if has_caught_up(way):
                 break
             train(mpiexec, way, epochs, "run.resume=true")
+        run = read_summary(FOLDERS[way])
+        print(f"{run['steps']} steps in {run['wall_s']:.1f} s", flush=True)
 
 
 def train(mpiexec: str, way: str, epochs: int, setting: str) -> None:
-    """Print the command of a training, and run it."""
+    """Run a training, and keep its output for the case that it fails."""
     command = [mpiexec, "-n", "2", PAROPT, "train", EXAMPLES / f"digits_{way}.toml"]
     for one in (f"run.dir={FOLDERS[way]}", f"train.epochs={epochs}", setting):
         command += ["--set", one]
-    print("$", f"PAROPT_LINK={os.environ['PAROPT_LINK']}", *command, flush=True)
-    subprocess.run(command, check=True)
+    subprocess.run(command, check=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
 
 def has_caught_up(way: str) -> bool:
@@ -87,4 +92,5 @@ if __name__ == "__main__":
     try:
         main()
     except subprocess.CalledProcessError as error:
+        print(f"\n{error.output or ''}", end="", file=sys.stderr)
         sys.exit(f"{' '.join(map(str, error.cmd))} ended with status {error.returncode}")

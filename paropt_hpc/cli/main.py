@@ -271,6 +271,7 @@ def compare(
         Path | None,
         typer.Option(metavar="FILE", help="Draw loss against time and against bytes, as a PNG."),
     ] = None,
+    table: Annotated[bool, typer.Option(help="Print the metrics above the losses.")] = True,
 ) -> None:
     """Compare the metrics of finished runs side by side, and plot their losses."""
     names = [folder.resolve().name for folder in folders]
@@ -282,7 +283,8 @@ def compare(
             raise ConfigError("--plot draws trainings; the plots of a search are in its folder")
         console.searches(summaries)
         return
-    console.comparison(summaries)
+    if table:
+        console.comparison(summaries)
     runs = dict(zip(names, map(read_metrics, folders), strict=True))
     console.losses(runs)
     if plot is not None and plot_losses(runs, plot) is None:

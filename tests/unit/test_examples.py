@@ -70,6 +70,9 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
     )
     assert done.returncode == 0, done.stdout + done.stderr
     assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-5]
+    lines = (done.stdout + done.stderr).splitlines()
+    assert [line[:5] for line in lines[1:5]] == ["[1/4]", "[2/4]", "[3/4]", "[4/4]"]
+    assert len(lines) <= 40
     assert (tmp_path / "runs" / "demo.png").stat().st_size > 10_000
     dense, *others = map(read_summary, DEMO.FOLDERS.values())
     for run, fewer_bytes in zip(others, (5.5, 20, 4), strict=True):
