@@ -1,7 +1,6 @@
-"""Tables of arguments: their names and defaults from signatures, their meanings from docstrings."""
+"""The entries of the API reference: signature, arguments, result and exceptions."""
 
 import ast
-import enum
 import inspect
 import re
 from collections.abc import Callable, Sequence
@@ -12,11 +11,13 @@ from typing import Any
 
 from generators import markdown
 from generators.docstrings import Entry, comments, entries, sections
+from generators.internals import explained
+from generators.signatures import STARS, arguments_of, signature
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
 
-HEAD = ("argument", "value", "default", "meaning")
-STARS = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
+# A line that begins like ``"ring"``: describes one value of an argument.
+CHOICE = re.compile(r"^ *(?=(?:``[^`]+``(?:, )?)+: )", re.MULTILINE)
 # A search passes these to its algorithm, so they are no options.
 SUPPLIED = ("space", "seed", "constraints", "outputs", "constrained")
 # These import transformers, accelerate or Lightning, which the manual is built without.
@@ -37,24 +38,36 @@ def find(module: str, name: str) -> Callable[..., Any]:
 
 
 def section(name: str, thing: Callable[..., Any]) -> str:
-    """Return the heading, the description and the arguments of a function or a class."""
+    """Return the entry of a function or a class."""
     text = sections(inspect.getdoc(thing) or "")
     keys = [key for key, kind in (ALGORITHMS | SAMPLERS).items() if kind is thing]
-    parts = [f"### {name}\n", markdown.prose(text[""])]
+    parts = [f"### {name}\n", signature(name, thing), markdown.prose(text[""])]
     parts += [f'Choose it by the name `"{key}"`.\n' for key in keys]
-    parts.append(markdown.table(HEAD, rows(name, thing, SUPPLIED if keys else ())))
+    parts.append("".join(items(name, thing, SUPPLIED if keys else ())))
     for returned in entries(text.get("Returns", "")):
         if returned.meaning:
             line = markdown.inline(f"{returned.names}. {returned.meaning}")
             parts.append(markdown.wrapped(f"**Returns** {line}"))
+    parts.append(exceptions(entries(text.get("Raises", ""))))
     for cited in entries(text.get("References", "")):
         line = markdown.inline(f"{cited.names.removeprefix('.. ')} {cited.meaning}")
         parts.append(markdown.wrapped(line))
     return "\n".join(filter(None, parts))
 
 
-def rows(name: str, thing: Callable[..., Any], hidden: Sequence[str]) -> list[tuple[str, ...]]:
-    """Return a row for each argument, or one for several that are described together.
+def exceptions(raised: list[Entry]) -> str:
+    """Return a line for one exception, or a list of several."""
+    lines = [
+        re.sub(r"[\w.]+", r"`\g<0>`", one.names) + f": {markdown.inline(one.meaning)}"
+        for one in raised
+    ]
+    if len(lines) > 1:
+        return "**Raises**\n\n" + "".join(f"- {line}\n" for line in lines)
+    return "".join(markdown.wrapped(f"**Raises** {line}") for line in lines)
+
+
+def items(name: str, thing: Callable[..., Any], hidden: Sequence[str]) -> list[str]:
+    """Return a list item for each argument, or one for several that are described together.
 
     Raises
     ------
@@ -62,8 +75,7 @@ def rows(name: str, thing: Callable[..., Any], hidden: Sequence[str]) -> list[tu
         An argument has no description.
     """
     known, groups = described(thing), {}
-    given = inspect.signature(thing).parameters.values()
-    given = [one for one in given if is_current(one) and one.name not in hidden]
+    given = [one for one in arguments_of(thing) if one.name not in hidden]
     if missing := [one.name for one in given if one.name not in known]:
         raise ValueError(
             f"{name} does not describe {', '.join(missing)}; add text below each of these names "
@@ -71,24 +83,17 @@ def rows(name: str, thing: Callable[..., Any], hidden: Sequence[str]) -> list[tu
         )
     for one in given:
         groups.setdefault(known[one.name], []).append(one)
-    return [row(entry, group) for entry, group in groups.items()]
+    return [item(entry, group) for entry, group in groups.items()]
 
 
-def row(entry: Entry, group: list[inspect.Parameter]) -> tuple[str, ...]:
-    """Return the row of the arguments that share a description; their defaults are in order."""
-    names = [f"`{STARS.get(one.kind, '')}{one.name}`" for one in group]
-    defaults = [*map(default_of, group)]
-    return (
-        ", ".join(names),
-        markdown.inline(re.sub(r"(^|, )optional$", "", entry.kind)),
-        defaults[0] if len({*defaults}) == 1 else ", ".join(defaults),
-        markdown.inline(entry.meaning),
-    )
-
-
-def is_current(argument: inspect.Parameter) -> bool:
-    """Return whether a caller passes this argument, and not only for an earlier release."""
-    return argument.name != "self" and type(argument.default).__name__ != "_Deprecated"
+def item(entry: Entry, group: list[inspect.Parameter]) -> str:
+    """Return the item of the arguments that share a description, with their values below it."""
+    names = ", ".join(f"`{STARS.get(one.kind, '')}{one.name}`" for one in group)
+    kind = markdown.inline(re.sub(r"(^|, )optional$", "", entry.kind))
+    parts = CHOICE.split(entry.meaning)
+    meaning, *choices = map(markdown.inline, parts if len(parts) > 2 else [entry.meaning])
+    head = f"- {names}{f' ({kind})' if kind else ''}: {meaning}".rstrip()
+    return explained("\n  - ".join([head, *choices])) + "\n"
 
 
 def described(thing: Callable[..., Any]) -> dict[str, Entry]:
@@ -111,18 +116,6 @@ def resolved(entry: Entry, inherited: Entry | None) -> Entry:
     rest = entry.meaning[pointer.end() :]
     rest = rest[:1].upper() + rest[1:]
     return inherited._replace(meaning=f"{inherited.meaning.removesuffix(rest)} {rest}")
-
-
-def default_of(argument: inspect.Parameter) -> str:
-    """Return a default as a user would write it, in the same way with any version of anything."""
-    value = argument.default
-    if value is argument.empty:
-        return "none" if argument.kind in STARS else "required"
-    if isinstance(value, enum.Enum):
-        return f"`{type(value).__name__}.{value.name}`"
-    if type(value) in (bool, int, float, str, tuple, type(None)):
-        return f"`{value!r}`".replace("'", '"')
-    return f"`{getattr(value, '__name__', type(value).__name__ + '(...)')}`"
 
 
 def declared(path: str) -> Callable[..., Any]:

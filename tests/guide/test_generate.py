@@ -1,5 +1,6 @@
 """docs/generate.py fills the pages, and its check fails for a page that is stale or faulty."""
 
+import re
 from typing import Annotated
 
 import generate
@@ -75,8 +76,8 @@ def test_a_faulty_marker_is_refused(page, capsys, text, message):
         ("settings paropt_hpc.train.Config", "| `lr` | number > 0 | `0.1` | learning rate"),
         ("commands", "| `--port` | integer | `8080` | Port to listen on. |"),
         ("names paropt_hpc.compress", "| `Quantize` | Send every entry in fewer bits. |"),
-        ("arguments paropt_hpc.exchange FewBits", "2, 3, 4, 8} | `4` | Bits per entry"),
-        ("arguments paropt_hpc.metaheuristics\nGenetic", "| `population` | int | `100` | Number"),
+        ("arguments paropt_hpc.exchange FewBits", "2, 3, 4, 8}): Bits per entry"),
+        ("arguments paropt_hpc.metaheuristics\nGenetic", "population=100"),
     ],
 )
 def test_a_table_that_was_edited_fails_the_check(page, words, row):
@@ -89,8 +90,8 @@ def test_a_table_that_was_edited_fails_the_check(page, words, row):
     assert generate.main(["--check", str(page)]) == 1
 
 
-def test_arguments_that_share_a_row_keep_their_own_defaults():
-    def f(x, a=1, b=2, c=2, **more):
+def test_an_entry_has_signature_arguments_and_exceptions():
+    def f(x: str, /, a=1, *, b=(2, 3), c="c", **more):
         """Do it.
 
         Parameters
@@ -100,15 +101,38 @@ def test_arguments_that_share_a_row_keep_their_own_defaults():
             or 2**3.
         a, b, c : int, optional
             Weights.
+            ``1``: one,
+            or so.
+            ``2``, ``3``: more.
         **more
             Others.
+
+        Raises
+        ------
+        TypeError, ValueError
+            If `x` is wrong.
         """
 
-    assert arguments.section("f", f).splitlines()[-3:] == [
-        r'| `x` | {"a", "b"} | required | Either `a \| b`, or 2\*\*3. |',
-        "| `a`, `b`, `c` | int | `1`, `2`, `2` | Weights. |",
-        "| `**more` |  | none | Others. |",
+    assert [*filter(None, arguments.section("f", f).splitlines())][2:] == [
+        'f(x, /, a=1, *, b=(2, 3), c="c", **more)',
+        "```",
+        "Do it.",
+        r'- `x` ({"a", "b"}): Either `a | b`, or 2\*\*3.',
+        "- `a`, `b`, `c` (int): Weights.",
+        "  - `1`: one, or so.",
+        "  - `2`, `3`: more.",
+        "- `**more`: Others.",
+        "**Raises** `TypeError`, `ValueError`: If `x` is wrong.",
     ]
+
+
+def test_the_reference_points_to_no_private_module():
+    api, public = (
+        (generate.ROOT / "docs/reference" / name).read_text(encoding="utf-8")
+        for name in ("api.md", "public-names.md")
+    )
+    modules = re.findall(r"`(paropt_hpc\.\w+\.[\w.]+)\.\w+`", api)
+    assert [module for module in modules if f"`{module}`" not in public] == []
 
 
 def test_an_argument_without_a_meaning_is_an_error():
