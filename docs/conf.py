@@ -33,6 +33,7 @@ html_css_files = ["phone.css"]
 exclude_patterns = ["_build"]
 
 AUTODOC_OPTIONS = {
+    "paropt_hpc": [":no-index:"],  # its names are also those of subpackages
     "paropt_hpc.comm": [":inherited-members: tuple, object"],  # most methods of a communicator
     "paropt_hpc.compress": [":exclude-members: saturated"],  # links to it would be ambiguous
 }
