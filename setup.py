@@ -28,8 +28,9 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from copy import copy
+from functools import cache
 from glob import glob
 from pathlib import Path
 
@@ -42,18 +43,10 @@ from setuptools.errors import CompileError
 
 SOURCES = {
     "_cuda": ["bindings/cuda.cpp", "cuda/*.cu"],  # first: nvcc takes longest
-    "_native": [
-        "bindings/native.cpp",
-        "bindings/population.cpp",
-        "bindings/block_sync.cpp",
-        "bindings/few_bits.cpp",
-        "bindings/low_rank.cpp",
-        "base/*.cpp",
-        "kernels/*/*.cpp",
-        "search/*.cpp",
-    ],
-    "_mpi": ["bindings/mpi*.cpp", "base/*.cpp", "collectives/*.cpp"],
+    "_native": ["bindings/native.cpp", "base/*.cpp", "kernels/*/*.cpp", "search/*.cpp"],
+    "_mpi": ["bindings/mpi.cpp", "base/*.cpp", "collectives/*.cpp"],
 }
+PRECOMPILED = "csrc/base/precompiled.hpp"
 # The package keeps these, for NVRTC to compile where `_cuda` is not built.
 RUN_TIME_SOURCES = [
     "cuda/few_bits.cu",
@@ -68,6 +61,8 @@ CXX = shlex.split(os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c
 # Fused multiply-adds would round differently from the reference implementations.
 CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidden", "-Icsrc"]
 CXX_FLAGS += ["-fno-math-errno"]  # loops with square roots vectorize
+# GCC collects its garbage less often. That changes no code.
+GCC_FLAGS = ["--param=ggc-min-heapsize=524288"]
 EXTRA_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_FLAGS", ""))
 CXX_FLAGS += ["-Wall", "-Wextra", *EXTRA_FLAGS]
 BINDING_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_BINDING_FLAGS", ""))
@@ -217,6 +212,15 @@ def describe(cxx: list[str]) -> str:
     return hashlib.sha256((done.stdout + done.stderr).encode()).hexdigest()
 
 
+@cache
+def gcc_version(*cxx: str) -> int | None:
+    """Return the major version of GCC; None for other compilers, most of which pose as one."""
+    command = [*cxx, "-dM", "-E", "-xc++", os.devnull]
+    macros = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    found = re.search(r"__GNUC__ (\d+)", macros)
+    return int(found[1]) if found and not re.search("__clang__|__EDG", macros) else None
+
+
 def cuda_arch_flags() -> list[str]:
     """Return nvcc's options for PAROPT_CUDA_ARCH."""
     wanted = os.environ.get("PAROPT_CUDA_ARCH", "75,80,90")
@@ -279,8 +283,10 @@ class BuildExt(build_ext):
         jobs = int(os.environ.get("PAROPT_BUILD_JOBS") or len(os.sched_getaffinity(0)))
         pool = ThreadPoolExecutor(jobs)
         try:
-            for ext in self.extensions:
-                ext.objects = [pool.submit(self.compile, ext, source) for source in ext.sources]
+            # Queued first, so that no thread waits for a header that none is compiling.
+            headers = [pool.submit(self.precompile, ext) for ext in self.extensions]
+            for ext, header in zip(self.extensions, headers, strict=True):
+                ext.objects = [pool.submit(self.compile, ext, one, header) for one in ext.sources]
             super().build_extensions()
         finally:
             pool.shutdown(cancel_futures=True)
@@ -296,21 +302,35 @@ class BuildExt(build_ext):
         finally:
             self.compiler.compiler_cxx = python_cxx
 
-    def compile(self, ext: Extension, source: str) -> str:
+    def precompile(self, ext: Extension) -> list[str]:
+        """Precompile the system headers, with GCC only; return the flags that include them."""
+        if ext.name.endswith("_cuda") or not gcc_version(*ext.cxx):
+            return []
+        try:
+            header = self.compile(ext, PRECOMPILED).removesuffix(".gch")
+        except CompileError:  # it only saves time, and a wrapper may take nothing but sources
+            return []
+        shutil.copy2(PRECOMPILED, header)  # GCC reads this if it cannot use the precompiled one
+        return ["-include", header]
+
+    def compile(self, ext: Extension, source: str, header: Future[list[str]] | None = None) -> str:
         """Compile a source if needed; return its object file, in a folder for these flags."""
         if source.endswith(".cu"):
             command, headers = [ext.nvcc, *NVCC_FLAGS, *cuda_arch_flags()], []
         else:
             command = ext.cxx + self.compiler.compiler_so_cxx[len(CXX) :] + CXX_FLAGS
+            command += GCC_FLAGS if gcc_version(*ext.cxx) else []
             # Not part of the folder's name: their path changes with every isolated build.
             headers = PYTHON_HEADERS
         command += ext.extra_compile_args
         bindings = pybind11.__version__ if source.startswith("csrc/bindings/") else ""
         command += BINDING_FLAGS if bindings else []
         digest = hashlib.sha256(f"{command} {ext.toolchain} {bindings}".encode()).hexdigest()[:12]
-        target = Path(self.build_temp, digest, f"{source}.o")
+        target = Path(self.build_temp, digest, source + (".gch" if source == PRECOMPILED else ".o"))
         if is_current(target):
             return str(target)
+        if header and not bindings:  # Python.h must precede all system headers
+            command += header.result()
         # With its newline in one write, or the lines of two threads could mix.
         print(f"compiling {source} for {ext.name}\n", end="", flush=True)
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -10,6 +10,21 @@
 
 #include "base/common.hpp"
 
+template <class T>
+using Array = pybind11::array_t<T, pybind11::array::c_style>;
+using Arrays = std::vector<pybind11::array>;
+
+inline void require(bool fine, const char* what) {
+  if (!fine) throw pybind11::value_error(what);
+}
+
+// Run a kernel without the GIL.
+template <class Call>
+auto unlocked(Call call) {
+  const pybind11::gil_scoped_release release;
+  return call();
+}
+
 // The n entries of an array, which must be writable unless T is const; null for None.
 template <class T>
 T* entries(std::optional<pybind11::array> array, std::size_t n) {

@@ -1,6 +1,135 @@
-// The bindings of kernels/quantization/few_bits.hpp, a part of the module _native.
+// The bindings of kernels/quantization/few_bits.hpp, a part of native.cpp.
 #pragma once
 
-#include <pybind11/pybind11.h>
+#include <pybind11/stl.h>
 
-void define_few_bits(pybind11::module_& m);
+#include "arrays.hpp"
+#include "kernels/gossip/gossip.hpp"
+#include "kernels/quantization/few_bits.hpp"
+
+namespace py = pybind11;
+namespace few_bits = paropt::few_bits;
+
+namespace {
+
+using Residual = std::optional<py::array>;
+
+std::size_t rows_of(const py::array& square) { return square.size() / few_bits::kRow; }
+
+template <class T>
+T* state_of(const std::optional<py::array>& array, std::size_t rows) {
+  return entries<T>(array, rows * few_bits::kRow);
+}
+
+few_bits::Messages messages_of(const py::array& array, std::size_t rows, int bits) {
+  const std::size_t each = rows * few_bits::record_bytes(bits);
+  const std::size_t count = each == 0 ? 0 : array.size() / each;
+  if (count == 0) throw py::value_error("there must be a message");
+  return {entries<const std::uint8_t>(array, count * each), count};
+}
+
+template <class T>
+std::vector<few_bits::Piece<T>> pieces_of(const Arrays& arrays, std::size_t rows) {
+  std::vector<few_bits::Piece<T>> pieces;
+  std::size_t n = 0;
+  for (const auto& array : arrays) {
+    const auto size = static_cast<std::size_t>(array.size());
+    pieces.push_back({entries<T>(array, size), size});
+    n += size;
+  }
+  if (paropt::ceil_div(n, few_bits::kRow) != rows) {
+    throw py::value_error("the gradient must have as many rows as the state");
+  }
+  return pieces;
+}
+
+void encode(const Arrays& gradient, Residual residual, py::array square, int bits, py::array out) {
+  const std::size_t rows = rows_of(square);
+  auto* errors = state_of<std::uint16_t>(residual, rows);
+  const auto* squares = state_of<const std::uint16_t>(square, rows);
+  auto* bytes = entries<std::uint8_t>(out, rows * few_bits::record_bytes(bits));
+  with_type(gradient, [&](auto zero) {
+    const auto pieces = pieces_of<const decltype(zero)>(gradient, rows);
+    const py::gil_scoped_release release;
+    few_bits::encode(pieces, errors, squares, bits, bytes);
+  });
+}
+
+void combine(py::array arrived, Residual residual, py::array square, int bits, py::array out) {
+  const std::size_t rows = rows_of(square);
+  const auto messages = messages_of(arrived, rows, bits);
+  auto* errors = state_of<std::uint16_t>(residual, rows);
+  const auto* squares = state_of<const std::uint16_t>(square, rows);
+  auto* bytes = entries<std::uint8_t>(out, rows * few_bits::record_bytes(bits));
+  const py::gil_scoped_release release;
+  few_bits::combine(messages, errors, squares, rows, bits, bytes);
+}
+
+void decode(py::array arrived, py::array square, int bits, float rate, const Arrays& gradient,
+            float surge) {
+  const std::size_t rows = rows_of(square);
+  const auto messages = messages_of(arrived, rows, bits);
+  auto* squares = state_of<std::uint16_t>(square, rows);
+  with_type(gradient, [&](auto zero) {
+    const auto pieces = pieces_of<decltype(zero)>(gradient, rows);
+    const py::gil_scoped_release release;
+    few_bits::decode(messages, squares, bits, {rate, surge}, pieces);
+  });
+}
+
+std::size_t message_bytes(std::size_t n, int bits) {
+  return paropt::ceil_div(n, few_bits::kRow) * few_bits::record_bytes(bits);
+}
+
+template <class T>
+void gossip_extrapolate(py::array_t<T> params, py::array velocity, T momentum) {
+  const std::size_t n = params.size();
+  T *to = entries<T>(params, n), *moves = entries<T>(velocity, n);
+  const py::gil_scoped_release release;
+  paropt::gossip::extrapolate(to, moves, n, momentum);
+}
+
+template <class T>
+std::size_t gossip_publish(py::array_t<T> params, py::array copy, T share, int bits,
+                           py::array message, std::optional<py::array> velocity, T momentum) {
+  const std::size_t n = params.size();
+  T *from = entries<T>(params, n), *known = entries<T>(copy, n), *moves = entries<T>(velocity, n);
+  auto* bytes = bits ? entries<std::uint8_t>(message, message_bytes(n, bits)) : nullptr;
+  const py::gil_scoped_release release;
+  return paropt::gossip::publish(from, known, n, share, bits, bytes, moves, momentum);
+}
+
+template <class T>
+void gossip_pull(py::array_t<T> params, py::array own, int bits,
+                 const std::vector<std::tuple<py::array, std::optional<py::array>, T>>& given,
+                 std::optional<py::array> velocity) {
+  const std::size_t n = params.size();
+  std::vector<paropt::gossip::Neighbor<T>> neighbors;
+  for (const auto& [copy, message, weight] : given) {
+    const auto* bytes = entries<const std::uint8_t>(message, message ? message_bytes(n, bits) : 0);
+    neighbors.push_back({entries<T>(copy, n), bytes, weight});
+  }
+  T *to = entries<T>(params, n), *moves = entries<T>(velocity, n);
+  const T* known = entries<const T>(own, n);
+  const py::gil_scoped_release release;
+  paropt::gossip::pull(to, known, n, bits, neighbors, moves);
+}
+
+template <class T>
+void define_gossip(py::module_& m) {
+  m.def("gossip_extrapolate", &gossip_extrapolate<T>, py::arg().noconvert(), py::arg(), py::arg());
+  m.def("gossip_publish", &gossip_publish<T>, py::arg().noconvert(), py::arg(), py::arg(),
+        py::arg(), py::arg(), py::arg(), py::arg());
+  m.def("gossip_pull", &gossip_pull<T>, py::arg().noconvert(), py::arg(), py::arg(), py::arg(),
+        py::arg());
+}
+
+void define_few_bits(py::module_& m) {
+  m.def("few_bits_encode", &encode);
+  m.def("few_bits_combine", &combine);
+  m.def("few_bits_decode", &decode);
+  define_gossip<float>(m);
+  define_gossip<double>(m);
+}
+
+}  // namespace

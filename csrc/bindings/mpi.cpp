@@ -11,6 +11,7 @@
 
 #include "base/common.hpp"
 #include "bindings/mpi_arguments.hpp"
+#include "bindings/mpi_entries.hpp"
 #include "collectives/batch.hpp"
 #include "collectives/progress.hpp"
 #include "collectives/shared_moves.hpp"

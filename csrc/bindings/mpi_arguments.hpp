@@ -162,9 +162,4 @@ py::capsule keeper(std::shared_ptr<T> owned) {
                      [](void* kept) { delete static_cast<std::shared_ptr<T>*>(kept); });
 }
 
-// In mpi_entries.cpp.
-void bind_entries(py::module_& m);
-// Set Python's exception for a TimedOut, a Mismatch or an MpiError; throw any other again.
-void translate(std::exception_ptr thrown);
-
 }  // namespace paropt::bindings

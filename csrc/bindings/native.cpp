@@ -1,5 +1,7 @@
 // Python bindings of the CPU kernels: they release the GIL and check only what could crash a
 // kernel. The Python layer above makes the same checks first, with messages that name the remedy.
+//
+// The other parts of the module are headers: each translation unit would compile pybind11 again.
 
 #include <pybind11/numpy.h>
 #include <pybind11/pybind11.h>
@@ -31,13 +33,7 @@ namespace py = pybind11;
 
 namespace {
 
-template <class T>
-using Array = py::array_t<T, py::array::c_style>;
 using Bytes = Array<std::uint8_t>;
-
-void require(bool fine, const char* what) {
-  if (!fine) throw py::value_error(what);
-}
 
 template <class T>
 const T* input(const Array<T>& array) {
@@ -72,13 +68,6 @@ void require_index_type(std::uint64_t n) {
 paropt::Codec codec_of(int id) {
   require(id >= 1 && id <= paropt::kCodecs, "codec must be from 1 to 6");
   return static_cast<paropt::Codec>(id);
-}
-
-// Run a kernel without the GIL.
-template <class Call>
-auto unlocked(Call call) {
-  const py::gil_scoped_release release;
-  return call();
 }
 
 // pybind11 has no C++ type for some dtypes. NumPy's letter identifies them.

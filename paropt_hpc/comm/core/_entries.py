@@ -1,4 +1,4 @@
-"""The native entries of a communicator; see ``csrc/bindings/mpi_entries.cpp``."""
+"""The native entries of a communicator; see ``csrc/bindings/mpi_entries.hpp``."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, fields

@@ -4,6 +4,8 @@
 // traffic. So an entry does both, and is called without pybind11's dispatcher. For any unusual
 // argument it does nothing and returns None. Python then reports it, or converts it and calls an
 // entry that does not count, so that ranks may take either way in the same call.
+#pragma once
+
 #include <pybind11/stl.h>
 
 #include "bindings/mpi_arguments.hpp"
@@ -321,6 +323,24 @@ void raise_as(py::handle cls, const char* text, bool on_every_rank) {
   PyErr_SetObject(cls.ptr(), error.ptr());
 }
 
+// Set Python's exception for a TimedOut, a Mismatch or an MpiError; throw any other again.
+void translate(std::exception_ptr thrown) {
+  try {
+    if (thrown) std::rethrow_exception(thrown);
+  } catch (const TimedOut& error) {
+    raise_as(ours("CollectiveTimeout"), error.what(), false);
+  } catch (const Mismatch& error) {
+    raise_as(ours("CollectiveMismatch"), error.what(), true);
+  } catch (const Damaged& error) {
+    raise_as(ours("MessageError"), error.what(), true);
+  } catch (const ArgumentsDiffer& error) {
+    raise_as(PyExc_ValueError, error.what(), true);
+  } catch (const MpiError& error) {
+    const py::object cls = py::module_::import("mpi4py.MPI").attr("Exception");
+    PyErr_SetObject(cls.ptr(), cls(error.code).ptr());
+  }
+}
+
 // Turn the current exception into Python's, and show it to the communicator.
 void report(const Entries& entries, PyObject* const* arguments, Py_ssize_t count) {
   try {
@@ -404,25 +424,6 @@ py::list take_traffic(Entries& entries) {
   return rows;
 }
 
-}  // namespace
-
-void translate(std::exception_ptr thrown) {
-  try {
-    if (thrown) std::rethrow_exception(thrown);
-  } catch (const TimedOut& error) {
-    raise_as(ours("CollectiveTimeout"), error.what(), false);
-  } catch (const Mismatch& error) {
-    raise_as(ours("CollectiveMismatch"), error.what(), true);
-  } catch (const Damaged& error) {
-    raise_as(ours("MessageError"), error.what(), true);
-  } catch (const ArgumentsDiffer& error) {
-    raise_as(PyExc_ValueError, error.what(), true);
-  } catch (const MpiError& error) {
-    const py::object cls = py::module_::import("mpi4py.MPI").attr("Exception");
-    PyErr_SetObject(cls.ptr(), cls(error.code).ptr());
-  }
-}
-
 void bind_entries(py::module_& m) {
   py::class_<Entries, std::shared_ptr<Entries>>(m, "Entries")
       .def(py::init<std::shared_ptr<Lane>, bool, py::object, py::object, std::vector<py::object>,
@@ -432,4 +433,5 @@ void bind_entries(py::module_& m) {
            "Since the last call: name, bytes sent and received, seconds, seconds waited, calls.");
 }
 
+}  // namespace
 }  // namespace paropt::bindings
