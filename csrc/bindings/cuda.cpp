@@ -198,6 +198,15 @@ void add(char type, Address out, Address array, std::size_t n, Address stream) {
   });
 }
 
+void divide(char type, Address values, double divisor, std::size_t n, Address stream) {
+  if (n == 0) return;
+  const OnDevice device(values);
+  with_value(type, [=](auto* t) {
+    using T = Pointee<decltype(t)>;
+    paropt::cuda::divide(at<T>(values), static_cast<T>(divisor), n, at<CUstream_st>(stream));
+  });
+}
+
 void scatter_add(char type, bool wide, Address dense, std::size_t n, Address indices,
                  Address values, std::size_t k, double scale, Address workspace, Address stream) {
   const OnDevice device(workspace);
@@ -463,6 +472,7 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("count_at_least", &count_at_least);
   m.def("take_at_least", &take_at_least);
   m.def("add", &add);
+  m.def("divide", &divide);
   m.def("few_bits_encode", &few_bits_encode);
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode);

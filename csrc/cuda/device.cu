@@ -7,11 +7,8 @@ namespace paropt {
 
 int device_count() {
   int count = 0;
-  const cudaError_t status = cudaGetDeviceCount(&count);
-  // A missing driver or device is not an error: the machine has 0 devices.
-  if (status == cudaErrorNoDevice || status == cudaErrorInsufficientDriver) return 0;
-  CUDA_CHECK(status);
-  return count;
+  // A driver that is missing, broken or a stub must not stop a job that uses only the CPUs.
+  return cudaGetDeviceCount(&count) == cudaSuccess ? count : 0;
 }
 
 std::string why_no_device() {

@@ -7,7 +7,7 @@
 
 namespace paropt {
 
-// Number of CUDA devices; 0 without a device or driver.
+// Number of CUDA devices; 0 without a device or a working driver.
 int device_count();
 // The runtime's reason why there is no device; empty if there is one.
 std::string why_no_device();

@@ -32,6 +32,11 @@ __global__ void __launch_bounds__(kThreads) add_kernel(T* out, const T* in, std:
   }
 }
 
+template <class T>
+__global__ void __launch_bounds__(kThreads) divide_kernel(T* values, T divisor, std::size_t n) {
+  for (std::size_t i = grid_thread(); i < n; i += grid_threads()) values[i] /= divisor;
+}
+
 // Write to *bad the first entry whose index does not ascend or is not below n.
 template <class I>
 __global__ void __launch_bounds__(kThreads)
@@ -93,6 +98,12 @@ void add(T* out, const T* in, std::size_t n, cudaStream_t stream) {
   launch(add_kernel<T>, grid_for(ceil_div(n, each)), stream, out, in, n);
 }
 
+template <class T>
+void divide(T* values, T divisor, std::size_t n, cudaStream_t stream) {
+  if (n == 0) return;
+  launch(divide_kernel<T>, grid_for(ceil_div(n, kThreads)), stream, values, divisor, n);
+}
+
 template <class T, class I>
 void scatter_add(T* dense, std::size_t n, const I* indices, const T* values, std::size_t k, T scale,
                  void* workspace, cudaStream_t stream) {
@@ -129,6 +140,7 @@ void check_scatter(const void* workspace, cudaStream_t stream) {
                             cudaStream_t);
 #define PAROPT_CUDA_REDUCE(T)                                 \
   template void add(T*, const T*, std::size_t, cudaStream_t); \
+  template void divide(T*, T, std::size_t, cudaStream_t);     \
   PAROPT_CUDA_SCATTER(T, std::uint32_t)                       \
   PAROPT_CUDA_SCATTER(T, std::uint64_t)
 PAROPT_CUDA_REDUCE(float)

@@ -14,6 +14,10 @@ namespace paropt::cuda {
 template <class T>
 void add(T* out, const T* in, std::size_t n, cudaStream_t stream);
 
+// values[i] /= divisor for i < n, in order on `stream`.
+template <class T>
+void divide(T* values, T divisor, std::size_t n, cudaStream_t stream);
+
 // Bytes of workspace for the sums below; aligned to 8.
 constexpr std::size_t kScatterWorkspace = 8;
 

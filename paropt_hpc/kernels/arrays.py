@@ -39,12 +39,30 @@ BLOCK = 65536
 """Entries of a block: two or three operands of this size fit into the level-2 cache."""
 
 
+def _computes(array: Array) -> bool:
+    """Return whether its library has NumPy's functions; an array of Numba is only memory."""
+    return not device.is_device(array) or hasattr(namespace(array), "asarray")
+
+
 def to_host(array: Array, out: NDArray[Any] | None = None) -> NDArray[Any]:
     """Return a NumPy array as it is, or copy an array on a GPU into `out` or a new NumPy array."""
     if isinstance(array, np.ndarray):
         return array
-    host: NDArray[Any] = array.get() if out is None else device.as_host(array, out)
-    return host
+    if out is None and hasattr(array, "get"):
+        return array.get()
+    if out is None and not device.view(array).contiguous:
+        raise ValueError("an array on a GPU must be contiguous, got a strided one; pass a copy")
+    return device.as_host(array, out)
+
+
+def copied(vector: Array) -> Array:
+    """Return a copy of a vector, in the same memory and of the same library."""
+    if hasattr(vector, "copy"):
+        return vector.copy()
+    source = device.view(vector)
+    copy = device.empty(source.size, source.dtype, vector)
+    device.copy(source, device.view(copy))
+    return copy
 
 
 def pinned_like(vector: Array) -> NDArray[Any] | None:
@@ -72,7 +90,11 @@ def copy_to_device(host: NDArray[Any], vector: Array) -> None:
 
 def like(host: NDArray[Any], array: Array) -> Array:
     """Return `host` itself, or a copy of it on the GPU if `array` is on one."""
-    return host if isinstance(array, np.ndarray) else namespace(array).asarray(host)
+    if isinstance(array, np.ndarray):
+        return host
+    if _computes(array):
+        return namespace(array).asarray(host)
+    return device.to_device_like(host, array)
 
 
 def placed(state: dict[str, Any], place: Callable[[Any], Any]) -> dict[str, Any]:
@@ -152,6 +174,8 @@ def clip(vector: Array, longest: float) -> float:
 
 def all_finite(vector: Array) -> bool:
     """Return whether a vector contains neither NaN nor infinity."""
+    if not _computes(vector):
+        vector = to_host(vector)
     xp = namespace(vector)
     with np.errstate(over="ignore", invalid="ignore"):
         for part in blocks(vector):

@@ -1,8 +1,8 @@
 """The kernels for arrays on a GPU: the interface of ``_native``, implemented by ``_cuda``.
 
 The callers in this package have checked the arguments. The kernels run on the stream of the first
-array; a function that returns a number waits for it. The indices of a sum must be strictly
-ascending, because one thread updates each entry.
+array; a function that returns a number or has arrays on other streams waits for it. The indices of
+a sum must be strictly ascending, because one thread updates each entry.
 """
 
 from typing import Any
@@ -52,11 +52,11 @@ def topk(gradient: Any, residual: Any, k: int, indices: Any, values: Any, hint: 
     """Select the largest magnitudes; the hint is not used."""
     cuda, g, r = device.required(), view(gradient), _optional(residual)
     i, v = view(indices), view(values)
-    stream = device.stream_of(g, r, i, v)
-    char, wide = g.dtype.char, _wide(i)
-    workspace = device.workspace(cuda.topk_workspace(char, wide, g.size, k), g, stream)
-    args = (g.pointer, r.pointer, g.size, k, i.pointer, v.pointer)
-    return int(cuda.topk(char, wide, *args, workspace, stream))
+    with device.ordered(g, r, i, v) as stream:
+        char, wide = g.dtype.char, _wide(i)
+        workspace = device.workspace(cuda.topk_workspace(char, wide, g.size, k), g, stream)
+        args = (g.pointer, r.pointer, g.size, k, i.pointer, v.pointer)
+        return int(cuda.topk(char, wide, *args, workspace, stream))
 
 
 def reach(gradient: Any, residual: Any, key: int) -> tuple[Any, Any, int]:
@@ -69,24 +69,26 @@ def reach(gradient: Any, residual: Any, key: int) -> tuple[Any, Any, int]:
     k, nonfinite = cuda.count_at_least(char, g.pointer, r.pointer, g.size, key, workspace, stream)
     indices = device.empty(k, np.uint64 if wide else np.uint32, gradient)
     values = device.empty(k, g.dtype, gradient)
-    to = view(indices).pointer, view(values).pointer
-    args = (acc.pointer, residual is not None, g.size, key, k, *to)
-    cuda.take_at_least(char, wide, *args, workspace, stream)
+    i, v = view(indices), view(values)
+    args = (acc.pointer, residual is not None, g.size, key, k, i.pointer, v.pointer)
+    with device.ordered(g, r, i, v):
+        cuda.take_at_least(char, wide, *args, workspace, stream)
     return indices, values, int(nonfinite)
 
 
 def add(out: Any, array: Any) -> None:
     """Add in place."""
     o, a = view(out), view(array)
-    stream = device.stream_of(o, a)
-    device.required().add(o.dtype.char, o.pointer, a.pointer, o.size, stream)
+    with device.ordered(o, a) as stream:
+        device.required().add(o.dtype.char, o.pointer, a.pointer, o.size, stream)
 
 
 def few_bits_encode(pieces: list[Any], residual: Any, square: Any, bits: int, out: Any) -> None:
     """Quantise gradient plus residual."""
     g, r, s, o = view(_only(pieces)), _residual(residual), view(square), _records(out)
     args = (g.dtype.char, g.pointer, g.size, r.pointer, s.pointer, bits, o.pointer)
-    device.required().few_bits_encode(*args, device.stream_of(g, r, s, o))
+    with device.ordered(g, r, s, o) as stream:
+        device.required().few_bits_encode(*args, stream)
 
 
 def few_bits_combine(messages: Any, residual: Any, square: Any, bits: int, out: Any) -> None:
@@ -94,7 +96,8 @@ def few_bits_combine(messages: Any, residual: Any, square: Any, bits: int, out: 
     m, r, s, o = _records(messages), _residual(residual), view(square), _records(out)
     rows = s.size // reference_few_bits.ROW
     args = (m.pointer, m.size // o.size, r.pointer, s.pointer, rows, bits, o.pointer)
-    device.required().few_bits_combine(*args, device.stream_of(m, r, s, o))
+    with device.ordered(m, r, s, o) as stream:
+        device.required().few_bits_combine(*args, stream)
 
 
 def few_bits_decode(
@@ -104,7 +107,8 @@ def few_bits_decode(
     m, s, g = _records(messages), view(square), view(_only(pieces))
     count = m.size // (s.size // reference_few_bits.ROW * reference_few_bits.record_bytes(bits))
     args = (m.pointer, count, s.pointer, bits, rate, surge, g.dtype.char, g.pointer, g.size)
-    device.required().few_bits_decode(*args, device.stream_of(m, s, g))
+    with device.ordered(m, s, g) as stream:
+        device.required().few_bits_decode(*args, stream)
 
 
 def _only(pieces: list[Any]) -> Any:
@@ -128,21 +132,21 @@ def _records(array: Any) -> View:
 def scatter_add(dense: Any, indices: Any, values: Any, scale: float) -> None:
     """Add at indices that strictly ascend."""
     cuda, d, i, v = device.required(), view(dense), view(indices), view(values)
-    stream = device.stream_of(d, i, v)
-    workspace = device.workspace(cuda.SCATTER_WORKSPACE, d, stream)
-    args = (d.pointer, d.size, i.pointer, v.pointer, i.size)
-    cuda.scatter_add(d.dtype.char, _wide(i), *args, scale, workspace, stream)
+    with device.ordered(d, i, v) as stream:
+        workspace = device.workspace(cuda.SCATTER_WORKSPACE, d, stream)
+        args = (d.pointer, d.size, i.pointer, v.pointer, i.size)
+        cuda.scatter_add(d.dtype.char, _wide(i), *args, scale, workspace, stream)
 
 
 def scatter_sum(dense: Any, vectors: list[tuple[Any, Any]], scale: float) -> None:
     """Overwrite `dense` with the sum of sparse vectors whose indices strictly ascend."""
     cuda, d = device.required(), view(dense)
     parts = [(view(indices), view(values)) for indices, values in vectors]
-    stream = device.stream_of(d, *(v for part in parts for v in part))
-    workspace = device.workspace(cuda.SCATTER_WORKSPACE, d, stream)
-    places = [(i.pointer, v.pointer, i.size) for i, v in parts]
-    wide = any(_wide(i) for i, _ in parts)
-    cuda.scatter_sum(d.dtype.char, wide, d.pointer, d.size, places, scale, workspace, stream)
+    with device.ordered(d, *(v for part in parts for v in part)) as stream:
+        workspace = device.workspace(cuda.SCATTER_WORKSPACE, d, stream)
+        places = [(i.pointer, v.pointer, i.size) for i, v in parts]
+        wide = any(_wide(i) for i, _ in parts)
+        cuda.scatter_sum(d.dtype.char, wide, d.pointer, d.size, places, scale, workspace, stream)
 
 
 # ---- indices ---------------------------------------------------------------------------------
@@ -176,7 +180,8 @@ def encode_indices(indices: Any, n: int, codec: int, out: Any) -> int:
     size = max_encoded_bytes(n, i.size, codec)
     if o.size < size and not (codec == _RICE and o.size >= _rice_bytes(i, n, i.stream)):
         raise ValueError("output array is too short")
-    return _encode_indices(i, n, codec, o.pointer, device.stream_of(i, o))
+    with device.ordered(i, o) as stream:
+        return _encode_indices(i, n, codec, o.pointer, stream)
 
 
 def _encode_indices(i: View, n: int, codec: int, out: int, stream: int) -> int:
@@ -193,7 +198,8 @@ def _encode_indices(i: View, n: int, codec: int, out: int, stream: int) -> int:
 def decode_indices(data: Any, n: int, codec: int, out: Any) -> None:
     """Decode as many indices as `out` has entries."""
     d, o = view(data), view(out)
-    _decode_indices(d.pointer, d.size, n, codec, o, device.stream_of(d, o))
+    with device.ordered(d, o) as stream:
+        _decode_indices(d.pointer, d.size, n, codec, o, stream)
 
 
 def _decode_indices(data: int, size: int, n: int, codec: int, o: View, stream: int) -> None:
@@ -223,11 +229,11 @@ def _codec_workspace(n: int, k: int, codec: int, near: View, stream: int) -> int
 def quantize(values: Any, residual: Any, value_type: int, seed: int, out: Any) -> tuple[int, int]:
     """Encode into `out`, write the error to `residual`; count saturated and non-finite values."""
     cuda, v, r, o = device.required(), view(values), _optional(residual), view(out)
-    stream = device.stream_of(v, r, o)
-    workspace = device.workspace(cuda.QUANTIZE_WORKSPACE, v, stream)
-    args = (v.pointer, r.pointer, v.size, value_type, seed, o.pointer)
-    saturated, nonfinite = cuda.quantize(*args, workspace, stream)
-    return int(saturated), int(nonfinite)
+    with device.ordered(v, r, o) as stream:
+        workspace = device.workspace(cuda.QUANTIZE_WORKSPACE, v, stream)
+        args = (v.pointer, r.pointer, v.size, value_type, seed, o.pointer)
+        saturated, nonfinite = cuda.quantize(*args, workspace, stream)
+        return int(saturated), int(nonfinite)
 
 
 def dequantize(data: Any, value_type: int, out: Any) -> None:
@@ -236,9 +242,9 @@ def dequantize(data: Any, value_type: int, out: Any) -> None:
     size = value_bytes(value_type, o.size)
     if d.size != size:
         raise MessageError(f"{o.size} values must take {size} bytes, got {d.size}")
-    stream = device.stream_of(d, o)
-    cuda.validate_values(d.pointer, value_type, o.size, stream)
-    cuda.dequantize(d.pointer, value_type, o.size, o.pointer, stream)
+    with device.ordered(d, o) as stream:
+        cuda.validate_values(d.pointer, value_type, o.size, stream)
+        cuda.dequantize(d.pointer, value_type, o.size, o.pointer, stream)
 
 
 # ---- messages --------------------------------------------------------------------------------
@@ -247,24 +253,24 @@ def dequantize(data: Any, value_type: int, out: Any) -> None:
 def encode_message(indices: Any, values: Any, n: int, codec: int, value_type: int, out: Any) -> int:
     """Encode into `out` and return the number of bytes."""
     cuda, i, v, o = device.required(), view(indices), view(values), view(out)
-    stream = device.stream_of(i, v, o)
-    payload = o.pointer + _HEADER_BYTES
-    index_bytes = _encode_indices(i, n, codec, payload, stream)
-    padded = -(-index_bytes // 8) * 8
-    cuda.fill(payload + index_bytes, 0, padded - index_bytes, stream)
-    cuda.copy(payload + padded, v.pointer, _size(v), stream)
-    fields = (n, i.size, index_bytes, codec, value_type)
-    return _seal(o.pointer, _HEADER_BYTES + padded + _size(v), fields, stream)
+    with device.ordered(i, v, o) as stream:
+        payload = o.pointer + _HEADER_BYTES
+        index_bytes = _encode_indices(i, n, codec, payload, stream)
+        padded = -(-index_bytes // 8) * 8
+        cuda.fill(payload + index_bytes, 0, padded - index_bytes, stream)
+        cuda.copy(payload + padded, v.pointer, _size(v), stream)
+        fields = (n, i.size, index_bytes, codec, value_type)
+        return _seal(o.pointer, _HEADER_BYTES + padded + _size(v), fields, stream)
 
 
 def encode_full_message(values: Any, n: int, value_type: int, out: Any) -> int:
     """Encode all n entries of a vector; `values` may already be in `out`."""
     v, o = view(values), view(out)
-    stream = device.stream_of(v, o)
-    to = o.pointer + _HEADER_BYTES
-    if v.pointer != to:
-        device.required().copy(to, v.pointer, _size(v), stream)
-    return _seal(o.pointer, _HEADER_BYTES + _size(v), (n, n, 0, _FULL, value_type), stream)
+    with device.ordered(v, o) as stream:
+        to = o.pointer + _HEADER_BYTES
+        if v.pointer != to:
+            device.required().copy(to, v.pointer, _size(v), stream)
+        return _seal(o.pointer, _HEADER_BYTES + _size(v), (n, n, 0, _FULL, value_type), stream)
 
 
 def _seal(message: int, size: int, fields: tuple[int, int, int, int, int], stream: int) -> int:
@@ -307,13 +313,13 @@ def decode_message(data: Any, indices: Any, values: Any) -> None:
     cuda, d, i, v = device.required(), view(data), view(indices), view(values)
     header = read_header(data)
     _, codec, value_type, n, k, index_bytes, _ = header
-    stream = device.stream_of(d, i, v)
-    payload, encoded = _verified(d, header, stream)
-    _decode_indices(payload, index_bytes, n, codec, i, stream)
-    if v.dtype.itemsize == 8:
-        cuda.copy(v.pointer, encoded, 8 * k, stream)
-    else:
-        cuda.dequantize(encoded, value_type, k, v.pointer, stream)
+    with device.ordered(d, i, v) as stream:
+        payload, encoded = _verified(d, header, stream)
+        _decode_indices(payload, index_bytes, n, codec, i, stream)
+        if v.dtype.itemsize == 8:
+            cuda.copy(v.pointer, encoded, 8 * k, stream)
+        else:
+            cuda.dequantize(encoded, value_type, k, v.pointer, stream)
 
 
 def decode_add_message(data: Any, dense: Any, scale: float) -> None:
@@ -322,11 +328,11 @@ def decode_add_message(data: Any, dense: Any, scale: float) -> None:
     header = read_header(data)
     _, codec, value_type, n, k, index_bytes, _ = header
     reference.check_message_fits(n, value_type, out.size, out.dtype)
-    stream = device.stream_of(out, d)
-    payload, encoded = _verified(d, header, stream)
-    workspace = _codec_workspace(n, k, codec, out, stream)
-    args = (payload, index_bytes, n, k, codec, value_type, encoded, scale, out.pointer)
-    cuda.decode_scatter_add(out.dtype.char, *args, workspace, stream)
+    with device.ordered(out, d) as stream:
+        payload, encoded = _verified(d, header, stream)
+        workspace = _codec_workspace(n, k, codec, out, stream)
+        args = (payload, index_bytes, n, k, codec, value_type, encoded, scale, out.pointer)
+        cuda.decode_scatter_add(out.dtype.char, *args, workspace, stream)
 
 
 def _optional(array: Any) -> View:

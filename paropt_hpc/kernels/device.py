@@ -50,6 +50,7 @@ __all__ = [
 ]
 
 _BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
+_LEGACY_STREAM = 1  # CuPy's handle of the default stream
 
 
 @functools.cache
@@ -303,12 +304,17 @@ def vector(array: Any) -> DeviceArray:
 
 
 def divide(array: Any, number: float) -> None:
-    """Divide an array on a GPU in place, with the operator of its own library or of CuPy."""
+    """Divide an array on a GPU in place, with the operator of its own library if it has one."""
     array = _detached(array)
-    with selected(view(array)):
-        if not hasattr(type(array), "__itruediv__"):
+    v = view(array)
+    with selected(v):
+        if hasattr(type(array), "__itruediv__"):
+            array /= number
+        elif v.contiguous and v.dtype in (np.float32, np.float64):
+            required().divide(v.dtype.char, v.pointer, number, v.size, v.stream)
+        else:
             array = cupy().asarray(array)
-        array /= number
+            array /= number
         synchronize(view(array))
 
 
@@ -418,6 +424,21 @@ def stream_of(*views: View) -> int:
     for other in {v.stream: v for v in views if v.pointer and v.stream != stream}.values():
         synchronize(other)
     return stream
+
+
+@contextlib.contextmanager
+def ordered(*views: View) -> Iterator[int]:
+    """Yield the stream of the first array, for kernels that are in order on the streams of all.
+
+    The CUDA Array Interface lets the owner of an array go on with its stream at once. So with
+    several streams, this waits for the others before the block, and for the kernels after it.
+    """
+    used = [v for v in views if v.pointer]
+    try:
+        yield stream_of(*used)
+    finally:
+        if len({v.stream or _LEGACY_STREAM for v in used}) > 1:
+            synchronize(used[0])
 
 
 class _Workspaces(threading.local):

@@ -457,3 +457,13 @@ def test_a_kernel_refuses_memory_of_the_host(gpu):
 def test_paropt_selftest_passes(monkeypatch):
     monkeypatch.setattr(selftest, "SIZES", (0, 1, 1000))
     selftest._check_cuda_module(SerialCommunicator())
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize("n", [0, 1, TILE + 1])
+def test_division_needs_no_cupy(n, dtype):
+    here = np.random.default_rng(n).standard_normal(n + 2).astype(dtype)
+    there = as_device(here)
+    device.divide(there[1:-1], 3)
+    here[1:-1] /= 3
+    same(there, here)

@@ -188,6 +188,12 @@ class Cuda:
     def fill(self, to, value, nbytes, stream):
         ctypes.memset(to, value, nbytes)
 
+    def divide(self, letter, address, divisor, n, stream):
+        on_host(address, (n,), letter)[:] /= divisor
+
+    def why_no_device(self):
+        return "the driver is too old"
+
 
 class Kernels:
     """The reference kernels, for arrays on the GPU."""
@@ -311,6 +317,45 @@ def install(monkeypatch, uuid=0):
     monkeypatch.setattr(device, "cuda_module", lambda: cuda)
     monkeypatch.setattr(memory._Device, "kernels", lambda self: Kernels())
     return cupy
+
+
+class DeviceNDArray:
+    """An array of Numba: memory and a stream, without arithmetic, `get` or `copy`."""
+
+    __module__ = "numba.cuda.cudadrv.devicearray"
+
+    def __init__(self, host, stream=None):
+        self._host, self._stream = host, stream
+        for name in "shape", "size", "ndim", "dtype", "nbytes":
+            setattr(self, name, getattr(host, name))
+
+    @property
+    def __cuda_array_interface__(self):
+        return self._host.__array_interface__ | {"stream": self._stream}
+
+    def copy_to_host(self):
+        return self._host.copy()
+
+    def __getitem__(self, key):
+        return DeviceNDArray(self._host[key], self._stream)
+
+    def __setitem__(self, key, value):
+        self._host[key] = getattr(value, "_host", value)
+
+    def __len__(self):
+        return len(self._host)
+
+
+def install_numba(monkeypatch):
+    """Install the GPU without CuPy; return ``numba.cuda``, whose ``fake`` is the `Cuda`."""
+    cuda = SimpleNamespace(
+        fake=install(monkeypatch).fake,
+        to_device=lambda host, stream=None: DeviceNDArray(host.copy(), stream),
+        device_array=lambda size, dtype: DeviceNDArray(np.empty(size, dtype)),
+    )
+    for name, module in ("cupy", None), ("numba", ModuleType("numba")), ("numba.cuda", cuda):
+        monkeypatch.setitem(sys.modules, name, module)
+    return cuda
 
 
 def real_or_fake(kind, monkeypatch):

@@ -244,15 +244,15 @@ def schedule(n: int, rank: int, size: int, segment: int, lag: int) -> Iterator[I
             )
 
 
-def ring_sum(comm: MPI.Intracomm, flat: Any, segment: int, wait: Wait) -> int:
+def ring_sum(comm: MPI.Intracomm, flat: Any, workspace: Any, segment: int, wait: Wait) -> int:
     """Sum `device.DeviceArray`s of floats over all ranks by a GPU-aware MPI, in place.
 
-    Entries are added in the same order as by the other rings. Returns the bytes sent.
+    Entries are added in the same order as by the other rings. `workspace` has at least
+    `workspace_length` entries. Returns the bytes sent.
     """
     size, itemsize = comm.Get_size(), int(flat.dtype.itemsize)
     half = min(segment, chunk_begin(flat.size, size, 1))
-    stream, length = device.view(flat).stream, workspace_length(flat.size, size, segment)
-    workspace: Any = device.DeviceArray(length, flat.dtype, flat.number)
+    stream = device.view(flat).stream
 
     def slot(item: Item) -> Any:
         begin = item.number % 2 * half

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.allreduce.ring_allreduce import ring_sum, segment_length
+from paropt_hpc.comm.allreduce.ring_allreduce import ring_sum, segment_length, workspace_length
 from paropt_hpc.comm.core._watchdog import blocking
 from paropt_hpc.comm.gpu.gpu_mpi import through_mpi
 from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
@@ -126,7 +126,7 @@ class Gpu:
     def __init__(self) -> None:
         self.staging = Staging()
         self._below = np.empty(0, np.uint8)  # pinned
-        self._above: dict[int, device.DeviceArray] = {}
+        self._above: dict[int | str, device.DeviceArray] = {}
         self._direct: bool | None = None
         self._nccl: Any = None
 
@@ -141,14 +141,18 @@ class Gpu:
         self, message: NDArray[np.uint8], near: device.View, slot: int = 0
     ) -> device.DeviceArray:
         """Copy a message to the GPU of `near`; the next call for the same slot overwrites it."""
+        kept = self._kept(slot, message.size, near)
+        device.required().copy_to_device(device.view(kept).pointer, message, near.stream)
+        return kept
+
+    def _kept(self, slot: int | str, size: int, near: device.View) -> device.DeviceArray:
+        """Return bytes on the GPU of `near`. They are reused, since cudaFree stalls the GPU."""
         cuda = device.required()
         number = cuda.device_of(near.pointer) if near.pointer else cuda.current_device()
         kept = self._above.get(slot)
-        if kept is None or kept.size < message.size or kept.number != number:
-            kept = device.DeviceArray(message.size + message.size // 2, np.uint8, number)
-            self._above[slot] = kept
-        cuda.copy_to_device(device.view(kept).pointer, message, near.stream)
-        return kept[: message.size]
+        if kept is None or kept.size < size or kept.number != number:
+            kept = self._above[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
+        return kept[:size]
 
     def direct(self, transport: Transport) -> bool:
         """Return whether all ranks pass GPU addresses to MPI; the first call is collective."""
@@ -173,8 +177,10 @@ class Gpu:
         device.synchronize(v)
         segment = segment_length(v.dtype.itemsize, STAGE_BYTES, transport.options.max_count)
         wait = partial(transport.wait, "allreduce")
+        nbytes = workspace_length(v.size, transport.size, segment) * v.dtype.itemsize
+        workspace = self._kept("ring", nbytes, v).view(v.dtype)
         with device.selected(v):
-            sent = ring_sum(transport.mpi, device.vector(array), segment, wait)
+            sent = ring_sum(transport.mpi, device.vector(array), workspace, segment, wait)
         if op == "mean":
             device.divide(array, transport.size)
         return "ring", sent

@@ -1,0 +1,33 @@
+"""A kernel is in order on the streams of all its arrays, as the CUDA Array Interface demands."""
+
+from unittest.mock import MagicMock
+
+import numpy as np
+import pytest
+from fake_gpu import DeviceNDArray
+
+from paropt_hpc.kernels import cuda, device
+
+CALLS = {
+    "add": cuda.add,
+    "topk": lambda a, b: cuda.topk(a, None, 1, a, b),
+    "scatter_add": lambda a, b: cuda.scatter_add(a, a, b, 1.0),
+    "scatter_sum": lambda a, b: cuda.scatter_sum(a, [(a, b)], 1.0),
+    "decode_indices": lambda a, b: cuda.decode_indices(a, 100, 1, b),
+    "few_bits_encode": lambda a, b: cuda.few_bits_encode([a], None, a, 4, b),
+    "few_bits_combine": lambda a, b: cuda.few_bits_combine(a, None, a, 4, b),
+    "crc32": lambda a, b: cuda.encode_full_message(a, 8, 1, b),
+}
+
+
+@pytest.mark.parametrize("kernel", CALLS)
+@pytest.mark.parametrize("other", [7, 8])
+def test_only_a_second_stream_costs_waits(monkeypatch, kernel, other):
+    module = MagicMock()
+    monkeypatch.setattr(device, "cuda_module", lambda: module)
+    monkeypatch.setattr(device, "workspace", lambda *_: 0)
+    CALLS[kernel](*(DeviceNDArray(np.zeros(8, "f4"), stream) for stream in (7, other)))
+    names = (kernel, "synchronize")
+    calls = [(name, args[-1]) for name, args, _ in module.method_calls if name in names]
+    expected = [("synchronize", 8), (kernel, 7), ("synchronize", 7)]
+    assert calls == (expected if other == 8 else [(kernel, 7)])
