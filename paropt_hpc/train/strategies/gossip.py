@@ -34,7 +34,7 @@ from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.kernels.arrays import Array, all_finite, clip, namespace, norm, to_host
+from paropt_hpc.kernels.arrays import Array, all_finite, clip, copied, namespace, norm, to_host
 from paropt_hpc.kernels.few_bits import BITS
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.train.optimisation import TrainConfig
@@ -181,7 +181,7 @@ class Mixing(Strategy):
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a copy; collective."""
         self._compare_steps()
-        mean = params.copy()
+        mean = copied(params)
         self.comm.allreduce(mean, "mean")
         return mean
 
