@@ -9,6 +9,7 @@ import torch
 
 from paropt_hpc.comm.gpu.gpu_allreduce import Staging
 from paropt_hpc.kernels import device
+from paropt_hpc.torch.compression import gpu
 
 SIDE_STREAM = 77
 
@@ -33,3 +34,21 @@ def test_a_parameter_is_an_array(cuda):
     assert device.is_device(param)
     device.divide(param, 4)
     assert device.as_host(param).tolist() == [0.25, 0.25]
+
+
+def test_nvrtc_replaces_kernels_that_were_built_for_another_gpu(monkeypatch):
+    def check(kernels, device):
+        if kernels in broken:
+            raise RuntimeError(f"{kernels} has no kernel image")
+
+    monkeypatch.setattr(gpu, "cuda_module", lambda: "built")
+    monkeypatch.setattr(gpu, "Nvrtc", lambda major: SimpleNamespace(version="12.8"))
+    monkeypatch.setattr(gpu, "DriverKernels", lambda *_: "compiled")
+    monkeypatch.setattr(gpu, "KernelPasses", lambda device, kernels: kernels)
+    monkeypatch.setattr(gpu, "check_kernels", check)
+    choose, broken = gpu.checked_kernels.__wrapped__, []
+    for expected in "built", "compiled":
+        assert choose(torch.device("cpu"))[0] == expected
+        broken.append(expected)
+    with pytest.raises(RuntimeError, match=r"compiled has no .* built has no"):
+        choose(torch.device("cpu"))

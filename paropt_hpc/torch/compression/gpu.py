@@ -1,6 +1,6 @@
 """Chooses what compresses on a device: our CUDA kernels, once they have matched the host.
 
-They come from `_cuda` where that is built, and otherwise from NVRTC. The project's tests run them
+They come from `_cuda` where that fits the GPU, else from NVRTC. The project's tests run them
 only emulated, so each process checks them on its own GPU before it trusts them with a gradient.
 
 The tests bound the work, without NCCL and whitening. A quantized chunk of up to 6.6 million entries
@@ -89,14 +89,23 @@ def _why_not(device: torch.device) -> str:
 @functools.cache
 def checked_kernels(device: torch.device) -> tuple[KernelPasses, str]:
     """Return the kernels and where they come from; raise unless all variants are right."""
-    kernels: Any = cuda_module()
-    origin = "built with the package"
-    if kernels is None:
+    unfit = ""
+    if (built := cuda_module()) is not None:
+        try:
+            return _checked(built, device, "built with the package")
+        except Exception as error:  # as from a wheel for other GPUs, or for a newer driver
+            unfit = str(error)
+    try:
         nvrtc = Nvrtc(cuda_version(device) or 0)
-        kernels, origin = (
-            DriverKernels(nvrtc, device.index or 0),
-            f"compiled by NVRTC {nvrtc.version}",
-        )
+        kernels = DriverKernels(nvrtc, device.index or 0)
+        return _checked(kernels, device, f"compiled by NVRTC {nvrtc.version}")
+    except Exception as error:
+        if unfit:
+            raise RuntimeError(f"with NVRTC, {error}; as built, {unfit}") from error
+        raise
+
+
+def _checked(kernels: Any, device: torch.device, origin: str) -> tuple[KernelPasses, str]:
     passes = KernelPasses(device, kernels)
     check_kernels(passes, device)
     return passes, f"{origin}, and checked"
