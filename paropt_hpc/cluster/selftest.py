@@ -4,6 +4,7 @@ The results of the collectives have closed forms, so no rank builds the inputs o
 """
 
 import importlib.util
+import logging
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -58,9 +59,8 @@ def run_selftest(comm: Communicator) -> list[Check]:
         ("gather_scalars", lambda: _check_scalars(comm)),
         ("broadcast", lambda: _check_broadcast(comm)),
     ]
-    if comm.gather_scalars(device.count() > 0).all():
-        checks.append(("CUDA: topk, index_codec, reduce", partial(_check_cuda_module, comm)))
-    return [_run(comm, name, check) for name, check in [*checks, *collectives, *_on_gpu(comm)]]
+    checks += [*collectives, *_on_gpu_arrays(comm)]
+    return [_run(comm, name, check) for name, check in [*checks, *_on_gpu(comm)]]
 
 
 def _algorithms(comm: Communicator) -> list[str]:
@@ -70,6 +70,22 @@ def _algorithms(comm: Communicator) -> list[str]:
         names += [*comm.shape.algorithms(), "hierarchical"]  # that one runs on any layout
         names += ["shared"] if comm.size == 1 else []
     return list(dict.fromkeys(names))
+
+
+def _on_gpu_arrays(comm: Communicator) -> list[tuple[str, Callable[[], None]]]:
+    """Return the checks of `_cuda`, or say why a GPU goes without them; collective."""
+    reasons = comm.gather_texts(device.why_none())
+    if not any(reasons):
+        return [
+            ("CUDA: topk, index_codec, reduce", partial(_check_cuda_module, comm)),
+            ("allreduce on GPUs", partial(_check_gpu_allreduce, comm)),
+        ]
+    if comm.gather_scalars(cuda_driver.has_gpu()).any() and comm.rank == 0:
+        rank = next(rank for rank, reason in enumerate(reasons) if reason)
+        logging.getLogger(__name__).warning(
+            "paropt: arrays of CuPy and Numba are not checked: on rank %d, %s", rank, reasons[rank]
+        )
+    return []
 
 
 def _on_gpu(comm: Communicator) -> list[tuple[str, Callable[[], object]]]:
@@ -212,20 +228,38 @@ def _check_residual() -> None:
             _same("residual + sent", kept, expected)
 
 
+@contextmanager
+def _own_gpu(comm: Communicator) -> Iterator[None]:
+    """Make this rank's GPU the current one inside the block; collective."""
+    module, number = device.required(), local_device(comm, device.count())
+    with comm.raise_on_all_ranks():
+        before = module.current_device()
+        module.set_device(number)
+    try:
+        yield
+    finally:
+        module.set_device(before)
+
+
 def _check_cuda_module(comm: Communicator) -> None:
     """Check the kernels for GPU arrays, which need neither PyTorch nor CuPy."""
-    module = device.required()
-    before = module.current_device()
-    module.set_device(local_device(comm, device.count()))
-    try:
+    with _own_gpu(comm):
         for gradient in _gradients():
             got = _sparse_step(gradient, device.as_device)
             with _reference():
                 expected = _sparse_step(gradient, np.copy)
             for name, array in got.items():
                 _same(name, device.as_host(array), expected[name])
-    finally:
-        module.set_device(before)
+
+
+def _check_gpu_allreduce(comm: Communicator) -> None:
+    offsets, places = _offsets_and_places(comm, SIZES[-1])
+    with _own_gpu(comm):
+        with comm.raise_on_all_ranks():  # a GPU that runs no kernel must not stall the others
+            buffer: Any = device.as_device(2.0 * (offsets + places))
+            device.divide(buffer, 2)
+        comm.allreduce(buffer, "mean")
+        _same("the mean", device.as_host(buffer), offsets + (comm.size - 1) / 2)
 
 
 def _sparse_step(gradient: NDArray[Any], copy: Callable[[NDArray[Any]], Any]) -> dict[str, Any]:

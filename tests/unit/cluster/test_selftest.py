@@ -76,6 +76,15 @@ def test_the_gpu_is_checked_without_pytorch(monkeypatch):
     assert "sum differs" in faults()[0]
 
 
+def test_a_gpu_that_cannot_be_checked_is_reported(monkeypatch, caplog):
+    fake_gpu.install(monkeypatch)
+    monkeypatch.setattr(fake_gpu, "GPUS", 0)
+    for has_gpu in False, True:
+        monkeypatch.setattr(selftest.cuda_driver, "has_gpu", lambda answer=has_gpu: answer)
+        assert not selftest._on_gpu_arrays(SerialCommunicator())
+        assert ("the driver is too old" in caplog.text) == has_gpu
+
+
 THREADS = """
 import os, sys
 from paropt_hpc.cluster import selftest
