@@ -28,6 +28,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tempfile
 from concurrent.futures import Future, ThreadPoolExecutor
 from copy import copy
 from functools import cache
@@ -76,6 +77,17 @@ Copyright Free Software Foundation, Inc.
 License: GPL-3.0-or-later WITH GCC-exception-3.1
 Source and license texts: https://gcc.gnu.org
 """
+CUDA_NOTICE = """The module _cuda contains the NVIDIA CUDA runtime (libcudart_static.a), unmodified.
+Copyright NVIDIA Corporation
+The license of this package does not cover it. It is distributed under the CUDA Toolkit End User
+License Agreement, which lists it in Attachment A: https://docs.nvidia.com/cuda/eula/
+"""
+# The newest features that the kernels use.
+COMPILER_PROBE = """#include <optional>
+using Ints = int __attribute__((vector_size(16)));
+Ints converted(std::optional<int> x) { return __builtin_convertvector(Ints{*x}, Ints); }
+"""
+OLDEST_GCC = 9
 
 
 def extensions() -> list[Extension]:
@@ -95,10 +107,40 @@ def expanded(patterns: list[str]) -> list[str]:
     return [path for pattern in patterns for path in sorted(glob(f"csrc/{pattern}"))]
 
 
+def is_selected(name: str) -> bool:
+    """Return whether PAROPT_BUILD_ONLY admits a module."""
+    return os.environ.get("PAROPT_BUILD_ONLY") in (None, "", name)
+
+
+def check_compiler() -> None:
+    """Exit with the remedy if the compiler would fail in the middle of the build."""
+    describe(CXX)  # a missing or broken one has another remedy
+    flags = [*shlex.split(os.environ.get("CXXFLAGS", "")), *EXTRA_FLAGS, "-std=c++17", "-w"]
+    with tempfile.TemporaryDirectory() as folder:
+        (source := Path(folder, "probe.cpp")).write_text(COMPILER_PROBE)
+        command = [*CXX, *flags, "-c", str(source), "-o", f"{source}.o"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if (version := gcc_version(*CXX)) and version < OLDEST_GCC:
+        found = f"is GCC {version}, which is too old"
+    elif done.returncode != 0:
+        found = f"fails on a test program ({first_error(done.stderr)})"
+    else:
+        return
+    sys.exit(
+        f"{shlex.join(CXX)} {found}; load GCC {OLDEST_GCC} or newer and set CXX=g++ (on RHEL 8: "
+        "dnf install gcc-toolset-13, then source /opt/rh/gcc-toolset-13/enable)"
+    )
+
+
+def first_error(output: str) -> str:
+    """Return the line with a compiler's first error."""
+    return next((line for line in output.splitlines() if "error: " in line), "")
+
+
 def prepare(ext: Extension) -> bool:
     """Find the compiler of a module. Return False, and print the reason, if it is left out."""
     name = ext.name.rpartition(".")[2]
-    if os.environ.get("PAROPT_BUILD_ONLY") not in (None, "", name):
+    if not is_selected(name):
         return False
     ext.cxx, ext.extra_compile_args, ext.extra_link_args = CXX, [], [*EXTRA_FLAGS]
     if name == "_native":
@@ -207,8 +249,7 @@ def describe(cxx: list[str]) -> str:
     environment = {name: value for name, value in os.environ.items() if name != "MAKEFLAGS"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     if done.returncode != 0:
-        reason = next((line for line in done.stderr.splitlines() if "error: " in line), "")
-        raise CompileError(f"{shlex.join(command)} fails: {reason}")
+        raise CompileError(f"{shlex.join(command)} fails: {first_error(done.stderr)}")
     return hashlib.sha256((done.stdout + done.stderr).encode()).hexdigest()
 
 
@@ -265,6 +306,8 @@ class Build(build):
         record_commit(self.build_lib)
         if MPI_PREFIXES:
             bundle_openmp(Path(self.build_lib, "paropt_hpc"))
+        if glob("paropt_hpc/_cuda*.so", root_dir=self.build_lib):
+            Path(self.build_lib, "paropt_hpc", "_cuda.NOTICE").write_text(CUDA_NOTICE)
         for name in expanded(RUN_TIME_SOURCES):
             target = Path(self.build_lib, "paropt_hpc", "kernels", name)
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -275,6 +318,8 @@ class BuildExt(build_ext):
     """Compile the files of all modules in parallel, and only those that have changed."""
 
     def run(self) -> None:
+        if is_selected("_native"):
+            check_compiler()
         self.extensions = [ext for ext in self.extensions if prepare(ext)]
         self.force = True  # link always: it is quick, and its options may have changed
         super().run()

@@ -12,7 +12,7 @@ permissions:
 jobs:
   wheels:
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:

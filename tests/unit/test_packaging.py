@@ -197,6 +197,22 @@ def test_a_wrapper_without_mpi_is_named_with_the_reason(clone, tmp_path):
     assert re.search(r"PAROPT_BUILD_MPI=1: .*mpi\.h: No such file or directory\n$", done.stdout)
 
 
+@pytest.mark.parametrize(
+    ("flags", "found"),
+    [("-U__GNUC__ -D__GNUC__=8", "is GCC 8"), ("-std=c++14", "fails on a test program")],
+)
+def test_an_old_compiler_gets_one_line_before_the_build(clone, tmp_path, flags, found):
+    done = build(clone, CXX=str(script(tmp_path / "old", f'exec {CXX} "$@" {flags}')))
+    assert done.returncode == 1
+    assert re.search(f"old {found}.*GCC 9 or newer.*gcc-toolset.*\n$", done.stdout)
+    assert "compiling" not in done.stdout
+
+
+def test_a_failure_to_precompile_does_not_stop_the_build(clone):
+    (clone / "csrc/base/precompiled.hpp").write_text("#error\n")
+    assert "topk" in compiled(build(clone, PAROPT_BUILD_MPI="0"))
+
+
 @pytest.mark.skipif(GPU, reason="with an NVIDIA device _cuda is built")
 def test_without_a_gpu_cuda_is_compiled_only_when_asked_for(clone, tmp_path):
     script(tmp_path / "bin/nvcc", f"touch {tmp_path}/called; exit 1")

@@ -122,8 +122,20 @@ def with_torch(mpich: Environment) -> Environment:
 def test_it_has_both_abis_and_no_mpi_library(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         binaries = {name.partition(".")[0] for name in archive.namelist() if ".so" in name}
-    expected = ["_native", "_abi/mpich/_mpi", "_abi/openmpi/_mpi", "_openmp/libgomp"]
+    expected = ["_native", "_cuda", "_abi/mpich/_mpi", "_abi/openmpi/_mpi", "_openmp/libgomp"]
     assert binaries == {f"paropt_hpc/{name}" for name in expected}
+
+
+def test_it_is_small_and_has_the_notices_of_both_runtimes(wheel: Path) -> None:
+    assert wheel.stat().st_size < 50e6
+    with zipfile.ZipFile(wheel) as archive:
+        assert b"NVIDIA" in archive.read("paropt_hpc/_cuda.NOTICE")
+        assert b"GCC" in archive.read("paropt_hpc/_openmp/NOTICE")
+
+
+def test_cuda_imports_without_a_gpu(bare: Environment) -> None:
+    script = "from paropt_hpc import _cuda; print(_cuda.device_count())"
+    assert bare.run("python", "-c", script, CUDA_VISIBLE_DEVICES="") == "0"
 
 
 @pytest.mark.parametrize("library", ["mpich", "openmpi", "debian_mpich", "debian_openmpi"])
