@@ -28,8 +28,10 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from concurrent.futures import ThreadPoolExecutor
+import tempfile
+from concurrent.futures import Future, ThreadPoolExecutor
 from copy import copy
+from functools import cache
 from glob import glob
 from pathlib import Path
 
@@ -42,18 +44,10 @@ from setuptools.errors import CompileError
 
 SOURCES = {
     "_cuda": ["bindings/cuda.cpp", "cuda/*.cu"],  # first: nvcc takes longest
-    "_native": [
-        "bindings/native.cpp",
-        "bindings/population.cpp",
-        "bindings/block_sync.cpp",
-        "bindings/few_bits.cpp",
-        "bindings/low_rank.cpp",
-        "base/*.cpp",
-        "kernels/*/*.cpp",
-        "search/*.cpp",
-    ],
-    "_mpi": ["bindings/mpi*.cpp", "base/*.cpp", "collectives/*.cpp"],
+    "_native": ["bindings/native.cpp", "base/*.cpp", "kernels/*/*.cpp", "search/*.cpp"],
+    "_mpi": ["bindings/mpi.cpp", "base/*.cpp", "collectives/*.cpp"],
 }
+PRECOMPILED = "csrc/base/precompiled.hpp"
 # The package keeps these, for NVRTC to compile where `_cuda` is not built.
 RUN_TIME_SOURCES = [
     "cuda/few_bits.cu",
@@ -68,6 +62,8 @@ CXX = shlex.split(os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c
 # Fused multiply-adds would round differently from the reference implementations.
 CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidden", "-Icsrc"]
 CXX_FLAGS += ["-fno-math-errno"]  # loops with square roots vectorize
+# GCC collects its garbage less often. That changes no code.
+GCC_FLAGS = ["--param=ggc-min-heapsize=524288"]
 EXTRA_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_FLAGS", ""))
 CXX_FLAGS += ["-Wall", "-Wextra", *EXTRA_FLAGS]
 BINDING_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_BINDING_FLAGS", ""))
@@ -81,6 +77,17 @@ Copyright Free Software Foundation, Inc.
 License: GPL-3.0-or-later WITH GCC-exception-3.1
 Source and license texts: https://gcc.gnu.org
 """
+CUDA_NOTICE = """The module _cuda contains the NVIDIA CUDA runtime (libcudart_static.a), unmodified.
+Copyright NVIDIA Corporation
+The license of this package does not cover it. It is distributed under the CUDA Toolkit End User
+License Agreement, which lists it in Attachment A: https://docs.nvidia.com/cuda/eula/
+"""
+# The newest features that the kernels use.
+COMPILER_PROBE = """#include <optional>
+using Ints = int __attribute__((vector_size(16)));
+Ints converted(std::optional<int> x) { return __builtin_convertvector(Ints{*x}, Ints); }
+"""
+OLDEST_GCC = 9
 
 
 def extensions() -> list[Extension]:
@@ -100,10 +107,40 @@ def expanded(patterns: list[str]) -> list[str]:
     return [path for pattern in patterns for path in sorted(glob(f"csrc/{pattern}"))]
 
 
+def is_selected(name: str) -> bool:
+    """Return whether PAROPT_BUILD_ONLY admits a module."""
+    return os.environ.get("PAROPT_BUILD_ONLY") in (None, "", name)
+
+
+def check_compiler() -> None:
+    """Exit with the remedy if the compiler would fail in the middle of the build."""
+    describe(CXX)  # a missing or broken one has another remedy
+    flags = [*shlex.split(os.environ.get("CXXFLAGS", "")), *EXTRA_FLAGS, "-std=c++17", "-w"]
+    with tempfile.TemporaryDirectory() as folder:
+        (source := Path(folder, "probe.cpp")).write_text(COMPILER_PROBE)
+        command = [*CXX, *flags, "-c", str(source), "-o", f"{source}.o"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if (version := gcc_version(*CXX)) and version < OLDEST_GCC:
+        found = f"is GCC {version}, which is too old"
+    elif done.returncode != 0:
+        found = f"fails on a test program ({first_error(done.stderr)})"
+    else:
+        return
+    sys.exit(
+        f"{shlex.join(CXX)} {found}; load GCC {OLDEST_GCC} or newer and set CXX=g++ (on RHEL 8: "
+        "dnf install gcc-toolset-13, then source /opt/rh/gcc-toolset-13/enable)"
+    )
+
+
+def first_error(output: str) -> str:
+    """Return the line with a compiler's first error."""
+    return next((line for line in output.splitlines() if "error: " in line), "")
+
+
 def prepare(ext: Extension) -> bool:
     """Find the compiler of a module. Return False, and print the reason, if it is left out."""
     name = ext.name.rpartition(".")[2]
-    if os.environ.get("PAROPT_BUILD_ONLY") not in (None, "", name):
+    if not is_selected(name):
         return False
     ext.cxx, ext.extra_compile_args, ext.extra_link_args = CXX, [], [*EXTRA_FLAGS]
     if name == "_native":
@@ -212,9 +249,17 @@ def describe(cxx: list[str]) -> str:
     environment = {name: value for name, value in os.environ.items() if name != "MAKEFLAGS"}
     done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     if done.returncode != 0:
-        reason = next((line for line in done.stderr.splitlines() if "error: " in line), "")
-        raise CompileError(f"{shlex.join(command)} fails: {reason}")
+        raise CompileError(f"{shlex.join(command)} fails: {first_error(done.stderr)}")
     return hashlib.sha256((done.stdout + done.stderr).encode()).hexdigest()
+
+
+@cache
+def gcc_version(*cxx: str) -> int | None:
+    """Return the major version of GCC; None for other compilers, most of which pose as one."""
+    command = [*cxx, "-dM", "-E", "-xc++", os.devnull]
+    macros = subprocess.run(command, capture_output=True, text=True, check=False).stdout
+    found = re.search(r"__GNUC__ (\d+)", macros)
+    return int(found[1]) if found and not re.search("__clang__|__EDG", macros) else None
 
 
 def cuda_arch_flags() -> list[str]:
@@ -261,6 +306,8 @@ class Build(build):
         record_commit(self.build_lib)
         if MPI_PREFIXES:
             bundle_openmp(Path(self.build_lib, "paropt_hpc"))
+        if glob("paropt_hpc/_cuda*.so", root_dir=self.build_lib):
+            Path(self.build_lib, "paropt_hpc", "_cuda.NOTICE").write_text(CUDA_NOTICE)
         for name in expanded(RUN_TIME_SOURCES):
             target = Path(self.build_lib, "paropt_hpc", "kernels", name)
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -271,6 +318,8 @@ class BuildExt(build_ext):
     """Compile the files of all modules in parallel, and only those that have changed."""
 
     def run(self) -> None:
+        if is_selected("_native"):
+            check_compiler()
         self.extensions = [ext for ext in self.extensions if prepare(ext)]
         self.force = True  # link always: it is quick, and its options may have changed
         super().run()
@@ -279,8 +328,10 @@ class BuildExt(build_ext):
         jobs = int(os.environ.get("PAROPT_BUILD_JOBS") or len(os.sched_getaffinity(0)))
         pool = ThreadPoolExecutor(jobs)
         try:
-            for ext in self.extensions:
-                ext.objects = [pool.submit(self.compile, ext, source) for source in ext.sources]
+            # Queued first, so that no thread waits for a header that none is compiling.
+            headers = [pool.submit(self.precompile, ext) for ext in self.extensions]
+            for ext, header in zip(self.extensions, headers, strict=True):
+                ext.objects = [pool.submit(self.compile, ext, one, header) for one in ext.sources]
             super().build_extensions()
         finally:
             pool.shutdown(cancel_futures=True)
@@ -296,21 +347,35 @@ class BuildExt(build_ext):
         finally:
             self.compiler.compiler_cxx = python_cxx
 
-    def compile(self, ext: Extension, source: str) -> str:
+    def precompile(self, ext: Extension) -> list[str]:
+        """Precompile the system headers, with GCC only; return the flags that include them."""
+        if ext.name.endswith("_cuda") or not gcc_version(*ext.cxx):
+            return []
+        try:
+            header = self.compile(ext, PRECOMPILED).removesuffix(".gch")
+        except CompileError:  # it only saves time, and a wrapper may take nothing but sources
+            return []
+        shutil.copy2(PRECOMPILED, header)  # GCC reads this if it cannot use the precompiled one
+        return ["-include", header]
+
+    def compile(self, ext: Extension, source: str, header: Future[list[str]] | None = None) -> str:
         """Compile a source if needed; return its object file, in a folder for these flags."""
         if source.endswith(".cu"):
             command, headers = [ext.nvcc, *NVCC_FLAGS, *cuda_arch_flags()], []
         else:
             command = ext.cxx + self.compiler.compiler_so_cxx[len(CXX) :] + CXX_FLAGS
+            command += GCC_FLAGS if gcc_version(*ext.cxx) else []
             # Not part of the folder's name: their path changes with every isolated build.
             headers = PYTHON_HEADERS
         command += ext.extra_compile_args
         bindings = pybind11.__version__ if source.startswith("csrc/bindings/") else ""
         command += BINDING_FLAGS if bindings else []
         digest = hashlib.sha256(f"{command} {ext.toolchain} {bindings}".encode()).hexdigest()[:12]
-        target = Path(self.build_temp, digest, f"{source}.o")
+        target = Path(self.build_temp, digest, source + (".gch" if source == PRECOMPILED else ".o"))
         if is_current(target):
             return str(target)
+        if header and not bindings:  # Python.h must precede all system headers
+            command += header.result()
         # With its newline in one write, or the lines of two threads could mix.
         print(f"compiling {source} for {ext.name}\n", end="", flush=True)
         target.parent.mkdir(parents=True, exist_ok=True)
