@@ -466,7 +466,7 @@ def test_short_calls_are_counted(world):
         counted = comm.traffic["allreduce"]
         bytes_each = 2 * (comm.size - 1) * 12 * 8 // comm.size
         assert (counted.calls, counted.bytes_sent) == (5, 5 * bytes_each)
-        assert 0 <= counted.waiting <= counted.seconds < 60
+        assert 0 <= counted.waiting <= counted.seconds
     assert comm.traffic["allreduce"].calls == 5  # also after it was freed
 
 

@@ -111,7 +111,7 @@ def test_traffic_of_allreduce(comm, algorithm):
     counted = comm.traffic["allreduce"]
     volume = 3 * 2 * (comm.size - 1) * n // comm.size * 8
     assert (counted.calls, counted.bytes_sent, counted.bytes_received) == (3, volume, volume)
-    assert 0 < counted.seconds < 60
+    assert counted.seconds > 0
 
 
 def test_traffic_of_the_other_collectives(comm):

@@ -1,13 +1,13 @@
 """Over an emulated link ranks behave as if each were alone on its host.
 
-The tests check only lower bounds of time: the machine may be busy.
+Each rank has a fake clock, which counts how long the link has delayed it.
 """
 
-import time
 from contextlib import contextmanager
 
 import numpy as np
 import pytest
+from fake_clock import link_clock
 
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.mailbox import Mailbox
@@ -21,7 +21,12 @@ TOLERANCE = 2e-4  # a remaining wait that is too short to sleep
 
 
 @pytest.fixture
-def comm(world, monkeypatch):
+def clock(monkeypatch):
+    return link_clock(monkeypatch)
+
+
+@pytest.fixture
+def comm(world, clock, monkeypatch):
     monkeypatch.setenv("PAROPT_LINK", "80Mbit,1ms")
     with Communicator(world) as made:
         yield made
@@ -40,20 +45,20 @@ def test_every_rank_is_a_node(comm, report_faults):
 
 
 @contextmanager
-def takes_at_least(seconds, faults):
-    begun = time.perf_counter()
+def takes_at_least(clock, seconds, faults):
+    begun = clock.now
     yield
-    taken = time.perf_counter() - begun
-    if taken < seconds - TOLERANCE:
+    taken = clock.now - begun
+    if not seconds - TOLERANCE <= taken < 1:  # a time of the real clock would be far later
         faults.append(f"took {taken:.4f} s of at least {seconds:.4f}")
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "mpi", "auto"])
 @pytest.mark.parametrize("background", [False, True])
-def test_allreduce_takes_the_time_of_the_link(comm, report_faults, algorithm, background):
+def test_allreduce_takes_the_time_of_the_link(comm, clock, report_faults, algorithm, background):
     faults, size = [], comm.size
     buffer = np.full(N, comm.rank + 1, np.float32)
-    with takes_at_least(LATENCY + 2 * (size - 1) / size * 4 * N * BYTE, faults):
+    with takes_at_least(clock, LATENCY + 2 * (size - 1) / size * 4 * N * BYTE, faults):
         if background:
             comm.iallreduce(buffer, algorithm=algorithm).wait()
         else:
@@ -63,48 +68,46 @@ def test_allreduce_takes_the_time_of_the_link(comm, report_faults, algorithm, ba
     report_faults(faults)
 
 
-def test_collectives_take_the_time_of_the_link(comm, report_faults):
+def test_collectives_take_the_time_of_the_link(comm, clock, report_faults):
     faults, others = [], comm.size - 1
     message = np.full(4 * N, comm.rank, np.uint8)
-    with takes_at_least(4 * N * others * BYTE + LATENCY, faults):
+    with takes_at_least(clock, 4 * N * others * BYTE + LATENCY, faults):
         found = comm.allgather_bytes(message)
     if [part[0] for part in found] != list(range(comm.size)):
         faults.append("messages are wrong")
-    with takes_at_least(LATENCY, faults):
+    with takes_at_least(clock, LATENCY, faults):
         comm.gather_scalars(1.0)
-    with takes_at_least(4 * N * BYTE + LATENCY, faults):
+    with takes_at_least(clock, 4 * N * BYTE + LATENCY, faults):
         comm.neighbor_exchange(np.zeros(N, np.float32), topology.ring(comm.size))
     report_faults(faults)
 
 
-def test_messages_take_the_time_of_the_link(comm, report_faults):
+def test_messages_take_the_time_of_the_link(comm, clock, report_faults):
     faults, buffer = [], np.full(N, comm.rank, np.float32)
     if comm.rank == 0:
-        with takes_at_least(2 * (4 * N * BYTE + LATENCY), faults):  # there and back
+        with takes_at_least(clock, 4 * N * BYTE + LATENCY, faults):
             comm.send(buffer, 1)
-            comm.recv(buffer, 1)
+        comm.recv(buffer, 1)
         faults += [] if (buffer == 1).all() else ["a message is wrong"]
     elif comm.rank == 1:
         there = np.empty_like(buffer)
         comm.recv(there, 0)
-        comm.send(buffer, 0)
+        with takes_at_least(clock, 4 * N * BYTE + LATENCY, faults):
+            comm.send(buffer, 0)
         faults += [] if (there == 0).all() else ["a message is wrong"]
     report_faults(faults)
 
 
-def test_messages_to_one_rank_share_its_link(comm, report_faults):
-    from mpi4py import MPI
-
+def test_messages_to_one_rank_share_its_link(comm, clock, report_faults):
     faults, mail = [], Mailbox(comm)
-    with takes_at_least(4 * N * (comm.size - 1) * BYTE, faults):
-        MPI.COMM_WORLD.Barrier()  # not emulated; no rank sends before all clocks run
+    messages = comm.size - 1 if comm.rank == 0 else 1
+    with takes_at_least(clock, messages * 4 * N * BYTE, faults):
         if comm.rank == 0:
             for source in range(1, comm.size):
                 mail.receive_bytes(source, 1)
         else:
             mail.send(0, 1, np.zeros(N, np.float32))
             mail.flush()
-        comm.barrier()
     report_faults(faults)
 
 

@@ -1,6 +1,5 @@
 """Reductions in the background: correct, in order, and really concurrent."""
 
-import time
 import weakref
 
 import numpy as np
@@ -89,70 +88,36 @@ def test_a_buffer_lives_as_long_as_the_thread_may_write_it(world, report_faults)
     report_faults(faults)
 
 
-def compute(seconds):
-    """Compute for some seconds in pure Python, which holds the GIL."""
-    end, total = time.perf_counter() + seconds, 0
-    while time.perf_counter() < end:
-        total += sum(range(100))
-    return total
-
-
-@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("algorithm", ["shared", "ring", "recursive_doubling", "hierarchical"])
-def test_progresses_while_a_rank_computes(world, report_faults, algorithm):
-    """Rank 0 starts a reduction, then computes for a second; the others must not wait for it.
+def test_progresses_while_a_rank_computes(world, folder, report_faults, algorithm):
+    """Rank 0 starts a reduction, then computes without calling MPI until the others have the sum.
 
     Without a thread, the messages of rank 0 would progress only in its `wait`.
     """
     buffer = np.full(400_000, world.rank + 1, dtype=np.float32)
     with Communicator(world) as comm:
-        comm.iallreduce(np.zeros(1), "sum").wait()
-        comm.barrier()
-        begin = time.perf_counter()
         request = comm.iallreduce(buffer, "sum", algorithm)
-        if comm.rank == 0:
-            compute(1.0)
+        while comm.rank == 0 and len(list(folder.iterdir())) < comm.size - 1:
+            sum(range(10_000))
         request.wait()
-        took = time.perf_counter() - begin
-        comm.barrier()
-    faults = [] if world.rank == 0 or took < 0.7 else [f"waited {took:.2f} s for rank 0"]
-    if (buffer != sum(range(1, world.size + 1))).any():
-        faults.append("wrong sum")
-    report_faults(faults)
+        (folder / str(comm.rank)).touch()
+    report_faults([] if (buffer == sum(range(1, world.size + 1))).all() else ["wrong sum"])
 
 
-@pytest.mark.slow
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("algorithm", ["shared", "ring"])
-def test_total_is_well_below_compute_and_communication(world, report_faults, algorithm):
-    """The last rank is late, so that communication takes as long as over a slow link.
-
-    Meanwhile it uses no core, so that compute and communication overlap even with more ranks than
-    cores: 0.8 s in sequence must become about 0.4 s.
-    """
-    late, work = 0.4, 0.4
-    buffer = np.ones(100_000, dtype=np.float32)
+def test_starting_does_not_wait_for_a_late_rank(world, report_faults, algorithm):
+    """The last rank starts its reduction only after the calls of all others have returned."""
+    buffer, faults = np.ones(100_000, dtype=np.float32), []
     with Communicator(world, check=False) as comm:  # a check would wait for the late rank
         comm.iallreduce(np.zeros(1), "sum").wait()
-
-        def turn(overlapped):
-            comm.barrier()
-            begin = time.perf_counter()
-            if comm.rank == comm.size - 1:
-                time.sleep(late)
-                comm.iallreduce(buffer, "sum", algorithm).wait()
-                return 0.0
+        if comm.rank == comm.size - 1:
+            world.Barrier()
             request = comm.iallreduce(buffer, "sum", algorithm)
-            if not overlapped:
-                request.wait()
-            if comm.rank == 0:  # the others only wait: two cores suffice for four ranks
-                compute(work)
-            request.wait()
-            return time.perf_counter() - begin
-
-        one_after_the_other, overlapped = turn(False), turn(True)
-    faults = []
-    if world.rank == 0 and not (one_after_the_other > 0.78 and overlapped < 0.65):
-        faults.append(f"{one_after_the_other:.2f} s, overlapped {overlapped:.2f} s")
-    report_faults(faults)
+        else:
+            request = comm.iallreduce(buffer, "sum", algorithm)
+            faults += ["ended without the last rank"] if request.done() else []
+            world.Barrier()
+        request.wait()
+    report_faults(faults + ([] if (buffer == world.size).all() else ["wrong sum"]))

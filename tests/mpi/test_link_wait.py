@@ -21,7 +21,7 @@ def test_python_hardly_polls(comm, monkeypatch, mode):
     if mode == "hurried":
         threading.Timer(0.05, idle.set, [True]).start()
     time.sleep(0.2 * (comm.rank == 1))
-    incoming, began = np.empty((comm.size, 1000), np.uint8), time.perf_counter()
+    incoming = np.empty((comm.size, 1000), np.uint8)
     comm.swap([np.full(1000, comm.rank, np.uint8)] * comm.size, list(incoming), idle=idle)
     assert incoming.mean(1).tolist() == list(range(comm.size))
-    assert module is None or len(polls) < 12 * comm.size + 100 * (time.perf_counter() - began)
+    assert module is None or len(polls) < 12 * comm.size

@@ -1,7 +1,5 @@
 """Messages between two ranks, and subgroups that only their members create."""
 
-import time
-
 import numpy as np
 import pytest
 
@@ -118,21 +116,20 @@ def test_a_member_that_does_not_come_is_named(world, report_faults):
 
 
 def test_abandon_does_not_wait(world, report_faults):
-    """The ranks abandon at different times, with messages and reductions pending."""
+    """The ranks abandon one after the other, with messages and reductions pending."""
     faults = []
     for _ in range(3):
-        comm = Communicator(world, timeout=60, check=False)
+        comm = Communicator(world, timeout=0, check=False)  # no deadline would end a wait
         comm.iallreduce(np.ones(5)).wait()
         if comm.rank == 0:
             comm.irecv(np.zeros(100_000), 1)
             comm.isend(np.zeros(100_000), 1)
             comm.iallreduce(np.ones(100_000))
-        time.sleep(0.05 * comm.rank)
-        begun = time.perf_counter()
-        comm.abandon()
-        comm.abandon()
-        if time.perf_counter() - begun > 10:
-            faults.append("waited")
+        for turn in range(world.size):
+            if turn == world.rank:
+                comm.abandon()
+                comm.abandon()
+            world.Barrier()
         with pytest.raises(ValueError, match="freed"):
             comm.barrier()
         with Communicator(world) as other:

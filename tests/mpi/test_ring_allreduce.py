@@ -279,17 +279,12 @@ def test_two_segments_are_in_flight(world, report_faults):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_other_threads_run_while_it_waits(world, report_faults):
-    ticked = []
-    ticker = threading.Timer(0.05, lambda: ticked.append(time.monotonic()))
-    world.Barrier()
-    if world.rank == 0:
-        time.sleep(0.5)
-        late = ring_allreduce(world, np.zeros(10), backend="native")
-        report_faults([] if late else ["nothing sent"])
-        return
-    ticker.start()
-    start = time.monotonic()
-    ring_allreduce(world, np.zeros(10), backend="native")
-    ticker.join()
-    report_faults([] if ticked[0] < start + 0.3 else ["the GIL was held while waiting for rank 0"])
+def test_other_threads_run_while_it_waits(world, folder, report_faults):
+    """Rank 0 joins only after a thread of every waiting rank has run, which needs the GIL."""
+    ring_allreduce(world, np.zeros(10), backend="native")  # the first call also waits in mpi4py
+    if world.rank > 0:
+        threading.Timer(0.05, (folder / str(world.rank)).touch).start()
+    while world.rank == 0 and len(list(folder.iterdir())) < world.size - 1:
+        time.sleep(0.001)
+    sent = ring_allreduce(world, np.zeros(10), backend="native")
+    report_faults([] if sent else ["nothing sent"])

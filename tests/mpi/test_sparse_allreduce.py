@@ -1,7 +1,5 @@
 """Sparse all-reduce against local results: bits, no lost entries, bytes and balance."""
 
-import time
-
 import numpy as np
 import pytest
 
@@ -318,10 +316,12 @@ def test_times_are_not_counted_twice(world, scheme):
     n = 20_000
     with Communicator(world) as comm:
         message = encoded(sparse(comm.rank, n, 500), n)
-        begun = time.perf_counter()
+        moments = []
+        comm.listen(lambda _, begun, seconds: moments.extend([begun, begun + seconds]))
         for _ in range(5):
             sparse_allreduce(comm, message, np.empty(n, np.float32), scheme)
-        assert 0 < comm.traffic.seconds <= time.perf_counter() - begun
+        assert moments == sorted(moments)  # no counted operation lies within another
+        assert 0 < comm.traffic.seconds == pytest.approx(np.diff(moments)[::2].sum())
         assert comm.traffic.waiting <= comm.traffic.seconds
 
 

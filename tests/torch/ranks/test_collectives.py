@@ -1,11 +1,10 @@
 """The collectives of torch.distributed, in cases that PyTorch's own tests leave out."""
 
-import time
-
 import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed._functional_collectives as functional
+from fake_clock import link_clock
 from torch.distributed import ReduceOp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
@@ -101,10 +100,11 @@ def test_data_of_any_dtype_is_moved(rank, size, dtype):
 
 def test_an_emulated_link_slows_the_backend(size, monkeypatch):
     monkeypatch.setenv("PAROPT_LINK", "80Mbit")
+    clock = link_clock(monkeypatch)
     group, tensor = dist.new_group(), torch.ones(100_000)
-    begun = time.perf_counter()
+    begun = clock.now
     dist.all_reduce(tensor, group=group)
-    assert time.perf_counter() - begun > 0.08 * (size - 1) / size
+    assert clock.now - begun > 0.08 * (size - 1) / size
 
 
 def test_empty_tensors(size):

@@ -1,9 +1,11 @@
 """The model of an emulated link, without MPI."""
 
+import threading
 import time
 
 import numpy as np
 import pytest
+from fake_clock import link_clock
 
 from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
@@ -81,13 +83,19 @@ class Lane:
         return buffer.nbytes
 
 
-def test_a_thread_paces_its_reductions():
-    thread = PacedThread(EmulatedLink("100Mbit"), lambda algorithm, nbytes: 0.02)
-    buffer, begun = np.zeros(5), time.perf_counter()
+def test_a_thread_paces_its_reductions(monkeypatch):
+    clock, may_end, buffer = link_clock(monkeypatch), threading.Event(), np.zeros(5)
+
+    def seconds(algorithm, nbytes):
+        may_end.wait()
+        return 0.02
+
+    thread = PacedThread(EmulatedLink("100Mbit"), seconds)
     jobs = [thread.start(Lane(), "ring", buffer, buffer, "sum") for _ in range(2)]
     assert not jobs[1].done()
+    may_end.set()
     assert [job.wait(lambda: None) for job in jobs] == [40, 40]
-    assert time.perf_counter() - begun > 0.039
+    assert clock.now == pytest.approx(0.04)
     assert not jobs[0].failed()
     failing = thread.start(Lane(), "ring", buffer, buffer, "unknown")
     for _ in range(2):  # raises it every time

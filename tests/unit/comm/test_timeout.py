@@ -1,6 +1,6 @@
 """A missing rank is named, and every process ends, even if others are gone."""
 
-import time
+import re
 
 import pytest
 
@@ -23,11 +23,10 @@ if ranks.rank == 1:
     time.sleep(2.5)
     say("slept")
     sys.exit(0)
-start = time.monotonic()
 try:
     {call}
 except errors.CollectiveTimeout as error:
-    say(f"{{type(error).__name__}} after {{time.monotonic() - start:.1f}} s: {{error}}")
+    say(f"{{type(error).__name__}}: {{error}}")
 try:
     ranks.barrier()
 except RuntimeError as error:
@@ -41,9 +40,9 @@ ranks.free()
 
 
 def outcome(run_ranks, n, source, options="{}", **variables):
-    start = time.monotonic()
+    """Return the status and the output; `run_ranks` raises if the processes do not end."""
     done = run_ranks(n, HEAD.format(options=options) + source, **variables)
-    return done.returncode, done.stdout + done.stderr, time.monotonic() - start
+    return done.returncode, done.stdout + done.stderr
 
 
 @pytest.mark.slow
@@ -67,33 +66,31 @@ def outcome(run_ranks, n, source, options="{}", **variables):
     ],
 )
 def test_the_missing_rank_is_named_with_its_last_call(run_ranks, call):
-    status, output, seconds = outcome(run_ranks, 2, LATE.format(call=call), PAROPT_TIMEOUT="1")
+    status, output = outcome(run_ranks, 2, LATE.format(call=call), PAROPT_TIMEOUT="1")
     assert status == 0, output
-    assert "[0] CollectiveTimeout after 1." in output
+    assert re.search(r"\[0\] CollectiveTimeout: .* within 1(\.0)? s", output), output
     assert "missing: rank 1 (last seen after barrier, call 2)" in output
     assert "raise PAROPT_TIMEOUT" in output
     assert "[0] then a collective of this communicator has failed; make a new one" in output
     assert "[0] nor " in output
-    assert seconds < 30
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
 def test_without_the_native_module_there_is_a_deadline_too(run_ranks, dtype):
     call = f"ranks.allreduce(np.zeros(400_000, '{dtype}'), 'sum')"
-    status, output, seconds = outcome(
+    status, output = outcome(
         run_ranks, 2, LATE.format(call=call), "{'backend': 'reference'}", PAROPT_TIMEOUT="1"
     )
     assert status == 0, output
-    assert "[0] CollectiveTimeout after 1." in output
+    assert re.search(r"\[0\] CollectiveTimeout: .* within 1(\.0)? s", output), output
     assert "the missing rank is unknown" in output
-    assert seconds < 30
 
 
 @pytest.mark.slow
 def test_only_the_missing_of_three_is_named(run_ranks):
     call = "ranks.allreduce(np.zeros(4), 'sum')"
-    _, output, _ = outcome(run_ranks, 3, LATE.format(call=call), PAROPT_TIMEOUT="1")
+    _, output = outcome(run_ranks, 3, LATE.format(call=call), PAROPT_TIMEOUT="1")
     for rank in (0, 2):
         assert f"[{rank}] CollectiveTimeout" in output
     assert output.count("missing: rank 1 (last seen after barrier, call 2); raise") == 2
@@ -103,7 +100,7 @@ def test_only_the_missing_of_three_is_named(run_ranks):
 def test_a_rank_that_has_arrived_is_not_missing(run_ranks):
     """Rank 3 does not wait for rank 1, and is in the barrier when its neighbours time out."""
     call = "ranks.neighbor_exchange(np.zeros(4), comm.topology.ring(4)); ranks.barrier()"
-    _, output, _ = outcome(run_ranks, 4, LATE.format(call=call), PAROPT_TIMEOUT="1")
+    _, output = outcome(run_ranks, 4, LATE.format(call=call), PAROPT_TIMEOUT="1")
     for rank in (0, 2):
         said = [line for line in output.splitlines() if f"[{rank}] CollectiveTimeout" in line]
         assert len(said) == 1
@@ -112,7 +109,7 @@ def test_a_rank_that_has_arrived_is_not_missing(run_ranks):
 
 def test_of_other_nodes_only_the_ranks_are_known(run_ranks):
     call = "ranks.allreduce(np.zeros(4), 'sum', 'ring')"
-    _, output, _ = outcome(
+    _, output = outcome(
         run_ranks, 2, LATE.format(call=call), "{'node_size': 1}", PAROPT_TIMEOUT="1"
     )
     assert "all ranks of this node have arrived; missing: one or more of ranks 1" in output
@@ -142,12 +139,11 @@ ranks.free()  # does not wait for the one that is gone
 say("freed")
 """
     )
-    status, output, seconds = outcome(run_ranks, 2, source, PAROPT_TIMEOUT=before)
+    status, output = outcome(run_ranks, 2, source, PAROPT_TIMEOUT=before)
     assert status == 0, output
     assert "[0] CollectiveTimeout: the all-reduce did not end within 1" in output
     assert "[0] then a collective of this communicator has failed; make a new one" in output
     assert "[0] freed" in output
-    assert seconds < 20
 
 
 @pytest.mark.slow
@@ -180,7 +176,7 @@ say(f"kept: {{kept() is not None}}")
 """
     # Within a node, gossip copies the array into shared memory, and MPI never sees it.
     options = "{'node_size': 1}" if "neighbor" in call else "{}"
-    status, output, _ = outcome(run_ranks, 2, source, options, PAROPT_TIMEOUT="1")
+    status, output = outcome(run_ranks, 2, source, options, PAROPT_TIMEOUT="1")
     assert status == 0, output
     assert "[0] gave up" in output
     assert "[0] kept: True" in output
@@ -198,15 +194,14 @@ try:
     ranks.barrier()
 except errors.CollectiveTimeout:
     say("timeout")
-start = time.monotonic()
 ranks.free()
-assert left.done() and time.monotonic() - start < 0.5
+assert left.done()
 try:
     left.wait()
 except errors.CollectiveTimeout as error:
     say(f"left: {error}")
 """
-    status, output, _ = outcome(run_ranks, 2, source, "{'timeout': 2}")
+    status, output = outcome(run_ranks, 2, source, "{'timeout': 2}")
     assert status == 0, output
     assert "[0] timeout" in output
     assert "[0] left: the all-reduce did not end" in output
@@ -243,31 +238,28 @@ ENDINGS = {
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_processes_end_whatever_was_shared(run_ranks, ending):
     source, want = ENDINGS[ending]
-    status, output, seconds = outcome(run_ranks, 2, USED + source)
+    status, output = outcome(run_ranks, 2, USED + source)
     assert ("[0] end" in output, "[1] end" in output) == (True, True), output
     assert (status == 0) == (want == 0), output
     assert "Segmentation" not in output
-    assert seconds < 20
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", ["allreduce(shared, 'sum')", "iallreduce(shared, 'sum').wait()"])
 def test_one_rank_raises_while_the_other_waits(run_ranks, call):
     source = USED + f"if ranks.rank == 1: raise ValueError('lost')\nranks.{call}"
-    status, output, seconds = outcome(run_ranks, 2, source)
+    status, output = outcome(run_ranks, 2, source)
     assert status != 0
     assert "ValueError: lost" in output
-    assert seconds < 20
 
 
 @pytest.mark.slow
 def test_a_process_ends_though_its_reduction_is_pending(run_ranks):
     # The reduction of rank 0 cannot end, since rank 1 starts none; both processes still end.
     source = USED + "if ranks.rank == 0: ranks.iallreduce(shared, 'sum')\nsay('end')"
-    status, output, seconds = outcome(run_ranks, 2, source)
+    status, output = outcome(run_ranks, 2, source)
     assert status == 0, output
     assert output.count("end") == 2
-    assert seconds < 20
 
 
 def test_a_process_ends_after_freeing_one_of_two_communicators(run_ranks):
@@ -282,7 +274,6 @@ if ranks.rank == 0:
 say('end')
 """
     )
-    status, output, seconds = outcome(run_ranks, 2, source)
+    status, output = outcome(run_ranks, 2, source)
     assert status == 0, output
     assert output.count("end") == 2
-    assert seconds < 20

@@ -57,10 +57,10 @@ def test_a_wait_for_a_late_rank_sleeps_long(run_ranks):
 node, apart, x = Communicator(world), Communicator(world, node_size=1), np.ones(1 << 18)
 message = lambda: (apart.isend if world.rank else apart.irecv)(x, 1 - world.rank).wait()
 for call in node.barrier, lambda: apart.allreduce(x), message:
-    began = time.monotonic()
+    world.Barrier()
     time.sleep(0.4 * world.rank)
     count = sleeps(call)
-    assert world.rank or 10 < count < 200 + 1000 * (time.monotonic() - began), count
+    assert world.rank or 10 < count < 600, count
 """
     done = run_ranks(2, HEAD + source, **FRAGMENTS)
     assert done.returncode == 0, done.stderr

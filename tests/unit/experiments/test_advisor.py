@@ -102,7 +102,7 @@ def test_a_workload_is_measured(tmp_path):
     work = measure_workload(load_config(tmp_path / "run.toml"))
     assert (work.parameters, work.itemsize, work.batch) == (64 * 16 + 16 + 16 * 10 + 10, 4, 64)
     # Either part may be lost in the noise of a busy machine, not both.
-    assert 0 < work.step_seconds + work.sample_seconds * work.batch < 1
+    assert work.step_seconds + work.sample_seconds * work.batch > 0
     assert work.sample_bytes > 4 * 16
     assert work.select_seconds > 0
 

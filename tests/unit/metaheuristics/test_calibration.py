@@ -4,7 +4,6 @@ import csv
 import json
 import os
 import signal
-import time
 from pathlib import Path
 
 import numpy as np
@@ -330,13 +329,14 @@ def test_a_second_ctrl_c_ends_the_simulations_at_once(monkeypatch):
         run(self, rows, *args)
 
     monkeypatch.setattr(Simulations, "run", arm_for_several)
+    survived = Path("survived").absolute()
     Path("slow.sh").write_text(
-        f"if rm '{armed}'; then {press}; sleep 1.5; {press}; sleep 60; fi; awk \"$@\""
+        f"if rm '{armed}'; then {press}; sleep 1.5; {press}; sleep 60; touch '{survived}'; fi; "
+        'awk "$@"'
     )
-    begun = time.monotonic()
     with pytest.raises(KeyboardInterrupt):
         fit(objective={"command": "sh slow.sh -v a={a} -v k={k} -f model.awk"})
-    assert time.monotonic() - begun < 30
+    assert not survived.exists()
 
 
 def test_an_output_of_a_run_by_hand_is_not_used():

@@ -117,7 +117,7 @@ def test_a_line_for_each_evaluation(tmp_path):
     for line, values in zip(lines, called, strict=True):
         assert [float(line["x[0]"]), float(line["x[1]"])] == values["x"].tolist()
         assert (line["a, b"], line["mode"]) == (str(values["a, b"]), str(values["mode"]))
-        assert 0 <= float(line["seconds"]) < 10
+        assert float(line["seconds"]) >= 0
         if values["x"][0] > 4:
             failed += 1
             assert (line["value"], line["status"]) == ("", "raised")

@@ -227,8 +227,8 @@ class LateProgram(Program):
 @pytest.mark.parametrize(
     ("send", "late"), [(press_ctrl_c, 0), (signal_this_thread, 0), (press_ctrl_c, 1)]
 )
-def test_a_second_ctrl_c_ends_the_programs_at_once(send, late):
-    program = LateProgram("sleep 60")
+def test_a_second_ctrl_c_ends_the_programs_at_once(send, late, tmp_path):
+    program = LateProgram(f"sh -c 'sleep 60; touch {tmp_path}/survived'")
     objective = Scalar(program, threads=2)
 
     def interrupt():
@@ -236,11 +236,10 @@ def test_a_second_ctrl_c_ends_the_programs_at_once(send, late):
             time.sleep(0.01)
         send()
 
-    begun = time.monotonic()
     threading.Thread(target=interrupt).start()
     with pytest.raises(KeyboardInterrupt):
         objective(np.array([[late], [0], [0], [0], [0]], float))
-    assert time.monotonic() - begun < 30
+    assert not (tmp_path / "survived").exists()
     assert not program._processes._guards
 
 

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-import time
 
 import numpy as np
 import pytest
@@ -100,10 +99,9 @@ def test_the_cause_is_the_last_line_of_the_program_not_of_slurm():
 
 def test_a_time_limit_kills_all_processes(tmp_path):
     """The program starts another one, which holds the output open."""
-    code = 'import subprocess as s; s.run(["sleep", "30"])'
-    start = time.monotonic()
+    code = 'import subprocess as s; s.run(["sh", "-c", "sleep 30; touch survived"])'
     done = Scalar(python(code, time_limit=0.5, folder=tmp_path, keep="failed"))(ROW[None])
-    assert time.monotonic() - start < 10
+    assert not list(tmp_path.rglob("survived"))
     assert done.status[0] == Status.TIMEOUT
     assert len(list(tmp_path.iterdir())) == 1
 
@@ -124,13 +122,11 @@ def test_srun_can_end_its_job_step(tmp_path, monkeypatch):
 def test_a_program_ends_with_a_search_that_is_killed(tmp_path):
     """As are all ranks after a second Ctrl-C to mpiexec."""
     os.mkfifo(pipe := tmp_path / "pipe")
-    command = f"sh -c 'sleep 1; sleep 60 > {pipe}; true'"  # a child process opens the pipe
+    command = f"sh -c 'sleep 1; (sleep 60; echo survived) > {pipe}; true'"  # a child opens the pipe
     code = f"from paropt_hpc.metaheuristics import Program; Program({command!r})([0.0])"
     with subprocess.Popen([sys.executable, "-c", code]) as search, pipe.open() as end:
-        start = time.monotonic()
         search.kill()
         assert end.read() == ""  # returns when no process has the pipe open
-    assert time.monotonic() - start < 30
 
 
 def test_a_program_does_not_inherit_the_variables_of_the_launcher(monkeypatch):

@@ -1,11 +1,12 @@
 import json
-import time
 
 import numpy as np
 import pytest
+from fake_clock import FakeClock
 
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.train import step
 from paropt_hpc.train.meter import find_straggler
 from paropt_hpc.train.step import Spans
 from paropt_hpc.train.trace import Trace
@@ -21,12 +22,15 @@ def test_spans_are_counted_also_when_they_fail():
     assert spans.seconds["compute"] > 0
 
 
-def test_excluded_time_does_not_count_for_outer_spans():
-    spans = Spans()
-    with spans.span("update"), spans.span("compute"), spans.span("excluded"):
-        time.sleep(0.05)
-    assert spans.seconds["excluded"] >= 0.05
-    assert spans.seconds["compute"] < spans.seconds["update"] < 0.05
+def test_excluded_time_does_not_count_for_outer_spans(monkeypatch):
+    clock, spans = FakeClock(monkeypatch, step), Spans()
+    with spans.span("update"):
+        clock.sleep(1)
+        with spans.span("compute"):
+            clock.sleep(2)
+            with spans.span("excluded"):
+                clock.sleep(4)
+    assert [spans.seconds[kind] for kind in ("update", "compute", "excluded")] == [3, 2, 4]
 
 
 def test_the_trace_holds_every_span_in_order(tmp_path):
