@@ -69,8 +69,15 @@ help:  ## list the targets
 demo: build  ## compare dense, 4-bit, Top-k and gossip training on an emulated slow link
 	@$(BIN)/python examples/demo.py --mpiexec $(MPIEXEC)
 
-test: build $(VENV)/.torch  ## the quick tests of every package, with PyTorch, on 2 ranks or on NP="2 3"
-	@$(MAKE) -k test-unit test-mpi test-torch MARKS="not slow" NP="$(or $(NP),2)"
+TEST_MARKS := $(or $(MARKS),not slow and not medium)
+# On two ranks a ring has one neighbor, and several algorithms take a shortcut.
+COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
+  data_movement sparse_allreduce neighbor_exchange exchange)
+test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives on 3
+	@rm -rf $(VENV)/outcomes; status=0; part="$(MAKE) -k -o build OUTCOMES=$(VENV)/outcomes"; \
+	$$part test-unit test-mpi test-torch MARKS="$(TEST_MARKS)" NP="$(or $(NP),2)" || status=1; \
+	$(if $(filter 3,$(NP)),,$$part test-mpi MARKS="$(TEST_MARKS)" NP=3 MPI_TESTS="$(COLLECTIVES)" || status=1;) \
+	$(BIN)/python tests/total.py $(VENV)/outcomes $$status
 
 # tests/gate.py chooses among the slow tests, and those on other numbers of ranks, by the folders
 # that differ from the main branch or from GATE_BASE.
@@ -80,13 +87,13 @@ test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: e
 	@samples=$$($(BIN)/python tests/gate.py $(GATE_BASE)) || exit; status=0; \
 	echo "== SAMPLES=$$samples"; part="$(MAKE) -k -o build LEAN=1 SAMPLES=$$samples"; \
 	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
-	$$part test-mpi NP="1 3 4" || status=1; \
+	$$part test-mpi NP="1 4" || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
 	exit $$status
 
 FULL_PARTS := test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize portable \
               fuzz test-cuda test-slurm lint-workflow
-test-all:  ## every check but those of `make test`, `lint` and `docs`: the targets below, or PARTS="..."
+test-all:  ## every check but the quick and medium tests, `lint` and `docs`: the targets below, or PARTS="..."
 	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
 	  echo "==== $$part"; $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
 	done; test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
@@ -105,7 +112,7 @@ test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks
 
 # The slow tests that depend on the MPI library, its launcher or mpi4py.
 LAUNCHING := tests/unit/comm tests/unit/cli/test_cli.py
-test-openmpi:  ## with Open MPI: the quick tests, those on 1 to 4 ranks, and those of launchers
+test-openmpi:  ## with Open MPI: the quick and medium tests, those on 1 to 4 ranks, and those of launchers
 	@status=0; other="$(MAKE) -k MPI=openmpi"; \
 	$$other test-unit MARKS="not slow" || status=1; \
 	$$other test-unit MARKS=slow UNIT="$(LAUNCHING)" || status=1; \
@@ -133,17 +140,20 @@ test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as
 
 # What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
 # a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
-PYTEST = -m pytest -q --no-header --durations=10 --durations-min=1 $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
+# With OUTCOMES=FOLDER tests/total.py gives the summary, and only the gate lists the longest tests.
+DURATIONS := --durations=10 --durations-min=1
+REPORT = $(if $(OUTCOMES),-q -rN --outcomes=$(OUTCOMES)/$${n:+NP=$$n} $(if $(STRICT),$(DURATIONS)),$(DURATIONS))
+PYTEST = -m pytest -q --no-header $(REPORT) $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
   $(SAMPLES:%=--samples=%) $(if $(STRICT),--strict-skips)
 # Test processes: one per core, since most tests wait for the ranks that they start.
 WORKERS ?= auto
 # $(call in_workers,MARKER,MOST WORKERS)
 in_workers = $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=$(2) --dist worksteal \
   -m "($(1))$(if $(NVCC),, and not nvcc)$(if $(MARKS), and ($(MARKS)))"
-# $(call on_ranks,NUMBERS,FOLDER). Every rank must run the same tests in the same order: no cache.
+# $(call on_ranks,NUMBERS,PATHS). Every rank must run the same tests in the same order: no cache.
 # A rank that waits inside MPI runs no signal handler, so the timeout needs a thread.
 on_ranks = status=0 && for n in $(1); do \
-    echo "== $(2), $(MPI), $$n rank(s)"; \
+    echo "== $(patsubst tests/mpi/test_%.py,%,$(2)), $(MPI), $$n rank(s)"; \
     $(MPIEXEC) -n $$n $(BIN)/python -m mpi4py $(PYTEST) --color=no -m "$(MARKS)" \
       --with-mpi --timeout-method=thread -p no:cacheprovider $(2) || status=1; \
   done; exit $$status
@@ -155,13 +165,17 @@ $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
 
 # Only some slow tests need NVRTC, the frameworks, or an _mpi built for the other MPI wheel, of which
-# MPI=system has none. Slow tests also have the most ranks for each core, see tests/sleeping_yield.c.
-ifneq ($(MARKS),not slow)
+# MPI=system has none.
+WITHOUT_SLOW := $(findstring not slow,$(MARKS))
+ifndef WITHOUT_SLOW
   NVRTC := $(VENV)/.nvrtc-tools
   ifndef LEAN
     OTHER_MPI  := $(patsubst %,$(VENV)/.other-mpi,$(filter mpich openmpi,$(MPI)))
     FRAMEWORKS := $(VENV)/.finetune-tools
   endif
+endif
+# Slow tests, and more than two ranks, crowd the cores: see tests/sleeping_yield.c.
+ifneq ($(if $(WITHOUT_SLOW),$(filter-out 1 2,$(NP)),slow),)
   # In a temporary folder: the path of the checkout may have a space, or be closed to another user.
   CROWDED = folder=$$(mktemp -d) && trap 'rm -r "$$folder"' EXIT && chmod a+rx "$$folder" && \
     $(COMPILER) -shared -fPIC -xc tests/sleeping_yield.c -o "$$folder/yield.so" && \
@@ -182,8 +196,9 @@ test-scripts: build $(VENV)/.torch $(FRAMEWORKS) $(NVRTC) $(OTHER_MPI)
 test-ptx: build $(VENV)/.torch $(NVRTC)
 	@$(call in_workers,torch,3) tests/torch/cuda
 
+MPI_TESTS ?= tests/mpi
 test-mpi: build $(VENV)/.test-tools
-	@$(CROWDED) $(call on_ranks,$(or $(NP),1 2 3 4),tests/mpi)
+	@$(CROWDED) $(call on_ranks,$(or $(NP),1 2 3 4),$(MPI_TESTS))
 
 TORCH_NP := 4
 test-torch: test-torch-scripts test-torch-ranks  ## the tests that need PyTorch, on 4 ranks or on NP="2 3"
@@ -203,7 +218,7 @@ test-release: private BIN := $(CURDIR)/$(BIN)
 # started MPI, a test of a failing command would abort that process.
 test-release: PYTEST += -p expected_failures -W ignore -rfE --continue-on-collection-errors
 test-release: $(if $(MARKS),$(FRAMEWORKS) $(NVRTC))
-test-release: build $(VENV)/.torch  ## the last release's quick tests on today's package; also RELEASE=b1666b2, MARKS=slow
+test-release: build $(VENV)/.torch  ## the last release's quick and medium tests on today's package; also RELEASE=b1666b2, MARKS=slow
 	@git cat-file -e "$(RELEASE)^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
 	@rm -rf $(VENV)/release/$(RELEASE) && mkdir -p $(VENV)/release/$(RELEASE)
 	@git archive $(RELEASE) | tar -xC $(VENV)/release/$(RELEASE) --anchored --exclude=paropt_hpc

@@ -4,6 +4,7 @@ import argparse
 import gc
 import os
 import re
+import uuid
 import zlib
 from pathlib import Path
 
@@ -56,6 +57,35 @@ def pytest_addoption(parser):
     parser.addoption(
         "--strict-skips", action="store_true", help="fail a test that skips for a missing tool"
     )
+    parser.addoption(
+        "--outcomes", type=Path, metavar="FOLDER", help="record the outcomes for tests/total.py"
+    )
+
+
+class OutcomeLog:
+    """Writes each change of a case's outcome at once, so that a crash leaves the case's name."""
+
+    def __init__(self, folder):
+        folder.mkdir(parents=True, exist_ok=True)
+        self.file = (folder / f"{uuid.uuid4()}.tsv").open("w", buffering=1, encoding="utf-8")
+
+    def pytest_runtest_logstart(self, nodeid):
+        self.file.write(f"{nodeid}\tunfinished\n")
+
+    def pytest_runtest_logreport(self, report):
+        if report.when == "call" or not report.passed:
+            self.file.write(f"{report.nodeid}\t{report.outcome}\n")
+
+    pytest_collectreport = pytest_runtest_logreport
+
+    def pytest_unconfigure(self):
+        self.file.close()
+
+
+def pytest_configure(config):
+    # The workers of pytest-xdist report to the process that has started them.
+    if (folder := config.getoption("outcomes")) and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(OutcomeLog(folder))
 
 
 def is_selected(name: str, config: pytest.Config) -> bool:
@@ -112,13 +142,13 @@ def pytest_collection():
 
 @pytest.fixture(autouse=True)
 def quick_processes(request):
-    """Shorten the Python processes that slow tests start.
+    """Shorten the Python processes that medium and slow tests start.
 
     Collecting garbage among imported modules takes a fifth of their time. Quick tests, and those
     of how a process ends, get Python as it is.
     """
     marked = request.node.get_closest_marker
     with pytest.MonkeyPatch.context() as patch:
-        if marked("slow") and not marked("shutdown"):
+        if (marked("medium") or marked("slow")) and not marked("shutdown"):
             patch.setenv("PYTHONPATH", str(Path(__file__).with_name("startup")), prepend=os.pathsep)
         yield

@@ -10,6 +10,8 @@ from paropt_hpc.kernels import backend, device
 
 # Threads of a block, and multiprocessors, which set the number of blocks.
 EMULATED = [pytest.param(sizes, marks=pytest.mark.slow) for sizes in [(256, 1), (64, 3)]]
+# Without a GPU these cases only skip. `make test-cuda` says so; the quick tests leave them out.
+REAL = pytest.param("gpu", marks=() if device.count() else pytest.mark.slow)
 
 
 def pytest_itemcollected(item):
@@ -18,7 +20,7 @@ def pytest_itemcollected(item):
     item.add_marker(pytest.mark.full)
 
 
-@pytest.fixture(scope="session", params=["gpu", *EMULATED], ids=str)
+@pytest.fixture(scope="session", params=[REAL, *EMULATED], ids=str)
 def module(request):
     """Return the module of CUDA kernels: the real one with a GPU, or an emulated one."""
     if request.param == "gpu":

@@ -64,3 +64,24 @@ def test_a_sample_keeps_its_cases_when_others_are_added(run):
 def test_only_expected_skips_pass(run, source, fails):
     done = run(f"import pytest\n{source}\ndef test_other(): pass", "--strict-skips")
     assert (done.returncode != 0) == ("unexpected skip" in done.stdout) == fails
+
+
+def total(folder, status):
+    command = [sys.executable, "-S", Path(__file__).parents[1] / "total.py", folder, str(status)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    return done.returncode, done.stdout.strip().splitlines()
+
+
+def test_the_total_counts_a_case_once_and_names_what_fails_on_any_rank(run, tmp_path):
+    source = "import os, pytest\ndef test_a(): pytest.skip()\ndef test_b(): {}\ndef test_c(): {}"
+    run(source.format("pass", "pass"), "--outcomes=NP=2")
+    assert total(tmp_path, 0) == (0, ["== OK: 2 passed, 1 skipped"])
+    assert total(tmp_path, 2)[0] == 1
+    run(source.format("assert False", "os._exit(0)"), "--outcomes=NP=2")
+    status, lines = total(tmp_path, 0)
+    assert status == 1
+    assert lines == [
+        "FAILED test_some.py::test_b (NP=2)",
+        "FAILED test_some.py::test_c (NP=2): did not finish",
+        "== FAILED: 1 skipped, 1 failed, 1 unfinished",
+    ]

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from mpi4py import MPI
 
 from paropt_hpc.torch.compression import ddp, lanes
+from paropt_hpc.torch.periodic_sync.guards import watchdog
 
 
 @pytest.hookimpl(trylast=True)
@@ -37,6 +38,8 @@ def process_group():
     dist.init_process_group("paropt", timeout=timedelta(seconds=60))
     yield
     dist.destroy_process_group()
+    # Many tests stop between two synchronizations on purpose. That needs no warning at exit.
+    watchdog._unequal.clear()
 
 
 @pytest.fixture

@@ -1,0 +1,44 @@
+"""Print the failed tests and one total for all pytest runs of `make test`.
+
+    python tests/total.py FOLDER STATUS
+
+The runs have written to FOLDER by --outcomes (conftest.py). STATUS is not 0 if one of them failed.
+"""
+
+import sys
+from collections import Counter
+from pathlib import Path
+
+BEST_TO_WORST = ["skipped", "passed", "unfinished", "failed"]
+
+
+def read_outcomes(folder: Path) -> dict[str, str]:
+    """Return the outcome of each case: the worst on any rank."""
+    worst: dict[str, str] = {}
+    for file in folder.rglob("*.tsv"):
+        run = "" if file.parent == folder else f" ({file.parent.name})"
+        latest = dict(line.rsplit("\t", 1) for line in file.read_text("utf-8").splitlines())
+        for name, outcome in latest.items():
+            case = name + run
+            worst[case] = max(outcome, worst.get(case, outcome), key=BEST_TO_WORST.index)
+    return worst
+
+
+def main(folder: Path, status: int) -> int:
+    """Print the summary, and return the exit status."""
+    outcomes = read_outcomes(folder)
+    faults = [
+        f"FAILED {case}" + (": did not finish" if outcome == "unfinished" else "")
+        for case, outcome in sorted(outcomes.items())
+        if outcome in ("unfinished", "failed")
+    ]
+    if status and not faults:
+        faults = ["FAILED outside a test; see the output above"]
+    counts = Counter(outcomes.values()).most_common()
+    total = ", ".join(f"{count} {outcome}" for outcome, count in counts) or "no tests ran"
+    print("", *faults, f"== {'FAILED' if faults else 'OK'}: {total}", sep="\n")
+    return 1 if faults else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1]), int(sys.argv[2])))
