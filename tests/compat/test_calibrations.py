@@ -39,6 +39,7 @@ def finished(name):
     return json.loads(Path("finished", name, "summary.json").read_text())
 
 
+@pytest.mark.medium
 def test_an_interrupted_calibration_keeps_its_simulations_and_ends_as_it_would_have(name):
     folder = f"stopped/{name}"
     before = evaluations(folder)
@@ -52,6 +53,7 @@ def test_an_interrupted_calibration_keeps_its_simulations_and_ends_as_it_would_h
     assert not paid & new
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("settings", ["{}.toml", "finished/{}/config.toml"])
 def test_a_finished_calibration_keeps_its_result(name, settings):
     folder = f"finished/{name}"

@@ -19,6 +19,7 @@ def release(request, unpack_release):
     return request.param
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
 def test_messages_are_read_and_written_to_the_bit(bits):
     with np.load(f"messages/{bits}.npz") as file:

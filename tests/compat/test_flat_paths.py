@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 MOVED = """
 _array_order _arrival _neighbor_transfer _spelling agreement buffers cost_model data_movement
 dense_reducer emulated_link ending failures gpu_allreduce gpu_collectives gpu_mpi lanes layout
@@ -24,6 +26,7 @@ assert inspect.isfunction(comm.ring_allreduce)
 """
 
 
+@pytest.mark.medium
 def test_old_paths_give_todays_modules_without_a_warning():
     command = [sys.executable, "-W", "error", "-c", PROGRAM, *MOVED.split()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

@@ -39,6 +39,7 @@ def test_another_overlap_is_refused(settings, first):
     assert resume("new", first).final_loss == loss
 
 
+@pytest.mark.medium
 def test_the_overlap_of_0_6_0_is_that_of_its_settings(unpack_release):
     unpack_release("c152d2b", "training")
     with pytest.raises(ConfigError, match=r"strategy\.overlap was True"):
@@ -46,6 +47,7 @@ def test_the_overlap_of_0_6_0_is_that_of_its_settings(unpack_release):
     resume("gossip-4-bits", True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("commit", ["2dad7c3", "ecbb87e"])
 def test_a_run_whose_release_ignored_overlap_goes_on_without(unpack_release, caplog, commit):
     unpack_release(commit, "training")
@@ -101,6 +103,7 @@ def test_an_older_tuning_keeps_its_rule(settings, monkeypatch, name, fact, key):
     assert is_fixed == [False, False, True, True]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["gossip", "async-gossip"])
 def test_the_template_says_if_it_replaces_a_strategy(settings, capsys, monkeypatch, name):
     monkeypatch.setattr("paropt_hpc.cli.train.plot_training", str)

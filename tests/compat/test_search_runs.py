@@ -65,6 +65,7 @@ def rows(folder):
     return {line for file in files for line in file.read_text().splitlines() if line[0] != "n"}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("commit", "name"), [run for run in RUNS if "tune" not in run[1]])
 def test_a_search_continues_as_with_its_release(commit, name):
     unpack(commit, name)
@@ -80,6 +81,7 @@ def test_a_search_continues_as_with_its_release(commit, name):
         assert found["best_row"] == pytest.approx(expected["best_row"], abs=1e-7)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("commit", SCRIPT["ONLY"])
 def test_the_stored_settings_resume_and_changed_ones_do_not(commit, capsys):
     unpack(commit, "mixed")

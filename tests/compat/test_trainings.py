@@ -72,6 +72,7 @@ def resume(name, *assignments):
     return train(load_config(Path(f"{name}.toml"), given), SerialCommunicator())
 
 
+@pytest.mark.medium
 def test_a_requeued_job_ends_as_it_would_have(names):
     assert not any(Path("stopped").glob("*/summary.json"))
     first = {name: read_metrics(Path("stopped", name))[0] for name in names}
@@ -88,6 +89,7 @@ def test_a_requeued_job_ends_as_it_would_have(names):
         )
 
 
+@pytest.mark.medium
 def test_they_go_on_with_another_number_of_ranks_and_leave_a_model(names):
     x, y = read_digits()
     for name in names:
@@ -98,6 +100,7 @@ def test_they_go_on_with_another_number_of_ranks_and_leave_a_model(names):
         assert right.mean() == pytest.approx(summary.test_accuracy, abs=0.07), name
 
 
+@pytest.mark.medium
 def test_the_settings_that_a_release_wrote_are_those_of_its_checkpoint(names):
     for name in names:
         (manifest,) = Path("stopped", name).glob("checkpoints/*/manifest.json")
@@ -105,6 +108,7 @@ def test_the_settings_that_a_release_wrote_are_those_of_its_checkpoint(names):
         assert changed_setting(saved, load_config(Path("stopped", name, "config.toml"))) is None
 
 
+@pytest.mark.medium
 def test_a_changed_setting_is_still_refused(names):
     with pytest.raises(ConfigError, match=r"strategy\.period was [48] .* is 5 now"):
         resume("localsgd", "strategy.period=5")
@@ -154,6 +158,7 @@ def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, 
     python(Path(__file__).with_name("make_replica_fixtures.py"), launcher=(*MPIEXEC, "-n", "4"))
 
 
+@pytest.mark.medium
 @from_second
 def test_models_load(names):
     x, y = read_digits()
@@ -176,6 +181,7 @@ def test_the_checkpoints_of_periodic_sync_continue_to_the_bit(names):
     python(Path(__file__).with_name("sync_folders.py"), "check")
 
 
+@pytest.mark.medium
 @from_third
 @pytest.mark.parametrize(
     ("name", "data"),
@@ -193,6 +199,7 @@ def test_models_of_tables_predict_as_then(names, name, data):
     assert now == then
 
 
+@pytest.mark.medium
 @from_third
 def test_a_training_on_a_table_resumes_with_its_stored_defaults(names, monkeypatch):
     monkeypatch.chdir("tables")
@@ -205,6 +212,7 @@ def test_a_training_on_a_table_resumes_with_its_stored_defaults(names, monkeypat
     assert json.loads(Path("regression/defaults.json").read_text()) == defaults
 
 
+@pytest.mark.medium
 @from_second
 @pytest.mark.parametrize("file", ["config.toml", "summary.json", "manifest.json"])
 def test_a_later_version_is_refused_by_name_and_left_alone(names, file):
@@ -277,6 +285,7 @@ def as_release_2e68fe8_left_it(folder):
     )
 
 
+@pytest.mark.medium
 def test_a_table_is_read_by_the_rules_that_its_run_has_begun_with(tmp_path):
     rows = (
         f"{i % 90}%,{('AABB', 'aabb', 'Na', 'K')[i % 4]},{i % 90 + i % 4}.5\n" for i in range(200)

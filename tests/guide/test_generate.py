@@ -69,6 +69,7 @@ def test_a_faulty_marker_is_refused(page, capsys, text, message):
     assert page.read_text() == text
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("words", "row"),
     [

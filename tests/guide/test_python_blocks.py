@@ -41,6 +41,7 @@ def case(page):
     return pytest.param(page, marks=marks, id=str(page.relative_to(ROOT)))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("page", [case(page) for page in OTHER_PAGES if python_blocks(page)])
 def test_the_blocks_of_a_page_run(page, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples")

@@ -400,6 +400,7 @@ def test_unavailable_algorithms_are_refused(world):
 # ---- memory, messages, communicators ------------------------------------------------------------
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("dtype", [np.float32, np.float16])
 @pytest.mark.parametrize(
@@ -419,6 +420,7 @@ def test_segments_are_bounded_and_made_once(world, report_faults, algorithm, dty
     report_faults(faults)
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("nodes", [1, 2])
 def test_segments_of_all_algorithms_together_are_bounded(world, report_faults, nodes):

@@ -85,6 +85,7 @@ def config_of(**sections):
     return Config.model_validate(base | sections)
 
 
+@pytest.mark.medium
 def test_learns_though_one_rank_is_slow(comm, folder):
     slow = {"slow_rank": comm.size - 1, "slow_factor": 2.0}
     run = {"dir": str(folder / "run")}

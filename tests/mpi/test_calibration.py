@@ -25,6 +25,7 @@ def calibration(label="u", **run):
     return validate(SearchConfig, tables, "test")
 
 
+@pytest.mark.medium
 @pytest.mark.mpi
 def test_all_ranks_share_the_evaluations_of_a_fit(comm, monkeypatch, tmp_path):
     alone, calls, simulate = minimise(calibration(), SerialCommunicator()), [], Program._simulate
@@ -48,6 +49,7 @@ def bowl(x):
     return (x[0] - 0.3) ** 2 + (x[1] - 1.4) ** 2
 
 
+@pytest.mark.medium
 @pytest.mark.mpi
 @pytest.mark.parametrize(
     ("f", "keys"),

@@ -17,6 +17,7 @@ def test_the_default_batch_gives_the_result_of_one_rank(comm):
     assert train(config, comm).final_loss == pytest.approx(alone.final_loss, rel=1e-9)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", [*COMPRESSING, "gossip", "push-sum", "async-gossip"])
 def test_regression(comm, name):
     x = np.random.default_rng(0).normal(size=(1500, 5)).astype("f")

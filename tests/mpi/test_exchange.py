@@ -238,6 +238,7 @@ def test_runs_learn(comm, exchange):
     assert summary.test_accuracy > 0.9
 
 
+@pytest.mark.medium
 def test_a_run_continues_after_skipped_steps(comm, folder):
     """The first scale is far too large: its overflow costs steps, not the run."""
     import json
@@ -279,6 +280,7 @@ def test_few_bits_give_one_mean_and_resume_to_the_bit(comm, dtype, n):
     assert not first.finish(np.full(n, np.nan if comm.rank == 0 else 1, dtype), check=True)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 def test_a_training_below_2_bits_sends_that_many_and_resumes_to_the_bit(
     comm, folder, caplog, dtype
@@ -301,6 +303,7 @@ def test_a_training_below_2_bits_sends_that_many_and_resumes_to_the_bit(
     assert ("after 5 steps" in caplog.text) == (comm.rank == 0 < comm.size - 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [4, 1])
 def test_a_training_in_few_bits_resumes_on_other_ranks(comm, folder, bits):
     def config(epochs, **exchange):

@@ -73,6 +73,7 @@ def test_a_failure_ends_waits_of_other_transports(world, report_faults, way, opt
     report_faults(fail_on_the_last_rank(world, comm, WAYS[way], late=True))
 
 
+@pytest.mark.medium
 def test_other_communicators_keep_working(world, report_faults):
     with Communicator(world) as outer:
         for trial in range(20):

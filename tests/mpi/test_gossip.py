@@ -279,6 +279,7 @@ class Changing(topology.Topology):
         super().__init__("changing", size, [edges, edges])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "strategy",
     [

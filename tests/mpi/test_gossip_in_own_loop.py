@@ -39,6 +39,7 @@ def noise(step, size):
     return np.random.default_rng(step).standard_normal((size, N))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS)
 def test_the_loop_updates_and_the_ranks_find_their_common_optimum(world, way):
     x = np.zeros(N, np.float32)
@@ -63,6 +64,7 @@ def test_loaded_weights_are_kept(comm, way):
     np.testing.assert_allclose(x, 7)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["ring", "star", "one-peer-exponential"])
 def test_overlap_keeps_the_mean_and_is_stable_at_the_usual_rate(comm, name):
     x, optima = np.zeros(N), noise(0, comm.size)
@@ -93,6 +95,7 @@ def test_ranks_that_disagree_do_not_start(comm):
         Replica(Gossip(comm, None, topology.ring(comm.size), overlap=comm.rank == 1), [np.zeros(3)])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [2, 3, 4, 8])
 @pytest.mark.parametrize("overlap", [False, True])
 def test_bits_keep_the_mean_and_reach_it(comm, bits, overlap):

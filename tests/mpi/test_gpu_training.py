@@ -73,6 +73,7 @@ def cupy(world, monkeypatch):
     return fake_gpu.install(monkeypatch, uuid=10 * world.Get_rank())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS)
 def test_a_run_on_a_gpu_gives_the_result_of_the_host(way, comm, cupy):
     there = Trainer(config_of(way, "gpu"), comm)

@@ -48,6 +48,7 @@ def assert_nested(spans):
         open_until.append(end)
 
 
+@pytest.mark.medium
 def test_a_trace_of_overlapping_buckets_is_nested(comm, folder):
     exchange = {"overlap": True, "bucket_mb": 0.001}
     run = {"dir": str(folder / "run"), "trace": str(folder / "trace.json")}
@@ -59,6 +60,7 @@ def test_a_trace_of_overlapping_buckets_is_nested(comm, folder):
         assert any(span["name"] == "iallreduce" for span in spans) == (comm.size > 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("strategy", ["allreduce", "parameter-server", "async-gossip"])
 def test_a_trace_shows_every_step_of_every_rank(comm, folder, strategy):
     path = folder / "trace.json"
@@ -111,6 +113,7 @@ def test_a_slow_rank_is_named(comm, folder, strategy):
         assert metrics(folder)[-1]["straggler"]["rank"] == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("strategy", ["allreduce", "gossip", "parameter-server"])
 def test_early_stopping_ends_all_ranks_and_still_holds_when_resumed(comm, folder, strategy):
     train = {"epochs": 40, "batch": 120, "lr": 1e-9}  # which improves nothing

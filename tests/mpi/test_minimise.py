@@ -58,6 +58,7 @@ def here(comm, folder, monkeypatch):
     monkeypatch.undo()  # leave the folder before it is deleted
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "settings",
     [
@@ -86,6 +87,7 @@ def test_objectives_and_islands_find_the_minimum(comm, here, report_faults, sett
     report_faults(faults)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("machines", [1, 2])
 @pytest.mark.parametrize("settings", [["islands.count=2"], ["run.evaluator=manager"]])
 def test_the_table_of_evaluations_equals_that_of_one_rank(
@@ -151,6 +153,7 @@ def test_tuning_with_two_ranks_per_trial(comm, here, report_faults):
     report_faults(faults)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["auto", "random"])
 @pytest.mark.parametrize("noisy", [False, True])
 def test_one_call_shares_the_evaluations(comm, folder, report_faults, method, noisy):
@@ -168,6 +171,7 @@ def test_one_call_shares_the_evaluations(comm, folder, report_faults, method, no
     report_faults([] if shared and str(result) == str(alone) else [f"{counts}: {result}, {alone}"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("evaluator", ["rows", "manager"])
 def test_reused_points_do_not_change_the_result(comm, here, report_faults, monkeypatch, evaluator):
     settings = [

@@ -23,6 +23,7 @@ def misfit(x, data):
     return 1 + ((x - data) ** 2).sum()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["auto", "random"])
 @pytest.mark.parametrize(
     ("f", "args"),

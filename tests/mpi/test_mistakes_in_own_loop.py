@@ -114,6 +114,7 @@ def test_unequal_steps_are_named(doomed, way, steps):
         take_and_finish(replica, steps[doomed.rank > 0])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("kind", "make"),
     [

@@ -98,6 +98,7 @@ def test_a_communicator_of_mpi4py_has_one_of_ours_until_it_is_freed(world):
         strategy.comm.barrier()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [0, 1, 7, 4096, 4097, 1_000_003])
 def test_fast_paths_have_the_bits_and_bytes_of_the_reference(comm, world, n):
     def results(one):

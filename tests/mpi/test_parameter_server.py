@@ -140,6 +140,7 @@ class Recorder(Trainer):
         self.step.compute_gradient = recorded
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("policy", ["wait", "sync", "speculate"])
 def test_every_sample_of_an_epoch_is_seen_once_though_one_rank_is_slow(comm, policy):
     strategy = {"staleness_policy": policy, "staleness_bound": 2}

@@ -9,6 +9,7 @@ from paropt_hpc.errors import CollectiveTimeout
 pytestmark = pytest.mark.mpi(min_size=2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"max_count": 10}, {"backend": "reference"}], ids=str)
 @pytest.mark.parametrize("n", [0, 1, 11, 300_000])
 def test_messages_around_a_ring_stay_in_order(world, report_faults, n, options):

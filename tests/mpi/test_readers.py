@@ -36,6 +36,7 @@ def parsed(monkeypatch):
     return found
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.parametrize("lines", [1, 3, 60])
 def test_all_ranks_have_all_samples(world, folder, report_faults, monkeypatch, lines, packed):

@@ -103,6 +103,7 @@ def interrupted(config, comm, step):
     return trainer
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS)
 def test_resume_is_bitwise(comm, folder, way):
     whole = Trainer(config_of(way), comm)
@@ -160,6 +161,7 @@ def test_resume_on_one_rank(comm, folder, way):
     comm.barrier()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "way",
     [
@@ -211,6 +213,7 @@ class Recorder(Trainer):
         self.step.compute_gradient = recorded
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [1, 2, 3])
 @pytest.mark.parametrize("way", ["dense", "topk", "server", "async-gossip"])
 def test_another_number_of_ranks_takes_each_remaining_sample_once(comm, folder, way, size):
@@ -265,6 +268,7 @@ def test_resume_without_a_checkpoint_starts_from_scratch(comm, folder):
     assert np.array_equal(fresh.params, whole.params)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["dense", "async-gossip", "server"])
 def test_without_a_run_folder_no_checkpoint_is_saved(comm, monkeypatch, way):
     monkeypatch.setattr(SavePolicy, "due", True)

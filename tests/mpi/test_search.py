@@ -125,6 +125,7 @@ def test_one_island_is_the_algorithm_alone(comm, report_faults):
     report_faults([] if same else [f"{outcome} is not {algorithm.best_f}"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize(
     "budget",
@@ -141,6 +142,7 @@ def test_native_generations_do_not_change_the_result(comm, report_faults, count,
     report_faults([] if results[0] == results[1] else [f"{results[0]} is not {results[1]}"])
 
 
+@pytest.mark.medium
 def test_the_history_stays_short_in_a_long_run(comm, report_faults):
     sphere = function("sphere")
     search = Search(comm, make("de", SPACE, population=8), Vectorised(sphere))
@@ -157,6 +159,7 @@ def shared(comm, tmp_path):
     return Path(comm.gather_texts(str(tmp_path))[0])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [1, 5])
 @pytest.mark.parametrize("at", [1, 7, 8])
 def test_resume_equals_the_uninterrupted_run(comm, world, shared, report_faults, count, at):
@@ -274,6 +277,7 @@ def run_uneven(comm, count, replay=None, slow=True, **budget):
     return fingerprint(outcome), log
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("count", [2, 5])
 def test_asynchronous_islands_can_be_repeated(comm, world, report_faults, tmp_path, count):
     ours, log = run_uneven(comm, count)
@@ -357,6 +361,7 @@ def problem_of(name):
     return SPACE, Scalar(patchy), options
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", sorted(ALGORITHMS))
 def test_every_algorithm_on_islands_resumes_to_the_bit(comm, shared, report_faults, name):
     space, objective, options = problem_of(name)

@@ -14,6 +14,7 @@ from paropt_hpc.exchange import SumMemory, _sparse_reference, sparse_allreduce
 pytestmark = pytest.mark.mpi(min_size=2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("nodes", [1, 2, 4])
 def test_equals_the_reference(world, report_faults, nodes):
     cases = [(0, 0, "float32"), (3, 2, "float64"), (3000, 200, "qsgd4"), (3000, 90, "float16")]

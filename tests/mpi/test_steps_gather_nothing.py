@@ -38,6 +38,7 @@ def counted(world):
         yield comm, gathers
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", SETTINGS)
 def test_a_training_gathers_as_often_with_more_steps(counted, name):
     comm, gathers = counted

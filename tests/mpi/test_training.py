@@ -506,6 +506,7 @@ def test_a_run_reports_why_it_does_not_compress(comm, caplog):
     assert reported == ([expected] if comm.rank == 0 else [])
 
 
+@pytest.mark.medium
 def test_compression_sends_less(comm):
     summary = train(config_of(compress={"method": "topk", "density": 0.01}), comm)
     assert summary.test_accuracy > 0.85
@@ -518,6 +519,7 @@ def test_divergence_reaches_every_rank_and_names_rank_and_step(comm):
         train(config_of(train={"lr": 1e150, "momentum": 0.0}), comm)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("sections", "every"),
     [
@@ -543,6 +545,7 @@ def test_losses_are_exchanged_only_when_the_strategy_synchronises(
     assert known == sorted({*range(every, steps + 1, every), steps})
 
 
+@pytest.mark.medium
 def test_losses_exchanged_late_belong_to_their_steps(comm, monkeypatch):
     def losses(interval, **sections):
         monkeypatch.setattr("paropt_hpc.train.step.LOSS_SYNC_INTERVAL", interval)

@@ -78,6 +78,7 @@ def test_a_trial_has_its_own_communicator(comm, report_faults, ranks):
     assert len(records) == 6
 
 
+@pytest.mark.medium
 def test_asha_ends_bad_trials_early(comm, report_faults):
     def objective(trial):
         for step in range(1, 10):

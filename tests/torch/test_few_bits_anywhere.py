@@ -40,6 +40,7 @@ PLAIN = SimpleNamespace(
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", BITS)
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("n", [1, 257, 9000])

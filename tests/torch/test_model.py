@@ -153,6 +153,7 @@ def test_parts_of_a_gradient_are_announced_when_complete():
     assert {0, model.layers[-1].start} <= {*announced}
 
 
+@pytest.mark.medium
 def test_frozen_shared_and_buffers(tmp_path):
     trainer, summary = trained("Tied", run={"dir": str(tmp_path)}, train={"epochs": 6})
     # Of the norm, one weight matrix for two layers, a bias, and the last layer.
@@ -185,6 +186,7 @@ def test_one_output_gives_no_probabilities():
         model.predict_logits(model.init(0, "float32"), np.ones((3, 2), np.float32))
 
 
+@pytest.mark.medium
 def test_the_seed_of_the_run_seeds_the_model():
     one, same, other = (trained("with_dropout", run={"seed": seed})[0] for seed in (1, 1, 2))
     assert np.array_equal(one.params, same.params)
@@ -200,6 +202,7 @@ def test_autocast_computes_in_bfloat16_and_keeps_float32():
     assert trainer.params.dtype == np.float32
 
 
+@pytest.mark.medium
 def test_images_keep_their_shape():
     _, summary = trained("filters", "images", train={"epochs": 20, "batch": 20})
     assert summary.test_accuracy > 0.8
@@ -211,12 +214,14 @@ def test_a_named_model_takes_data_of_pytorch():
     assert Trainer(config, SerialCommunicator()).run().test_accuracy > 0.8
 
 
+@pytest.mark.medium
 def test_targets_may_be_numbers():
     _, summary = trained("line", "targets", train={"epochs": 20, "batch": 20})
     assert summary.final_loss < 1e-3
     assert summary.test_accuracy == 0
 
 
+@pytest.mark.medium
 def test_sequences_are_scored_by_position():
     _, summary = trained("words", "sentences", train={"epochs": 40, "batch": 10})
     assert summary.test_accuracy == 1
@@ -272,6 +277,7 @@ def prices():
     return x, 5e5 + 1e4 * x.sum(axis=1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("factory", ["perceptron", "line", "flat_output"])
 def test_regression_on_a_table(tmp_path, factory):
     config = Config(

@@ -27,6 +27,7 @@ else:
 """
 
 
+@pytest.mark.medium
 def test_a_script_under_mpiexec(start):
     done = start(SCRIPT, ranks=3)
     assert done.returncode == 0, done.stderr
@@ -229,6 +230,7 @@ torch.distributed.init_process_group("paropt", rank=0, world_size=1)
     assert "disk is full" in done.stderr
 
 
+@pytest.mark.medium
 def test_import_torch_loads_little():
     """Slow modules, and MPI, are loaded with the process group."""
     code = "import sys, torch; print(*(m for m in sys.modules if m.startswith('paropt_hpc')))"

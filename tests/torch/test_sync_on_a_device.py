@@ -31,6 +31,7 @@ def decoded(message, n, code):
     return total.numpy(), bool(valid)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("value_type", TYPES)
 @QUICK
 @given(SIZES, KEPT, SEEDS, st.sampled_from([0, 1e-42, 1e-3, 1, 1e5, 5e37]), st.booleans())
@@ -46,6 +47,7 @@ def test_records_have_the_bytes_of_the_kernel(value_type, n, kept, seed, scale, 
     np.testing.assert_array_equal(own, residual)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("value_type", TYPES)
 @QUICK
 @given(SIZES, KEPT, SEEDS, st.integers(0, 3))

@@ -103,6 +103,7 @@ def test_the_pages_show_the_stored_results(load):
     assert all(report.filled(page, texts) == page for page in pages)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("muon", [False, True])
 def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
     rows = load("pages.few_bits").steps_rows(load("harness.results").read("few_bits_steps")["runs"])

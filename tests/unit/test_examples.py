@@ -29,6 +29,7 @@ def mpiexec(ranks, *command):
     return done.stdout
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_a_custom_training_loop_in_numpy(ranks):
     output = mpiexec(ranks, "-m", "mpi4py", EXAMPLES / "own_loop.py")

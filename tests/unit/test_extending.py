@@ -29,6 +29,7 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS)
 def test_custom_methods_train(folder, way):
     launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "2", sys.executable]

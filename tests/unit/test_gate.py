@@ -48,6 +48,7 @@ def branch(tmp_path: Path) -> Path:
     return folder
 
 
+@pytest.mark.medium
 def test_amending_and_further_commits_drop_no_test(branch: Path) -> None:
     assert chosen(branch) == CLI
     git(branch, "commit --amend -m reworded")

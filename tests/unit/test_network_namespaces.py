@@ -51,6 +51,7 @@ def can_make_namespaces():
     return made.returncode == 0
 
 
+@pytest.mark.medium
 @pytest.mark.skipif(not can_make_namespaces(), reason="needs root, iproute2 and namespaces")
 @pytest.mark.parametrize("signal", ["SIGINT", "SIGTERM"])
 def test_the_network_is_removed_after_a_signal(signal):

@@ -14,6 +14,7 @@ def run_python(code):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("module", ["", ".kernels", ".compress", ".comm", ".train", ".cli"])
 def test_importing_does_not_start_mpi(module):
     done = run_python(

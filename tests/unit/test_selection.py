@@ -34,6 +34,7 @@ def run(tmp_path):
     return started
 
 
+@pytest.mark.medium
 def test_shares_have_each_case_once_and_the_named_ones_always(run):
     outputs = (run(TESTS, f"--share={number}/2").stdout for number in (1, 2))
     first, second = (set(re.findall(r"PASSED \S+::(\S+)", output)) for output in outputs)
@@ -42,6 +43,7 @@ def test_shares_have_each_case_once_and_the_named_ones_always(run):
     assert min(len(first), len(second)) > 5
 
 
+@pytest.mark.medium
 def test_a_sample_keeps_its_cases_when_others_are_added(run):
     def passed(source, samples):
         return set(re.findall(r"PASSED \S+::(\S+)", run(source, f"--samples={samples}").stdout))
@@ -52,6 +54,7 @@ def test_a_sample_keeps_its_cases_when_others_are_added(run):
     assert sample < passed(TESTS.replace("30", "60"), "other/:1,test_some:3")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("source", "fails"),
     [
@@ -72,6 +75,7 @@ def total(folder, status):
     return done.returncode, done.stdout.strip().splitlines()
 
 
+@pytest.mark.medium
 def test_the_total_counts_a_case_once_and_names_what_fails_on_any_rank(run, tmp_path):
     source = "import os, pytest\ndef test_a(): pytest.skip()\ndef test_b(): {}\ndef test_c(): {}"
     run(source.format("pass", "pass"), "--outcomes=NP=2")

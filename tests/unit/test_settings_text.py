@@ -21,6 +21,7 @@ class Anything(Section):
     table: dict
 
 
+@pytest.mark.medium
 @settings(derandomize=True, deadline=None, max_examples=60)
 @given(st.dictionaries(st.text(), VALUES | st.none(), max_size=3))
 @example({"höhe": "\x7f", "🙂": [{"🙂": float("-inf")}], "a\nb": None, "": 'C:\\n"\r\n'})

@@ -44,6 +44,7 @@ def train(way, folder, steps=24, signal_at=None, minutes=5):
     return first, layer.weight
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS)
 def test_a_signal_to_one_rank_stops_all(way, folder):
     handler = signal.getsignal(signal.SIGTERM)
@@ -56,12 +57,14 @@ def test_a_signal_to_one_rank_stops_all(way, folder):
     assert signal.getsignal(signal.SIGTERM) == handler
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS[:3])
 def test_the_clock_of_one_rank_saves_all(way, folder, rank):
     train(way, folder, steps=8, minutes=rank)
     assert train(way, folder, steps=8)[0] >= 6
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["streaming", "dense"])
 @pytest.mark.parametrize("steps", [4, 5, 6])
 def test_no_rank_saves_while_others_are_out_of_batches(way, folder, rank, steps):

@@ -85,6 +85,7 @@ def assert_recovers(means):
     assert means[-1].norm() < 3 * means[5].norm()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "step",
     [Loop.plain, Loop.closure, Loop.named_closure, Loop.accumulated, Loop.no_sync, Loop.scaled],
@@ -94,12 +95,14 @@ def test_a_clipped_spike_does_not_drown_the_next_steps(step, longest):
     assert_recovers(Loop(longest).run(SPIKE, step))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{"dtype": torch.bfloat16}, {"gradient_as_bucket_view": True}])
 def test_other_gradients_and_nodes(passes, nodes, size, options):
     nodes(lambda rank: rank // (2 if size > 2 else 1))
     assert_recovers(Loop(**options).run(SPIKE))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("step", [Loop.plain, Loop.scaled])
 def test_a_loop_that_does_not_clip_loses_nothing_by_it(step, fused):
@@ -116,6 +119,7 @@ def test_ranks_that_clip_differently_get_equal_means(rank):
     assert equal_on_all_ranks(Loop(None if rank else 1.5).run(SPIKE))
 
 
+@pytest.mark.medium
 def test_a_run_resumes_bitwise_amid_a_spike(passes):
     first, second = Loop(), Loop()
     first.run(SPIKE[:7])

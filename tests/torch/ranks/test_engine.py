@@ -79,6 +79,7 @@ def config_of(way, options=None, **run):
     return Config.model_validate(sections | {"run": run, "checkpoint": {"every_steps": 5}})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", STRATEGIES | NONDETERMINISTIC)
 def test_every_strategy_learns_and_ends_with_one_model(comm, way):
     trainer = Trainer(config_of(way), comm)
@@ -120,6 +121,7 @@ def test_any_number_of_ranks_gives_the_same_run(comm):
     assert together.test_accuracy == alone.test_accuracy
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["dense", "localsgd", "workers"])
 def test_normalisation_within_a_rank(comm, way):
     assert Trainer(config_of(way, {"norm": "ghost"}), comm).run().test_accuracy > 0.85
@@ -130,6 +132,7 @@ def test_sync_batch_norm_needs_a_synchronous_strategy(comm):
         Trainer(config_of("workers", {"norm": "sync"}), comm)
 
 
+@pytest.mark.medium
 def test_frozen_parameters_are_those_of_rank_0(comm, folder):
     """Also if the ranks initialise them differently; a checkpoint stores them once."""
     trainer = Trainer(config_of("dense", {"frozen": True}, dir=f"{folder}/run"), comm)

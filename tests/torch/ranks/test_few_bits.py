@@ -100,6 +100,7 @@ def test_whole_gradients_are_those_of_ddp(nodes, case):
     assert state.bits == 32
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("sparse", "options"),
     [
@@ -120,6 +121,7 @@ def test_any_parameters_and_settings_of_ddp(passes, sparse, options):
     assert rows.nonzero().tolist() == [[1]], "padding and unused rows stay zero"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_models_in_16_bits(passes, dtype):
     assert_near_the_mean(compressed(4, network(dtype))[0], DistributedDataParallel(network(dtype)))
@@ -176,6 +178,7 @@ def test_groups_side_by_side_keep_their_own_states(rank, folder):
     assert torch.equal(gradient(fresh, 3), gradient(model, 3))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("zero", [False, True])
 def test_a_training_with_clipping_reaches_the_loss_of_ddp(zero):
     losses = []
@@ -200,6 +203,7 @@ def test_a_compiled_model():
     assert_near_the_mean(model, DistributedDataParallel(network()))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("factor", [math.nan, math.inf, 1e38])
 def test_an_overflow_on_one_rank_reaches_all_and_leaves_no_trace(passes, rank, factor):
     (model, state), exact = compressed(), DistributedDataParallel(network())
@@ -222,6 +226,7 @@ def test_a_scaler_skips_on_all_ranks(rank):
     assert equal_on_all_ranks(vector(model))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["state_dict", "dcp", "Checkpointer"])
 @pytest.mark.parametrize("per_node", [1, pytest.param(2, marks=pytest.mark.mpi(min_size=3))])
 def test_a_run_continues_to_the_bit(passes, nodes, folder, way, per_node):
@@ -284,6 +289,7 @@ def test_a_checkpoint_from_before_the_compression_loads(folder):
     assert_near_the_mean(model, DistributedDataParallel(network()))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("bandwidth", "bits"), [(1e13, 32), (1e3, 4)])
 def test_auto_chooses_by_the_link_and_says_so_once(
     passes, monkeypatch, caplog, rank, bandwidth, bits
@@ -305,6 +311,7 @@ def test_auto_chooses_by_the_link_and_says_so_once(
     assert loaded.bits == bits
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [4, "auto"])
 def test_the_replicas_of_fsdp2(passes, size, bits):
     model, exact = sharded(size), sharded(size)
@@ -364,6 +371,7 @@ def with_muon(bits=4, make=lambda model: MuonAdamW(model, 0.01), **options):
     return model, state, make(model)
 
 
+@pytest.mark.medium
 def test_the_weak_directions_of_muons_matrices_get_less_error(passes):
     def error_after_steps_of(make):
         model, _, optimizer = with_muon(make=make)
@@ -393,6 +401,7 @@ def test_only_the_matrices_of_muon_are_whitened_also_if_one_rank_trains_them(ran
         assert state._averager.quantizer.whiteners(4).keys() == expected
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("before", [1, 5])
 def test_a_run_with_muon_resumes_to_the_bit(before):
     (model, state, optimizer), others = with_muon(), with_muon()

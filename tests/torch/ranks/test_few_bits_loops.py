@@ -33,6 +33,7 @@ def error(model, exact, step, factor=1.0):
     return (found - expected).norm() / expected.norm()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", ERROR)
 @pytest.mark.parametrize(
     "factors",
@@ -44,6 +45,7 @@ def test_no_gradient_inherits_from_a_larger_one(passes, bits, factors):
     assert max(error(model, exact, *one) for one in enumerate(factors)) < ERROR[bits]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", ERROR)
 def test_a_pass_without_any_gradient_gets_none(passes, bits):
     model, _ = compressed(bits)
@@ -60,6 +62,7 @@ def test_from_4_bits_on_the_state_has_no_residual(rank, bits):
     assert {len(part[name]) for part in parts for name in ("residual", "owned")} == {0}
 
 
+@pytest.mark.medium
 def test_outputs_with_a_small_weight_in_the_loss_are_learnt(rank):
     torch.manual_seed(0)
     target, weights = torch.randn(256, 32) / 6, torch.tensor([1, 1e-3]).repeat(128)
@@ -101,6 +104,7 @@ class Between(nn.Module):
         return self.layers(x) + (others - others.detach())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", ERROR)
 @pytest.mark.parametrize("per_node", [1, pytest.param(2, marks=pytest.mark.mpi(min_size=3))])
 def test_the_rounding_of_a_parameter_does_not_depend_on_its_neighbours(
@@ -170,6 +174,7 @@ def test_auto_keeps_the_zeros_of_a_pruned_layer_on_any_link(link):
     assert state._averager.trial is None
 
 
+@pytest.mark.medium
 def test_auto_does_not_count_a_host_that_the_link_blocks_as_computing(passes, monkeypatch):
     """Starting a job takes an hour, as if the queue of a GPU were full."""
     model, state = compressed("auto")
@@ -200,6 +205,7 @@ def test_a_loaded_choice_of_2_bits_is_named_with_its_price(said):
     assert "more steps and noise" in line
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [2, 4])
 @pytest.mark.parametrize("per_node", [1, pytest.param(2, marks=pytest.mark.mpi(min_size=3))])
 def test_a_state_carries_over_to_other_buckets(passes, nodes, said, bits, per_node):
@@ -259,6 +265,7 @@ def test_fsdp2_resumes_to_the_bit_after_a_layer_was_trained_for_a_while(size):
     assert all(torch.equal(gradient(resumed, step), gradient(model, step)) for step in (6, 7, 8))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("backend", ["paropt", "gloo"])
 @pytest.mark.parametrize("case", ["large", "small", "not broadcast"])
 def test_buffers_are_named_once_if_they_outweigh_the_gradients(said, backend, case):
@@ -281,6 +288,7 @@ def test_a_sharded_optimizer_is_named_once_and_the_mean_of_a_loss_is_not(said):
     assert "ZeroRedundancyOptimizer process_group=node_group()" in line
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("update", ["fused", "by hand"])
 @pytest.mark.parametrize(("batches", "no_sync"), [(1, False), (4, False), (4, True)])
 def test_accumulation_without_no_sync_is_named_once(said, update, batches, no_sync):
@@ -310,6 +318,7 @@ def with_lbfgs(model):
         optimizer.step(closure)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [4, 8])
 def test_lbfgs_is_told_of_8_bits_also_in_a_later_phase(said, bits):
     model, state = compressed(bits)
@@ -323,6 +332,7 @@ def test_lbfgs_is_told_of_8_bits_also_in_a_later_phase(said, bits):
     assert error(model, DistributedDataParallel(pickle.loads(pickle.dumps(model.module))), 1) < 0.03
 
 
+@pytest.mark.medium
 def test_auto_gives_8_bits_to_lbfgs_and_to_muon_without_whitening(link, said, size):
     link(1e3)
     model, state = compressed("auto")

@@ -51,6 +51,7 @@ def stand_still(run, steps):
     return run.train(steps)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("load", [load_whole, load_layers, copy_data, rebind_data])
 @pytest.mark.parametrize(("before", "after"), [(0, 0), (0, 5), (6, 0), (7, 6)])
 def test_loaded_weights_stay_and_are_not_sent(options, load, before, after):
@@ -61,6 +62,7 @@ def test_loaded_weights_stay_and_are_not_sent(options, load, before, after):
     assert run.sync.bytes_sent < vector(run.model).nbytes / 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("loaders", [{0}, {1}, {0, 1, 2, 3}])
 def test_weights_come_from_the_lowest_rank_that_loads(options, rank, loaders):
     run = Run(**options).train(5)
@@ -69,6 +71,7 @@ def test_weights_come_from_the_lowest_rank_that_loads(options, rank, loaders):
     assert torch.equal(stand_still(run, 4).result(), vector(network(5 + min(loaders))))
 
 
+@pytest.mark.medium
 def test_loading_one_layer_keeps_the_training_of_the_others(options):
     run, expected = Run(**options).train(6), Run(**options).train(6)
     run.model.load_state_dict(network(9)[:1].state_dict(), strict=False)
@@ -77,6 +80,7 @@ def test_loading_one_layer_keeps_the_training_of_the_others(options):
     torch.testing.assert_close(run.result(), vector(expected.model), atol=2e-4, rtol=0)
 
 
+@pytest.mark.medium
 def test_weights_swapped_for_an_evaluation_change_nothing(options):
     run = Run(**options).train(5)
     own = pickle.loads(pickle.dumps(run.model))
@@ -85,6 +89,7 @@ def test_weights_swapped_for_an_evaluation_change_nothing(options):
     assert torch.equal(run.train(5, 9).result(), Run(**options).train(9).result())
 
 
+@pytest.mark.medium
 def test_weights_loaded_after_divergence_train_again(options, rank):
     run = Run(**options).train(3)
     run.model[2].weight.data[5, 5] = torch.inf if rank == 1 else 0
@@ -95,6 +100,7 @@ def test_weights_loaded_after_divergence_train_again(options, rank):
     assert equal_on_all_ranks(run.train(6).result())
 
 
+@pytest.mark.medium
 def test_changes_by_hand_count_as_training(options, rank, size):
     run = Run(outer_lr=1, **options).train(6)
     for _ in range(12):
@@ -106,6 +112,7 @@ def test_changes_by_hand_count_as_training(options, rank, size):
     torch.testing.assert_close(run.result(flush=True), expected, atol=5e-4, rtol=0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", [True, False])
 def test_clipped_weights_end_within_their_bounds(options, first):
     run = Run(**options)
@@ -126,6 +133,7 @@ def test_entries_set_between_two_synchronisations_stay(options):
     assert torch.equal(vector(run.model), run.result(flush=False))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("before", "rows", "atol"), [(0, 1, 0), (6, 20, 0.02)])
 def test_rows_that_are_copied_into_a_tensor_stay(options, before, rows, atol):
     run, values = Run(**options).train(before), 10 * network(9)[2].weight.data[-rows:]
@@ -134,6 +142,7 @@ def test_rows_that_are_copied_into_a_tensor_stay(options, before, rows, atol):
     torch.testing.assert_close(run.model[2].weight[-rows:], values, atol=atol, rtol=0)
 
 
+@pytest.mark.medium
 def test_a_critic_keeps_its_bounds_while_another_optimizer_steps(options):
     run = Run()
     other = torch.optim.SGD([nn.Parameter(torch.ones(1))])
@@ -148,6 +157,7 @@ def test_a_critic_keeps_its_bounds_while_another_optimizer_steps(options):
         assert run.model[2].weight.abs().max() == 0.06
 
 
+@pytest.mark.medium
 def test_a_short_run_ends_whole_after_a_cheap_evaluation(options):
     options |= {"lr": 4e-5}  # so low that the whole residuals cannot overshoot
     run = Run(**options).train(9)
@@ -158,6 +168,7 @@ def test_a_short_run_ends_whole_after_a_cheap_evaluation(options):
     assert torch.equal(run.result(), result)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("steps", [9, 18])
 def test_by_default_a_short_run_ends_whole_or_at_the_mean_of_the_ranks(options, steps):
     run = Run(**options).train(steps)
@@ -174,6 +185,7 @@ def test_a_pickled_model_does_not_need_this_package():
     load_whole(pickle.loads(stored), network())
 
 
+@pytest.mark.medium
 def test_a_moving_average_and_a_parameter_of_the_loss_end_equal(options):
     run = Run()
     average = copy.deepcopy(run.model).requires_grad_(False)
@@ -185,6 +197,7 @@ def test_a_moving_average_and_a_parameter_of_the_loss_end_equal(options):
     assert equal_on_all_ranks(vector(average))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("fewest", "more"), [(8, 1), (0, 5), (3, 7)])
 def test_uneven_batches_all_count(options, rank, fewest, more):
     run, total = Run(outer_lr=1, **options), vector(network())
@@ -205,6 +218,7 @@ def test_saving_after_uneven_batches_is_refused(options, rank, folder):
         run.train(3 + 5 * (rank == 1)).sync.save(folder)
 
 
+@pytest.mark.medium
 def test_the_end_of_a_short_run_does_not_make_it_worse(options):
     run, dense = Run(lr=2e-4, **options).train(20), Run(lr=2e-4, exchange=Dense).train(20)
     run.result(), dense.result()
@@ -212,6 +226,7 @@ def test_the_end_of_a_short_run_does_not_make_it_worse(options):
     assert first - ours > 0.9 * (first - theirs)
 
 
+@pytest.mark.medium
 def test_a_long_run_ends_without_sending_the_residuals():
     run = Run(density=0.5, local_steps=2).train(40)
     before = run.sync.bytes_sent
@@ -259,6 +274,7 @@ def test_ranks_that_train_apart_under_ddp_are_refused():
         run.train(1)
 
 
+@pytest.mark.medium
 def test_buffers_of_any_kind(options, rank):
     model = network()
     model.register_buffer("graph", torch.eye(3).to_sparse())
@@ -275,6 +291,7 @@ def test_buffers_of_any_kind(options, rank):
     assert len(model.cache) == 2 + rank
 
 
+@pytest.mark.medium
 def test_two_models_take_turns():
     one, other = Run(), Run(network(width=70), exchange=Dense)
     for step in range(6):

@@ -68,6 +68,7 @@ def mean(tensor):
     return copy
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("state", "hook"),
     [
@@ -125,6 +126,7 @@ def assert_same_steps(one, other, steps, rank):
         torch.testing.assert_close(*found, rtol=0, atol=0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("make", "steps"), [(network, 3), (Shuffled, 1)])
 @pytest.mark.parametrize("kind", STATES)
 def test_a_resumed_run_continues_exactly(rank, folder, kind, make, steps):

@@ -130,6 +130,7 @@ def test_fsdp2(rank, size, expected):
     check(model, expected)
 
 
+@pytest.mark.medium
 def test_hybrid_sharding(rank, size, expected):
     """Replicas of a sharded model: 2 x 2 on four ranks, replicas only on an odd number."""
     shards = 2 if size % 2 == 0 else 1
@@ -139,6 +140,7 @@ def test_hybrid_sharding(rank, size, expected):
     check(model, expected)
 
 
+@pytest.mark.medium
 def test_tensor_parallel(size, expected):
     mesh = init_device_mesh("cpu", (size,))
     plan = {"0": ColwiseParallel(), "2": RowwiseParallel()}
@@ -175,6 +177,7 @@ def test_pipeline(rank, size, schedule):
     torch.testing.assert_close(found, layers[rank].weight.grad, rtol=0, atol=1e-12)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("later", [False, True])
 def test_checkpoint(rank, size, folder, later):
     model = sharded(init_device_mesh("cpu", (size,)))

@@ -148,6 +148,7 @@ def train_with_join(group, bits=None, **options):
     return vector(model.module[2]) - vector(network()[2]), state
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("bits", [None, 4, 8])
 @pytest.mark.parametrize("views", [False, True])

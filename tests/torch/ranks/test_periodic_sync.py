@@ -101,6 +101,7 @@ def test_ranks_agree_to_the_bit(rank, settings):
     assert_same(trained(model), before)
 
 
+@pytest.mark.medium
 @SETTINGS
 def test_one_rank_trains_as_without_synchronisation(rank, size, settings):
     own = [dist.new_group([one]) for one in range(size)][rank]
@@ -142,6 +143,7 @@ def test_unsent_changes_stay_in_the_residual(rank):
     torch.testing.assert_close(trained(model) - mean(residual), expected, rtol=0, atol=1e-6)
 
 
+@pytest.mark.medium
 def test_training_converges_with_few_bytes(rank, size):
     """With the exchange for slow networks: "auto" might choose a faster one on this machine."""
     model, optimizer, sync = start(
@@ -161,6 +163,7 @@ def test_the_guide_names_the_right_message_size():
     assert 4 * change.nbytes / compressor.compress(change).nbytes == pytest.approx(270, rel=0.01)
 
 
+@pytest.mark.medium
 @SETTINGS
 def test_a_resumed_run_continues_exactly(rank, folder, settings):
     """Saved between two synchronisations, beside the model of rank 0."""
@@ -222,6 +225,7 @@ def start_in_pairs(rank, size, **settings):
     return pair, model, optimizer, PeriodicSync(model, optimizer, **settings)
 
 
+@pytest.mark.medium
 @SETTINGS
 def test_ranks_of_a_node_train_as_one(rank, size, settings):
     pair, model, optimizer, sync = start_in_pairs(rank, size, **settings)
@@ -245,6 +249,7 @@ def test_ranks_of_a_node_train_as_one(rank, size, settings):
         assert_same(trained(resumed), trained(model))
 
 
+@pytest.mark.medium
 def test_a_compiled_model_of_a_node_is_sent_once():
     """PyTorch compiles a model around its ``DistributedDataParallel``."""
     model = torch.compile(DistributedDataParallel(Network(0)), backend="eager")

@@ -76,6 +76,7 @@ def test_a_step_does_not_wait_for_its_own_message(rank):
     assert equal_on_all_ranks(run.result())
 
 
+@pytest.mark.medium
 def test_results_do_not_depend_on_timing(route, rank, size):
     late = Run()
     for step in range(9):
@@ -84,6 +85,7 @@ def test_results_do_not_depend_on_timing(route, rank, size):
     assert torch.equal(vector(late.model), vector(Run().train(9).model))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_every_change_arrives(route, dtype, size):
     run = by_hand(*(torch.zeros(shape, dtype=dtype) for shape in [(9000,), (), (0, 3), (70, 71)]))
@@ -100,6 +102,7 @@ def test_every_change_arrives(route, dtype, size):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options", [{}, {"values": "qsgd4", "density": 0.3, "outer_momentum": 0.6}]
 )
@@ -148,6 +151,7 @@ def test_the_memory_format_does_not_matter():
     assert torch.equal(*results)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"exchange": Dense}])
 @pytest.mark.parametrize("dtype", DTYPES[1:])
 def test_changes_below_one_step_of_the_dtype_add_up(rank, size, dtype, options):
@@ -160,6 +164,7 @@ def test_changes_below_one_step_of_the_dtype_add_up(rank, size, dtype, options):
     assert (run.result() == 1 + 5 * unit).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES[:2])
 def test_it_learns(route, dtype):
     run = Run(network().to(dtype)).train(160)

@@ -67,6 +67,7 @@ def periodic():
     sync.synchronize()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "bits", [1, 2, *(pytest.param(one, marks=pytest.mark.slow) for one in (0.25, 4, "auto"))]
 )
@@ -75,6 +76,7 @@ def test_the_memory_of_ddp(streams, nodes, size, bits):
     assert not faults_of(streams, compressed, bits)
 
 
+@pytest.mark.medium
 def test_the_memory_of_other_methods(streams, monkeypatch, size):
     monkeypatch.setattr(passes, "is_fused", lambda state: False)
     assert not faults_of(streams, compressed, 4, None, lambda model: MuonAdamW(model, 0.01))
@@ -94,6 +96,7 @@ def test_streams_share_no_cached_tensors(streams):
     assert not faults_of(streams, encode_on_two)
 
 
+@pytest.mark.medium
 def test_a_state_of_the_wrong_stream_is_found(streams, monkeypatch):
     create = Codec.__init__
 
@@ -114,6 +117,7 @@ def test_a_use_without_waiting_is_found(streams):
     assert "used before its allocation" in faults_of(streams, use)[0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("is_sharded", [False, True])
 def test_auto_finds_the_computation_beside_the_exchange(streams, monkeypatch, size, is_sharded):
     """In virtual time a layer computes for 30 ms, and a message takes 7."""

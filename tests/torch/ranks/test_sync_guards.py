@@ -54,6 +54,7 @@ class Masters(torch.optim.SGD):
             param.data.copy_(master.sub_(param.grad, alpha=0.02))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{}, {"exchange": Dense, "local_steps": 2}])
 @pytest.mark.parametrize("follows", [False, True])
 def test_an_optimizer_that_undoes_what_arrives_is_named(caplog, options, follows):
@@ -65,6 +66,7 @@ def test_an_optimizer_that_undoes_what_arrives_is_named(caplog, options, follows
         assert said_once(caplog, "undoes", "master weights", "compress_gradients")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("pulls", [False, True])
 def test_ranks_that_drift_apart_are_told(caplog, rank, pulls):
     run, own = Run(small(), local_steps=1, density=1), vector(network(rank, width=64))
@@ -160,6 +162,7 @@ def spoil(run, what):
         run.model[2].bias.data[1] = float(what)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("way", ["save", "dcp", "checkpointer"])
 @pytest.mark.parametrize("what", ["nan", "-inf", "optimizer", "buffer"])
 def test_no_way_of_saving_replaces_a_checkpoint_with_a_diverged_state(rank, folder, way, what):
@@ -230,6 +233,7 @@ def test_a_divergence_names_rank_and_parameter(rank, options):
         run.train(8)
 
 
+@pytest.mark.medium
 @SCHEMES
 @pytest.mark.parametrize("later", [False, True])
 def test_a_constant_minus_infinity_trains_and_resumes(folder, options, later):
@@ -281,6 +285,7 @@ class Quantised(nn.Linear):
         state[f"{prefix}weight.absmax"] = self.scales.absmax
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("save_frozen", [False, True])
 def test_a_quantised_base_resumes(folder, save_frozen):
     def build(seed):
@@ -317,6 +322,7 @@ class Averaged(torch.optim.Optimizer):
         self.inner.load_state_dict(state["inner"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("by_pytorch", [False, True])
 def test_an_optimizer_with_a_state_of_its_own_form_resumes(folder, by_pytorch):
     run, resumed = (Run(model, Averaged(model)) for model in (small(), small()))
@@ -414,6 +420,7 @@ def test_zero_over_all_nodes_is_named_with_its_remedy(nodes, caplog):
     assert said_once(caplog, "ZeroRedundancyOptimizer process_group=node_group()")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options",
     [{}, {"exchange": largest_changes}, {"local_steps": 8}, {"outer_momentum": 0.5}],

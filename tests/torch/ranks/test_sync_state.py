@@ -30,6 +30,7 @@ def assert_near(found, expected):
     torch.testing.assert_close(found, expected, atol=2e-6, rtol=0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", WAYS)
 @pytest.mark.parametrize("by_pytorch", [False, True])
 def test_fewer_and_more_ranks_lose_nothing(rank, size, folder, options, by_pytorch):
@@ -79,6 +80,7 @@ def test_the_state_of_one_rank_is_refused_on_fewer(rank, size, folder):
             dcp.load({"sync": Run(group=group).sync}, checkpoint_id=folder, process_group=group)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("before", WAYS)
 @pytest.mark.parametrize("after", [*WAYS, {"local_steps": 3}, {"density": 0.2, "values": "sign"}])
 def test_other_settings_lose_nothing(before, after):
@@ -88,6 +90,7 @@ def test_other_settings_lose_nothing(before, after):
     assert_near(drained(resumed), drained(run))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", WAYS)
 def test_a_state_outlasts_later_steps_and_loads_twice(options):
     run = Run(**options).train(5)
@@ -105,6 +108,7 @@ def test_a_state_that_was_overwritten_but_not_loaded_is_noticed(rank):
         run.train(1)
 
 
+@pytest.mark.medium
 def test_a_frozen_base_takes_no_space_and_must_be_the_same(folder):
     def tuned(seed, **options):
         model = network(seed, width=1000)
@@ -184,6 +188,7 @@ def test_a_refused_checkpoint_changes_nothing(rank, folder):
     assert torch.equal(run.train(3, 6).result(), Run().train(6).result())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("how", ["load_state_dict", "dcp", "load"])
 @pytest.mark.parametrize(
     ("name", "options"),

@@ -70,6 +70,7 @@ def test_plain_pytorch_follows_the_kernels(monkeypatch):
     assert (found - expected).norm() < 0.01 * expected.norm()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [1, 0.5, np.float32(0.25)])
 def test_the_bytes_are_those_of_the_name_after_the_start(monkeypatch, said, size, bits):
     (model, state), counted = compressed(bits, wide(512)), []
@@ -90,6 +91,7 @@ def test_the_bytes_are_those_of_the_name_after_the_start(monkeypatch, said, size
     assert all(words in line for words in ("after 3 steps", "more steps", "discards", "masks"))
 
 
+@pytest.mark.medium
 def test_a_model_of_small_parameters_is_told_its_real_bits(said):
     layers = nn.Sequential(*(nn.LayerNorm(WIDTH) for _ in range(40)), nn.Linear(WIDTH, 1))
     assert_follows_the_mean(
@@ -111,6 +113,7 @@ def test_a_part_arrives_while_the_backward_pass_goes_on(monkeypatch):
     assert seen == [True]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "options",
     [
@@ -126,12 +129,14 @@ def test_any_parameters_and_settings_of_ddp(passes, options):
     assert model.module.table.weight.grad.any(1).nonzero().tolist() == [[1]]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_models_in_16_bits(passes, dtype):
     model, _ = compressed(1, wide().to(dtype))
     assert_follows_the_mean(model, DistributedDataParallel(wide().to(dtype)))
 
 
+@pytest.mark.medium
 def test_a_transposed_parameter_keeps_its_unused_columns_still(passes):
     layers = wide()
     layers[0].weight = nn.Parameter(layers[0].weight.detach().T.contiguous().T)
@@ -142,6 +147,7 @@ def test_a_transposed_parameter_keeps_its_unused_columns_still(passes):
         assert layers[0].weight.grad.any(0).tolist() == [one != 7 for one in range(WIDTH)]
 
 
+@pytest.mark.medium
 def test_a_training_with_clipping_reaches_the_loss_of_ddp():
     losses = []
     for model in compressed(1, network(), 10)[0], DistributedDataParallel(network()):
@@ -155,6 +161,7 @@ def test_a_training_with_clipping_reaches_the_loss_of_ddp():
     assert losses[0] < 1.5 * losses[1] < 0.5
 
 
+@pytest.mark.medium
 def test_a_scaler_skips_on_all_ranks(passes, rank):
     (model, _), scaler = compressed(), torch.GradScaler("cpu", 1024)
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
@@ -167,6 +174,7 @@ def test_a_scaler_skips_on_all_ranks(passes, rank):
     assert equal_on_all_ranks(vector(model))
 
 
+@pytest.mark.medium
 @each_node_size
 @pytest.mark.parametrize("stop", [2, 5])
 @pytest.mark.parametrize("again", [(0.5, {}), ("auto", {}), (0.5, {"bucket_cap_mb": 1})])
@@ -183,6 +191,7 @@ def test_a_run_continues_to_the_bit(passes, nodes, folder, per_node, stop, again
     assert (loaded.bits, loaded.bytes_sent) == (0.5, state.bytes_sent)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("case", ["other steps", "other bits", "4 bits"])
 def test_a_state_that_does_not_fit_repeats_the_start(said, rank, case):
     model, state = compressed({"other steps": 1, "other bits": 0.5, "4 bits": 4}[case])
@@ -204,6 +213,7 @@ def test_fewer_ranks_repeat_the_start(rank):
         assert torch.equal(gradient(model, 5), gradient(new, 5))
 
 
+@pytest.mark.medium
 def test_the_bits_may_change_between_steps(passes, rank):
     (model, state), exact = compressed(4), DistributedDataParallel(wide())
     for bits in 4, 1, 0.5, 8, 1:
@@ -255,6 +265,7 @@ def of_head(model, step):
     return model.module.heads[step % 6].weight.grad
 
 
+@pytest.mark.medium
 def test_unused_parameters_get_their_entries_at_the_next_use_also_after_resuming(passes):
     (model, state), (fresh, loaded) = (
         compressed(1, Heads(), find_unused_parameters=True) for _ in range(2)
@@ -267,6 +278,7 @@ def test_unused_parameters_get_their_entries_at_the_next_use_also_after_resuming
         assert torch.equal(of_head(fresh, step), of_head(model, step))
 
 
+@pytest.mark.medium
 def test_devices_that_round_differently_are_found_before_the_first_step(monkeypatch, said, rank):
     monkeypatch.setattr(lanes, "is_host", lambda device: False)
     if rank == 1:
@@ -281,6 +293,7 @@ def test_devices_that_round_differently_are_found_before_the_first_step(monkeypa
     assert len(said("are not whitened")) == 1
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("bits", [1, 4])
 def test_heterogeneous_hosts_get_bitwise_identical_gradients(request, rank, bits):
     native = native_module()

@@ -28,6 +28,7 @@ def test_candidates_take_turns_and_the_first_does_not_count():
     assert Timer("", budget_s=0).measure(calls)["a"] == [8, 10, 12]
 
 
+@pytest.mark.medium
 def test_table_chart_and_json(tmp_path, capsys):
     bench.bench_command(tmp_path, NO_TIME)
     result = json.loads((tmp_path / "bench.json").read_text())

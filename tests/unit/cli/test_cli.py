@@ -50,6 +50,7 @@ def assert_refused(done, *expected):
     assert "Traceback" not in done.stderr
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("setting", "expected"),
     [
@@ -66,6 +67,7 @@ def test_info_names_the_kernels(folder, monkeypatch, setting, expected):
     assert expected in line
 
 
+@pytest.mark.medium
 def test_a_traceback_begins_at_the_users_code(folder, monkeypatch):
     (folder / "own.py").write_text("def data():\n    return {}['images']\n")
     monkeypatch.setenv("PYTHONPATH", str(folder))
@@ -76,6 +78,7 @@ def test_a_traceback_begins_at_the_users_code(folder, monkeypatch):
     assert "KeyError: 'images'" in done.stderr
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ranks", [1, 2])
 def test_a_run_leaves_its_results(folder, ranks):
     done = paropt("train", "small.toml", ranks=ranks)
@@ -213,6 +216,7 @@ def test_tuning_keeps_a_table(folder, monkeypatch):
     assert_refused(paropt("tune-comm", ranks=2), "cannot write the table of collectives")
 
 
+@pytest.mark.medium
 def test_info_names_ranks_mpi_library_and_devices():
     done = paropt("info", ranks=2)
     assert done.returncode == 0, done.stderr
@@ -304,6 +308,7 @@ def test_a_log_has_a_line_for_each_epoch(folder):
     ]
 
 
+@pytest.mark.medium
 def test_ranks_with_different_settings_do_not_start(folder):
     launcher = os.environ.get("PAROPT_MPIEXEC", "mpiexec")
     train = ["-n", "1", sys.executable, "-m", "paropt_hpc", "train", "small.toml"]

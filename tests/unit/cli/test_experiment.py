@@ -53,6 +53,7 @@ def test_a_failed_run_is_kept_with_its_reason(folder):
     ] == [["#SBATCH --array=1,5"], ["#SBATCH --array=2,3,6,7"]]
 
 
+@pytest.mark.medium
 def test_a_run_needs_its_number_of_ranks(folder):
     done = paropt("experiment", "sweep.toml", "--run", "2")
     assert done.returncode == 2

@@ -157,6 +157,7 @@ def test_only_the_same_search_is_resumed(folder):
     assert summary_of("it")["generations"] == 7
 
 
+@pytest.mark.medium
 def test_a_run_that_failed_at_its_start_does_not_keep_its_folder(folder):
     for _ in range(2):
         with pytest.raises(EvaluationError, match="out of licences"):
@@ -173,6 +174,7 @@ def test_failures_are_reported_with_a_cause(folder):
     assert summary["causes"]["raised"] == "ValueError: x is negative"
 
 
+@pytest.mark.medium
 def test_an_objective_may_change_the_working_folder(folder):
     (folder / "elsewhere").mkdir()
     sets = ("objective.function=mine:wandering", "budget.generations=4", "run.checkpoint_every=2")
@@ -183,6 +185,7 @@ def test_an_objective_may_change_the_working_folder(folder):
     assert list(Path("elsewhere").iterdir()) == []
 
 
+@pytest.mark.medium
 def test_the_summary_is_json_also_without_a_best_point(folder):
     search_here("it", "objective.function=mine:broken", "budget.generations=2")
 
@@ -196,6 +199,7 @@ def test_the_summary_is_json_also_without_a_best_point(folder):
     assert plot_convergence(Path("runs/it"))
 
 
+@pytest.mark.medium
 def test_several_objectives_have_a_front(folder):
     several = ["objective.function=mine:two", "objective.outputs=2", "algorithm.name=nsga2"]
     for count in (1, 3):
@@ -305,6 +309,7 @@ def test_tuning_finds_a_better_rate_than_the_worst_of_the_grid(folder):
     assert Path("runs/tune/summary.json").exists()  # a refused run deletes nothing
 
 
+@pytest.mark.medium
 def test_a_tuning_without_any_success_is_an_error(folder):
     (folder / "digits.toml").write_text("[train]\nepochs = 1\nbatch = 64\n[model]\nhidden = [8]\n")
     (folder / "tune.toml").write_text(TUNE.replace("1e-4", "1e37").replace("1.0", "1e38"))

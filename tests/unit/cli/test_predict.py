@@ -39,6 +39,7 @@ def paropt(tmp_path, monkeypatch, capsys):
     return run
 
 
+@pytest.mark.medium
 def test_prices_in_the_users_units_and_dialect(paropt):
     said = paropt("train houses.csv --label price --ignore kind").err
     assert "regression; left out: kind (ignored), id (identifier" in said
@@ -55,6 +56,7 @@ def test_prices_in_the_users_units_and_dialect(paropt):
     assert load_model("runs/houses").predict(columns) == pytest.approx(found, rel=1e-5)
 
 
+@pytest.mark.medium
 def test_text_labels_go_to_a_new_file_or_none(paropt):
     paropt("train houses.csv --label kind --ignore price")
     paropt("predict runs/houses houses.csv -o out.csv")
@@ -68,6 +70,7 @@ def test_text_labels_go_to_a_new_file_or_none(paropt):
     assert not Path("none.csv").exists()
 
 
+@pytest.mark.medium
 def test_a_known_category_is_no_row_of_totals(paropt):
     Path("t.csv").write_text("rating,label\n" + "good,yes\naverage,no\n" * 50)
     Path("new.csv").write_text("rating\ngood\nAverage\n")
@@ -87,6 +90,7 @@ def test_libsvm_keeps_its_first_index(paropt):
     assert paropt("predict runs/wide new.txt").out == "predicted\n-1\n"
 
 
+@pytest.mark.medium
 def test_sequences(paropt):
     y = np.arange(200) % 2
     np.savez("s.npz", values=np.repeat(y + 1, y + 1), offsets=np.r_[0, np.cumsum(y + 1)], y=y)
@@ -129,6 +133,7 @@ with world() as comm:
     subprocess.run(command, cwd=tmp_path, check=True, timeout=120)
 
 
+@pytest.mark.medium
 def test_a_workbook_gives_the_predictions_of_csv_also_in_a_notebook(paropt):
     paropt("train houses.csv --label price --ignore kind")
     Path("new.csv").write_text("id,area,town\n30000000000,20.5,Ulm\n")
@@ -141,6 +146,7 @@ def test_a_workbook_gives_the_predictions_of_csv_also_in_a_notebook(paropt):
     assert out.getvalue() == paropt("predict runs/houses new.csv").out
 
 
+@pytest.mark.medium
 def test_prices_of_many_towns_are_learnt_from_a_small_table(paropt):
     rows = "".join(f"t{i % 100},{i % 97},{i % 97 + i * 37 % 100}\n" for i in range(1500))
     Path("towns.csv").write_text("town,area,price\n" + rows)
@@ -161,6 +167,7 @@ def ask(paropt, text, options="", status=0):
     return [line.rpartition(",")[2] for line in out.splitlines()[1:]], err
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("trained", "asked", "said"),
     [
@@ -181,6 +188,7 @@ def test_another_notation_is_converted(paropt, trained, asked, said):
     assert said in err if said else not err
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("trained", "head", "asked", "cause"),
     [
@@ -202,6 +210,7 @@ def test_what_cannot_be_converted_is_refused(paropt, trained, head, asked, cause
     assert cause in ask(paropt, f"a\n{asked}\n", status=2)[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("before", "after"), [("", "%"), ("$", ""), ("", " €"), ("", " m²")])
 def test_the_answer_is_written_like_the_label(paropt, before, after):
     train_on(paropt, str, lambda v: f"{before}{v}.5{after}")
@@ -220,6 +229,7 @@ def test_numbers_far_outside_are_counted_and_still_predicted(paropt):
     assert "'a' has 3 values far outside the training's 1000 to 9000, such as 3.5" in err
 
 
+@pytest.mark.medium
 def test_short_years_are_those_of_the_training(paropt):
     train_on(paropt, lambda v: f"{1900 + v}-03-25", lambda v: v + 0.5)
     (found,), err = ask(paropt, "a\n03/25/55\n")
@@ -232,6 +242,7 @@ def test_units_that_the_training_lacked_are_named(paropt):
     assert "has units: kg; --all-rows" in ask(paropt, "a\nkg\n50\n60\n")[1]
 
 
+@pytest.mark.medium
 def test_every_row_is_kept(paropt):
     train_on(paropt, str, lambda v: v + 0.5)
     text = "name,a\n,kg\nx,20\n,\nname,a\nSubtotal gastrectomy,35\ny,40\nTotal,95\n"
@@ -277,6 +288,7 @@ def test_a_useless_classifier_says_so(paropt):
     assert "warning: the model never predicts the classes one, rare" in err
 
 
+@pytest.mark.medium
 def test_a_useless_regression_says_so(paropt):
     assert "warning" not in train_on(paropt, str, lambda v: v + 0.5).err
     assert "regression" in ask(paropt, "a\n5\n", "--probabilities", 2)[1]

@@ -98,6 +98,7 @@ def test_the_log_names_a_number_of_threads_that_is_kept(run, monkeypatch):
     assert "keeping OMP_NUM_THREADS=3; setting OPENBLAS_NUM_THREADS=3" in said
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("state", "is_refused"), [("COMPLETING", False), ("RUNNING", True)])
 def test_the_state_of_the_job_tells_whether_a_requeue_has_failed(
     run, fake_program, state, is_refused
@@ -122,6 +123,7 @@ def test_a_requeue_without_a_sign_of_progress_is_named(run):
     assert "no progress" not in run("echo JobState=CANCELLED >> job; exit 143")[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("status", [0, 1, 75])
 def test_a_signalled_program_is_requeued_whatever_its_status(run, status):
     assert run(STOPS.format(status))[0] == 75
@@ -155,6 +157,7 @@ def test_status_0_without_the_result_is_a_failure(run):
     assert "without summary.json: it is not complete" in said
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "line",
     [
@@ -168,6 +171,7 @@ def test_a_program_that_slurm_has_signalled_is_requeued(run, line):
     assert calls("scontrol requeue") == ["scontrol requeue 7"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("field", ["JobState=CANCELLED", "Requeue=0", "Restarts=50"])
 def test_an_unfinished_job_that_is_not_requeued_has_status_75(run, field):
     assert run(f"echo {field} >> job; exit 75")[0] == 75
@@ -209,6 +213,7 @@ def test_arguments_that_look_like_fields_of_the_job_are_text(run):
     assert "runs on n1,n2;" in said
 
 
+@pytest.mark.medium
 def test_squeue_describes_the_job_if_scontrol_does_not(run, fake_program):
     Path("job").write_text("")
     end = int(time.time()) + 3600
@@ -218,6 +223,7 @@ def test_squeue_describes_the_job_if_scontrol_does_not(run, fake_program):
     assert "job 7 runs on n1,n2; SIGTERM 120 s before" in said
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("version", "steps"), [("slurm 21.08.8", 0), ("slurm-wlm 22.05.8", 1)])
 def test_no_witness_takes_the_memory_of_a_job_on_an_older_slurm(run, version, steps):
     Path("version").write_text(version)
@@ -250,6 +256,7 @@ def test_a_process_without_srun_gets_the_signal_for_the_steps(run):
     assert Path("saved").exists()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("listed", "wait"), [("StepId=7.batch", 0), ("", 1000)])
 def test_steps_that_slurm_does_not_list_are_signalled_with_the_job(run, monkeypatch, listed, wait):
     monkeypatch.setattr(supervision, "_UNLISTED", wait)
@@ -263,6 +270,7 @@ LOSES_A_NODE = (
 )
 
 
+@pytest.mark.medium
 def test_a_program_resumes_on_the_remaining_node(run):
     status, said = run(LOSES_A_NODE, "--min-nodes=1", "--ntasks-per-node=4")
     assert status == 0
@@ -300,6 +308,7 @@ def test_damaged_notes_count_as_none(tmp_path, text):
     assert (notes.status, notes.zero_exits) == (None, [])
 
 
+@pytest.mark.medium
 def test_intel_mpi_gets_the_library_beside_srun(run, tmp_path, monkeypatch):
     (tmp_path / "lib64").mkdir()
     (tmp_path / "lib64/libpmi2.so").touch()
@@ -344,6 +353,7 @@ def test_the_ranks_inherit_no_choice_that_was_made_for_one_process(run, monkeypa
     assert "OMP_PROC_BIND" not in Path("environment").read_text()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("status", "count"), [(0, 2), (1, 2), (75, 0)])
 def test_a_stop_without_a_checkpointer_names_the_options_that_save(run, status, count):
     _, said = run(STOPS.format(status))

@@ -1,5 +1,7 @@
 """An exception on one rank, or abort(), ends all ranks, though they wait without a deadline."""
 
+import pytest
+
 HEAD = """
 import numpy as np
 from paropt_hpc import comm
@@ -21,6 +23,7 @@ def test_exception_while_others_wait_in_the_ring(run_ranks):
     assert "ValueError: the data are gone" in output
 
 
+@pytest.mark.medium
 def test_exception_within_a_with_block(run_ranks):
     # Leaving the block must not wait for the others to free the communicator too.
     status, output = ended(
@@ -31,6 +34,7 @@ def test_exception_within_a_with_block(run_ranks):
     assert "ValueError: lost" in output
 
 
+@pytest.mark.medium
 def test_abort(run_ranks):
     status, output = ended(
         run_ranks, "ranks.rank == 1 and ranks.abort('no space left', 7)\nranks.barrier()"
@@ -40,6 +44,7 @@ def test_abort(run_ranks):
     assert "Traceback" not in output
 
 
+@pytest.mark.medium
 def test_an_error_of_one_rank_can_be_caught_on_all(run_ranks):
     status, output = ended(
         run_ranks,

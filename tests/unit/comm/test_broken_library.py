@@ -26,6 +26,7 @@ def library(tmp_path):
     return install
 
 
+@pytest.mark.medium
 def test_info_names_the_defect_and_its_remedy(run_python, library):
     done = run_python("from paropt_hpc.cli import main\nmain(['info'])", **library(ABORTS))
     assert done.returncode == 0, done.stderr
@@ -36,6 +37,7 @@ def test_info_names_the_defect_and_its_remedy(run_python, library):
     assert done.stderr == ""
 
 
+@pytest.mark.medium
 def test_a_search_and_a_training_run(run_python, library):
     script = """
 import paropt_hpc
@@ -47,12 +49,14 @@ print(train.train(train.Config.model_validate({"train": {"epochs": 1}}), comm.wo
     assert done.stdout.split() == ["1.0", "True"], done.stderr
 
 
+@pytest.mark.medium
 def test_a_start_that_hangs_is_given_up(run_python, library):
     hurry = "import paropt_hpc._mpi_import as guard\nguard.TRIAL_SECONDS = 0.3\n"
     done = run_python(hurry + WORLD, **library("import time\ntime.sleep(100)"))
     assert done.stdout == "<SerialCommunicator rank 0 of 1>\n"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("variable", ["PMI_RANK", "PMIX_RANK", "PMI_FD", "ALPS_APP_PE"])
 def test_under_a_launcher_only_the_rank_itself_starts_mpi(run_python, library, variable):
     done = run_python(WORLD, **library(ABORTS), **{variable: "0"})
@@ -60,6 +64,7 @@ def test_under_a_launcher_only_the_rank_itself_starts_mpi(run_python, library, v
     assert done.stderr.count("A system-required executable") == 1
 
 
+@pytest.mark.medium
 def test_a_batch_script_is_a_single_process(run_python, library):
     done = run_python(WORLD, **library(ABORTS), SLURM_PROCID="0", SLURM_NTASKS="8")
     assert done.stdout == "<SerialCommunicator rank 0 of 1>\n"

@@ -48,25 +48,30 @@ def test_launched_size(environ, size, variable):
     assert launched_size(environ) == (size, variable)
 
 
+@pytest.mark.medium
 def test_alone_with_mpi(run_python):
     assert run_python(WORLD).stdout == "<Communicator rank 0 of 1>\n"
 
 
+@pytest.mark.medium
 def test_alone_without_mpi(run_python):
     assert run_python(NO_MPI + WORLD).stdout == "<SerialCommunicator rank 0 of 1>\n"
 
 
+@pytest.mark.medium
 def test_alone_without_mpi4py(run_python):
     hide = "import sys\nsys.modules['mpi4py'] = None\n"
     assert run_python(hide + WORLD).stdout == "<SerialCommunicator rank 0 of 1>\n"
 
 
+@pytest.mark.medium
 def test_several_without_mpi(run_python):
     said = run_python(NO_MPI + WORLD, PMI_SIZE="2").stdout
     assert said.startswith("MPINotFoundError PMI_SIZE shows that at least 2 processes were started")
     assert "pip install mpich" in said
 
 
+@pytest.mark.medium
 def test_several_but_mpi_sees_one(run_python):
     # Neither MPICH nor Open MPI looks at MVAPICH2's variable.
     said = run_python(WORLD, MV2_COMM_WORLD_SIZE="3").stdout

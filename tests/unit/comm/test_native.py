@@ -66,6 +66,7 @@ def test_built_for_another_mpi_the_reference_works(run_python):
     assert done.stdout == "sum 1.0\n"
 
 
+@pytest.mark.medium
 def test_built_for_a_missing_mpi(run_python, tmp_path):
     # A file that is no library causes the same loader error as a missing libmpi.
     (tmp_path / f"_mpi{importlib.machinery.EXTENSION_SUFFIXES[0]}").write_bytes(b"not ELF")
@@ -82,17 +83,20 @@ native.importlib.util.find_spec = lambda name: None
 """
 
 
+@pytest.mark.medium
 def test_not_built_the_reference_works(run_python):
     done = run_python(NOT_BUILT + RING)
     assert done.stdout == "sum 1.0\n"
 
 
+@pytest.mark.medium
 def test_not_built_but_asked_for(run_python):
     done = run_python(NOT_BUILT + RING, PAROPT_BACKEND="native")
     assert done.stdout.startswith("ConfigError backend is 'native'")
     assert "PAROPT_BUILD_MPI=1" in done.stdout
 
 
+@pytest.mark.medium
 def test_built_here_is_accepted(run_python):
     done = run_python("from paropt_hpc.comm.core import native\nprint(native.load().built_with())")
     assert done.stdout.startswith(("MPICH", "Open MPI", "MPI")), done.stderr
@@ -129,6 +133,7 @@ for text in "HPE HMPT 2.23", "FUJITSU MPI Library 4.0.0", "Open MPI v5.0.0", "MP
 """
 
 
+@pytest.mark.medium
 def test_the_version_text_does_not_matter(run_python):
     done = run_python(RENAMED + RING, PAROPT_BACKEND="native")
     assert done.stdout == "sum 1.0\n", done.stderr
@@ -150,6 +155,7 @@ unittest.TestCase().assertRaises(MPIMismatchError, load)
 """
 
 
+@pytest.mark.medium
 def test_known_headers_need_their_abi_and_unknown_ones_the_same_library(run_python):
     done = run_python(OTHER_HEADERS)
     assert done.returncode == 0, done.stderr
@@ -171,6 +177,7 @@ def test_the_module_of_a_wheel(family, name, abi):
     assert native._wheel_abi(family, name) == abi
 
 
+@pytest.mark.medium
 def test_importing_comm_does_not_start_mpi(run_python):
     done = run_python("import sys, paropt_hpc.comm\nprint('mpi4py.MPI' in sys.modules)")
     assert done.stdout == "False\n", done.stderr

@@ -116,6 +116,7 @@ def test_the_size_of_dev_shm_does_not_matter(run_in_small):
     assert sorted(output.splitlines()) == sorted(RIGHT)
 
 
+@pytest.mark.medium
 def test_ranks_that_cannot_share_memory_warn_once(run_in_small):
     """The ranks are different users, as in separate containers that share only /dev/shm."""
     output = run_in_small(8, SUMS, "unshare -U")

@@ -107,6 +107,7 @@ def test_a_rank_that_has_arrived_is_not_missing(run_ranks):
         assert "missing: rank 1 (last seen after barrier, call 2); raise" in said[0]
 
 
+@pytest.mark.medium
 def test_of_other_nodes_only_the_ranks_are_known(run_ranks):
     call = "ranks.allreduce(np.zeros(4), 'sum', 'ring')"
     _, output = outcome(
@@ -262,6 +263,7 @@ def test_a_process_ends_though_its_reduction_is_pending(run_ranks):
     assert output.count("end") == 2
 
 
+@pytest.mark.medium
 def test_a_process_ends_after_freeing_one_of_two_communicators(run_ranks):
     source = (
         USED

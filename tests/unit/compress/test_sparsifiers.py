@@ -28,6 +28,7 @@ def decoded(compressor, data, n):
     return dense
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("maker", MAKERS)
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @given(

@@ -31,6 +31,7 @@ def test_a_restored_compressor_sends_the_same_bytes_without_the_old_threshold(pa
     np.testing.assert_array_equal(through.residual, resumed.residual)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @given(data=st.data())
 def test_overshoot_leaves_the_difference_in_the_residual(path, dtype, data):

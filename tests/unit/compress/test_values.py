@@ -49,6 +49,7 @@ def test_message_and_residual_add_up_exactly(path, maker, values, n):
             np.testing.assert_array_equal(exact, acc.astype(float))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("maker", MAKERS)
 @pytest.mark.parametrize("values", QUANTISED)
 def test_nothing_is_lost_in_the_long_run(path, maker, values):

@@ -32,6 +32,7 @@ def loads(bounds, lists):
     return np.diff(np.searchsorted(everything, bounds[1:-1]), prepend=0, append=everything.size)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("ranks", [2, 3, 4, 8, 16, 64])
 @pytest.mark.parametrize("kind", ["even", "one layer", "heavy tail", "each its own"])
 def test_ranges_are_balanced(ranks, kind):

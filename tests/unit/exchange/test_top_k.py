@@ -64,6 +64,7 @@ def test_the_bits_are_those_of_the_whole_message(bits, size):
     assert 0.97 * allowed < np.mean(ranks.sent) <= allowed
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("size", "shape"), [(2, (8, 600)), (2, (600, 8)), (2, (17_000,)), (3, (2, 64, 64)), (5, SHAPE)]
 )
@@ -88,6 +89,7 @@ def test_a_matrix_behind_a_zero_layer_gets_nothing_of_its_neighbors(size, start,
         assert np.linalg.norm(ranks.step(gradients)[1]) <= 3 * np.linalg.norm(gradients[0, 1])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("period", [8, IDLE_STEPS + 8])
 @pytest.mark.parametrize("holds", [False, True])
@@ -118,6 +120,7 @@ def test_an_outlier_on_one_rank_shrinks_the_late_entries():
     assert np.linalg.norm(late) < 0.1 * np.linalg.norm(gradients[30].mean(0))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("shape", [(256, 256), (70_000, 8), (8, 70_000)])
 def test_the_state_of_a_large_matrix_stays_in_float32(shape):
     rng, ranks = np.random.default_rng(0), Ranks(2, [shape], start=1)
@@ -147,6 +150,7 @@ def means_of(gradients):
     return found.reshape(gradients.shape)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", ["alternating", "bursts", "lognormal"])
 def test_nothing_is_lost_where_the_size_of_the_gradient_always_varies(kind):
     rng, steps = np.random.default_rng(0), np.arange(400)
@@ -176,6 +180,7 @@ def test_a_spike_of_the_warm_up_loses_little():
     assert arrived[1] > arrived[0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [2, 4])
 @pytest.mark.parametrize("transposed", [False, True])
 def test_sharp_directions_on_either_side_arrive_at_once(size, transposed):
@@ -191,6 +196,7 @@ def test_sharp_directions_on_either_side_arrive_at_once(size, transposed):
     assert relative(found @ others, gradients.mean(0) @ others) > 0.8, "the rest comes later"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [2, 3])
 def test_rows_and_columns_move_only_while_some_rank_uses_them(size):
     rng, ranks = np.random.default_rng(0), Ranks(size)
@@ -207,6 +213,7 @@ def test_rows_and_columns_move_only_while_some_rank_uses_them(size):
     assert not found[3].any()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("size", [2, 3])
 @pytest.mark.parametrize("factor", [1e-3, 1e-12])
 @pytest.mark.parametrize("late", [False, True])

@@ -155,6 +155,7 @@ def test_a_larger_batch_gets_no_advice_on_density(experiment):
     assert not any("density" in line for line in said)
 
 
+@pytest.mark.medium
 def test_the_report_is_one_file_that_needs_no_network(experiment):
     pytest.importorskip("matplotlib")
     folder = experiment.folder

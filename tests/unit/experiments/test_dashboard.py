@@ -20,6 +20,7 @@ def bowl(values):
     return values["x"] ** 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["de", "random"])
 def test_any_search_is_shown(tmp_path, monkeypatch, name):
     settings = {

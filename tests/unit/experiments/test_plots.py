@@ -13,6 +13,7 @@ pytest.importorskip("matplotlib")
 PNG = b"\x89PNG"
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("best", [[3.0, 0.1, 0.0], [3.0, 2.9, 2.9], [-1.0, -5.0, -5.0]])
 def test_a_convergence_is_drawn(tmp_path, best):
     moments = [
@@ -25,6 +26,7 @@ def test_a_convergence_is_drawn(tmp_path, best):
     assert plot_convergence(tmp_path) is None
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("outputs", [1, 2, 3])
 def test_evaluations_are_drawn(tmp_path, outputs):
     columns = Columns(Space({"x": Real(0, 1), "y": Real(0, 1)}), outputs)
@@ -48,6 +50,7 @@ def test_there_is_no_panel_for_an_unknown_importance(tmp_path, monkeypatch):
     assert drawn == [2, 3]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("outputs", "best"), [(1, [False, False, True]), (2, [False, True, True])])
 def test_infeasible_points_are_not_among_the_best(tmp_path, monkeypatch, outputs, best):
     marked = []

@@ -55,6 +55,7 @@ def in_new_process(isa):
     ).stdout.strip()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("isa", backend.ISAS)
 def test_isa_can_be_forced(isa):
     said = in_new_process(isa)
@@ -64,6 +65,7 @@ def test_isa_can_be_forced(isa):
         assert said == isa
 
 
+@pytest.mark.medium
 def test_unknown_isa():
     expected = "PAROPT_ISA must be one of baseline, avx2, avx512, got 'sse9'"
     assert in_new_process("sse9") == expected
@@ -87,6 +89,7 @@ def test_native_rejects_unknown_isa():
         backend.native_module().set_isa("mmx")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("own", "used"), [({}, "PASSIVE"), ({"OMP_WAIT_POLICY": "active"}, "ACTIVE")]
 )

@@ -50,6 +50,7 @@ def assert_same_bits(found, expected):
             np.testing.assert_array_equal(one.view(np.uint8), other.view(np.uint8))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(SIZES, CODES, st.sampled_from(list(CHANGES)), st.integers(0, 99))
 @example(33 * BLOCK + 5, DEFAULT, "normal", 1)  # enough for two threads
@@ -102,6 +103,7 @@ def test_a_record_has_the_documented_bytes(path):
     assert arrays.residual[[2, 7, 13]].tolist() == [1, -0.5, 1]
 
 
+@pytest.mark.medium
 @given(SIZES, CODES, CODES)
 def test_what_is_not_sent_stays_in_a_residual(path, n, code, out_code):
     arrays, owner = drawn(n), np.zeros(n, np.float32)
@@ -112,6 +114,7 @@ def test_what_is_not_sent_stays_in_a_residual(path, n, code, out_code):
     np.testing.assert_allclose(arrays.residual + owner, total, atol=1e-6)
 
 
+@pytest.mark.medium
 @given(SIZES, CODES)
 def test_entries_selected_elsewhere_give_the_same_message(path, n, code):
     plain, out = code._replace(value_type=ValueType.FLOAT32), np.empty(code.nbytes(n), np.uint8)
@@ -127,6 +130,7 @@ def test_values_that_are_not_finite_are_found(path, dtype):
         assert not block_sync.select(arrays, 0, DEFAULT, np.empty(DEFAULT.nbytes(BLOCK + 3), "B"))
 
 
+@pytest.mark.medium
 @given(st.integers(1, BLOCK + 99), CODES.filter(lambda code: code.kept), st.integers(0, 99))
 def test_damaged_messages_are_read_as_by_the_reference(path, n, code, seed):
     rng, whole = np.random.default_rng(seed), selected(drawn(n), code)

@@ -15,6 +15,7 @@ from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 each_bits = pytest.mark.parametrize("bits", BITS)
 
 
+@pytest.mark.medium
 @each_bits
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_all_passes_equal_the_reference(path, bits, dtype):
@@ -22,6 +23,7 @@ def test_all_passes_equal_the_reference(path, bits, dtype):
         assert outcome(n, bits, dtype) == outcome(n, bits, dtype, kernels=None), n
 
 
+@pytest.mark.medium
 @each_bits
 @given(seed=st.integers(0, 2**32), cuts=st.lists(st.integers(0, 900), max_size=5))
 def test_pieces_count_as_one_vector(bits, seed, cuts):
@@ -90,6 +92,7 @@ def test_a_large_batch_leaves_no_pattern_in_the_squares(path, surge, least, most
     assert least < np.linalg.norm(mean - gradient) / np.linalg.norm(gradient) < most
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("bits", "small"), [(4, 1e-2), (4, 1e-3), (8, 1e-4)])
 @pytest.mark.parametrize("dtype", [np.float32, ml_dtypes.bfloat16])
 @pytest.mark.parametrize(("owner", "most"), [(False, 1.1), (True, 2)])

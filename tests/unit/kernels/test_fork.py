@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import os, signal, numpy as np
 from paropt_hpc.kernels import topk
@@ -16,6 +18,7 @@ print(topk.select(x, 1).indices)
 """
 
 
+@pytest.mark.medium
 def test_a_kernel_runs_in_a_forked_child():
     variables = os.environ | {"OMP_NUM_THREADS": "2"}
     assert subprocess.check_output([sys.executable, "-c", PROGRAM], env=variables) == b"[2999999]\n"

@@ -59,6 +59,7 @@ def by_arrays(model, *case):
         return training(MODELS[model], *case)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "case",
     [

@@ -103,6 +103,7 @@ def test_round_trip_of_a_long_vector(path):
     check_round_trip(indices, np.array([1, -0.0, np.nan]), 2**40, "rice")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("codec", CODECS)
 @given(data=st.data())
 def test_any_message(path, codec, data):
@@ -371,6 +372,7 @@ def test_merge_of_messages(path, dtype, n):
     check_merge([], n, dtype)
 
 
+@pytest.mark.medium
 @given(data=st.data())
 def test_merge_of_any_messages(path, data):
     n = data.draw(st.integers(1, 300))

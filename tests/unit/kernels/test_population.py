@@ -271,6 +271,7 @@ def test_ga_survive(path, elite, truncation, n, values):
     np.testing.assert_array_equal(np.sort(a[1]), best)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("objective", range(4))
 def test_runs_equal_the_reference(path, objective):
     n, d, generations = 12, 9, 6

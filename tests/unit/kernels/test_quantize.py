@@ -71,6 +71,7 @@ def test_sizes(path, value_type, size):
     check_encode(normal(size), value_type, normal(size, 1), seed=2**64 - 1)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("value_type", "offset"), [("float16", 2), ("bfloat16", 6), ("float16", 3), ("int8", 3)]
 )
@@ -92,6 +93,7 @@ def test_long_outputs_at_unaligned_addresses(path, value_type, offset):
     assert (room[offset + message.size :] == 7).all()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("value_type", TYPES)
 @given(values=st.lists(st.floats(width=32), max_size=40))
 def test_any_values(path, value_type, values):
@@ -216,6 +218,7 @@ def test_two_bit_is_nearly_as_good_as_lloyds_algorithm(path):
     assert ((sent - values) ** 2).mean() < 1.03 * ((best - groups) ** 2).mean()
 
 
+@pytest.mark.medium
 def test_qsgd4_is_right_on_average(path):
     # The error of one draw is below a step and has a variance of at most step**2 / 4; the mean of
     # 3000 draws is within 6 sigma for each of 256 values, except in one of two million runs.
@@ -270,6 +273,7 @@ def test_error_feedback_sends_all_in_the_end(path, value_type):
     assert np.abs(residual).max() < 0.7 * 50 * np.abs(gradient).max()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("value_type", TYPES)
 @given(data=st.data())
 def test_any_bytes_decode_or_are_rejected(path, value_type, data):

@@ -35,6 +35,7 @@ def numbers(dtype):
     return st.floats(width=8 * np.dtype(dtype).itemsize, allow_nan=False)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(data=st.data())
 def test_add_any_values(path, dtype, data):
@@ -56,6 +57,7 @@ def test_add_to_itself(path):
     np.testing.assert_array_equal(x, [2, 4])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(data=st.data())
 def test_scatter_add_any_values(path, dtype, data):

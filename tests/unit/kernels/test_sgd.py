@@ -34,6 +34,7 @@ def check_step(params, gradient, velocity, rate, momentum, decay, nesterov):
         np.testing.assert_array_equal(velocity, v)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(data=st.data())
 def test_any_values(path, dtype, data):

@@ -99,6 +99,7 @@ def test_a_chunk_at_4_bits_occupies_all_threads(nodes, passes):
     assert loops_of(mean.average, gradient, 4) == passes * [THREADS]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", CHUNKS)
 def test_a_chunk_at_one_bit_occupies_all_threads(name):
     mean, gradient, step = one_bit(CHUNKS[name])

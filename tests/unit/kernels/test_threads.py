@@ -43,6 +43,7 @@ def sparse(n, k, seed=0):
     return indices, rng.standard_normal(k, np.float32)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("codec", "n"),
     [(c, n) for c in CODECS for n in (9000, 10**6, 2**32, 2**40) if c != "bitmap" or n < 2**32],

@@ -72,6 +72,7 @@ def test_any_values(path, dtype, data):
     check_select(arrays(data, dtype, n, 1.0), data.draw(st.integers(0, n)))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(data=st.data())
 def test_any_values_with_residual(path, dtype, data):
@@ -300,6 +301,7 @@ for _ in range(100):
 """
 
 
+@pytest.mark.medium
 def test_more_threads_than_blocks():
     """Any thread may get the only block of a short vector, also the last one.
 

@@ -41,6 +41,7 @@ def test_improved_tours_visit_each_city_and_are_not_longer(path, n, kicks):
         assert length(distances, tour) <= old + 1e-12
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("n", [5, 8])
 def test_small_problems_are_solved(path, n):
     for seed in range(4):

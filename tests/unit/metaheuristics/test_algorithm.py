@@ -133,6 +133,7 @@ def test_a_state_of_another_seed_is_refused(name):
         new(name, seed=6).load_state_dict(run(new(name, seed=5), 3).state_dict())
 
 
+@pytest.mark.medium
 def test_failed_evaluations_never_lose_the_best(name):
     rng = np.random.default_rng(0)
     algorithm, seen = new(name, seed=2), []
@@ -147,6 +148,7 @@ def test_failed_evaluations_never_lose_the_best(name):
     assert algorithm.best_f < 0.5
 
 
+@pytest.mark.medium
 def test_survives_generations_without_any_success(name):
     algorithm = new(name, seed=2)
     for _ in range(3):
@@ -178,6 +180,7 @@ def test_accepts_immigrants(name):
     run(algorithm, 3)
 
 
+@pytest.mark.medium
 def test_feasible_points_come_first(name):
     algorithm = new(name, seed=4)
     for _ in range(150 * LONGER.get(name, 1)):

@@ -57,6 +57,7 @@ def test_sobol_points_do_not_depend_on_the_order_of_the_calls():
         assert sampler.suggest(number) == make_sampler("sobol", LINE).suggest(number)
 
 
+@pytest.mark.medium
 def test_the_model_of_a_long_search_has_the_best_the_latest_and_the_running():
     sampler = make_sampler("tpe", LINE)
     running = sampler.suggest(0)

@@ -15,6 +15,7 @@ from paropt_hpc.metaheuristics import (
 )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("cooling", ["geometric", "lundy-mees", "adaptive"])
 def test_coolings_find_the_minimum(cooling):
     rastrigin = function("rastrigin")
@@ -65,6 +66,7 @@ def test_exchange_has_the_frequency_of_its_formula():
     assert np.mean(swaps) == pytest.approx(np.exp(-1 * (1 - 0.5)), abs=0.03)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["sa", "tempering"])
 def test_any_space(name):
     space = Space(

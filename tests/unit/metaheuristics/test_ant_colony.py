@@ -24,6 +24,7 @@ def lengths(distances):
 TRAILS = {"local_search": False, "evaporation": 0.1}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("n", "options", "generations"),
     [(2, {}, 3), (3, {}, 3), (5, {}, 5), (30, {}, 5), (20, TRAILS, 150)],

@@ -67,6 +67,7 @@ def rows(folder="run"):
         return sorted(csv.DictReader(file), key=lambda row: int(row["number"]))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("sigma", [None, 0.04 + 0.01 * TIMES])
 def test_values_and_errors_are_those_of_curve_fit(sigma):
     own = {"file": "lab.csv", "uncertainty": None if sigma is None else sigma.tolist()}
@@ -145,6 +146,7 @@ ALGORITHMS = [
 ]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("tables", ALGORITHMS)
 def test_a_wrong_column_costs_one_batch(tables, monkeypatch):
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})  # one program at a time
@@ -157,6 +159,7 @@ def test_a_wrong_column_costs_one_batch(tables, monkeypatch):
     assert 20 <= len(rows()) < 30
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("tables", ALGORITHMS)
 def test_a_solver_may_give_up_at_most_points(tables):
     config = settings(budget={"evaluations": 48}, **tables)
@@ -167,11 +170,13 @@ def test_a_solver_may_give_up_at_most_points(tables):
     assert summary["failures"]["raised"] > 3
 
 
+@pytest.mark.medium
 def test_a_limit_of_failures_replaces_the_first_batch():
     with pytest.raises(EvaluationError, match=r"max_failures \(30\)"):
         fit(measured={"y": {"value": 4, "label": "other"}}, run={"max_failures": 30})
 
 
+@pytest.mark.medium
 def test_a_misspelled_label_or_file_ends_the_search():
     with pytest.raises(EvaluationError, match=r"totall.*correct the names"):
         fit(measured={"y": {"value": 4, "label": "totall"}})
@@ -180,12 +185,14 @@ def test_a_misspelled_label_or_file_ends_the_search():
         fit(objective={"command": command, "output": "result.txt"})
 
 
+@pytest.mark.medium
 def test_searches_without_a_result():
     assert "same value" in fit("1", budget={"evaluations": 30})["fault"]
     with pytest.raises(EvaluationError, match=r"evaluations in a row.*ends too early"):
         fit(last="1", run={"dir": "other", "max_failures": 5})
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["cmaes", "random"])
 def test_the_best_point_of_another_algorithm_is_refined(name):
     space = SPACE | {"n": {"kind": "integer", "low": 0, "high": 1}}
@@ -201,6 +208,7 @@ def test_the_best_point_of_another_algorithm_is_refined(name):
     assert rows() == before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("keys", [{"objective": {"noisy": True}}, {"algorithm": {"refine": False}}])
 def test_a_fit_without_least_squares(keys):
     algorithm = {"name": "random"} | keys.pop("algorithm", {})
@@ -211,6 +219,7 @@ def test_a_fit_without_least_squares(keys):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("budget", [1, 2, 5, 12])
 def test_a_small_budget_is_kept(budget):
     summary = fit(budget={"evaluations": budget})
@@ -302,6 +311,7 @@ def test_a_fit_without_saved_digits_goes_on_from_its_best_point():
     assert resumed["success"]
 
 
+@pytest.mark.medium
 def test_a_stopped_fit_is_resumed_without_repeats():
     def stop(moment, seconds):
         if moment.evaluations == 11:

@@ -5,6 +5,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Space, function, make
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["cmaes", "bipop-cmaes"])
 def test_narrow_valleys_and_bad_conditions(name):
     d = 10
@@ -18,6 +19,7 @@ def test_narrow_valleys_and_bad_conditions(name):
     assert rosenbrock.best_f < 1e-8
 
 
+@pytest.mark.medium
 def test_separable_matrix_for_many_columns():
     d = 200
     scale = 10.0 ** (2 * np.arange(d) / (d - 1))
@@ -33,6 +35,7 @@ def test_a_minimum_on_the_boundary():
     assert algorithm.best_f < 1e-6
 
 
+@pytest.mark.medium
 def test_a_run_ends_by_itself_and_restarts_continue():
     sphere = function("sphere")
     alone = make("cmaes", sphere.space(3), seed=1)
@@ -48,6 +51,7 @@ def test_a_run_ends_by_itself_and_restarts_continue():
         assert sizes <= seen
 
 
+@pytest.mark.medium
 def test_bipop_shares_the_evaluations():
     rastrigin = function("rastrigin")
     algorithm = make("bipop-cmaes", rastrigin.space(5), seed=3)

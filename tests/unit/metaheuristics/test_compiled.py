@@ -63,6 +63,7 @@ def test_whole_generations_call_a_function_of_a_library(path, library, name):
     np.testing.assert_array_equal(native.best_x, by_hand.best_x)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["de", "pso", "ga"])
 def test_native_generations_count_failures_as_python_does(path, library, name):
     compiled = Compiled.load(f"{library}:sometimes")
@@ -101,6 +102,7 @@ def test_ctypes_functions_are_accepted_and_missing_ones_are_named(library):
         Compiled.load(f"{library}:price")
 
 
+@pytest.mark.medium
 def test_a_compiled_function_with_another_signature_is_refused():
     numba = pytest.importorskip("numba")
     with pytest.raises(
@@ -109,6 +111,7 @@ def test_a_compiled_function_with_another_signature_is_refused():
         Compiled(numba.cfunc("float64(float64)")(lambda x: x))
 
 
+@pytest.mark.medium
 def test_an_exception_in_a_compiled_function_fails_its_evaluation():
     pytest.importorskip("numba")
 

@@ -197,6 +197,7 @@ def test_a_truncated_line_is_evaluated_again(tmp_path):
     assert len(called) == 10
 
 
+@pytest.mark.medium
 def test_only_the_first_short_evaluations_are_kept_by_default(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "_CHEAP", 1e9)  # all are short
     auto, every, none = (

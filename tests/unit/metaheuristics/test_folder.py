@@ -40,6 +40,7 @@ def contents(folder):
     return {path: path.read_bytes() for path in folder.rglob("[!.]*") if path.is_file()}
 
 
+@pytest.mark.medium
 @BOTH
 def test_a_table_from_a_spreadsheet_is_resumed(tmp_path, name):
     whole = search(tmp_path / "whole", name, 48)
@@ -97,6 +98,7 @@ def test_a_start_is_in_the_units_of_the_user(tmp_path, name, form):
     assert columns.space.decode(records[0].row)["x"] == pytest.approx(0.001, rel=0.01)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["nsga2", "steady-ga"])
 @pytest.mark.parametrize("noisy", [False, True])
 def test_a_front_with_one_objective_maximised(tmp_path, name, noisy):

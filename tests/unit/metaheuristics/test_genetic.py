@@ -34,6 +34,7 @@ def mixed_value(batch):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("selection", ["tournament", "rank", "roulette"])
 @pytest.mark.parametrize("survival", ["truncation", "generational"])
 def test_mixed_spaces(selection, survival):
@@ -49,6 +50,7 @@ def test_mixed_spaces(selection, survival):
     np.testing.assert_array_equal(best["order"], [4, 3, 2, 1, 0])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["de", "pso", "cmaes"])
 def test_real_algorithms_search_mixed_spaces_too(name):
     space = Space(MIXED)

@@ -44,6 +44,7 @@ def search(objective, x=UNIT, algorithm="random", evaluations=12, **run):
         return summary, [*csv.DictReader(file)]
 
 
+@pytest.mark.medium
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.floats(-1e308, 1e308))
 def test_a_plain_number_fits_20_characters_and_stays_the_same(value):
@@ -54,6 +55,7 @@ def test_a_plain_number_fits_20_characters_and_stays_the_same(value):
     assert text == repr(value) or len(repr(value)) > 20
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("algorithm", ["random", "cmaes"])
 @pytest.mark.parametrize(
     ("x", "placeholder"),
@@ -95,6 +97,7 @@ SOLVER = """awk -v k=$1 'BEGIN { if (k > 0.5) { print "ERROR: solver diverged" >
 print 0 } else { print "Job finished"; print 1 + k } }'"""
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("keys", "cause"),
     [

@@ -22,6 +22,7 @@ def crashing(monkeypatch):
     return module
 
 
+@pytest.mark.medium
 def test_a_crash_or_a_hang_ends_the_child_only(crashing):
     isolated = Isolated(crashing.evaluate, time_limit=5)
     isolated(np.zeros(1))  # has started

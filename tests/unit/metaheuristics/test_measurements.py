@@ -216,6 +216,7 @@ def test_quantities_add_up_whatever_their_units():
 WORDS = ["t", "T", "0", "1", "3", "-2.5", "1e999", "nan", "***", "#", '"', ",", ";", "|", "="]
 
 
+@pytest.mark.medium
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(st.lists(st.sampled_from([*WORDS, *" \n" * 6]), max_size=30), st.sampled_from(["T", 2]))
 def test_any_output_gives_finite_values_or_a_message(words, column):

@@ -44,6 +44,7 @@ def test_ranks_are_those_of_the_definition(f, data):
         assert rank[i] == max(worse_than, default=-1) + 1
 
 
+@pytest.mark.medium
 def test_ranks_are_found_in_blocks(monkeypatch):
     f = np.random.default_rng(1).integers(0, 30, (9000, 3)).astype(float)
     last = np.ones(len(f))

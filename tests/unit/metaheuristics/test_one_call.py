@@ -97,6 +97,7 @@ def test_a_widened_bound_costs_only_the_new_points(tmp_path, method):
     assert len(calls) == len({*calls}) == 18
 
 
+@pytest.mark.medium
 @BOTH
 def test_no_point_is_evaluated_twice_across_a_resume(tmp_path, method):
     calls = []
@@ -143,6 +144,7 @@ def test_a_fixed_variable_can_be_freed_or_changed(tmp_path):
     assert minimize(bowl, [(-1, 1), 1.3], evaluations=1, earlier=tmp_path).fun >= 1
 
 
+@pytest.mark.medium
 @BOTH
 def test_the_answer_for_a_noisy_function_is_a_mean(tmp_path, method):
     rng, calls = np.random.default_rng(0), []
@@ -194,6 +196,7 @@ def test_an_earlier_result_with_a_misspelled_choice_is_named(tmp_path, caplog):
     assert "must be one of cg, lu, got 'lv'" in caplog.text
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize(("population", "warnings"), [(5, 1), (7, 0), (8, 0)])
 def test_idle_workers_are_pointed_out_once(population, warnings, caplog):
@@ -201,6 +204,7 @@ def test_idle_workers_are_pointed_out_once(population, warnings, caplog):
     assert caplog.text.count("options={'population': 8}") == warnings
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("noisy", [False, True])
 @pytest.mark.parametrize("rng", [np.random, np.random.default_rng(0), np.random.RandomState(0)])

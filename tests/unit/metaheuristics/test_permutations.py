@@ -16,6 +16,7 @@ def edges(tour):
     return {frozenset(pair) for pair in zip(tour, np.roll(tour, 1), strict=True)}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ORDER_CROSSOVERS)
 @given(n=SIZES, seed=st.integers(0, 1000))
 def test_crossovers_make_permutations(name, n, seed):
@@ -57,6 +58,7 @@ def test_moves_make_permutations(name, n, seed):
         assert len(edges(order.tolist()) - edges(moved.tolist())) <= 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("crossover", ORDER_CROSSOVERS)
 @pytest.mark.parametrize("mutation", ORDER_MUTATIONS)
 def test_genetic_algorithm_orders_a_circle(crossover, mutation):
@@ -75,6 +77,7 @@ def test_genetic_algorithm_orders_a_circle(crossover, mutation):
     assert algorithm.best_f == pytest.approx(2 * n * np.sin(np.pi / n), rel=1e-9)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "options"), [("ga", {"order_mutation": "insertion"}), ("sa", {})])
 def test_the_direction_of_an_order_may_matter(name, options):
     n = 6

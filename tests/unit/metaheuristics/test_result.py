@@ -180,6 +180,7 @@ def test_lines_do_not_depend_on_the_borders_of_blocks(lines, newline):
     assert found[::-1] == [line for line in lines if line.strip()]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", SELECTORS)
 def test_fuzzed_output_gives_numbers_or_a_short_message(options):
     rng = random.Random(0)

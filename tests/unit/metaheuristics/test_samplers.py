@@ -111,6 +111,7 @@ def test_a_constraint_that_holds_by_far_is_no_better():
     assert 1 <= best_of(records).values[0] < 1.5
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MODELS)
 def test_models_learn_and_avoid_running_points(name):
     """They find better values than random points, and do not suggest a running point again."""
@@ -129,6 +130,7 @@ def test_models_learn_and_avoid_running_points(name):
     assert sampler.suggest(20) is not None
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ["tpe", "steady-ga"])
 def test_several_objectives_and_constraints(name):
     space = Space({"x": Real(-5, 5)})

@@ -53,6 +53,7 @@ def test_islands_of_several_algorithms_fit_their_shares(tmp_path):
     assert load_saved(tmp_path).algorithm.options() == {"steps": 10, "budget": 200}
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("first", [{"evaluations": 60}, {"target": 1e9}])
 @pytest.mark.parametrize("name", ["sa", "lshade"])
 def test_a_resumed_search_keeps_its_schedule_or_its_lack_of_one(name, first, tmp_path):
@@ -93,6 +94,7 @@ def test_a_tolerance_is_not_met_by_a_single_chain():
     assert (result.nfev, result.success) == (200, False)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_a_single_chain_leaves_a_start_that_fails(seed):
     def f(x):

@@ -27,6 +27,7 @@ def ackley(x):
     return 20 + np.e - 20 * np.exp(-0.2 * radius) - np.exp(waves)
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("keys", [{}, pytest.param({"workers": 2}, marks=pytest.mark.slow)])
 def test_scipys_rosenbrock(keys):
@@ -35,6 +36,7 @@ def test_scipys_rosenbrock(keys):
     assert result.success
 
 
+@pytest.mark.medium
 @WAYS
 def test_scipys_constrained_example(way):
     def checked(x):
@@ -49,6 +51,7 @@ def test_scipys_constrained_example(way):
     assert result.nfev == sum(calls) < 2000
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("polish", [None, True, partial(optimize.minimize, method="SLSQP")])
 def test_scipys_ackley(polish):
     result = minimize(ackley, [(-5, 5)] * 2, vectorized=True, rng=1, polish=polish)
@@ -56,6 +59,7 @@ def test_scipys_ackley(polish):
     assert result.nfev <= 2000
 
 
+@pytest.mark.medium
 @WAYS
 def test_several_constraints_and_an_equality(way):
     circle = NonlinearConstraint(lambda x: x[0] ** 2 + x[1] ** 2, 1, 1)
@@ -71,6 +75,7 @@ def test_polishing_improves_a_short_search_and_keeps_integers():
     np.testing.assert_allclose(result.x, [0.3, 1.4, 0], atol=1e-5)
 
 
+@pytest.mark.medium
 @BOTH
 def test_integrality(method):
     result = minimize(bowl, [(0, 2), (0.2, 2.9)], None, 400, method, integrality=[False, True])
@@ -93,6 +98,7 @@ def test_a_callback_sees_the_progress_and_stops(method):
     assert "callback" in result.message
 
 
+@pytest.mark.medium
 def test_the_older_callback_is_called_in_every_generation():
     seen = []
     result = minimize(rosen, [(0, 2)] * 5, maxiter=600, callback=lambda x, c: seen.append(c))
@@ -114,6 +120,7 @@ def two(x):
     return x[0] ** 2 + x[1], (x[0] - 1) ** 2 + x[1]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "keys",
     [
@@ -188,6 +195,7 @@ def test_bounds_with_another_reading_get_a_hint(bounds, hint, caplog):
     assert hint in warned if hint else not warned
 
 
+@pytest.mark.medium
 @BOTH
 @pytest.mark.parametrize("f", [bowl, two])
 def test_no_feasible_point_is_no_success(f, method, caplog):
@@ -199,6 +207,7 @@ def test_no_feasible_point_is_no_success(f, method, caplog):
     assert result.fun == np.inf if f is bowl else not len(result.x)
 
 
+@pytest.mark.medium
 @BOTH
 def test_one_value_everywhere_is_no_success(method):
     result = minimize(lambda x: np.nan if x[0] < 1 else 1e10, BOX, None, 100, method)
@@ -221,6 +230,7 @@ def island(x, penalty):
     return penalty(x) if np.abs(x - 0.7).max() > 0.1 else float(((x - 0.7) ** 2).sum())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: np.nan, lambda x: 1e10 + x @ x])
 @pytest.mark.parametrize(
     ("method", "evaluations", "share"),
@@ -245,6 +255,7 @@ def test_a_contraction_is_resumed():
     np.testing.assert_array_equal(first.ask(), second.ask())
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["sa", "tempering"])
 @pytest.mark.parametrize("penalty", [lambda x: 1e10, lambda x: 1e10 + x @ x])
 def test_penalties_do_not_heat_the_chains(method, penalty):
@@ -256,6 +267,7 @@ def shifted(x, a, b):
     return 1 + (x[0] - a) ** 2 + (x[1] - b) ** 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("crossover", ["bin", "exp"])
 @pytest.mark.parametrize(
     "mutant", ["best1", "best2", "rand1", "rand2", "randtobest1", "currenttobest1"]
@@ -286,6 +298,7 @@ def test_scipys_arguments(given, keys):
     np.testing.assert_allclose(minimize(shifted, BOX, *given, **keys).x, [0.3, 1.4], atol=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "args", [[np.array([1, 2.0])], np.array([[1, 2.0]]), [[1, 2]], np.array([1, 2.0]), [1, 2]]
 )
@@ -339,6 +352,7 @@ def test_a_population_must_fit_into_the_memory_of_the_job(monkeypatch):
         minimize(bowl, BOX, method="de", options={"population": 100_000})
 
 
+@pytest.mark.medium
 def test_a_third_argument_that_can_be_a_guess_is_one():
     def f(x, a=0.3, b=1.4):
         return shifted(x, a, b)
@@ -386,6 +400,7 @@ def test_refusals_of_scipys_settings(keys, message):
         minimize(bowl, BOX, **keys)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("method", ["auto", "de", "classic-de"])
 def test_infeasible_points_and_penalties_have_not_converged(method):
     corner = LinearConstraint([[1, 1]], 3.99, np.inf)
@@ -430,6 +445,7 @@ def test_args_beside_those_that_a_decorator_adds():
     assert minimize(f, BOX, args=[0.3]).x == pytest.approx([0.3, 1.4], abs=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("f", [rosen, lambda x: x @ x])
 def test_a_minimum_of_0_meets_a_relative_tolerance(f):
     assert minimize(f, [(-5, 5)] * 3, tol=0.01).success

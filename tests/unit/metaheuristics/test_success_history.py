@@ -33,6 +33,7 @@ def test_successes_move_the_memory():
     assert ((state["weights"] > 0) & (state["weights"] <= 1)).all()
 
 
+@pytest.mark.medium
 def test_the_archive_of_a_large_population_has_its_size():
     sphere = function("sphere")
     for size, share in [(99_999, 2.6), (100_000, 1.0)]:

@@ -76,6 +76,7 @@ def saved_tables(draw):
     return whole.encode(draw(st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "cp1252"])))
 
 
+@pytest.mark.medium
 @settings(max_examples=60)
 @given(saved_tables(), st.booleans())
 def test_a_saved_table_is_read_and_continued(tmp_path_factory, content, running):
@@ -96,6 +97,7 @@ PIECES = st.binary(max_size=3) | st.sampled_from(
 )
 
 
+@pytest.mark.medium
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.integers(0, 650), st.integers(0, 40), PIECES), min_size=1, max_size=3))
 def test_fuzzed_tables_are_refused_or_kept_whole(edits):

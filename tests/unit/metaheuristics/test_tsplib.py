@@ -150,6 +150,7 @@ def test_three_coordinates(tmp_path):
     assert read_tsplib(tmp_path / "t").distances[0, 1] == 7
 
 
+@pytest.mark.medium
 def test_fuzzed_files_are_read_or_refused(tmp_path):
     rng, read = random.Random(0), 0
     matrix = b"DIMENSION: 2\nEDGE_WEIGHT_TYPE: EXPLICIT\nEDGE_WEIGHT_SECTION\n0 1\n2 0"

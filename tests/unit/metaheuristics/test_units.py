@@ -46,11 +46,13 @@ def check_same(search):
     np.testing.assert_array_equal(large, usual)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", ALGORITHMS)
 def test_algorithms(name):
     check_same(lambda factor: last_points(name, factor, 200 if "cmaes" in name else 30))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("constraints", [None, AdaptivePenalty()])
 @pytest.mark.parametrize("name", sorted({*ALGORITHMS} - {"nsga2"}))
 def test_algorithms_with_constraints(name, constraints):
@@ -65,6 +67,7 @@ def test_a_single_chain_whose_first_points_fail(cooling, failing):
     check_same(lambda factor: last_points("sa", factor, 30, **options))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("factor", "offset"), [(1e-12, 0), (1e12, 0), (1, 1e6)])
 def test_restarts_do_not_come_early(factor, offset):
     rosenbrock = function("rosenbrock")
@@ -85,6 +88,7 @@ def test_the_local_search_of_ants():
     check_same(best_tour)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("constrained", [False, True])
 @pytest.mark.parametrize(
     "name",

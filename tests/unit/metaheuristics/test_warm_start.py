@@ -85,6 +85,7 @@ def evaluated(number, row):
     return Record(number, SPACE.encode(point), [value])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("name", MODELS)
 def test_samplers_learn_from_earlier_results(name):
     warm, cold = make_sampler(name, SPACE), make_sampler(name, SPACE)

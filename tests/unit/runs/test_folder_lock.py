@@ -33,17 +33,20 @@ def other(tmp_path):
         held.kill()
 
 
+@pytest.mark.medium
 def test_a_running_job_locks_its_folder_and_is_named(tmp_path, other):
     with pytest.raises(ConfigError, match=r"in use by Slurm job 4711 on host \S+; "):
         FolderLock(tmp_path)
 
 
+@pytest.mark.medium
 def test_a_killed_job_releases_its_folder(tmp_path, other):
     other.kill()
     other.wait()
     FolderLock(tmp_path).close()
 
 
+@pytest.mark.medium
 def test_a_requeued_job_waits_for_its_previous_run(tmp_path, other, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
     naps = []
@@ -58,6 +61,7 @@ def test_a_requeued_job_waits_for_its_previous_run(tmp_path, other, monkeypatch)
     assert len(naps) == 1
 
 
+@pytest.mark.medium
 def test_a_requeued_job_has_a_deadline(tmp_path, other, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "4711")
     monkeypatch.setattr(folder_lock, "_SAME_JOB_S", 0.0)
@@ -65,6 +69,7 @@ def test_a_requeued_job_has_a_deadline(tmp_path, other, monkeypatch):
         FolderLock(tmp_path)
 
 
+@pytest.mark.medium
 def test_a_folder_is_free_after_close(tmp_path):
     lock = FolderLock(tmp_path)
     lock.close()

@@ -45,12 +45,14 @@ def numbers(kind):
 WINE, DIABETES = table(*datasets.load_wine(return_X_y=True)), table(*numbers("diabetes"))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "least"), [("wine", 0.97), ("iris", 0.96)])
 def test_small_tables_are_learnt(name, least):
     data = table(*getattr(datasets, f"load_{name}")(return_X_y=True))
     assert trainer_of(data).run().test_accuracy >= least
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("model", ["mlp", "softmax"])
 @pytest.mark.parametrize("kind", ["diabetes", "tiny", "correlated", "wide", "outliers"])
 def test_regression_comes_near_least_squares(kind, model):

@@ -43,6 +43,7 @@ def test_rows_of_a_sparse_matrix():
         assert np.array_equal(x[index], dense[index])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("packed", [False, True])
 @pytest.mark.parametrize("parts", [1, 2, 3, 4, 7, 200])
 def test_parts_of_a_file_are_its_lines_once_each(tmp_path, packed, parts):

@@ -95,6 +95,7 @@ def next_worker(server, order):
     return order.choices(list(server.busy), [3**worker for worker in server.busy])[0]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @settings(max_examples=15, deadline=None)
 @given(SEQUENCERS, st.integers(0, 7), st.integers(8, 30), ORDERS)

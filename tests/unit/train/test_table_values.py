@@ -45,6 +45,7 @@ def samples(data):
     return len(data.train.y) + len(data.test.y)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("word", ["Na", "NA", "null", "Nan", "?", "n/a"])
 def test_a_frequent_label_is_a_class(word):
     data = load(y=cycle(word, "K", "Ca"), test="t.csv")
@@ -74,6 +75,7 @@ def test_words_among_few_numbers_are_classes():
     assert "'none' (100); data.categorical" in load(y=lambda i: i if i % 3 else "none").description
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "words",
     [
@@ -200,6 +202,7 @@ def assert_straight(x):
     np.testing.assert_allclose(x, (line - line.mean()) / line.std(), atol=1e-5)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("line", LINES)
 def test_no_digits_are_lost(line):
     data = load(LINES[line], name="time", test="t.csv")
@@ -207,6 +210,7 @@ def test_no_digits_are_lost(line):
     assert_straight(data.test.x[:][:, 0])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("line", ["seconds", "epoch", "1e-47"])
 def test_digits_are_kept_if_the_first_rows_show_none(monkeypatch, line):
     monkeypatch.setattr(delimited, "PIECE_BYTES", 500)
@@ -251,6 +255,7 @@ def test_texts_of_r_keep_their_spaces_and_quotes():
     assert (first(data)["name"], data.labels.tolist()) == ("a b", ['5" nail', "New York"])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("separator", "cell"),
     [(",", "{:.2f}".format), (";", lambda v: f"{v:.2f}".replace(".", ",")), (" ", "{:.2f}".format)],
@@ -294,6 +299,7 @@ def wide(cell, columns, odd=()):
     )
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("notation", NOTATIONS)
 def test_columns_in_one_notation_are_read_together(monkeypatch, notation):
     searches, search = [], pc.match_substring_regex
@@ -303,6 +309,7 @@ def test_columns_in_one_notation_are_read_together(monkeypatch, notation):
     assert len(searches) < 200
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("notation", NOTATIONS)
 def test_columns_are_read_together_as_they_are_alone(monkeypatch, notation):
     other = {"percent": "55", "dollars": "12", "euros": "3 EUR", "unit": "7"}.get(notation, "?")
@@ -315,6 +322,7 @@ def test_columns_are_read_together_as_they_are_alone(monkeypatch, notation):
     assert np.array_equal(together.test.x[:], alone.test.x[:])
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("notation", "odd"), [("dollars", "¥5"), ("unit", "5 cm"), ("iso", "soon")]
 )
@@ -326,6 +334,7 @@ def test_another_notation_among_many_columns_is_not_passed_over(notation, odd):
     assert "g1 (" in said or f"{odd!r}" in said
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("cell", ["(12)", "($12.00)", "$(12)", "12-"])
 def test_negative_numbers_without_a_leading_minus_are_reported(cell):
     cells = cycle(cell, "-3", "5", "-1e-2")
@@ -404,6 +413,7 @@ def test_a_name_between_spaces_may_begin_like_a_comment():
     assert first(data)["categories"] == ["#00ff00", "#ff0000", "blue"]
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("content", "cause"),
     [

@@ -106,6 +106,7 @@ def test_a_clean_table():
         assert part.y[1] * data.target[1] + data.target[0] == pytest.approx(1997.5, abs=0.01)
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("_pieces")
 @pytest.mark.parametrize("form", FORMS)
 def test_forms_of_csv(form):
@@ -134,6 +135,7 @@ def test_a_workbook_with_several_sheets():
         load(train="t.xlsx", sheet="2024 copy")
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("_pieces")
 @pytest.mark.parametrize(
     ("row", "cause"),
@@ -169,6 +171,7 @@ def test_unusable_tables(content, cause):
         load(content)
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("_pieces")
 @pytest.mark.parametrize(
     ("name", "cell", "features", "said"),
@@ -224,6 +227,7 @@ def test_a_table_that_cannot_fit_is_refused(monkeypatch):
         load("a," * 2000 + "price\n")
 
 
+@pytest.mark.medium
 def test_damaged_tables_give_finite_features_or_a_message():
     draw, loaded = random.Random(0), 0
     for _ in range(100):
@@ -236,6 +240,7 @@ def test_damaged_tables_give_finite_features_or_a_message():
     assert loaded
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("saved", "clean"),
     [("{}.5 m²", "{}.5"), ('"{},5km/h"', "{}.5"), ("201410{}T063000", "2014-10-{} 06:30:00")],
