@@ -27,7 +27,10 @@ from paropt_hpc.train import (
 )
 
 
-@pytest.fixture(params=["gpu", "fake"])
+# Without a GPU its cases only skip, so the quick tests leave them out.
+@pytest.fixture(
+    params=[pytest.param("gpu", marks=() if device.count() else pytest.mark.slow), "fake"]
+)
 def xp(request, monkeypatch):
     return fake_gpu.real_or_fake(request.param, monkeypatch)
 
