@@ -34,6 +34,7 @@ def run(tmp_path):
     return started
 
 
+@pytest.mark.medium
 def test_shares_have_each_case_once_and_the_named_ones_always(run):
     outputs = (run(TESTS, f"--share={number}/2").stdout for number in (1, 2))
     first, second = (set(re.findall(r"PASSED \S+::(\S+)", output)) for output in outputs)
@@ -42,6 +43,7 @@ def test_shares_have_each_case_once_and_the_named_ones_always(run):
     assert min(len(first), len(second)) > 5
 
 
+@pytest.mark.medium
 def test_a_sample_keeps_its_cases_when_others_are_added(run):
     def passed(source, samples):
         return set(re.findall(r"PASSED \S+::(\S+)", run(source, f"--samples={samples}").stdout))
@@ -52,6 +54,7 @@ def test_a_sample_keeps_its_cases_when_others_are_added(run):
     assert sample < passed(TESTS.replace("30", "60"), "other/:1,test_some:3")
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("source", "fails"),
     [
@@ -64,3 +67,25 @@ def test_a_sample_keeps_its_cases_when_others_are_added(run):
 def test_only_expected_skips_pass(run, source, fails):
     done = run(f"import pytest\n{source}\ndef test_other(): pass", "--strict-skips")
     assert (done.returncode != 0) == ("unexpected skip" in done.stdout) == fails
+
+
+def total(folder, status):
+    command = [sys.executable, "-S", Path(__file__).parents[1] / "total.py", folder, str(status)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    return done.returncode, done.stdout.strip().splitlines()
+
+
+@pytest.mark.medium
+def test_the_total_counts_a_case_once_and_names_what_fails_on_any_rank(run, tmp_path):
+    source = "import os, pytest\ndef test_a(): pytest.skip()\ndef test_b(): {}\ndef test_c(): {}"
+    run(source.format("pass", "pass"), "--outcomes=NP=2")
+    assert total(tmp_path, 0) == (0, ["== OK: 2 passed, 1 skipped"])
+    assert total(tmp_path, 2)[0] == 1
+    run(source.format("assert False", "os._exit(0)"), "--outcomes=NP=2")
+    status, lines = total(tmp_path, 0)
+    assert status == 1
+    assert lines == [
+        "FAILED test_some.py::test_b (NP=2)",
+        "FAILED test_some.py::test_c (NP=2): did not finish",
+        "== FAILED: 1 skipped, 1 failed, 1 unfinished",
+    ]

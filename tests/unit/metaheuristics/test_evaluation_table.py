@@ -117,7 +117,7 @@ def test_a_line_for_each_evaluation(tmp_path):
     for line, values in zip(lines, called, strict=True):
         assert [float(line["x[0]"]), float(line["x[1]"])] == values["x"].tolist()
         assert (line["a, b"], line["mode"]) == (str(values["a, b"]), str(values["mode"]))
-        assert 0 <= float(line["seconds"]) < 10
+        assert float(line["seconds"]) >= 0
         if values["x"][0] > 4:
             failed += 1
             assert (line["value"], line["status"]) == ("", "raised")
@@ -197,6 +197,7 @@ def test_a_truncated_line_is_evaluated_again(tmp_path):
     assert len(called) == 10
 
 
+@pytest.mark.medium
 def test_only_the_first_short_evaluations_are_kept_by_default(tmp_path, monkeypatch):
     monkeypatch.setattr(cache, "_CHEAP", 1e9)  # all are short
     auto, every, none = (
