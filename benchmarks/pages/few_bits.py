@@ -17,6 +17,7 @@ TASKS = {
     "wide-gpt": "wide GPT (0.9 million parameters), AdamW",
     "two-kinds": "GPT, code on half the ranks and prose on the others",
     "two-kinds-mixed": "GPT, both kinds of text on each rank",
+    "wide-two-kinds": "wide GPT, code on half the ranks and prose on the others",
     "distilgpt2-long": "distilgpt2 with reduced vocabulary, AdamW, 400 steps (warm-up 50)",
 }
 
