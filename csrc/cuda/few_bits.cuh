@@ -1,5 +1,5 @@
-// kernels/quantization/few_bits.hpp for arrays on the GPU: the same results, bit for bit, in order on `stream`.
-// The gradient is one array of n entries, and messages are aligned to 4 bytes.
+// kernels/quantization/few_bits.hpp for arrays on the GPU: the same results, bit for bit, in order
+// on `stream`. The gradient is one array of n entries, and messages are aligned to 4 bytes.
 #pragma once
 
 #include <cuda_runtime.h>

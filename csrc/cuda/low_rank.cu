@@ -1,6 +1,6 @@
-// The arithmetic on the matrices of a chunk; see low_rank.cuh, and kernels/low_rank/low_rank.cpp for its
-// meaning. A kernel that begins with a Tile has a block for each tile, and with a Work one for each
-// matrix.
+// The arithmetic on the matrices of a chunk; see low_rank.cuh, and kernels/low_rank/low_rank.cpp
+// for its meaning. A kernel that begins with a Tile has a block for each tile, and with a Work one
+// for each matrix.
 #include "cuda/low_rank_products.cuh"
 #include "kernels/quantization/few_bits_format.hpp"
 
