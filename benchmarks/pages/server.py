@@ -56,14 +56,20 @@ def start_table(runs: list[Result]) -> str:
     return table(("synchronous steps", "steps", "range", "seeds", "step time in gradients"), rows)
 
 
+def speedup(runs: list[Result]) -> float:
+    """Return the speedup over all-reduce to the same loss, for the timed runs of one case."""
+    theirs, ours = (mean(run[key] for run in runs) for key in ("allreduce_s", "step_s"))
+    return theirs / ours / max(1, beside_ddp(runs).steps)
+
+
 def speedup_texts(runs: list[Result]) -> dict[str, str]:
     """Return the speedups on real ranks."""
     rows = []
     for (case,), own in grouped(runs, "case"):
-        theirs, ours = (mean(run[key] for run in own) for key in ("allreduce_s", "step_s"))
-        speedup = theirs / ours / max(1, beside_ddp(own).steps)
-        times = (f"{1e3 * one:.0f} ms" for one in (theirs, ours))
-        rows.append((CASES[case], *times, *steps_cells(own), f"**{speedup:.2f}**"))
+        times = (
+            f"{1e3 * mean(run[key] for run in own):.0f} ms" for key in ("allreduce_s", "step_s")
+        )
+        rows.append((CASES[case], *times, *steps_cells(own), f"**{speedup(own):.2f}**"))
     heads = "case", "step of all-reduce", "of the server", "steps", "range", "seeds", "speedup"
     text = (
         f"Four workers and a server train the GPT on {hardware(runs[0])}, with DDP's tuned "
