@@ -1,26 +1,62 @@
 # The benchmarks; included by the Makefile at the root. README.md here lists all of them.
 
-.PHONY: bench bench-gpu bench-search convergence
+.PHONY: bench bench-readme bench-check bench-tools bench-gpu bench-search convergence
 
-# The codecs need another version of NumPy, hence a separate environment.
-CODEC_BASELINES := pyfastpfor pcodec pyroaring blosc2 zstandard numpy
-bench: build $(VENV)/.test-tools $(VENV)/.bench-baselines  ## time kernels and collectives against baselines, write docs/benchmarks
-	@for subject in topk quantize index_codec threads; do \
-	  $(BIN)/python benchmarks/kernels/bench_$$subject.py --json benchmarks/results/$$subject.json \
-	    $$([ $$subject = index_codec ] && echo --baselines $(VENV)/codecs/bin/python) || exit 1; \
-	done
-	@$(BIN)/python benchmarks/collectives/bench_sparse_allreduce.py --places node
-	@$(BIN)/python benchmarks/collectives/bench_collectives.py --places node
-	@$(MPIEXEC) -n 2 $(BIN)/python -m mpi4py benchmarks/collectives/bench_message_sizes.py \
-	  --json benchmarks/results/message_sizes.json
-	@$(MPIEXEC) -n 2 $(BIN)/python benchmarks/training/bench_torch.py --json benchmarks/results/torch.json
-	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --rounds 3 --repeats 15 --gloo $(VENV) \
-	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
-	  --json benchmarks/results/allreduce.json
-	@$(BIN)/python benchmarks/collectives/bench_allreduce.py --ranks 4 --rounds 1 --repeats 5 \
-	  $(patsubst %/.installed,--mpi %,$(wildcard .venv-*/.installed)) \
-	  --json benchmarks/results/allreduce_4.json
-	@$(BIN)/python benchmarks/report.py
+# Other libraries, in environments of their own.
+BASELINES ?= .venv-baselines
+BOTH_MPIS := --mpi $(VENV) --mpi .venv-openmpi
+RIVALS    := --baselines $(BASELINES)/bin/python
+
+# $(call measure,SCRIPT,RESULT)
+measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
+ON_TWO := $(MPIEXEC) -n 2
+
+README_PARTS := ring collectives sparse topk codecs search gossip server race
+measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
+measure.collectives  = $(call measure,collectives/bench_collectives,collectives) $(BOTH_MPIS) --mpi $(BASELINES)/intel
+measure.sparse       = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
+measure.topk         = $(call measure,kernels/bench_topk,topk) --repeats 11
+measure.codecs       = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
+measure.search       = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
+measure.gossip       = $(call measure,slow_links/bench_gossip,gossip) --again --parts times
+measure.server       = $(call measure,slow_links/bench_uneven,uneven) --again --parts speculation
+measure.race         = $(call measure,slow_links/bench_race_times,race_times) --again --parts links --turns 4
+# These train for hours, and their results change only with a method's arithmetic.
+measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
+measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
+
+MANUAL_PARTS := quantize threads sizes torch 4-bits 1-bit periodic-sync search-ranks advice link hosts
+measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
+measure.threads       = $(call measure,kernels/bench_threads,threads)
+measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
+measure.torch         = $(ON_TWO) $(call measure,training/bench_torch,torch) --repeats 11
+measure.4-bits        = $(call measure,slow_links/bench_few_bits,few_bits) --again
+measure.1-bit         = $(call measure,slow_links/bench_below_2_bits,below_2_bits) --again
+measure.periodic-sync = $(call measure,slow_links/bench_block_sync,block_sync) --repeats 5
+measure.search-ranks  = $(call measure,search/bench_search_ranks,search_ranks)
+measure.advice        = $(call measure,cluster/bench_advice,advice)
+measure.link          = $(call measure,slow_links/bench_emulated_link,emulated_link)
+measure.hosts         = $(call measure,slow_links/bench_race_times,race_times) --again --parts hosts
+
+# One after another, also under make -j. A part that fails does not stop the others.
+measure_parts = failed=; $(foreach part,$(or $(PARTS),$(1)),echo "==== $(part)"; \
+  $(or $(measure.$(part)),$(error $(part) is no part; use some of $(1))) || failed="$$failed $(part)";) \
+  $(BIN)/python benchmarks/report.py && test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
+
+bench-readme: bench-tools  ## as root: time the README's table and chart again, or PARTS="..."
+	@$(call measure_parts,$(README_PARTS))
+
+bench: build $(VENV)/.torch  ## time the other figures of docs/benchmarks, or PARTS="..."; some need root
+	@$(call measure_parts,$(MANUAL_PARTS))
+
+bench-check: build  ## name the README's figures that were measured before this version
+	@$(BIN)/python benchmarks/check_readme.py
+
+# Intel MPI has the ABI of MPICH, and so takes the same wheel.
+bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
+	@$(MAKE) MPI=openmpi build
+	@$(BASELINES)/intel/bin/python -m pip --quiet uninstall --yes paropt-hpc
+	@$(BASELINES)/intel/bin/python -m pip --quiet install impi-rt mpi4py $(VENV)/dist/*.whl
 
 convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, and print how it converges
 	@$(BIN)/python benchmarks/training/bench_convergence.py $(if $(DATA),--data $(DATA))
@@ -38,13 +74,9 @@ bench-gpu: build $(VENV)/.test-tools  ## build, test and measure the CUDA kernel
 # Optimisers of other packages, in a separate environment.
 SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo simanneal cma coco-experiment
 SEARCH       := $(VENV)/search/bin/python
-bench-search: build $(VENV)/.search-baselines  ## compare metaheuristics with baselines: speed, quality, BBOB
-	@$(BIN)/python benchmarks/search/bench_metaheuristics.py --baselines $(SEARCH) --repeats 3 \
-	  --json benchmarks/results/metaheuristics.json
+bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristics and other libraries find
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
 	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json
-	@$(BIN)/python benchmarks/search/bench_search_memory.py --json benchmarks/results/search_memory.json
-	@$(BIN)/python benchmarks/search/bench_search_ranks.py --json benchmarks/results/search_ranks.json
 	@$(BIN)/python benchmarks/report.py
 
 $(VENV)/.search-baselines: $(VENV)/.created
@@ -52,8 +84,8 @@ $(VENV)/.search-baselines: $(VENV)/.created
 	@$(SEARCH) -m pip --quiet install $(SEARCH_BASELINES)
 	@touch $@
 
-$(VENV)/.bench-baselines: $(VENV)/.torch
-	@$(INSTALL) 'matplotlib>=3.8'
-	@$(PYTHON) -m venv $(VENV)/codecs
-	@$(VENV)/codecs/bin/python -m pip --quiet install $(CODEC_BASELINES)
+# The fastest of the libraries that codec_worker.py and search_worker.py can run.
+$(BASELINES)/.baselines:
+	@$(PYTHON) -m venv $(BASELINES) $(BASELINES)/intel
+	@$(BASELINES)/bin/python -m pip --quiet install numpy pyfastpfor pygmo
 	@touch $@

@@ -19,7 +19,6 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
-from collectives.bench_allreduce import YIELDING
 from harness.network_namespaces import SlowNetwork, check_rights
 from harness.results import Result, write
 from harness.timing import Bench, arguments
@@ -42,6 +41,10 @@ SETTINGS: dict[str, dict[str, dict[str, str]]] = {
             "OMPI_MCA_coll_tuned_allreduce_algorithm": "4",
         },
     },
+}
+YIELDING = {
+    "mpich": {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"},
+    "openmpi": {"OMPI_MCA_mpi_yield_when_idle": "1"},
 }
 
 

@@ -11,9 +11,10 @@ from harness.results import ROOT, Result
 __all__ = ["hardware", "save", "span", "table", "wrapped"]
 
 
-def hardware(result: Result) -> str:
-    """Return cores and processor of a result, or of one run."""
-    text = "{cores} cores ({processor})".format(**result["provenance"])
+def hardware(*results: Result) -> str:
+    """Return cores and processor of some results or runs."""
+    each = ("{cores} cores ({processor})".format(**one["provenance"]) for one in results)
+    text = " or ".join(dict.fromkeys(each))
     return text.replace("(R)", "").replace(" Processor @", ",")
 
 

@@ -1,25 +1,27 @@
 """The advisor's predictions beside measured times."""
 
-from harness.layout import hardware, span, table, wrapped
-from harness.results import read
+from harness.layout import hardware, span, wrapped
+from harness.results import Result, read
 
 
 def texts() -> dict[str, str]:
-    """Return a paragraph and a table."""
-    result, networks, ratios = read("advice"), {}, {}
+    """Return how far the predictions and the recommendation are off."""
+    result, networks = read("advice"), {}
     for row in result["rows"]:
-        ratios.setdefault(row["way"], []).append(row["predicted"] / row["measured"])
         if row["exact"]:
-            networks.setdefault(f"{row['hosts']} hosts, {row['rate_mbit']} Mbit/s", []).append(row)
-    best = (min(rows, key=lambda row: row["measured"] * row["steps"]) for rows in networks.values())
-    right = sum(row["chosen"] for row in best)
+            name = f"{row['hosts']} hosts at {row['rate_mbit']:,} Mbit/s"
+            networks.setdefault(name, []).append(row)
+    lost = " and ".join(f"{excess(rows):.0%} longer on {name}" for name, rows in networks.items())
+    ratios = span((row["predicted"] / row["measured"] for row in result["rows"]), ".2f")
     text = (
-        f"The recommended strategy has the shortest time to loss among the candidates on {right} "
-        f"of {len(networks)} emulated networks ({'; '.join(networks)}), on {hardware(result)}. "
-        "Only the step time is measured here; the steps come from the tables above."
+        f"Predicted step times are {ratios} times the measured ones, on {hardware(result)}. "
+        f"Compared with the best candidate, the recommended one takes {lost}. That counts the "
+        "steps that the advisor assumes."
     )
-    rows = [(way, span(found, ".2f")) for way, found in ratios.items()]
-    return {
-        "advice": wrapped(text),
-        "advice table": table(("strategy", "predicted / measured time"), rows),
-    }
+    return {"advice": wrapped(text)}
+
+
+def excess(rows: list[Result]) -> float:
+    """Return by what share the chosen strategy's time to loss exceeds the shortest."""
+    (chosen,) = (row["measured"] * row["steps"] for row in rows if row["chosen"])
+    return chosen / min(row["measured"] * row["steps"] for row in rows) - 1

@@ -10,31 +10,20 @@ from harness.results import read
 def texts() -> dict[str, str]:
     """Return the text under each marker."""
     runs = sorted(read("calibration")["rows"], key=lambda run: (run["problem"], run["budget"]))
-    rows = []
+    sentences = []
     for key, group in itertools.groupby(runs, lambda r: (r["problem"], r["baseline"], r["budget"])):
         own = [*group]
 
-        def of(name: str, spec: str = "d", own: list[dict] = own) -> str:
+        def of(name: str, own: list[dict] = own) -> str:
             values = [run[name] for run in own]
-            return "not always" if None in values else span(values, spec)
+            return "more than its budget" if None in values else span(values, "d")
 
-        rows.append([
-            key[0], f"`{key[1]}`, {key[2]:,}", of("baseline_misfit", ".3g"), of("baseline_needs"),
-            of("needs"), of("misfit", ".3g"), of("evaluations"),
-        ])  # fmt: skip
-    heads = ["example", "baseline and its budget", "its final misfit", "its evaluations"]
-    heads += ["least-squares evaluations", "final misfit", "total evaluations"]
-    seeds = len({run["seed"] for run in runs})
-    return {
-        "calibration": wrapped(
-            "The baseline is the default black-box algorithm, which sees only the total misfit. "
-            "The table counts the evaluations that each method needs to come within 1% of the "
-            "baseline's final misfit. The last two columns show where least squares stops "
-            f"(`bench_calibration.py`, ranges over {seeds} {'seed' if seeds == 1 else 'seeds'})."
-        ),
-        "calibration table": table(heads, rows),
-        "nist table": _nist(),
-    }
+        sentences.append(
+            f"On the {key[0]} example, `{key[1]}` needs {of('baseline_needs')} evaluations to come "
+            f"within 1% of its misfit after {key[2]:,}. Least squares needs {of('needs')}, over "
+            f"{len(own)} seeds."
+        )
+    return {"calibration": wrapped(" ".join(sentences)), "nist table": _nist()}
 
 
 def _nist() -> str:

@@ -1,52 +1,70 @@
-"""The README's table of what is inside: one figure per component."""
+"""The README's table: the worst and the best measured case of each component."""
+
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from harness.layout import table
-from harness.results import read
-from pages import performance, race, uneven
-
-TIMES = "\N{MULTIPLICATION SIGN}"
+from harness.results import Result, read
+from pages import collectives, gossip, performance, server, sparse_allreduce
 
 
-def least(*names: str) -> str:
-    """Return the lowest speedup in some rows of the comparison with other libraries."""
-    found = [each for work, each in performance.measured().items() if work.name.startswith(names)]
-    return f"{min(map(min, found)):.1f}{TIMES}"
+class Row(NamedTuple):
+    """All cases of a comparison, and the results or runs that have timed them."""
+
+    name: str
+    baseline: str
+    cases: list[float]
+    timings: list[Result]
+    form: str = "{:.2f}\N{MULTIPLICATION SIGN}"
 
 
-def slurm() -> str:
-    """Return how many jobs have survived the loss of a node."""
-    killed = [run for run in read("node_failure")["runs"] if run["kill"] is not None]
-    finished = sum(run["finished"] for run in killed)
-    return f"{finished} of {len(killed)}"
+def of_collectives() -> Iterator[Row]:
+    """Yield the rows of collectives, over all MPI libraries, places and sizes."""
+    shares = performance.utilizations("ring")
+    yield Row("Ring all-reduce", "link bandwidth, up to 1 Gbit/s", shares, [read("ring")], "{:.0%}")
+    dense, sparse = read("collectives"), [read("sparse_allreduce")]
+    yield Row("Dense collectives", "mpi4py, 2 ranks", collectives.speedups(dense["rows"]), [dense])
+    sums = sparse_allreduce.speedups("sum by hand", "sum")
+    yield Row("Sparse all-reduce, 1%", "`Allgather` and NumPy", sums, sparse)
+    steps = sparse_allreduce.speedups("dense", "step")
+    yield Row("The same with Top-k selection", "dense `Allreduce`", steps, sparse)
+
+
+def of_kernels() -> Iterator[Row]:
+    """Yield the rows of kernels and searches, against the fastest library in each case."""
+    measured = performance.measured()
+    for name, baseline, result in (
+        ("Top-k selection", "NumPy", "topk"),
+        ("Index codecs `rice`, `packed`", "pyfastpfor", "index_codec"),
+        ("Metaheuristics", "pygmo", "metaheuristics"),
+    ):
+        cases = [one for work, each in measured.items() if work.result == result for one in each]
+        yield Row(name, baseline, cases, [read(result)])
+
+
+def of_training() -> Iterator[Row]:
+    """Yield the rows of speedups in time to loss."""
+    methods = (one for ranks in gossip.PLAIN for one in gossip.measured(ranks).items())
+    cases = [speedup for name, (*_, speedup) in methods if gossip.OVERLAPPED in name]
+    timed = gossip.runs_of("gossip", part="times")
+    yield Row("4-bit gossip with overlap", "4-bit all-reduce, 100 Mbit/s, 50 ms", cases, timed)
+    timed = gossip.runs_of("uneven", part="speculation")
+    groups = server.grouped([run for run in timed if "allreduce_s" in run], "case")
+    by_case = {case: server.speedup(own) for (case,), own in groups}
+    equal = [by_case.pop("equal")]
+    yield Row("Parameter server, stragglers", "all-reduce, 10 Gbit/s", [*by_case.values()], timed)
+    yield Row("Parameter server, equal ranks", "the same", equal, timed)
+
+
+def rows() -> list[Row]:
+    """Return all rows."""
+    return [*of_collectives(), *of_kernels(), *of_training()]
 
 
 def texts() -> dict[str, str]:
     """Return the table."""
-    searches = "particle swarm", "differential evolution", "genetic algorithm", "CMA-ES"
-    links = race.by_link()
-    ring = min(bound / own for bound, own, *_ in performance.ring_seconds().values())
-    gossip = uneven.gains()[16, "gossip on a mesh"]["latency"][0]
-    rows = [
-        (
-            "4-bit quantization",
-            "two hosts vs. one, 100 Mbit/s",
-            f"{links[100]['4 bits']:.1f}{TIMES}",
-        ),
-        (
-            "Low-rank plus Top-k, 1 bit",
-            "two hosts vs. one, 20 Mbit/s",
-            f"{links[20]['1 bits']:.1f}{TIMES}",
-        ),
-        ("Ring all-reduce", "link utilization", f"{ring:.0%}"),
-        ("Shared-memory all-reduce", "vs. tuned MPI, 2 ranks", least("all-reduce, 2 ranks")),
-        ("Top-k kernel", "vs. NumPy, 10 million entries", least("Top-k of 1e7")),
-        (
-            "Index encoding, optional `packed` codec",
-            "vs. pyfastpfor with its delta pass",
-            least("index encoding, packed"),
-        ),
-        ("Gossip on a 16-rank mesh", "vs. all-reduce, 100 ms latency", f"{gossip:.1f}{TIMES}"),
-        ("Metaheuristics", "vs. pygmo, one core", least(*searches)),
-        ("Slurm supervisor", "jobs that survived a node failure", slurm()),
+    lines = [
+        (row.name, row.baseline, *(row.form.format(end(row.cases)) for end in (min, max)))
+        for row in rows()
     ]
-    return {"contents": table(("component", "measurement", "result"), rows)}
+    return {"contents": table(("component", "baseline", "worst", "best"), lines)}

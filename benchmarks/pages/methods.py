@@ -4,7 +4,7 @@ from statistics import mean
 from typing import NamedTuple
 
 from harness.colours import COLOURS
-from harness.layout import save, span, table
+from harness.layout import save, table
 from harness.results import Result, read
 from matplotlib.figure import Figure
 from pages.few_bits import ddp_losses
@@ -32,7 +32,6 @@ class Point(NamedTuple):
 
     rate: str
     bits: float  # per parameter and step, of the rank that sends most
-    losses: list[float]
     steps: float  # over DDP's
     spread: tuple[float, float]  # the same for the best and the worst seed
 
@@ -42,7 +41,7 @@ def point_of(runs: list[Result], rate: str, bits: float, baseline: list[Result])
     losses = [run["loss"] for run in runs]
     steps = steps_over_ddp(ddp_losses(baseline, runs), mean(losses))
     each = [steps_over_ddp(ddp_losses(baseline, [run]), run["loss"]) for run in runs]
-    return Point(rate, bits, losses, steps, (min(each), max(each)))
+    return Point(rate, bits, steps, (min(each), max(each)))
 
 
 def of_few_bits() -> list[Result]:
@@ -72,16 +71,19 @@ def points_of(ranks: int) -> dict[str, Point]:
 
 def texts() -> dict[str, str]:
     """Return the table."""
-    rows = [
-        (
-            *(NAMES[name], ranks, f"{one.bits:#.3g}".rstrip("."), f"**{one.steps:.2f}**"),
-            *(span(one.losses, ".2f"), len(one.losses), one.rate),
-        )
-        for ranks in RANKS
-        for name, one in points_of(ranks).items()
-    ]
-    heads = "method", "ranks", "bits sent", "steps", "final loss", "seeds", "learning rate"
-    return {"methods table": table(heads, rows)}
+
+    def cells(one: Point | None) -> tuple[str, str]:
+        if one is None:
+            return "", ""
+        return f"{one.bits:#.3g}".rstrip("."), f"{one.steps:.2f} ({one.spread[1]:.2f})"
+
+    rows, by_ranks = [], [points_of(ranks) for ranks in RANKS]
+    for name, label in NAMES.items():
+        rates = dict.fromkeys(each[name].rate for each in by_ranks if name in each)
+        figures = (cell for each in by_ranks for cell in cells(each.get(name)))
+        rows.append((label, ", ".join(rates), *figures))
+    heads = (f"{what}, {ranks} ranks" for ranks in RANKS for what in ("bits", "steps"))
+    return {"methods table": table(("method", "learning rate", *heads), rows)}
 
 
 def draw() -> None:

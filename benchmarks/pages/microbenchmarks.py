@@ -27,15 +27,12 @@ def texts() -> dict[str, str]:
     """Return the captions."""
     sizes = read("message_sizes")
     swept = (
-        f"Two ranks share a node with {hardware(sizes)} and {sizes['mpi']}. The curves are medians "
-        "of calls from Python, and dashed curves are the baselines in mpi4py. The speedup of the "
-        f"ring over `Allreduce` is {speedups('ring')}. That of `neighbor_exchange` is "
-        f"{speedups('neighbor_exchange')}."
+        f"On {hardware(sizes)} with {sizes['mpi']}, the ring's speedup over mpi4py (dashed) is "
+        f"{speedups('ring')}. That of `neighbor_exchange` is {speedups('neighbor_exchange')}."
     )
     threads = (
-        f"Each kernel works on 30 million float32 entries, on {hardware(read('threads'))}. "
-        "One and two threads take turns, and the points compare their medians. The first two rows "
-        "show what the memory allows. At 1%, most index codecs keep to one thread."
+        f"Each kernel works on 30 million floats, on {hardware(read('threads'))}. The first two "
+        "rows show what the memory allows. At 1%, most index codecs keep to one thread."
     )
     return {"message sizes": wrapped(swept), "threads": wrapped(threads)}
 
@@ -46,6 +43,7 @@ def draw() -> None:
     for line, axes in enumerate(figure.subplots(2, len(works))):
         for axis, rows in zip(axes, works.values(), strict=True):
             draw_collective(axis, rows, bandwidth=line == 1)
+    figure.suptitle("Two ranks on one node")
     save(figure, "message-sizes")
     figure = Figure((7, 5.5), layout="constrained")
     axis = figure.add_subplot(xlabel="speedup of two threads over one")

@@ -1,6 +1,7 @@
-"""The speedup over one host to the same loss: the README's chart, and its tables in the guide."""
+"""The speedup over one host to the same loss: the README's chart, and that for more hosts."""
 
 from collections import defaultdict
+from collections.abc import Callable
 from statistics import mean
 
 import numpy as np
@@ -38,6 +39,7 @@ LINES = {  # by colour: the label, and the settings of which the best is drawn
 }
 
 SpeedUps = dict[int, dict[str, float]]  # by bandwidth or number of hosts, and by method
+Bar = tuple[float, float]  # the lowest and the highest value
 
 
 class Losses:
@@ -46,7 +48,7 @@ class Losses:
     def __init__(self, runs: list[Result]) -> None:
         self.rate, self.steps = best_rate(runs), max(run["steps"] for run in runs)
         self._found: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
-        for run in runs:
+        for run in sorted(runs, key=lambda run: run["seed"]):
             if run["lr"] == self.rate and run["seed"] < methods.SEEDS:
                 self._found[run["method"]][run["steps"]].append(run["loss"])
 
@@ -58,6 +60,14 @@ class Losses:
         """Return its steps over those of DDP; a lucky seed gains nothing."""
         ddp = {steps: mean(losses) for steps, losses in self._found["DDP"].items()}
         return max(1, steps_over_ddp(ddp, mean(self.of(method))))
+
+    def prices(self, method: str) -> list[float]:
+        """Return the same for each seed, against DDP with that seed."""
+        ddp = self._found["DDP"]
+        return [
+            max(1, steps_over_ddp({steps: each[seed] for steps, each in ddp.items()}, loss))
+            for seed, loss in enumerate(self.of(method))
+        ]
 
 
 def seconds_of(times: Result, steps: int, first: int = FIRST) -> float:
@@ -91,6 +101,17 @@ def by_link() -> SpeedUps:
     }
 
 
+def error_bar(losses: Losses, run: Result, name: str) -> Bar:
+    """Return the speedups of the worst seed in the slowest turn, and of the best in the fastest."""
+    times = run["times"][name]
+    speed_ups = [
+        losses.steps / price * alone_s(run) / seconds_of(times | {"step_s": [turn]}, losses.steps)
+        for price in losses.prices(name)
+        for turn in times["step_s"]
+    ]
+    return min(speed_ups), max(speed_ups)
+
+
 def price_on(ranks: int, name: str) -> float:
     """Return the steps of a method over DDP's on more ranks, for which a smaller GPT stands in."""
     if name != "0.5 bits":
@@ -114,100 +135,62 @@ def by_hosts() -> SpeedUps:
     return {hosts: {name: speed_up(run, name) for name in run["times"]} for hosts, run in runs}
 
 
-def cells(speed_ups: SpeedUps, name: str) -> list[str]:
-    """Return the row of a method; the best of each column is bold."""
-    return [
-        ("**{:.2f}**" if each[name] == max(each.values()) else "{:.2f}").format(each[name])
-        for each in speed_ups.values()
-    ]
-
-
-def links_texts() -> dict[str, str]:
-    """Return the race of two hosts."""
-    losses, found, runs = Losses(read("race_losses")["runs"]), by_link(), timed("links", "mbit")
-    rows = [
-        (label, span(losses.of(name), ".3f"), f"{losses.price(name):.2f}", *cells(found, name))
-        for name, label in NAMES.items()
-        if losses.of(name)
-    ]
-    alone = span((alone_s(run) for run in runs.values()), ".2f")
-    ceiling = span(
-        (alone_s(run) / quiet_mean(run["times"]["no exchange"]["step_s"]) for run in runs.values()),
-        ".2f",
-    )
-    method = (
-        f"The chart shows the speedup in time to loss for a GPT with "
-        f"{runs[100]['parameters'] / 1e6:.1f} million parameters, over {len(losses.of('DDP'))} "
-        "seeds and including the compression warm-up. The two emulated hosts communicate over "
-        f"TCP and share {hardware(runs[100])}."
-    )
-    setting = (
-        f"Runs take {losses.steps} steps of 2,048 characters of Python code, with AdamW at "
-        f"DDP's tuned learning rate of {losses.rate:g}. A step on one host takes {alone} s. "
-        f"With communication disabled, two hosts reach a speedup of {ceiling}."
-    )
-    return {
-        "race": wrapped(method),
-        "race setting": wrapped(setting),
-        "race table": table(
-            ("method", "loss", "steps", *(f"{one:,} Mbit/s" for one in found)), rows
-        ),
-    }
-
-
-def link_share(exchange: Result, kind: str) -> float:
-    """Return the per cent of the link that the bytes of this kind fill during an exchange."""
-    return 8e-4 * exchange[kind] / exchange["mbit"] / quiet_mean(exchange["exchange_s"])
-
-
-def hosts_texts() -> dict[str, str]:
-    """Return the race of hosts that sleep."""
-    found, runs = by_hosts(), timed("hosts", "hosts").values()
-    rows = [(label, *cells(found, name)) for name, label in NAMES.items() if name in found[2]]
-    for each in zip(*(run["exchanges"] for run in runs), strict=True):
-        label = f"utilization of {each[0]['mbit']} Mbit/s at 4 bits (with headers)"
-        shares = ((link_share(one, "payload"), link_share(one, "frames")) for one in each)
-        rows.append((label, *("{:.0f}% ({:.0f}%)".format(*pair) for pair in shares)))
-    heads = f"on {hardware(next(iter(runs)))}", *(f"{hosts} hosts" for hosts in found)
-    return {"hosts table": table(heads, rows)}
-
-
-def models_table() -> str:
-    """Return how many times as fast as one host two hosts take a step of other models."""
-    runs = [*timed("sizes", "parameters").values(), timed("links", "mbit")[100]]
-    named, ways = [("GPT", run) for run in runs], ("4 bits", "float16", "DDP")
-    named.append(("distilgpt2", timed("known", "mbit")[1000]))
-    rows = [
-        (
-            f"{name}, {run['parameters'] / 1e6:.2g} million parameters",
-            f"{run['mbit']:,} Mbit/s",
-            f"{1e3 * alone_s(run):,.0f} ms",
-            *(f"{alone_s(run) / quiet_mean(run['times'][way]['step_s']):.2f}" for way in ways),
-            hardware(run),
-        )
-        for name, run in named
-    ]
-    heads = "model", "link", "step on one host", "4 bits", NAMES["float16"], "DDP", "machine"
-    return table(heads, rows)
+def compute_s(run: Result) -> float:
+    """Return the step of two hosts that do not communicate."""
+    return quiet_mean(run["times"]["no exchange"]["step_s"])
 
 
 def texts() -> dict[str, str]:
-    """Return all texts."""
-    return links_texts() | hosts_texts() | {"models table": models_table()}
+    """Return the captions of both charts, and the table of two hosts."""
+    losses, found, runs = Losses(read("race_losses")["runs"]), by_link(), timed("links", "mbit")
+    rows = [
+        (label, f"{losses.price(name):.2f}", *(f"{each[name]:.1f}" for each in found.values()))
+        for name, label in NAMES.items()
+    ]
+    alone = span(map(alone_s, runs.values()), ".2f")
+    ceiling = span(alone_s(run) / compute_s(run) for run in runs.values())
+    caption = (
+        f"A GPT with {runs[100]['parameters'] / 1e6:.1f} million parameters trains over TCP on "
+        f"{hardware(runs[100])}. Error bars span {len(losses.of('DDP'))} seeds and all timings; "
+        "where they overlap, neither method wins."
+    )
+    setting = (
+        f"Runs take {losses.steps} steps of 2,048 characters of code, with AdamW at DDP's tuned "
+        f"rate of {losses.rate:g}. A step on one host takes {alone} s. Without communication, two "
+        f"hosts reach a speedup of {ceiling}, a range that is only noise."
+    )
+    sleeping = timed("hosts", "hosts")[2]
+    hosts = (
+        f"The hosts share {hardware(sleeping)}, so they sleep instead of computing, and exchange "
+        f"random gradients of that GPT at {sleeping['mbit']} Mbit/s. A step on one host takes "
+        f"{sleeping['alone_s']:g} s."
+    )
+    return {
+        "race": wrapped(caption),
+        "race setting": wrapped(setting),
+        "race table": table(("method", "steps", *(f"{one:,} Mbit/s" for one in found)), rows),
+        "race hosts": wrapped(hosts),
+    }
 
 
-def chart(found: SpeedUps, label: str) -> tuple[Figure, Axes]:
+def chart(
+    found: SpeedUps, label: str, bar: Callable[[int, str], Bar] | None = None
+) -> tuple[Figure, Axes]:
     """Draw a line for each method, and that of one host."""
-    figure = Figure(figsize=(8.4, 3.6), layout="constrained")
+    figure = Figure(figsize=(8.4, 4), layout="constrained")
     axis = figure.add_subplot(xscale="log", xlabel=label)
     axis.set_ylabel("speedup over one host\n(time to loss)")
     first = next(iter(found.values()))
-    for colour, (text, names) in LINES.items():
+    for place, (colour, (text, names)) in enumerate(LINES.items(), -len(LINES) // 2):
         if known := [name for name in names if name in first]:
-            best = [max(each[name] for name in known) for each in found.values()]
+            best = [(at, max(known, key=each.__getitem__)) for at, each in found.items()]
             text = text if len(known) > 1 else NAMES[known[0]].replace("`", "")
             style = {"color": COLOURS[colour], "lw": 2.4 if "bits" in colour else 1.4}
-            axis.plot(list(found), best, ".-", label=text, **style)
+            x = np.array(list(found)) * (1.03**place if bar else 1)  # so that no bar hides another
+            axis.plot(x, [found[at][name] for at, name in best], ".-", label=text, **style)
+            if bar:
+                ends = np.transpose([bar(*one) for one in best])
+                axis.plot([x, x], ends, "_-", color=COLOURS[colour], lw=1, ms=4)
     axis.axhline(1, color="black", ls=":", label="one host")
     axis.set_xticks(list(found), [f"{one:,}" for one in found])
     axis.minorticks_off()
@@ -219,8 +202,14 @@ def chart(found: SpeedUps, label: str) -> tuple[Figure, Axes]:
 
 def draw() -> None:
     """Draw the speedup against the bandwidth, and against the hosts."""
-    figure, axis = chart(by_link(), "bandwidth between two emulated hosts (Mbit/s)")
-    axis.set_ylim(top=2)
+    losses, runs = Losses(read("race_losses")["runs"]), timed("links", "mbit")
+    label = "bandwidth between two emulated hosts (Mbit/s)"
+    figure, axis = chart(by_link(), label, lambda mbit, name: error_bar(losses, runs[mbit], name))
+    bits = mean(1e6 * compute_s(run) / run["parameters"] for run in runs.values())  # of one Mbit/s
+    top = axis.secondary_xaxis("top", functions=(lambda x: x * bits, lambda x: x / bits))
+    top.set_xlabel("link budget (bits per parameter and step)")
+    top.set_xticks(ticks := [1, 2, 4, 8, 16, 32, 64, 128], map(str, ticks))
+    top.minorticks_off()
     save(figure, "race")
     figure, axis = chart(by_hosts(), "emulated hosts")
     axis.set_title("Simulated computation (sleep); real kernels and TCP", fontsize="medium")

@@ -1,6 +1,6 @@
 """Collectives on simulated ranks."""
 
-from harness.layout import save, table, wrapped
+from harness.layout import save, span, table, wrapped
 from harness.results import read
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -25,9 +25,8 @@ def texts() -> dict[str, str]:
     text = (
         f'Untuned, `algorithm="auto"` is within {agreement.NEAR - 1:.0%} of our fastest all-reduce '
         f"in {sum(case.ratio <= agreement.NEAR for case in cases)} of {len(cases)} cases. "
-        "The table gives the worst ratio of their times. The figures in parentheses also compare "
-        "with variants of the hierarchical all-reduce that a caller cannot select: each algorithm "
-        "between the nodes, run by one rank of a node or by all."
+        "The table gives the worst ratio, and in parentheses that to hierarchical variants that a "
+        "caller cannot select."
     )
     text += f" In {late} cases a simulation did not finish." if late else ""
     return {
@@ -47,7 +46,7 @@ def worst_ratios(simulated: list[dict]) -> str:
         groups.setdefault(each, []).append(row)
     rows = []
     for each, group in groups.items():
-        ranks = ", ".join(map(str, sorted({row["ranks"] for row in group})))
+        ranks = span((row["ranks"] for row in group), ",")
         cells = [worst([row for row in group if row["link"] == link]) for link in links]
         rows.append((each, ranks, *cells))
     return table(("ranks per node", "ranks", *links), rows)

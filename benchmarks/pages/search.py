@@ -1,4 +1,4 @@
-"""What searches find, and the memory they need."""
+"""What searches find."""
 
 from statistics import mean
 
@@ -15,8 +15,5 @@ def texts() -> dict[str, str]:
         sides = [name for name in means if name not in bbob["baselines"]], bbob["baselines"]
         best = (max(side, key=means.__getitem__) for side in sides)
         cells = (f"{means[name]:.1%}, {name.removeprefix('paropt ')}" for name in best)
-        rows.append((f"BBOB targets reached, {dimension} variables", *cells))
-    memory = read("search_memory")
-    copies = f"{max(memory['copies'].values()):.1f} times the population"
-    rows.append((f"peak memory, {memory['members']:,} members", copies, ""))
-    return {"search quality": table(("search", "ours", "best baseline"), rows)}
+        rows.append((dimension, *cells))
+    return {"search quality": table(("variables", "ours", "best baseline"), rows)}

@@ -3,7 +3,12 @@
 from statistics import median
 
 from harness.layout import table, wrapped
-from harness.results import read
+from harness.results import Result, read
+
+
+def beats(run: Result, other: Result) -> bool:
+    """Return whether a solver's worst seed is better than another's best."""
+    return max(run["best"]) < min(other["best"])
 
 
 def texts() -> dict[str, str]:
@@ -12,25 +17,25 @@ def texts() -> dict[str, str]:
     optima, runs = result["optima"], result["rows"]
     budgets = {run["problem"]: run["budget"] for run in runs}
     cells: dict[str, dict[str, str]] = {}
-    behind = []
+    behind, ahead = [], 0
     for run in runs:
         name, family, value = run["problem"], run["family"], median(run["best"])
-        rivals = (one for one in runs if (one["problem"], one["family"]) == (name, family))
-        is_best = value == min(median(one["best"]) for one in rivals)
+        rivals = [one for one in runs if (one["problem"], one["family"]) == (name, family)]
+        is_best = all(beats(run, one) for one in rivals if one is not run)
         text = f"{value / optima[name] - 1:.1%}" if name in optima else f"{value:.3g}"
         solver = run["solver"].replace("paropt", f"our `{family}`")
         cells.setdefault(solver, {})[name] = f"**{text}**" if is_best else text
         if run["solver"] == "paropt":
-            behind.append(not is_best)
+            behind.append(any(beats(one, run) for one in rivals))
+            ahead += is_best
     rows = [[solver, *(own.get(name, "") for name in budgets)] for solver, own in cells.items()]
     return {
         "search classics": wrapped(
-            "The next table compares annealing, the genetic algorithm and particle swarm with "
-            f"other libraries (`bench_classics.py`, medians of {len(result['seeds'])} seeds). "
-            f"For functions of {result['variables']} variables, whose minimum is 0, it shows the "
-            f"best value after {budgets['sphere']:,} evaluations. For tours it shows the excess "
-            f"over the optimal length after {budgets['berlin52']:,}. The best of each family is "
-            f"bold: a library is ahead in {sum(behind)} of {len(behind)} comparisons."
+            f"Below are medians of {len(result['seeds'])} seeds: the best value of "
+            f"{result['variables']} variables after {budgets['sphere']:,} evaluations, or a tour's "
+            f"excess length after {budgets['berlin52']:,}. A bold entry's worst seed beats every "
+            f"other run of its family. By that rule, we win {ahead} of {len(behind)} comparisons "
+            f"and lose {sum(behind)}."
         ),
         "search classics table": table(["algorithm", *budgets], rows),
     }

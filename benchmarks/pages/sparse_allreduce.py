@@ -1,50 +1,46 @@
 """The speedups of the sparse all-reduce and of `Averager`."""
 
 from harness.layout import hardware, span, table, wrapped
-from harness.results import Result, read
+from harness.results import read
 
-PLACES = {"node": "one node", "hosts": "two hosts"}
 COLUMNS = {
-    "sum vs. NumPy": ("sum by hand", "sum"),
-    "sum vs. gloo": ("sum by gloo", "sum"),
-    "step vs. NumPy": ("step by hand", "step"),
-    "step vs. dense": ("dense", "step"),
+    "sum vs. NumPy": (("sum by hand", "sum"), {}),
+    "step vs. NumPy": (("step by hand", "step"), {}),
+    "step vs. dense, one node": (("dense", "step"), {"place": "node"}),
+    "step vs. dense, two hosts": (("dense", "step"), {"place": "hosts"}),
 }
 
 
-def speedups(rows: list[Result], theirs: str, ours: str) -> str:
-    """Return their range over the libraries."""
-    times = [row["seconds"] for row in rows if theirs in row["seconds"]]
-    return span([one[theirs] / one[ours] for one in times], ".1f")
+def speedups(theirs: str, ours: str, **case: object) -> list[float]:
+    """Return those of all rows that have these values."""
+    rows = (row for row in read("sparse_allreduce")["rows"] if case.items() <= row.items())
+    return [one[theirs] / one[ours] for row in rows if theirs in (one := row["seconds"])]
 
 
 def texts() -> dict[str, str]:
-    """Return a row for each place and size, and the figures for many small arrays."""
-    result, cases = read("sparse_allreduce"), dict[tuple[str, str], list[Result]]()
-    many = {place: list[Result]() for place in PLACES}
-    for row in result["rows"]:
-        if "arrays" in row:
-            many[row["place"]].append(row)
-        else:
-            size = f"{row['n']:,}" + ("" if row["compressed"] else " (step uncompressed)")
-            cases.setdefault((PLACES[row["place"]], size), []).append(row)
-    rows = [(*key, *(speedups(own, *c) for c in COLUMNS.values())) for key, own in cases.items()]
+    """Return a row for each size, and the figures for gloo and for many small arrays."""
+    result = read("sparse_allreduce")
+    sizes = {row["n"]: row["compressed"] for row in result["rows"] if "arrays" not in row}
+    rows = [
+        (
+            f"{n:,}" + ("" if compressed else " (step uncompressed)"),
+            *(span(speedups(*pair, n=n, **case)) for pair, case in COLUMNS.values()),
+        )
+        for n, compressed in sizes.items()
+    ]
     libraries = " and ".join(dict.fromkeys(row["mpi"] for row in result["rows"]))
-    with_out, new = (
-        " and ".join(f"{speedups(many[key], 'by hand', way)} on {PLACES[key]}" for key in PLACES)
-        for way in ("with out", "new arrays")
-    )
-    first = many["node"][0]
+    many = next(row for row in result["rows"] if "arrays" in row)
     return {
         "sparse": wrapped(
-            f"The table gives our speedups at a density of 1%, as a range over {libraries}. Two "
-            f"ranks run on {hardware(result)}, and the hosts are joined at 10 Gbit/s. The "
-            "candidates take turns, and their medians are compared."
+            f"These speedups at a density of 1% range over {libraries}, with two ranks on one node "
+            f"or on two hosts at 10 Gbit/s, on {hardware(result)}."
         ),
-        "sparse table": table(("ranks on", "entries", *COLUMNS), rows),
+        "sparse table": table(("entries", *COLUMNS), rows),
         "many arrays": wrapped(
-            f"Without compression, `Averager` reduces {first['arrays']} arrays of {first['n']:,} "
-            f"entries in one collective. With `out=`, its speedup over one `Allreduce` per array "
-            f"is {with_out}. When it returns new arrays, it is {new}."
+            f"The sum's speedup over gloo is at least {min(speedups('sum by gloo', 'sum')):.1f}, "
+            "though gloo's threads have no spare core here. An uncompressed `Averager` of "
+            f"{many['arrays']} arrays of {many['n']:,} entries has a speedup of "
+            f"{span(speedups('by hand', 'new arrays'))} over one `Allreduce` per array, or "
+            f"{span(speedups('by hand', 'with out'))} with `out=`."
         ),
     }

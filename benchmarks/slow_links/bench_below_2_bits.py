@@ -1,16 +1,12 @@
-"""Work, memory and bytes of `compress_gradients` below 2 bits, after its warm-up.
+"""Time and memory of `compress_gradients` at one bit, after its warm-up.
 
-    sudo python benchmarks/slow_links/bench_below_2_bits.py --json FILE [--parts cost threads]
+    python benchmarks/slow_links/bench_below_2_bits.py --json FILE
 
-cost: two ranks of one thread average gradients with the shapes of GPT-2 through shared memory, in
-turns with a copy of them. threads: one process does a rank's work, on one thread and on two in
-turns. bytes: what leaves a test host for a GPT of a million parameters, with all headers.
-bench_few_bits_steps.py has the steps to a loss.
+Two ranks of one thread average gradients with the shapes of GPT-2 through shared memory, in turns
+with a copy of them. bench_few_bits_steps.py has the steps to a loss.
 """
 
-import math
 import sys
-import time
 from functools import partial
 from pathlib import Path
 
@@ -18,19 +14,14 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 import torch.distributed as dist
-from harness.launching import bytes_sent, launch, seconds, slowest
+from harness.launching import launch, seconds
 from harness.results import Result, Runs, runs_parser
 from slow_links.bench_block_sync import resident
-from slow_links.language_model import GPT, LENGTH, loss_of
 from slow_links.methods import UNLIMITED
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.plan import BITS
-from paropt_hpc.exchange.top_k.rehearsal import rehearsal
 from paropt_hpc.exchange.top_k.schedule import SEARCH_EVERY
-from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch import compress_gradients
 
 BLOCK = [(768, 2304), (2304,), (768, 768), (768, 3072), (3072,), (3072, 768), *[(768,)] * 6]
@@ -83,55 +74,11 @@ def cost(bits: float, repeats: int) -> Result:
     return {"parameters": n, "seconds": {"copy": copies, "step": steps}, "extra_bytes": extra}
 
 
-def threads() -> Result:
-    """Return the seconds of the work at one bit by the threads, in chunks of the usual size."""
-    chunks = [[(50257 // 6, 768)]] * 6 + [BLOCK] * 12
-    sizes = [sum(map(math.prod, shapes)) for shapes in chunks]
-    noise, gradient = torch.randn(sum(sizes) + SEARCH_EVERY + 1), torch.ones(sum(sizes))
-    calls = {count: [rehearsal(Operations(), shapes) for shapes in chunks] for count in (1, 2)}
-    found = dict.fromkeys(calls, 0.0)
-    for step in range(1 + SEARCH_EVERY):
-        for count, own in calls.items():
-            gradient.copy_(noise[step:][: len(gradient)])
-            native_module().set_openmp_threads(count)
-            began = time.perf_counter()
-            for call, chunk in zip(own, gradient.split(sizes), strict=True):
-                call(chunk.numpy())
-            found[count] += (time.perf_counter() - began) / SEARCH_EVERY if step else 0
-    return {"step_s": found}
-
-
-def count_bytes() -> Result:
-    """Return the most bytes that a host sends for each parameter and step, by bits."""
-    found, steps = {}, 8
-    for bits in BITS:
-        ddp, marks = DistributedDataParallel(GPT(100, width=144, blocks=4)), []
-        state = compress_gradients(ddp, bits, start_steps=1)
-        for count in 2, steps:
-            for _ in range(count):
-                loss_of(ddp, torch.randint(100, (2, 1, LENGTH))).backward()
-            state._averager.settle()
-            dist.barrier()
-            marks.append((bytes_sent(), state.bytes_sent))
-        n = sum(one.numel() for one in ddp.parameters())
-        sent = (slowest((b - a) / steps / n) for a, b in zip(*marks, strict=True))
-        found[bits] = dict(zip(("frames", "payload"), sent, strict=True))
-    return {"parameters": n, "bytes": found}
-
-
 def main() -> None:
     """Measure what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["cost", "threads", "bytes"]
-    parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
-    options = parser.parse_args()
+    options, case = runs_parser(__doc__).parse_args(), {"bits": 1}
     runs = Runs(options.json, again=options.again)
-    for bits in BITS if "cost" in options.parts else ():
-        measure = partial(launch, cost, 2, UNLIMITED, emulated=True, bits=bits, repeats=1)
-        runs.get({"bits": bits}, 2, measure)
-    if "threads" in options.parts:
-        runs.get({"threads": [1, 2]}, 1, threads)
-    for hosts in (2, 4, 8, 16) if "bytes" in options.parts else ():
-        runs.get({"hosts": hosts}, hosts, partial(launch, count_bytes, hosts, (1e10, 0)))
+    runs.get(case, 2, partial(launch, cost, 2, UNLIMITED, emulated=True, repeats=1, **case))
 
 
 if __name__ == "__main__":

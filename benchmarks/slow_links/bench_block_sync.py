@@ -1,9 +1,8 @@
-"""Time and memory of PeriodicSync for a large model, and how much of a slow link it hides.
+"""Time and memory of PeriodicSync for a large model.
 
-    sudo python benchmarks/slow_links/bench_block_sync.py --json FILE
+    python benchmarks/slow_links/bench_block_sync.py --json FILE
 
-Two ranks of one thread. A round, a copy of the parameters and the baseline take turns. The links
-need root, and Debian's vde-switch and vde-wirefilter for their delay.
+Two ranks of one thread. A round, a copy of the parameters and the baseline take turns.
 """
 
 import re
@@ -26,8 +25,6 @@ from torch import Tensor, nn
 from paropt_hpc.kernels.block_sync import BLOCK
 from paropt_hpc.torch import PeriodicSync
 
-LINK = 1e8, 0.05
-OTHER_SECONDS = 0.3  # of computing in a step
 ROWS = 244  # blocks of a tensor: a million entries
 
 
@@ -104,49 +101,15 @@ def cost(millions: int, repeats: int) -> dict[str, dict[str, float]]:
     }
 
 
-def steps(millions: int) -> dict[str, float]:
-    """Time steps that also compute for OTHER_SECONDS.
-
-    That is wall time, since the emulation of the link takes its share of the same cores. So the
-    processor time of our own threads in the background is returned as well.
-    """
-    model, matrix = Model(millions), torch.randn(128, 128)
-    sync = PeriodicSync(model.layers, model.optimizer)
-
-    def step() -> None:
-        end = time.perf_counter() + OTHER_SECONDS
-        model.change()
-        while time.perf_counter() < end:
-            matrix @ matrix
-        sync.step()
-
-    def clocks() -> dict[str, float]:
-        background = time.process_time() - time.thread_time()
-        return {
-            "step_s": time.perf_counter(),
-            "waited_s": sync.seconds_waited,
-            "background_s": background,
-        }
-
-    for count in (8, 24):  # during the first TCP opens its window
-        before = clocks()
-        for _ in range(count):
-            step()
-    return {name: (seconds - before[name]) / count for name, seconds in clocks().items()}
-
-
 def main() -> None:
     """Measure, print and write."""
     parser = options_parser(__doc__)
     parser.add_argument("--millions", type=int, default=124, help="of parameters")
     parser.add_argument("--repeats", type=int, default=7, help="of a round")
-    parser.add_argument("--turns", type=int, default=3, help="of steps without and with the link")
     options = parser.parse_args()
     size = {"millions": options.millions}
-    result = {"subject": "block_sync", **size, "without_link": [], "with_link": []}
+    result = {"subject": "block_sync", **size}
     result |= launch(cost, 2, repeats=options.repeats, **size)
-    for name, link in options.turns * [("without_link", None), ("with_link", LINK)]:
-        result[name].append(launch(steps, 2, link, **size))
     print(result)
     write(options.json, result, ranks=2)
 

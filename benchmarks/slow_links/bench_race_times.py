@@ -1,9 +1,9 @@
 """The times of the README's race, between test hosts; bench_race_losses.py has its steps.
 
-    sudo python benchmarks/slow_links/bench_race_times.py --json FILE [--parts links hosts ...]
+    sudo python benchmarks/slow_links/bench_race_times.py --json FILE [--parts links hosts]
 
 links: the GPT on two hosts, on links of several bandwidths. hosts: its parameters on 2 to 16 hosts,
-which sleep in place of computing. sizes: smaller GPTs on two hosts. known: distilgpt2 on two.
+which sleep in place of computing.
 
 All methods and links take turns in one job, with one host alone among them, so that a change in the
 machine's speed meets all alike. That host reads the batch at once and in two halves, since either
@@ -17,17 +17,14 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import torch
 import torch.distributed as dist
 from harness.cores import pin, with_steal
-from harness.launching import bytes_sent, launch, seconds, slowest
+from harness.launching import launch, seconds, slowest
 from harness.results import Result, Runs, runs_parser
-from slow_links.bench_few_bits import all_buckets
-from slow_links.bench_few_bits_steps import Pretrained, tokens
 from slow_links.language_model import Text
 from slow_links.methods import (
     DENSE,
@@ -46,11 +43,8 @@ from paropt_hpc.exchange.top_k.plan import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
 TIMED = [*RACED, "no exchange"]  # which no hook of DDP can beat
-PLAIN = ["DDP", "float16", "4 bits"]
-FEW = [*PLAIN, "0.5 bits", "PeriodicSync"]
-SMALLER = {"width": 96, "blocks": 2, "windows": 8}, {"width": 128, "blocks": 4, "windows": 8}
+FEW = ["DDP", "float16", "4 bits", "0.5 bits", "PeriodicSync"]
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
-SLOWER_MBIT = 10  # a second link for the exchange alone, which leaves the shared cores more time
 ENOUGH_S = 15
 WARM_UP = 10  # timed steps, through the densities of the real warm-up
 
@@ -129,24 +123,14 @@ def race(names: list[str], make: Make, steps: int, turns: int, mbits: list[int])
     ]
 
 
-def gpt(names: list[str], turns: int, mbits: list[int], **sizes: int) -> list[Result]:
-    """Time a GPT; a turn has a round of `PeriodicSync`."""
-    make = partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE | sizes)
+def gpt(names: list[str], turns: int, mbits: list[int]) -> list[Result]:
+    """Time the GPT; a turn has a round of `PeriodicSync`."""
+    make = partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE)
     return race(names, make, 4, turns, mbits)
 
 
-def known(windows: int, mbits: list[int]) -> list[Result]:
-    """Time the pretrained model."""
-    text = tokens()
-
-    def make(method: Method) -> Training:
-        return Training(method, 1e-4, 0, RACE["steps"], text, windows, Pretrained)
-
-    return race(PLAIN, make, 1, 3, mbits)
-
-
 def asleep() -> Result:
-    """Time the sleeping model, and the exchange in 4 bits with nothing to wait for."""
+    """Time the sleeping model."""
     text = Text.read(None)
     sleeper = partial(Sleeper, window_s=SLEEPING["alone_s"] / RACE["windows"])
 
@@ -157,25 +141,12 @@ def asleep() -> Result:
     runners = {name: Runner(name, make, 4) for name in FEW}
     for runner in runners.values():
         runner.take_turn()
-    times = {name: runner.found for name, runner in runners.items()}
-    ddp = runners["4 bits"].training.forward
-    exchanges = [exchange_alone(ddp, mbit) for mbit in (SLEEPING["mbit"], SLOWER_MBIT)]
-    return {"times": times, "exchanges": exchanges}
-
-
-def exchange_alone(ddp: Any, mbit: int, turns: int = 7) -> Result:
-    """Return the seconds of whole exchanges, and the bytes of one with and without headers."""
-    change_link(mbit)
-    exchange, before = all_buckets(ddp), (bytes_sent(), ddp.compression.bytes_sent)
-    taken = [with_steal(partial(seconds, exchange)) for _ in range(turns)]
-    after = bytes_sent(), ddp.compression.bytes_sent
-    frames, payload = (slowest((b - a) / turns) for a, b in zip(before, after, strict=True))
-    return {"mbit": mbit, "exchange_s": taken, "frames": frames, "payload": payload}
+    return {"times": {name: runner.found for name, runner in runners.items()}}
 
 
 def main() -> None:
     """Measure what is not stored yet."""
-    parser, parts = runs_parser(__doc__), ["links", "hosts", "sizes", "known"]
+    parser, parts = runs_parser(__doc__), ["links", "hosts"]
     parser.add_argument("--parts", nargs="+", choices=parts, default=parts)
     parser.add_argument("--mbits", nargs="+", type=int, default=MBITS, help="of the links")
     parser.add_argument("--hosts", nargs="+", type=int, choices=HOSTS, default=HOSTS)
@@ -184,25 +155,15 @@ def main() -> None:
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     os.environ |= KEEP_MEMORY
-
-    def on_two(function: Callable[..., Any], case: Result, mbits: list[int], **given: Any) -> None:
-        cases = [case | {"hosts": 2, "mbit": mbit} for mbit in mbits]
-        if not all(map(runs.find, cases)):
-            results = launch(function, 2, (1e6 * mbits[0], 0.0), mbits=mbits, **given)
-            for one, result in zip(cases, results, strict=True):
-                runs.get(one, 2, partial(dict, result))
-
-    if "links" in options.parts:
-        on_two(gpt, {"part": "links"}, options.mbits, names=options.methods, turns=options.turns)
+    cases = [{"part": "links", "hosts": 2, "mbit": mbit} for mbit in options.mbits]
+    if "links" in options.parts and not all(map(runs.find, cases)):
+        given = {"names": options.methods, "turns": options.turns, "mbits": options.mbits}
+        results = launch(gpt, 2, (1e6 * options.mbits[0], 0.0), **given)
+        for case, result in zip(cases, results, strict=True):
+            runs.get(case, 2, partial(dict, result))
     for hosts in options.hosts if "hosts" in options.parts else ():
         job = partial(launch, asleep, hosts, (1e6 * SLEEPING["mbit"], 0.0))
         runs.get({"part": "hosts", "hosts": hosts} | SLEEPING, hosts, job)
-    for sizes in SMALLER if "sizes" in options.parts else ():
-        on_two(gpt, {"part": "sizes"} | sizes, [100], names=PLAIN, turns=2 * options.turns, **sizes)
-    if "known" in options.parts:
-        Pretrained(tokens().symbols)  # downloads it, since the test hosts reach no hub
-        os.environ["HF_HUB_OFFLINE"] = "1"
-        on_two(known, {"part": "known", "windows": 8}, [1000], windows=8)
 
 
 if __name__ == "__main__":

@@ -123,3 +123,19 @@ def test_a_commit_needs_a_new_build_if_it_changes_the_package(measured, tmp_path
 def test_a_build_of_edited_or_unknown_sources_marks_a_clean_clone(measured, tmp_path, built):
     write(tmp_path / "installed/_commit.txt", built.format(head(tmp_path)))
     assert measured() == head(tmp_path) + "-dirty"
+
+
+@needs_git
+@pytest.mark.slow
+def test_a_release_names_the_figures_from_before_its_version(monkeypatch, tmp_path):
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    check, runs = importlib.import_module("check_readme"), []
+    git(tmp_path, "init")
+    for version in '"1"', '"2"', '"2"\nname = "later"':
+        commit_files(tmp_path, f"[project]\nversion = {version}", "pyproject.toml")
+        runs.append({"provenance": {"commit": head(tmp_path)}})
+    dirty = {"provenance": {"commit": head(tmp_path) + "-dirty"}}
+    figures = {"new": runs[1:], "mixed": runs, "dirty": [dirty]}
+    assert [*check.outdated(figures, check.commits_of_version(tmp_path))] == ["mixed", "dirty"]
+    write(tmp_path / "pyproject.toml", '[project]\nversion = "3"')
+    assert [*check.outdated(figures, check.commits_of_version(tmp_path))] == [*figures]

@@ -113,6 +113,27 @@ def test_the_step_overheads_that_users_see_are_the_worst_measured(load, muon):
     assert pytest.approx(worst, abs=0.006) == (MUON_STEPS if muon else STEPS)
 
 
+@pytest.mark.slow
+def test_the_readme_has_the_ring_over_its_worst_library(load, monkeypatch):
+    shares = {"ring, mpich default": 0.93, "ring, openmpi ring": 0.63, "openmpi ring": 0.4}
+    rows = [{"case": "", "candidate": name, "share_of_bandwidth": x} for name, x in shares.items()]
+    monkeypatch.setattr(load("pages.performance"), "read", lambda name: {"rows": rows})
+    assert min(next(load("pages.contents").of_collectives()).cases) == 0.63
+
+
+@pytest.mark.slow
+def test_an_error_bar_spans_seeds_and_turns(load):
+    race = load("pages.race")
+    finals = {("DDP", 800): (2, 3), ("DDP", 400): (2.2, 3.2), ("ours", 800): (2, 3.2)}
+    runs = [
+        {"method": method, "steps": steps, "lr": 1, "seed": seed, "loss": x, "choose": x}
+        for (method, steps), each in finals.items()
+        for seed, x in enumerate(each)
+    ]
+    run = {"alone": {"": [(2, 0)]}, "times": {"ours": {"first_s": 2, "step_s": [(1, 0), (4, 0)]}}}
+    assert race.error_bar(race.Losses(runs), run, "ours") == pytest.approx((0.25, 2), rel=0.01)
+
+
 def test_a_larger_codec_does_not_count(load):
     page = load("pages.performance")
     keys = ("candidate", "baseline", "median_s", "bits_per_index")
