@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from harness.layout import table
 from harness.results import Result, read
-from pages import collectives, gossip, performance, server, sparse_allreduce
+from pages import collectives, gossip, microbenchmarks, performance, server, sparse_allreduce
 
 
 class Row(NamedTuple):
@@ -22,12 +22,14 @@ def of_collectives() -> Iterator[Row]:
     """Yield the rows of collectives, over all MPI libraries, places and sizes."""
     shares = performance.utilizations("ring")
     yield Row("Ring all-reduce", "link bandwidth, up to 1 Gbit/s", shares, [read("ring")], "{:.0%}")
-    dense, sparse = read("collectives"), [read("sparse_allreduce")]
-    yield Row("Dense collectives", "mpi4py, 2 ranks", collectives.speedups(dense["rows"]), [dense])
+    dense, sparse, sweep = map(read, ("collectives", "sparse_allreduce", "message_sizes"))
+    calls = [*collectives.speedups(dense["rows"]), *microbenchmarks.by_size("auto").values()]
+    yield Row("Dense collectives", "mpi4py, 2 ranks", calls, [dense, sweep])
     sums = sparse_allreduce.speedups("sum by hand", "sum")
-    yield Row("Sparse all-reduce, 1%", "`Allgather` and NumPy", sums, sparse)
+    sums += microbenchmarks.by_size("sparse_allreduce").values()
+    yield Row("Sparse all-reduce, 1%", "`Allgather` and NumPy", sums, [sparse, sweep])
     steps = sparse_allreduce.speedups("dense", "step")
-    yield Row("The same with Top-k selection", "dense `Allreduce`", steps, sparse)
+    yield Row("Whole Top-k step", "dense `Allreduce`", steps, [sparse])
 
 
 def of_kernels() -> Iterator[Row]:

@@ -15,20 +15,20 @@ def sweeps() -> list[Row]:
     return [Row(**row) for row in read("message_sizes")["rows"]]
 
 
-def speedups(candidate: str) -> str:
-    """Return the range of a collective's speed over its baseline's, for short and long messages."""
+def by_size(candidate: str) -> dict[int, float]:
+    """Return a collective's speed over its baseline's, by bytes."""
     theirs = {row.case: row.median_s for row in sweeps() if row.baseline}
-    own = {r.bytes: theirs[r.case] / r.median_s for r in sweeps() if r.candidate == candidate}
-    short, long = (span((own[n] for n in own if (n >= 2**20) == side), ".2f") for side in (0, 1))
-    return f"{short} below 1 MB, and {long} from 1 MB on"
+    return {r.bytes: theirs[r.case] / r.median_s for r in sweeps() if r.candidate == candidate}
 
 
 def texts() -> dict[str, str]:
     """Return the captions."""
     sizes = read("message_sizes")
+    names = "ring", "neighbor_exchange", "sparse_allreduce"
+    ring, gossip, sparse = (span(by_size(name).values(), ".2f") for name in names)
     swept = (
-        f"On {hardware(sizes)} with {sizes['mpi']}, the ring's speedup over mpi4py (dashed) is "
-        f"{speedups('ring')}. That of `neighbor_exchange` is {speedups('neighbor_exchange')}."
+        f"On {hardware(sizes)} with {sizes['mpi']}, the speedup over mpi4py is {ring} for the ring "
+        f"and {gossip} for gossip. For the sparse sum, here with its encoding, it is {sparse}."
     )
     threads = (
         f"Each kernel works on 30 million floats, on {hardware(read('threads'))}. The first two "

@@ -144,7 +144,7 @@ def texts() -> dict[str, str]:
     """Return the captions of both charts, and the table of two hosts."""
     losses, found, runs = Losses(read("race_losses")["runs"]), by_link(), timed("links", "mbit")
     rows = [
-        (label, f"{losses.price(name):.2f}", *(f"{each[name]:.1f}" for each in found.values()))
+        (label, f"{losses.price(name):.2f}", *(f"{each[name]:.2f}" for each in found.values()))
         for name, label in NAMES.items()
     ]
     alone = span(map(alone_s, runs.values()), ".2f")
