@@ -61,7 +61,6 @@ class SpeculatingSequencer(Sequencer):
         self._oldest = self._first // self.workers  # the batch of the next final update
         self._arrived: Counter[int] = Counter()  # gradients, by open batch
         self._speculated = -1, 0  # the batch of the last speculation, and the gradients it lacked
-        self._before_hold: tuple[int, int] | None = None  # `blocked`, and the parked workers
         if tasks is None:  # a task is then only a place in an update
             self._computing = {worker: (self.version, worker) for worker in range(self.workers)}
             self._next = self.workers
@@ -74,20 +73,6 @@ class SpeculatingSequencer(Sequencer):
             self._again = deque(sorted([*self._again, self._computing[worker][1]]))
         return super().arrive(worker, version, samples, more=more)
 
-    def hold(self) -> None:
-        """Accept gradients, but answer no pull until `release`."""
-        self._before_hold = self.blocked, len(self._parked)
-
-    def release(self) -> list[Action]:
-        """Answer the pulls that may be answered, with all gradients that have arrived by now."""
-        assert self._before_hold is not None
-        (blocked, parked), self._before_hold = self._before_hold, None
-        arrivals = len(self._parked) - parked
-        actions: list[Action] = []
-        self._settle(actions)
-        self.blocked = blocked + self._has_tasks * min(arrivals, len(self._parked))
-        return actions
-
     def _settle(self, actions: list[Action]) -> None:
         while self._held:
             worker, push = self._held.popitem()
@@ -98,8 +83,6 @@ class SpeculatingSequencer(Sequencer):
             actions += Action(Kind.SELECT, number=place), Action(Kind.ACCEPT, worker, push.samples)
         while not self._missing(self._oldest):
             self._update(actions)
-        if self._before_hold is not None:
-            return
         self._admit(actions)
         if len(self._parked) + len(self._left) == self.workers:
             while self._arrived:

@@ -22,9 +22,10 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.core.polling import wait_until
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.kernels.arrays import (
     Array,
@@ -40,7 +41,6 @@ from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts, StrategyConfig, combine
-from paropt_hpc.train.strategies._arrivals import Arrivals
 from paropt_hpc.train.strategies._server_slice import ServerSlice
 from paropt_hpc.train.strategies._speculation import (
     DEFAULT_BOUND,
@@ -357,28 +357,42 @@ class ParameterServer(Asynchronous):
         )
 
     def _lead(self, mail: Mailbox) -> None:
-        self._arrivals, sequencer = Arrivals(mail, _ARRIVAL, self.workers), self.sequencer
-        while not sequencer.closed:
-            if isinstance(sequencer, SpeculatingSequencer):
-                sequencer.hold()
-                for worker in self._arrivals.burst():
-                    self._receive(mail, worker)
-                self._order(mail, sequencer.release())
-            else:
-                self._receive(mail, self._arrivals.next())
-        self._waited += self._arrivals.waited
-
-    def _receive(self, mail: Mailbox, worker: int) -> None:
-        mail.receive(worker, _ARRIVAL, header := np.zeros(5))
-        self._order(mail, self._sequence(worker, header))
-
-    def _order(self, mail: Mailbox, actions: list[Action]) -> None:
-        """Have all servers carry out some actions."""
-        if actions:
-            log = np.array(actions, np.int64)
+        header = np.zeros(5)
+        self._since = dict.fromkeys(range(self.workers), time.monotonic())
+        while not self.sequencer.closed:
+            worker = self._next_arrival(mail)
+            mail.receive(worker, _ARRIVAL, header)
+            self._since.pop(worker, None)
+            actions = self._sequence(worker, header)
+            if not actions:
+                continue
+            log = np.array(actions, np.int64).reshape(-1, 3)
             for server in self.servers[1:]:
                 mail.send(server, _LOG, log)
             self._carry_out(mail, log)
+
+    def _next_arrival(self, mail: Mailbox) -> int:
+        """Return the next worker that arrives, with a deadline for each one that is computing."""
+        begun = time.perf_counter()
+        found: list[int] = []
+
+        def arrived() -> bool:
+            sender = mail.sender(_ARRIVAL)
+            found.extend([] if sender is None else [sender])
+            return bool(found)
+
+        late = min(self._since, key=lambda worker: self._since[worker], default=-1)
+        waited = time.monotonic() - self._since[late] if late >= 0 else 0.0
+        limit = mail.timeout and max(mail.timeout - waited, 1e-3)
+        try:
+            wait_until(arrived, limit, "", mail.look)
+        except CollectiveTimeout:
+            raise CollectiveTimeout(
+                f"rank {late} (worker) did not push within {mail.timeout:g} s; it may have "
+                "died; raise PAROPT_TIMEOUT if one step takes longer"
+            ) from None
+        self._waited += time.perf_counter() - begun
+        return found[0]
 
     def _follow(self, mail: Mailbox) -> None:
         ended = False
@@ -434,7 +448,7 @@ class ParameterServer(Asynchronous):
             reply = np.array([kind, task, self.sequencer.version, was_dropped], np.int64)
             mail.send(worker, _REPLY, reply)
             if kind == Kind.REPLY:
-                self._arrivals.expect(worker)
+                self._since[worker] = time.monotonic()
         self._dropped.discard(worker)
         values = self._slice.params
         if kind == Kind.REPLY:

@@ -56,17 +56,8 @@ class Server:
     def arrive(self, worker, more=True):
         """Return the workers that are answered."""
         version, task, pulled = self.busy.pop(worker)
+        gradient, answered = pulled + np.sin(task + START), []
         actions = self.sequencer.arrive(worker, version if more else -1, 1 + task % 3, more=more)
-        return self.carry_out(actions, task, pulled + np.sin(task + START))
-
-    def burst(self, workers):
-        """Return those that are answered after several have arrived."""
-        self.sequencer.hold()
-        assert not any(map(self.arrive, workers))
-        return self.carry_out(self.sequencer.release())
-
-    def carry_out(self, actions, task=None, gradient=None):
-        answered = []
         for kind, other, number in actions:
             if kind == Kind.SELECT:
                 self.slice.selected = number
@@ -115,8 +106,7 @@ def next_worker(server, order):
 def test_pulls_and_result_are_those_of_a_replay(optimizer, sequencer, first, stop, order):
     server = Server(sequencer, range(first, stop), optimizer)
     while not sequencer.closed:
-        burst = {next_worker(server, order) for _ in range(order.randint(1, 3))}
-        for worker in server.burst(burst):
+        for worker in server.arrive(next_worker(server, order)):
             _, task, pulled = server.busy[worker]
             assert np.allclose(pulled, server.replayed(task // server.workers))
     assert sorted(server.tasks) == list(range(first, stop))
@@ -235,14 +225,6 @@ def test_a_stored_run_keeps_its_policy(tmp_path, own, policy):
         trainer = Trainer(config, SerialCommunicator(), DATA)
         assert trainer.run().steps == epochs
         assert trainer.strategy.sequencer.policy == policy
-
-
-def test_workers_that_arrive_together_get_the_final_parameters():
-    server = Server(SpeculatingSequencer(4, 4, 0), None)
-    assert server.burst([2, 0, 3, 1]) == [2, 0, 3, 1]
-    assert all(np.array_equal(pulled, server.slice.params) for *_, pulled in server.busy.values())
-    assert (server.passes, server.sequencer.blocked) == (0, 0)
-    assert (server.burst([0]), server.sequencer.blocked) == ([], 1)
 
 
 @pytest.mark.parametrize("noise", [0, 1, 3])
