@@ -81,6 +81,7 @@ def poll(
     seconds: float = math.inf,
     look: Callable[[], None] | None = None,
     nbytes: int = 0,
+    max_sleep: float = _MAX_SLEEP,
 ) -> _T | None:
     """Call `ask` until its result is true, and return it; None after `seconds`.
 
@@ -93,6 +94,8 @@ def poll(
         Called repeatedly during long waits; raises to end the wait, for instance if a rank failed.
     nbytes : int
         The length of the message that is awaited, if it is known.
+    max_sleep : float
+        The most seconds between two calls.
     """
     for _ in range(_EAGER if seconds else 1):
         if answer := ask():
@@ -111,7 +114,7 @@ def poll(
         if awake:
             os.sched_yield()
         else:
-            time.sleep(min(_SLEEP_SHARE * (waited - moved), _MAX_SLEEP))
+            time.sleep(min(_SLEEP_SHARE * (waited - moved), max_sleep))
         if answer := ask():
             return answer
     return None

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm.core.polling import wait_until
+from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
@@ -55,6 +55,7 @@ __all__ = ["ParameterServer", "ParameterServerConfig", "count_workers", "default
 
 _ARRIVAL, _GRADIENT, _LOG, _REPLY, _PARAMETERS, _NORM = range(7401, 7407)  # tags
 _GRACE = 2.0  # seconds beyond the timeout, in which the leader names the worker that all wait for
+_MAX_SLEEP = 2e-4  # seconds; the leader's sleep adds to every step of every worker
 
 
 def count_workers(size: int, servers: int) -> int:
@@ -383,14 +384,12 @@ class ParameterServer(Asynchronous):
 
         late = min(self._since, key=lambda worker: self._since[worker], default=-1)
         waited = time.monotonic() - self._since[late] if late >= 0 else 0.0
-        limit = mail.timeout and max(mail.timeout - waited, 1e-3)
-        try:
-            wait_until(arrived, limit, "", mail.look)
-        except CollectiveTimeout:
+        limit = max(mail.timeout - waited, 1e-3) if mail.timeout else math.inf
+        if not poll(arrived, limit, mail.look, max_sleep=_MAX_SLEEP):
             raise CollectiveTimeout(
                 f"rank {late} (worker) did not push within {mail.timeout:g} s; it may have "
                 "died; raise PAROPT_TIMEOUT if one step takes longer"
-            ) from None
+            )
         self._waited += time.perf_counter() - begun
         return found[0]
 
