@@ -153,7 +153,8 @@ class Choice(Section):
             period: int = 8
 
     Importing its module registers such a class; the package's ``__init__`` does so. A table that
-    derives from several such tables has the keys of one choice from each.
+    derives from several such tables has the keys of one choice from each, which pydantic's unions
+    cannot express. A flat table would accept keys that have no effect.
     """
 
     discriminator: ClassVar[str]

@@ -45,7 +45,7 @@ def steps_row(run: Result) -> tuple[str, ...]:
     case = {key: run[key] for key in ("task", "graph", "ranks", "overlap")}
     plain, momentum = (runs_of("gossip_steps", **case, rule=rule) for rule in ("plain", "momentum"))
     graph = f"{run['graph']} of {run['ranks']}" + ", overlap" * run["overlap"]
-    cells = cell(before_tuning(**case)), cell(plain), f"**{cell(momentum)}**"
+    cells = cell(before_tuning(**case)), cell(plain), cell(momentum)
     return TASKS[run["task"]], graph, f"{run['lr']:g}", *cells
 
 
@@ -71,9 +71,9 @@ def measured(ranks: int) -> dict[str, tuple[float, float, float]]:
 def texts() -> dict[str, str]:
     """Return the method and the tables."""
     rows = [
-        (NAMES.get(name, name), ranks, f"{steps:.2f}", f"{1e3 * seconds:.0f}", f"**{speedup:.2f}**")
+        (NAMES.get(name, name), ranks, f"{1e3 * seconds:.0f}", f"{speedup:.2f}")
         for ranks in PLAIN
-        for name, (steps, seconds, speedup) in measured(ranks).items()
+        for name, (_, seconds, speedup) in measured(ranks).items()
     ]
     text = (
         "The small GPT trains on an emulated link of 100 Mbit/s with a latency of 50 ms, on "
@@ -81,7 +81,7 @@ def texts() -> dict[str, str]:
         "and the all-reduce starts when the gradient is complete. Quantized gossip mixes with "
         "momentum and has the long warm-up; the other methods have the short one."
     )
-    heads = "method", "ranks", "steps", "ms per step", "speedup"
+    heads = "method", "ranks", "ms per step", "speedup"
     return {
         "gossip": wrapped(text),
         "gossip table": table(heads, rows),

@@ -3,13 +3,13 @@
 from collections import defaultdict
 from statistics import mean
 
-from harness.layout import hardware, span, table, wrapped
+from harness.layout import hardware, table, wrapped
 from harness.results import Result, read
 from pages.methods import SEEDS, Point, point_of
-from pages.uneven import CASES
 from slow_links.curves import tuned_settings
 
 MODELS = {"gpt-adamw": "GPT, AdamW", "cnn-sgd": "CNN, SGD"}
+CASES = {"equal": "equal ranks", "slow": "one straggler", "stalls": "random stalls"}
 
 
 def grouped(runs: list[Result], *keys: str) -> list[tuple[tuple, list[Result]]]:
@@ -28,32 +28,30 @@ def beside_ddp(runs: list[Result]) -> Point:
     return point_of(runs, "", 0, ddp)
 
 
-def steps_cells(runs: list[Result]) -> tuple[str, str, int]:
-    """Return the steps over DDP's, their range over the seeds, and the number of seeds."""
+def steps_cell(runs: list[Result]) -> str:
+    """Return the steps over DDP's, and in parentheses those of the worst seed."""
+    if not runs:
+        return ""
     point = beside_ddp(runs)
-    return f"**{point.steps:.2f}**", span(point.spread, ".2f"), len(runs)
+    return f"{point.steps:.2f} ({point.spread[1]:.2f})"
 
 
 def steps_table(runs: list[Result]) -> str:
     """Return the steps on the seeds that nothing was tuned on."""
-    reported = [run for run in runs if run["seed"] < SEEDS]
-    groups = grouped(reported, "task", "policy", "lr", "warmup", "workers", "case")
-    rows = [
-        (MODELS[task], f"`{policy}`", *settings, CASES[case], *steps_cells(own))
-        for (task, policy, *settings, case), own in groups
-    ]
-    heads = "model", "policy", "learning rate", "warm-up", "workers", "case"
-    return table((*heads, "steps", "range", "seeds"), rows)
+    rows, reported = [], [run for run in runs if run["seed"] < SEEDS]
+    for (task, *settings), own in grouped(reported, "task", "warmup", "workers"):
+        cells = (steps_cell([run for run in own if run["case"] == case]) for case in CASES)
+        rows.append((MODELS[task], *settings, *cells))
+    return table(("task", "warm-up steps", "workers", *CASES.values()), rows)
 
 
 def start_table(runs: list[Result]) -> str:
     """Return steps and time by the length of the synchronous start."""
-    tried = [run for run in runs if run["seed"] >= SEEDS and run["policy"] == "speculate"]
     rows = [
-        (start, *steps_cells(own), f"{mean(run['step_time'] for run in own):.2f}")
-        for (start,), own in grouped(tried, "start")
+        (start, steps_cell(own), f"{mean(run['step_time'] for run in own):.2f}")
+        for (start,), own in grouped([run for run in runs if run["seed"] >= SEEDS], "start")
     ]
-    return table(("synchronous steps", "steps", "range", "seeds", "step time in gradients"), rows)
+    return table(("synchronous steps", "steps", "step time in gradients"), rows)
 
 
 def speedup(runs: list[Result]) -> float:
@@ -69,19 +67,20 @@ def speedup_texts(runs: list[Result]) -> dict[str, str]:
         times = (
             f"{1e3 * mean(run[key] for run in own):.0f} ms" for key in ("allreduce_s", "step_s")
         )
-        rows.append((CASES[case], *times, *steps_cells(own), f"**{speedup(own):.2f}**"))
-    heads = "case", "step of all-reduce", "of the server", "steps", "range", "seeds", "speedup"
+        rows.append((CASES[case], *times, steps_cell(own), f"{speedup(own):.2f}"))
+    heads = "case", "step of all-reduce", "of the server", "steps", "speedup"
     text = (
-        f"Four workers and a server train the GPT on {hardware(runs[0])}, with DDP's tuned "
-        "settings. The speedup is to the same loss, and includes the synchronous start. A step of "
-        "all-reduce is calculated: the slowest gradient, plus the overhead measured on equal ranks."
+        f"Four workers and a server train the small GPT on {hardware(runs[0])}, over an emulated "
+        "link of 10 Gbit/s. Sleeping pads each gradient to 60 ms. The speedup includes the "
+        "synchronous start. A step of all-reduce is calculated: the slowest gradient, plus the "
+        "overhead measured on equal ranks."
     )
     return {"server speedup": wrapped(text), "server speedup table": table(heads, rows)}
 
 
 def texts() -> dict[str, str]:
     """Return the tables."""
-    runs = read("server_steps")["runs"]
+    runs = [run for run in read("server_steps")["runs"] if run["policy"] == "speculate"]
     timed = [run for run in read("uneven")["runs"] if "allreduce_s" in run]
     tables = {"server steps table": steps_table(runs), "server start table": start_table(runs)}
     return tables | (speedup_texts(timed) if timed else {})

@@ -2,6 +2,7 @@
 
 Checkpoints, stop requests by signal, settings from a file and their comparison between ranks,
 atomic file writes, and a run folder that only one job can use at a time.
+`train` and `metaheuristics` do not import each other, so what both need lies below them.
 """
 
 from paropt_hpc.runs.agreement import check_agreement

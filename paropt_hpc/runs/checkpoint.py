@@ -4,7 +4,7 @@ A checkpoint is a folder ``step-00000120`` with files of arrays and a manifest. 
 *part*: the state of one rank of a training, or of one island of a search, which may move to another
 rank. The folder is written under a temporary name, last the manifest with size and checksum of
 every file, and then renamed. So a folder with the final name is complete, and the checksums reveal
-later damage.
+later damage. Values other than arrays and numbers are stored as JSON, without pickle.
 """
 
 import json
