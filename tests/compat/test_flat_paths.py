@@ -31,3 +31,9 @@ def test_old_paths_give_todays_modules_without_a_warning():
     command = [sys.executable, "-W", "error", "-c", PROGRAM, *MOVED.split()]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_folder_has_the_names_of_the_module_that_it_hides():
+    with pytest.deprecated_call():
+        exec("from paropt_hpc.comm.allreduce import *", names := {})
+    assert names["AllReduce"] is names["DenseReducer"]
