@@ -12,6 +12,7 @@ from paropt_hpc.cluster import sbatch, site_options, submission
 from paropt_hpc.cluster.durations import parse_duration
 from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.metaheuristics.config import load_search
+from paropt_hpc.train import load_config
 from paropt_hpc.train.data.files import is_data_file
 
 __all__ = ["SubmitCommand", "submit_command"]
@@ -189,11 +190,21 @@ def _subject(config: Path | None, program: tuple[str, ...]) -> tuple[Path, sbatc
 
 
 def _check_config(job: sbatch.Job) -> None:
-    """Check the settings of a search before it waits in the queue."""
+    """Check the settings before the job waits in the queue."""
     if job.template == "islands":
         load_search(job.config)
     elif job.template == "tune":
         experiments.load_tuning(job.config)
+    elif job.gpus_per_node and job.template not in ("program", "steps", "experiment"):
+        _warn_of_idle_gpus(job.config)
+
+
+def _warn_of_idle_gpus(config: Path) -> None:
+    if load_config(config).train.device == "cpu":
+        console.warning(
+            f'the job reserves GPUs, but {config} trains on CPUs; set train.device = "gpu" there, '
+            "or leave out --gpus-per-node"
+        )
 
 
 def _jobs_of_runs(job: sbatch.Job) -> list[sbatch.Job]:

@@ -143,6 +143,14 @@ def test_a_program_is_submitted_with_its_own_options(submit, tmp_path):
     assert f"{tmp_path}/bin/python train.py --nodes 'a b'\n" in script
 
 
+@pytest.mark.parametrize("strategy", ["allreduce", "gossip"])
+@pytest.mark.parametrize(("device", "gpus"), [("cpu", 0), ("cpu", 1), ("gpu", 1)])
+def test_idle_gpus_get_a_warning(submit, tmp_path, strategy, device, gpus):
+    (tmp_path / "a.toml").write_text(f'train.device = "{device}"\nstrategy.name = "{strategy}"')
+    status, said = submit("a.toml", f"--gpus-per-node={gpus}", "--dry-run")
+    assert (status, "trains on CPUs" in said) == (0, (device, gpus) == ("cpu", 1))
+
+
 def test_a_program_that_only_the_job_finds_is_kept(submit, tmp_path):
     command = ("--setup", "module load julia", "--dry-run", "--", "julia", "solve.jl")
     assert submit(*command)[0] == 0
