@@ -97,6 +97,8 @@ def no_array(name: str, given: object) -> TypeError:
     remedy = "pass numpy.array(...); send Python objects by the communicator of mpi4py"
     if is_in_place(given):
         remedy = "reductions are in place without out=; to gather in place pass out[comm.rank]"
+    elif hasattr(given, "__cuda_array_interface__"):
+        remedy = "copy it to the host and the result back, or use Communicator.allreduce"
     elif isinstance(given, Number):
         remedy = "for one number of each rank write comm.gather_scalars(x), then sum() or max()"
     elif isinstance(given, list | tuple) and given and isinstance(given[0], np.ndarray):

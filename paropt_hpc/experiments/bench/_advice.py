@@ -52,7 +52,7 @@ def advice(losses: list[Loss], rows: list[Row]) -> str:
         lines.append('\nAfter paropt tune-comm on the same ranks, "auto" chooses by measurement.')
     if not all(one.setting for one in losses):
         lines.append(
-            "\nWhere mpi4py is named, no setting closes the gap. Its calls never time out."
+            "\nWhere mpi4py is named, no setting closes the gap. Its calls lack a timeout."
         )
     return "\n".join(lines)
 

@@ -18,6 +18,7 @@ def chosen_names(texts: Sequence[str], known: Collection[str]) -> list[str]:
         return re.sub(r"[-_ ]", "", name.lower())
 
     meanings, names = {letters(name): [name] for name in known} | {"all": [*known]}, []
+    meanings[letters("neighbor_exchange")] = ["gossip"]  # the method that it times
     for word in ",".join(texts).split(","):
         if letters(word) not in meanings:
             raise ConfigError(

@@ -52,6 +52,8 @@ def text_of(measured: Measured) -> str:
     parts.append("\n".join(measured.notes))
     if sweeps:
         parts.append(advice(measured.losses, measured.rows))
+    if measured.losses and measured.warning:
+        parts.append("Confirm this advice on a quiet node before you follow it.")
     return "\n\n".join(parts)
 
 

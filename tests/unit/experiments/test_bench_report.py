@@ -33,6 +33,7 @@ def test_an_impossible_size_is_refused(text):
 def test_names_are_understood_or_refused():
     known = ["gossip", "allreduce"]
     assert chosen_names(["All-Reduce,all"], known) == ["allreduce", "gossip"]
+    assert chosen_names(["neighbor_exchange"], known) == ["gossip"]
     with pytest.raises(ConfigError, match="gossip, allreduce, got 'scan'"):
         chosen_names(["gossip,scan"], known)
 
