@@ -15,8 +15,8 @@ def texts() -> dict[str, str]:
     ratios = span((row["predicted"] / row["measured"] for row in result["rows"]), ".2f")
     text = (
         f"Predicted step times are {ratios} times the measured ones, on {hardware(result)}. "
-        f"Compared with the best candidate, the recommended one takes {lost}. That counts the "
-        "steps that the advisor assumes."
+        f"Compared with the best synchronous candidate, the recommended one takes {lost}. That "
+        "counts the steps that the advisor assumes."
     )
     return {"advice": wrapped(text)}
 

@@ -24,7 +24,7 @@ def of_collectives() -> Iterator[Row]:
     yield Row("Ring all-reduce", "link bandwidth, up to 1 Gbit/s", shares, [read("ring")], "{:.0%}")
     dense, sparse, sweep = map(read, ("collectives", "sparse_allreduce", "message_sizes"))
     calls = [*collectives.speedups(dense["rows"]), *microbenchmarks.by_size("auto").values()]
-    yield Row("Dense collectives", "mpi4py, 2 ranks", calls, [dense, sweep])
+    yield Row("Blocking array collectives", "mpi4py, 2 ranks", calls, [dense, sweep])
     sums = sparse_allreduce.speedups("sum by hand", "sum")
     sums += microbenchmarks.by_size("sparse_allreduce").values()
     yield Row("Sparse all-reduce, 1%", "`Allgather` and NumPy", sums, [sparse, sweep])
@@ -38,7 +38,7 @@ def of_kernels() -> Iterator[Row]:
     for name, baseline, result in (
         ("Top-k selection", "NumPy", "topk"),
         ("Index codecs `rice`, `packed`", "pyfastpfor", "index_codec"),
-        ("Metaheuristics", "pygmo", "metaheuristics"),
+        ("Metaheuristics", "pygmo, time per evaluation", "metaheuristics"),
     ):
         cases = [one for work, each in measured.items() if work.result == result for one in each]
         yield Row(name, baseline, cases, [read(result)])
