@@ -203,7 +203,9 @@ def timings(rows: list[tuple[int, dict[str, float]]]) -> None:
         }
         cells = (f"[green]{texts[t]}[/]" if t == best else texts[t] for t in times.values())
         table.add_row(f"{nbytes:,}", *cells)
-    _out().print(table, highlight=False)
+    out = _out()
+    out.width = 200  # in the 80 columns of a log, names and times would be cut short
+    out.print(table, highlight=False)
 
 
 @contextmanager
