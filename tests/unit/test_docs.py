@@ -93,7 +93,7 @@ def commands_of(page, folder):
     place, found, alone = None, [], []
     name = f"{page.parent.name}-{page.stem}"
     for line, language, text in blocks(page):
-        if language in ("python", "text"):  # tests/guide runs the Python blocks
+        if language in ("python", "py", "text"):  # tests/guide runs "python"; "py" is a signature
             continue
         if language == "toml":
             place = workplace(folder / f"{name}-{line}", text)
