@@ -46,8 +46,8 @@ def lane_of(peer, patch):
 
     patch.setattr(dist, "all_to_all_single", all_to_all)
     patch.setattr(lanes, "connected", lambda group, device: lanes.GroupPeers(group))
-    places = np.array([(rank, 0) for rank in range(peer.size)])
-    comm = SimpleNamespace(rank=0, size=peer.size, node_ranks=(0,), gather_vectors=lambda _: places)
+    firsts = np.arange(peer.size)
+    comm = SimpleNamespace(rank=0, size=peer.size, node_ranks=(0,), gather_scalars=lambda _: firsts)
     group = SimpleNamespace(rank=lambda: 0, size=lambda: peer.size)
     return lanes.DeviceLane(group, lanes.Nodes(comm), torch.device("cpu"))
 
