@@ -350,20 +350,14 @@ def test_mistakes_are_refused_with_a_remedy(rank):
 @pytest.mark.parametrize(
     ("values", "bits"), [("float16", 16), ("int8", 8), ("qsgd4", 4), ("two_bit", 2), ("sign", 1)]
 )
-def test_the_old_hook_sends_no_more_than_its_name_says(monkeypatch, size, values, bits):
+def test_the_old_hook_sends_no_more_than_its_name_says(size, values, bits):
     model = DistributedDataParallel(nn.Linear(WIDTH, 2000))
-    model.register_comm_hook(QuantizeState(values, model=model), quantize_hook)
-    counted = []
-    # The fast entry of the sparse all-reduce would count in native code.
-    monkeypatch.setattr("paropt_hpc.exchange._sparse_native.try_unchecked", lambda *_: None)
-    for step in range(3):
-        if step == 2:
-            monkeypatch.setattr(
-                Traffic, "record", lambda _, name, sent, *a, **k: counted.append(sent)
-            )
+    model.register_comm_hook(state := QuantizeState(values, model=model), quantize_hook)
+    sent = []
+    for _ in range(3):
         model(torch.randn(4, WIDTH)).square().mean().backward()
-    monkeypatch.undo()
-    assert 0 < sum(counted) <= 2 * (size - 1) / size * (bits + 0.3) / 8 * len(vector(model))
+        sent.append(state._connection.comm.traffic.bytes_sent)
+    assert 0 < sent[2] - sent[1] <= 2 * (size - 1) / size * (bits + 0.3) / 8 * len(vector(model))
 
 
 def with_muon(bits=4, make=lambda model: MuonAdamW(model, 0.01), **options):
