@@ -382,7 +382,7 @@ class ParameterServer(Asynchronous):
             found.extend([] if sender is None else [sender])
             return bool(found)
 
-        late = min(self._since, key=lambda worker: self._since[worker], default=-1)
+        late = next(iter(self._since), -1)  # workers are inserted as they begin
         waited = time.monotonic() - self._since[late] if late >= 0 else 0.0
         limit = max(mail.timeout - waited, 1e-3) if mail.timeout else math.inf
         if not poll(arrived, limit, mail.look, max_sleep=_MAX_SLEEP):
