@@ -88,6 +88,18 @@ def takes_step_hooks(optimizer: object) -> bool:
     return hasattr(optimizer, "_optimizer_step_pre_hooks")
 
 
+def follow_step_pre_hooks(optimizer: object, hook: Callable[..., Any]) -> bool:
+    """Make a hook the last of an optimizer's own pre-hooks; return False if it has no others.
+
+    A global pre-hook may call this for the current step, since those run first.
+    """
+    hooks = getattr(optimizer, "_optimizer_step_pre_hooks", {})
+    hooks.pop(-1, None)  # PyTorch numbers its hooks from 0
+    if hooks:
+        hooks[-1] = hook
+    return bool(hooks)
+
+
 def unflatten_state_dict(flat: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:
     """Nest the entries of a distributed checkpoint again."""
     from torch.distributed.checkpoint import _nested_dict

@@ -10,6 +10,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from paropt_hpc.torch._private import follow_step_pre_hooks
+
 
 class Watcher(Protocol):
     """Wants to know of the steps of optimizers."""
@@ -49,7 +51,13 @@ def _is_called(word: str, optimizer: Optimizer) -> bool:
 
 @functools.cache
 def _install_hook() -> None:
-    register_optimizer_step_pre_hook(torch.compiler.disable(_before_step))
+    last = torch.compiler.disable(_before_step)
+
+    def first(optimizer: Optimizer, *call: Any) -> Any:
+        # The optimizer's own hooks may clip the gradients.
+        return None if follow_step_pre_hooks(optimizer, last) else _before_step(optimizer, *call)
+
+    register_optimizer_step_pre_hook(torch.compiler.disable(first))
 
 
 def _before_step(

@@ -23,7 +23,7 @@ def late_entries(monkeypatch):
 
 
 class Loop:
-    """Its gradients are noise, which mostly arrives late, with a norm of about 1."""
+    """Its gradients are noise, which mostly arrives late; their mean has a norm of about 0.7."""
 
     def __init__(self, longest=1.5, *, fused=False, dtype=torch.float32, **options):
         self.model = DistributedDataParallel(nn.Linear(96, 96, False, dtype=dtype), **options)
@@ -35,6 +35,7 @@ class Loop:
 
     def loss(self, size):
         noise = torch.randn(96, 96, generator=self.draws) / 96 * (1 if dist.get_rank() else size)
+        noise *= (dist.get_world_size() / 2) ** 0.5  # the clipping norm is the same on more ranks
         return (self.model(torch.eye(96, dtype=self.weight.dtype)) * noise).sum()
 
     def clip(self):
@@ -55,6 +56,11 @@ class Loop:
 
     def named_closure(self, size):
         self.optimizer.step(closure=functools.partial(self.backward, size))
+
+    def hooked(self, size):
+        self.loss(size).backward()
+        with self.optimizer.register_step_pre_hook(lambda *_: self.clip()):
+            self.optimizer.step()
 
     def accumulated(self, size, context=contextlib.nullcontext):
         with context():
@@ -109,6 +115,22 @@ def test_a_loop_that_does_not_clip_loses_nothing_by_it(step, fused):
     seen, unseen = Loop(None, fused=fused), Loop(None)
     unseen.optimizer.step = lambda: None
     assert torch.equal(seen.run(SPIKE, step), unseen.run(SPIKE, step))
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("compiled", [False, True])
+def test_clipping_in_a_hook_of_the_optimizer_equals_that_in_the_loop(compiled):
+    loop = Loop()
+    if compiled:
+        loop.optimizer.step = torch.compile(loop.optimizer.step, backend="eager")
+    assert torch.equal(loop.run(SPIKE, Loop.hooked), Loop().run(SPIKE))
+
+
+@pytest.mark.medium
+def test_a_closure_clips_beside_other_hooks():
+    loop = Loop()
+    loop.optimizer.register_step_pre_hook(lambda *_: None)
+    assert torch.equal(loop.run(SPIKE, Loop.closure), Loop().run(SPIKE))
 
 
 def test_clipping_every_step_alike_changes_nothing():
