@@ -35,6 +35,7 @@ from torch.optim import Optimizer
 
 from paropt_hpc.exchange.few_bits import RATE, SURGE, WITH_FEEDBACK
 from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.top_k._clipping import Clipping
 from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS, Schedule
@@ -230,6 +231,7 @@ class TopKRanks:
         board, barrier, ops = [[]] * ranks, threading.Barrier(ranks, timeout=600), Operations()
         self.means = [TopKMean(Thread(one, board, barrier), ops, layout) for one in range(ranks)]
         self.threads, self.gradients = ThreadPoolExecutor(ranks), [[]] * ranks
+        self.clipping, self.norm = Clipping(ops), 1.0
 
     def encode(self, rank: int, gradients: list[Tensor]) -> None:
         """Keep the gradients of a rank, without a copy."""
@@ -238,8 +240,13 @@ class TopKRanks:
     def decode(self, _: list[Tensor]) -> None:
         """Overwrite the gradients of all ranks with the mean."""
         self.steps += 1
-        step = itertools.repeat(self.schedule.step(self.steps))
-        list(self.threads.map(TopKMean.average, self.means, self.gradients, step))
+        step = self.schedule.step(self.steps)._replace(retained=self.clipping.take())
+        list(self.threads.map(TopKMean.average, self.means, self.gradients, itertools.repeat(step)))
+        self.norm = np.linalg.norm(self.gradients[-1][0])
+
+    def note_clipping(self) -> None:
+        """Note how the mean has been scaled since; the optimizers get that of the last rank."""
+        self.clipping.note(np.linalg.norm(self.gradients[-1][0]) / self.norm)
 
 
 def losses_of_ranks(model: nn.Module, text: Tensor, starts: Tensor, ranks: int) -> Iterator[Tensor]:
@@ -289,6 +296,8 @@ def train(task: str, steps: int, seed: int, ranks: int, bits: float) -> Result:
             whitener.restore(param.grad)
         for one in (*optimizers, *rates):
             one.step()
+        if isinstance(states, TopKRanks) and kind.optimizers is clipped_adamw:
+            states.note_clipping()
     with torch.no_grad():
         starts = torch.arange(0, len(text.report) - LENGTH, LENGTH)
         total = sum(
