@@ -1,6 +1,7 @@
 """What a user of mpi4py passes, and the fast paths, which checking mode would turn off."""
 
 import array
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from paropt_hpc.exchange import Dense
 from paropt_hpc.train import AllReduce
 
 pytestmark = pytest.mark.mpi
+ON_A_GPU = SimpleNamespace(__cuda_array_interface__={})
 
 
 @pytest.fixture(scope="module", params=[None, 1], ids=["one node", "nodes"])
@@ -79,6 +81,7 @@ def test_read_only_input_and_other_buffers(comm):
         (lambda comm, x: comm.allreduce([x, MPI.DOUBLE]), "one array alone"),
         (lambda comm, x: comm.allreduce(x, MPI.MAXLOC), "MPI.SUM"),
         (lambda comm, x: comm.allgather(MPI.IN_PLACE, x), r"out\[comm.rank\]"),
+        (lambda comm, x: comm.allgather(ON_A_GPU, x), "copy it to the host"),
         (lambda comm, x: comm.bcast({}), "comm.broadcast"),
         (lambda comm, x: comm.Get_rank(), "comm.rank"),
         (lambda comm, x: comm.iallreduce(x, algorithm="mpi").Wait(), r"wait\(\)"),

@@ -10,6 +10,7 @@ from paropt_hpc.cli import bench
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, ParoptError
 from paropt_hpc.experiments.bench import run
+from paropt_hpc.experiments.bench._advice import Loss
 from paropt_hpc.experiments.bench.timing import Seconds, Timer
 from paropt_hpc.kernels import block_sync, few_bits, index_codec, quantize, topk
 
@@ -115,6 +116,14 @@ def test_each_kernel_has_one_row_with_all_threads_and_a_copy(monkeypatch):
     (line,) = (line for line in bench.output.text_of(measured).splitlines() if "AdamW" in line)
     expected = [0.036, own.rate, own.threaded_rate, own.copy_rate]
     assert list(map(float, line.split("|")[2:6])) == pytest.approx(expected, rel=0.01, abs=1e-4)
+
+
+@pytest.mark.parametrize("warning", ["", "disturbed"])
+@pytest.mark.parametrize("losses", [[], [Loss("allreduce", "auto", 16, "mpi4py", 2, 1, None)]])
+def test_advice_from_disturbed_timings_is_to_be_confirmed(warning, losses):
+    machine = dict.fromkeys(["ranks", "nodes", "cores", "processor", "numpy", "mpi"], 1)
+    text = bench.output.text_of(run.Measured(machine, [], [], warning, losses))
+    assert ("Confirm this advice" in text) == bool(warning and losses)
 
 
 def test_disturbed_timings_get_a_warning():
