@@ -259,7 +259,8 @@ def test_arrays_on_a_gpu_give_the_results_of_the_host(comm, monkeypatch, options
         moved = list(map(cupy.asarray, arrays))
         result = there(moved, out=moved if step == 1 else None)
         for one, expected in zip(result, here(arrays), strict=True):
-            np.testing.assert_allclose(one.get(), expected, atol=1e-6, strict=True)
+            assert (one.shape, one.dtype) == (expected.shape, expected.dtype)
+            np.testing.assert_allclose(one.get(), expected, atol=1e-6)
         there.load_state_dict(there.state_dict())
     here.finish(arrays)
     with pytest.raises(ConfigError, match=r"arrays\[0\] is on a GPU and must be C-contiguous"):
