@@ -20,7 +20,6 @@ TASKS = {
     "two-kinds-mixed": "GPT, mixed texts",
     "distilgpt2-long": "distilgpt2 with reduced vocabulary, AdamW, 400 steps (warm-up 50)",
 }
-SUPERSEDED = "4b1c95c"  # its compressor below 2 bits has been rewritten
 
 
 def ddp_losses(runs: list[Result], others: list[Result]) -> dict[int, float]:
@@ -57,7 +56,6 @@ def steps_rows(runs: list[Result]) -> Iterator[Row]:
 def texts() -> dict[str, str]:
     """Return a table of the steps, with those of the worst seed, by task and bits."""
     runs = read("few_bits_steps")["runs"]
-    runs = [run for run in runs if run["bits"] >= 2 or run["provenance"]["commit"] != SUPERSEDED]
     cells: dict[tuple[str, int], dict[float, str]] = defaultdict(dict)
     for task, bits, ranks, steps, by_seed in steps_rows(runs):
         if task == "gpt-adamw" and bits in (1, 2, 4) and ranks in (4, 16):

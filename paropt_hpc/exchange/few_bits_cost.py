@@ -12,10 +12,10 @@ __all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]
 WHOLE = 32
 """The bits that stand for gradients as they are, in their own dtype."""
 
-STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.07, 2: 1.05, 1: 1.13, 0.5: 1.18, 0.25: 1.47}
+STEPS = {WHOLE: 1.0, 8: 1.01, 4: 1.02, 3: 1.07, 2: 1.05, 1: 1.12, 0.5: 1.16, 0.25: 1.48}
 """Steps to a loss over those of whole gradients: the largest mean over seeds, of AdamW and SGD."""
 
-MUON_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.03, 4: 1.05, 2: 1.17, 1: 1.41}
+MUON_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.03, 4: 1.05, 2: 1.17, 1: 1.33}
 """The same for a model whose matrices Muon trains."""
 
 EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
