@@ -89,15 +89,21 @@ def takes_step_hooks(optimizer: object) -> bool:
 
 
 def follow_step_pre_hooks(optimizer: object, hook: Callable[..., Any]) -> bool:
-    """Make a hook the last of an optimizer's own pre-hooks; return False if it has no others.
+    """Run a hook once, after an optimizer's own pre-hooks; return False if it has none.
 
     A global pre-hook may call this for the current step, since those run first.
     """
     hooks = getattr(optimizer, "_optimizer_step_pre_hooks", {})
-    hooks.pop(-1, None)  # PyTorch numbers its hooks from 0
-    if hooks:
-        hooks[-1] = hook
-    return bool(hooks)
+    if not hooks:
+        return False
+    key, last = next(reversed(hooks.items()))
+
+    def both(stepping: object, *call: Any) -> Any:
+        hooks[key] = last
+        return hook(stepping, *(last(stepping, *call) or call))
+
+    hooks[key] = both  # no new entry, because only the last one may remove itself while it runs
+    return True
 
 
 def unflatten_state_dict(flat: dict[str, Any], paths: dict[str, Any]) -> dict[str, Any]:

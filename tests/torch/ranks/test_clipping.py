@@ -133,6 +133,13 @@ def test_a_closure_clips_beside_other_hooks():
     assert torch.equal(loop.run(SPIKE, Loop.closure), Loop().run(SPIKE))
 
 
+@pytest.mark.medium
+def test_a_hook_may_remove_itself():
+    loop = Loop()
+    handle = loop.optimizer.register_step_pre_hook(lambda *_: handle.remove())
+    assert torch.equal(loop.run(SPIKE), Loop().run(SPIKE))
+
+
 def test_clipping_every_step_alike_changes_nothing():
     assert torch.equal(Loop(0.01).run([1] * 9), Loop(None).run([1] * 9))
 
