@@ -255,7 +255,7 @@ fuzz-tools:
 	  | clang++ -fsanitize=fuzzer,address,undefined -xc++ - -o /dev/null || { \
 	  echo "libFuzzer needs clang and its runtime: apt-get install clang libclang-rt-dev"; exit 1; }
 
-DECODERS := $(filter-out %/sgd.cpp,$(KERNELS)) csrc/collectives/sparse_allreduce.cpp \
+DECODERS := $(filter-out %/sgd.cpp,$(KERNELS)) csrc/collectives/sparse/sparse_allreduce.cpp \
             tests/fuzz/fuzz_sparse_allreduce.cpp
 $(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp) | fuzz-tools
 	@mkdir -p $(@D)
@@ -431,7 +431,7 @@ $(VENV)/.installed: $(VENV)/.dependencies $(VENV)/.wheel
 
 # The other MPI wheel, and _mpi built against it, in a separate folder.
 $(VENV)/.other-mpi: PREFIX := $(CURDIR)/$(VENV)/other-mpi
-$(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/collectives/* csrc/bindings/mpi*)
+$(VENV)/.other-mpi: $(VENV)/.dependencies setup.py $(wildcard csrc/base/* csrc/collectives/*/* csrc/bindings/mpi*)
 	@rm -rf $(VENV)/other-mpi && mkdir $(VENV)/other-mpi
 	@echo "building _mpi against the other MPI"
 	@$(INSTALL) --no-deps --ignore-installed --no-warn-script-location --prefix $(PREFIX) \

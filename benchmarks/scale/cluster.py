@@ -81,7 +81,7 @@ class Call(NamedTuple):
 
 def build(folder: Path) -> None:
     """Build the program in a folder."""
-    sources = [ROOT / "csrc" / "collectives" / f"{stem}.cpp" for stem in SOURCES]
+    sources = [next(ROOT.glob(f"csrc/collectives/*/{stem}.cpp")) for stem in SOURCES]
     sources += Path(__file__).parent.glob("*.cpp")
     command = ["smpicxx", "-std=c++17", "-O2", "-DSMPI_NO_OVERRIDE_MALLOC", "-I", ROOT / "csrc"]
     command += [

@@ -18,7 +18,7 @@
 #include <string>
 #include <vector>
 
-#include "collectives/lane.hpp"
+#include "collectives/lane/lane.hpp"
 #include "simulated_host.hpp"
 
 namespace {

@@ -15,7 +15,7 @@
 #include <simgrid/s4u/Semaphore.hpp>
 #include <utility>
 
-#include "collectives/shared_group.hpp"
+#include "collectives/shared/shared_group.hpp"
 
 namespace simulated {
 namespace {

@@ -12,9 +12,9 @@
 #include "base/common.hpp"
 #include "bindings/mpi_arguments.hpp"
 #include "bindings/mpi_entries.hpp"
-#include "collectives/batch.hpp"
-#include "collectives/progress.hpp"
-#include "collectives/shared_moves.hpp"
+#include "collectives/requests/progress.hpp"
+#include "collectives/shared/shared_moves.hpp"
+#include "collectives/transport/batch.hpp"
 
 namespace py = pybind11;
 using namespace paropt::bindings;

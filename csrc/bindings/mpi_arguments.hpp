@@ -9,7 +9,7 @@
 #include <cstring>
 #include <optional>
 
-#include "collectives/lane.hpp"
+#include "collectives/lane/lane.hpp"
 
 namespace paropt::bindings {
 

@@ -10,7 +10,7 @@
 
 #include "bindings/mpi_arguments.hpp"
 #include "bindings/mpi_sparse.hpp"
-#include "collectives/batch.hpp"
+#include "collectives/transport/batch.hpp"
 
 namespace paropt::bindings {
 namespace {

@@ -4,7 +4,7 @@
 #include <pybind11/stl.h>
 
 #include "bindings/mpi_arguments.hpp"
-#include "collectives/sparse_transport.hpp"
+#include "collectives/sparse/sparse_transport.hpp"
 
 namespace paropt::bindings {
 

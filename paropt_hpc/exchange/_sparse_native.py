@@ -1,4 +1,4 @@
-"""The calls of the native sparse all-reduce; see ``csrc/collectives/sparse_allreduce.hpp``."""
+"""The calls of the native sparse all-reduce; see ``csrc/collectives/sparse``."""
 
 from collections.abc import Callable
 from functools import lru_cache

@@ -18,7 +18,7 @@ from paropt_hpc.kernels import message as messages
 
 SCHEMES = ("auto", "allgather", "split", "reselect", "dense")
 
-_FEW_BYTES = 8 * 1024  # kFewBytes of csrc/collectives/sparse_allreduce.cpp
+_FEW_BYTES = 8 * 1024  # kFewBytes of csrc/collectives/sparse/sparse_allreduce.cpp
 _DAMAGED = (-1,) * 8  # the record of a rank that cannot read its header
 
 

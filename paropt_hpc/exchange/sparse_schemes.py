@@ -20,8 +20,8 @@ entries of each range, while Ok-Topk keeps those above a global threshold. C. Re
 "SparCML", SC 2019, describe the first two. All schemes add entries in the order of the ranks, so
 that every rank has the same bits.
 
-This module is the reference of ``csrc/collectives/sparse_schemes.hpp``, and serves vectors on a
-GPU. For these only messages are copied between host and GPU, never a dense vector.
+This module is the reference of ``csrc/collectives/sparse/sparse_schemes.hpp``, and serves vectors
+on a GPU. For these only messages are copied between host and GPU, never a dense vector.
 """
 
 from __future__ import annotations

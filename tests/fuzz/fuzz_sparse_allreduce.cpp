@@ -9,7 +9,7 @@
 #include <string>
 #include <thread>
 
-#include "collectives/sparse_allreduce.hpp"
+#include "collectives/sparse/sparse_allreduce.hpp"
 
 namespace {
 

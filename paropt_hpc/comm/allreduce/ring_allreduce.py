@@ -10,8 +10,8 @@ step
     every rank sends one chunk to its right neighbour and receives one from its left.
 
 A reduce-scatter is followed by an all-gather, each in P-1 steps; see
-``csrc/collectives/ring_allreduce.hpp``. The reference implementation below uses the same segments
-and the same order, so that its results have the same bits. It is for the tests, and for
+``csrc/collectives/algorithms/ring_allreduce.hpp``. The reference implementation below uses the same
+segments and the same order, so that its results have the same bits. It is for the tests, and for
 installations without the native module.
 """
 

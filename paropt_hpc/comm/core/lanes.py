@@ -1,7 +1,7 @@
 """The native side of a communicator: its shared memory, its lanes, its progress thread.
 
-A lane (``csrc/collectives/lane.hpp``) has its own communicators and memory. The caller uses one
-lane and the progress thread another, so that their reductions do not interfere.
+A lane (``csrc/collectives/lane/lane.hpp``) has its own communicators and memory. The caller uses
+one lane and the progress thread another, so that their reductions do not interfere.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 An MPI library moves bytes only while it is called, so a rank cannot block. It yields the core
 between polls until nothing has moved for some milliseconds. Then it sleeps for a small share of the
 time since, up to 2 ms. So a long wait uses almost no processor time. Native waits do the same;
-``csrc/collectives/waiting.cpp`` explains the constants.
+``csrc/collectives/transport/waiting.cpp`` explains the constants.
 """
 
 import math

@@ -23,7 +23,7 @@ pending: set["Batch"] = set()
 
 
 class Batch:
-    """Begins to send and to receive; local. See ``csrc/collectives/batch.hpp``."""
+    """Begins to send and to receive; local. See ``csrc/collectives/transport/batch.hpp``."""
 
     def __init__(
         self, transport: Transport, tag: int, sends: Addressed, receives: Addressed

@@ -12,7 +12,7 @@
 #include <cstddef>
 #include <vector>
 
-#include "channel.hpp"
+#include "collectives/transport/channel.hpp"
 #include "fold.hpp"
 
 namespace paropt {

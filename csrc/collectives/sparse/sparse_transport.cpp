@@ -1,7 +1,7 @@
 // The contract is in sparse_transport.hpp.
 #include "sparse_transport.hpp"
 
-#include "shared_moves.hpp"
+#include "collectives/shared/shared_moves.hpp"
 
 namespace paropt {
 namespace {

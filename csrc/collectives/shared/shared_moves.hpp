@@ -6,8 +6,8 @@
 // All are collective over the group, and throw TimedOut, or Mismatch if the sizes differ.
 #pragma once
 
+#include "collectives/algorithms/team.hpp"
 #include "shared_group.hpp"
-#include "team.hpp"
 
 namespace paropt {
 

@@ -10,10 +10,10 @@
 #include <vector>
 
 #include "base/workspace.hpp"
+#include "collectives/algorithms/team.hpp"
 #include "frames.hpp"
 #include "kernels/sparse_allreduce/sparse_kernels.hpp"
 #include "sparse_ranges.hpp"
-#include "team.hpp"
 
 namespace paropt {
 

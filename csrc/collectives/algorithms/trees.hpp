@@ -3,7 +3,7 @@
 // All are collective over a team, in which `root` is an index, and throw as Transfer::wait does.
 #pragma once
 
-#include "channel.hpp"
+#include "collectives/transport/channel.hpp"
 #include "team.hpp"
 
 namespace paropt {

@@ -5,7 +5,7 @@
 // for its neighbors only.
 #pragma once
 
-#include "neighbor_exchange.hpp"
+#include "collectives/algorithms/neighbor_exchange.hpp"
 #include "shared_group.hpp"
 
 namespace paropt {

@@ -7,7 +7,7 @@
 // once.
 #pragma once
 
-#include "lane.hpp"
+#include "collectives/lane/lane.hpp"
 #include "sparse_allreduce.hpp"
 
 namespace paropt {

@@ -14,7 +14,7 @@
 // methods give the same bits, on all ranks and however the vector is cut into chunks.
 #pragma once
 
-#include "channel.hpp"
+#include "collectives/transport/channel.hpp"
 #include "fold.hpp"
 #include "team.hpp"
 

@@ -14,7 +14,7 @@
 #include <mutex>
 #include <thread>
 
-#include "waiting.hpp"
+#include "collectives/transport/waiting.hpp"
 
 namespace paropt {
 

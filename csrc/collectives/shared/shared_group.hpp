@@ -15,9 +15,9 @@
 #include <string>
 #include <vector>
 
-#include "fold.hpp"
+#include "collectives/algorithms/fold.hpp"
+#include "collectives/transport/waiting.hpp"
 #include "shared_segment.hpp"
-#include "waiting.hpp"
 
 namespace paropt {
 

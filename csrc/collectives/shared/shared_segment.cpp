@@ -14,7 +14,7 @@
 #include <cstdlib>
 #include <cstring>
 
-#include "mpi_common.hpp"
+#include "collectives/transport/mpi_common.hpp"
 
 namespace paropt {
 namespace {

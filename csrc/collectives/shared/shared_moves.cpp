@@ -2,7 +2,7 @@
 #include "shared_moves.hpp"
 
 #include "base/common.hpp"
-#include "transfer.hpp"
+#include "collectives/transport/transfer.hpp"
 
 namespace paropt {
 namespace {

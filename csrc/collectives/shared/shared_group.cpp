@@ -10,8 +10,8 @@
 #include <cerrno>
 #include <cstring>
 
-#include "counts.hpp"
-#include "mpi_common.hpp"
+#include "collectives/transport/counts.hpp"
+#include "collectives/transport/mpi_common.hpp"
 
 namespace paropt {
 namespace {

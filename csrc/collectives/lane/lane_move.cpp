@@ -1,12 +1,12 @@
 // The collectives of a lane that only move bytes; the contract is in lane.hpp.
 //
 // What all ranks need crosses the link of a node once, and reaches its ranks through shared memory.
-#include "batch.hpp"
+#include "collectives/algorithms/recursive_doubling.hpp"
+#include "collectives/algorithms/ring_allreduce.hpp"
+#include "collectives/algorithms/trees.hpp"
+#include "collectives/shared/shared_moves.hpp"
+#include "collectives/transport/batch.hpp"
 #include "lane.hpp"
-#include "recursive_doubling.hpp"
-#include "ring_allreduce.hpp"
-#include "shared_moves.hpp"
-#include "trees.hpp"
 
 namespace paropt {
 namespace {

@@ -7,11 +7,11 @@
 //
 // Algorithms that would round 16-bit floats at every hop widen them to float32, a piece at a time.
 // hierarchical_narrow rounds the sum of a node instead, which halves the bytes between nodes.
+#include "collectives/algorithms/recursive_doubling.hpp"
+#include "collectives/algorithms/ring_allreduce.hpp"
+#include "collectives/shared/shared_gossip.hpp"
+#include "collectives/shared/shared_moves.hpp"
 #include "lane.hpp"
-#include "recursive_doubling.hpp"
-#include "ring_allreduce.hpp"
-#include "shared_gossip.hpp"
-#include "shared_moves.hpp"
 
 namespace paropt {
 namespace {

@@ -12,12 +12,12 @@
 #include <string>
 #include <vector>
 
-#include "channel.hpp"
-#include "fold.hpp"
-#include "neighbor_exchange.hpp"
-#include "nodes.hpp"
-#include "shared_allreduce.hpp"
-#include "shared_group.hpp"
+#include "collectives/algorithms/fold.hpp"
+#include "collectives/algorithms/neighbor_exchange.hpp"
+#include "collectives/algorithms/nodes.hpp"
+#include "collectives/shared/shared_allreduce.hpp"
+#include "collectives/shared/shared_group.hpp"
+#include "collectives/transport/channel.hpp"
 
 namespace paropt {
 

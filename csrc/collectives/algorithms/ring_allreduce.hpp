@@ -25,7 +25,7 @@
 
 #include <functional>
 
-#include "channel.hpp"
+#include "collectives/transport/channel.hpp"
 #include "fold.hpp"
 #include "team.hpp"
 

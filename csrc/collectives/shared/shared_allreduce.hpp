@@ -24,9 +24,9 @@
 #include <cstdint>
 #include <vector>
 
-#include "fold.hpp"
+#include "collectives/algorithms/fold.hpp"
+#include "collectives/algorithms/team.hpp"
 #include "shared_group.hpp"
-#include "team.hpp"
 
 namespace paropt {
 

@@ -6,7 +6,7 @@
 #include <type_traits>
 
 #include "base/common.hpp"
-#include "counts.hpp"
+#include "collectives/transport/counts.hpp"
 
 namespace paropt {
 namespace {
@@ -17,7 +17,7 @@ constexpr std::size_t kAhead = 2048;  // bytes that a copy prefetches
 }  // namespace
 }  // namespace paropt
 
-#define PAROPT_LOOPS "collectives/fold_loops.hpp"
+#define PAROPT_LOOPS "collectives/algorithms/fold_loops.hpp"
 #include "base/foreach_isa.hpp"
 
 namespace paropt {

@@ -1,7 +1,7 @@
 // The contract is in trees.hpp.
 #include "trees.hpp"
 
-#include "batch.hpp"
+#include "collectives/transport/batch.hpp"
 #include "fold.hpp"
 
 namespace paropt {
