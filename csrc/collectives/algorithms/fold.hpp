@@ -39,6 +39,8 @@ inline std::size_t item_bytes(Dtype dtype) {
   return kBytes[static_cast<int>(dtype)];
 }
 
+inline bool is_narrow(Dtype dtype) { return dtype == Dtype::float16 || dtype == Dtype::bfloat16; }
+
 // Call f with a null pointer of the C++ type of `dtype`.
 template <class F>
 decltype(auto) with_type(Dtype dtype, F f) {
@@ -66,7 +68,7 @@ struct Fold {
   int divisor;  // of the result; 1 except for a mean
 
   std::size_t item() const { return item_bytes(dtype); }
-  bool is_narrow() const { return item() == 2; }
+  bool is_narrow() const { return paropt::is_narrow(dtype); }
   // The same for sums to which more will be added.
   Fold partial() const { return {dtype, op, 1}; }
 

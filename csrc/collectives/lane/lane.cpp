@@ -50,7 +50,7 @@ const SizeRange& Lane::range_of(std::size_t bytes) const {
 
 Algorithm Lane::choose(std::size_t bytes, Dtype dtype) const {
   const SizeRange& range = range_of(bytes);
-  return item_bytes(dtype) == 2 ? range.narrow : range.algorithm;
+  return is_narrow(dtype) ? range.narrow : range.algorithm;
 }
 
 bool Lane::can_run(Algorithm algorithm) const {

@@ -135,7 +135,7 @@ void SharedAllreduce::take(const Rounds& rounds, std::size_t index) {
 
 void SharedAllreduce::run(const char* in, char* out, std::size_t bytes, const Fold& fold) {
   const std::uint64_t asked =
-      fingerprint(with_op(Request::reduce, fold.op), fold.dtype, bytes / fold.item());
+      fingerprint(with_op(Collective::reduce, fold.op), fold.dtype, bytes / fold.item());
   if (bytes <= one_shot_bytes_) {
     group_.publish(asked, BufferPlaces{}, in, bytes);
     group_.compare(asked);
@@ -197,7 +197,7 @@ void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fol
 void SharedAllreduce::reduce_scatter(const char* in, char* out, std::size_t bytes, const Fold& fold,
                                      const Shares& shares, bool packed) {
   const std::uint64_t asked =
-      fingerprint(with_op(Request::reduce_scatter, fold.op), fold.dtype, bytes / fold.item());
+      fingerprint(with_op(Collective::reduce_scatter, fold.op), fold.dtype, bytes / fold.item());
   // A rank reads only its share, so the records carry as much as they can.
   const bool carried = bytes <= SharedGroup::kCarried;
   char* const payload = group_.claim(bytes);

@@ -21,24 +21,6 @@ constexpr std::size_t kLine = 64;
 constexpr int kOffsetBits = 40;
 constexpr std::size_t kMinShared = 64 * 1024;
 
-std::string described(std::uint64_t asked) {
-  constexpr const char* kOps[] = {"sum", "mean", "min", "max"};
-  constexpr const char* kDtypes[] = {"float32", "float64", "float16", "bfloat16", "int32", "int64"};
-  const auto request = static_cast<Request>(asked & 15);
-  const std::string n = std::to_string(asked % rooted(0, 1) >> 8);
-  const std::string root = "local rank " + std::to_string(asked >> kRootShift);
-  if (request == Request::share) return "messages to be shared";
-  if (request == Request::gather) return n + " bytes to be gathered";
-  if (request == Request::barrier) return "nothing to a barrier";
-  if (request == Request::broadcast) return n + " bytes to be broadcast by " + root;
-  if (request == Request::to_root) return n + " bytes to be gathered by " + root;
-  if (request == Request::from_root) return n + " bytes to be scattered by " + root;
-  if (request == Request::alltoall) return "parts for an all-to-all";
-  if (request == Request::frames) return "a message for a sparse all-reduce";
-  const std::string kind = request < Request::reduce_scatter ? "" : "reduce-scatter, ";
-  return kind + kOps[asked & 3] + " of " + n + " " + kDtypes[(asked >> 4 & 15) % 6];
-}
-
 // Number of cores that the ranks of the node may use in total; 0 if unknown. Collective.
 int usable_cores(MPI_Comm node) {
   cpu_set_t cores;
@@ -272,7 +254,7 @@ void SharedGroup::await_all(Flag flag, std::uint64_t value) {
 // ---- share -----------------------------------------------------------------------------------
 
 std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
-  const std::uint64_t asked = fingerprint(Request::share, Dtype::float32, 0);
+  const std::uint64_t asked = fingerprint(Collective::share, Dtype::float32, 0);
   publish(asked, BufferPlaces{bytes, 0}, nullptr, 0);
   compare(asked, BufferPlaces{});
   // All ranks have entered this call, so none still reads the result of the previous one.

@@ -17,41 +17,12 @@
 
 #include "collectives/algorithms/fold.hpp"
 #include "collectives/transport/waiting.hpp"
+#include "fingerprint.hpp"
 #include "shared_segment.hpp"
 
 namespace paropt {
 
 struct SharedControl;
-
-// The kind of a call. The first two have one value for each Op; see with_op().
-enum class Request {
-  reduce = 0,
-  reduce_scatter = 4,
-  gather = 8,
-  share,
-  barrier,
-  broadcast,
-  to_root,
-  from_root,
-  alltoall,
-  frames
-};
-
-inline Request with_op(Request request, Op op) {
-  return static_cast<Request>(static_cast<int>(request) + static_cast<int>(op));
-}
-
-// The arguments on which all ranks must agree, in one word.
-inline std::uint64_t fingerprint(Request request, Dtype dtype, std::size_t n) {
-  return static_cast<std::uint64_t>(n) << 8 | static_cast<std::uint64_t>(dtype) << 4 |
-         static_cast<std::uint64_t>(request);
-}
-
-// The same with a root, in bits that no size needs.
-constexpr int kRootShift = 52;
-inline std::uint64_t rooted(std::uint64_t asked, int root) {
-  return asked | static_cast<std::uint64_t>(root) << kRootShift;
-}
 
 // Where a rank's buffers are; 0: not in a shared segment.
 struct BufferPlaces {

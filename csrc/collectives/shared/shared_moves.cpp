@@ -99,20 +99,20 @@ void gather_directly(const SharedGroup& group, int root, const char* own, char* 
   if (start > 0) read(group, 1 - root, {0, start}, all + (1 - root) * bytes);
 }
 
-std::uint64_t asking(Request request, std::size_t bytes) {
+std::uint64_t asking(Collective request, std::size_t bytes) {
   return fingerprint(request, Dtype::float32, bytes);
 }
 
 }  // namespace
 
 void shared_barrier(SharedGroup& group) {
-  group.publish(asking(Request::barrier, 0), {}, nullptr, 0);
-  group.compare(asking(Request::barrier, 0));
+  group.publish(asking(Collective::barrier, 0), {}, nullptr, 0);
+  group.compare(asking(Collective::barrier, 0));
 }
 
 void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t bytes) {
   if (group.size() == 1) return;
-  const std::uint64_t asked = rooted(asking(Request::broadcast, bytes), root);
+  const std::uint64_t asked = rooted(asking(Collective::broadcast, bytes), root);
   // Many readers of the same pages would queue for the kernel's locks.
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
     return copy_directly(group, asked, data, false,
@@ -131,7 +131,7 @@ void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t byte
 void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, char* data,
                       std::size_t checked) {
   if (group.size() == 1 && own == nullptr) return;
-  const std::uint64_t asked = asking(Request::gather, checked);
+  const std::uint64_t asked = asking(Collective::gather, checked);
   const std::size_t bytes = longest(shares);
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
     return copy_directly(group, asked, own ? own : data, own != nullptr, [&] {
@@ -167,7 +167,7 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
 }
 
 void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes) {
-  const std::uint64_t asked = rooted(asking(Request::to_root, bytes), root);
+  const std::uint64_t asked = rooted(asking(Collective::to_root, bytes), root);
   const bool is_root = group.rank() == root;
   if (is_direct(group, bytes)) {
     return copy_directly(group, asked, is_root ? all : own, false,
@@ -188,7 +188,7 @@ void shared_gather(SharedGroup& group, int root, const char* own, char* all, std
 }
 
 void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes) {
-  const std::uint64_t asked = rooted(asking(Request::from_root, bytes), root);
+  const std::uint64_t asked = rooted(asking(Collective::from_root, bytes), root);
   if (is_direct(group, bytes)) {
     return copy_directly(group, asked, all, false,
                          [&] { read(group, root, {group.rank() * bytes, bytes}, own); });
@@ -228,8 +228,8 @@ void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, ch
     std::memcpy(cell, &part, sizeof part);
     if (part.bytes <= room) group.offer(cell + sizeof part, in + given[other].begin, part.bytes);
   }
-  group.publish(asking(Request::alltoall, 0), {stride, any_long});
-  group.compare(asking(Request::alltoall, 0));
+  group.publish(asking(Collective::alltoall, 0), {stride, any_long});
+  group.compare(asking(Collective::alltoall, 0));
   std::string fault;
   for (int other = rank; (other = (other + 1) % group.size()) != rank;) {
     const auto [theirs, has_long] = group.places_of(other);

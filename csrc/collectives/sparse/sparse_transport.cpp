@@ -61,7 +61,7 @@ const Frames& LaneTransport::announce(Frame own, std::size_t head_bytes) {
 // On a single node every rank collects the frames, and otherwise the leader.
 void LaneTransport::collect_in_node(SharedGroup& group) {
   const std::size_t own_bytes = frame_bytes(own_, head_bytes_);
-  const std::uint64_t asked = fingerprint(Request::frames, Dtype::float32, head_bytes_);
+  const std::uint64_t asked = fingerprint(Collective::frames, Dtype::float32, head_bytes_);
   write_frame(own_, head_bytes_, bytes_at(group.claim(own_bytes)));
   group.publish(asked, {own_bytes, 0});
   group.compare(asked);
@@ -106,7 +106,7 @@ void LaneTransport::exchange_among_leaders() {
 
 void LaneTransport::spread_in_node(SharedGroup& group) {
   const auto carried = [&] { return std::min(arrived_bytes_, SharedGroup::kCarried); };
-  group.publish(fingerprint(Request::frames, Dtype::float32, head_bytes_), {arrived_bytes_, 0},
+  group.publish(fingerprint(Collective::frames, Dtype::float32, head_bytes_), {arrived_bytes_, 0},
                 arrived_, carried());
   if (group.rank() > 0) {
     group.await_record(0);
