@@ -12,9 +12,7 @@
 #include "base/common.hpp"
 #include "bindings/mpi_arguments.hpp"
 #include "bindings/mpi_entries.hpp"
-#include "collectives/requests/progress.hpp"
-#include "collectives/shared/shared_moves.hpp"
-#include "collectives/transport/batch.hpp"
+#include "bindings/mpi_messages.hpp"
 
 namespace py = pybind11;
 using namespace paropt::bindings;
@@ -67,20 +65,6 @@ void set_isa(const std::string& name) {
   throw py::value_error("name must be baseline, avx2 or avx512, got '" + name + "'");
 }
 
-// The Python function that long waits call: it may raise, and lets Python handle signals.
-std::function<void()> looking(const py::object& look) {
-  if (look.is_none()) return {};
-  return [look] {
-    const struct WithGil {
-      PyGILState_STATE state = parked_at_exit(PyGILState_Ensure);
-      ~WithGil() { PyGILState_Release(state); }
-    } held;
-    PyObject* const result = parked_at_exit([&] { return PyObject_CallNoArgs(look.ptr()); });
-    if (result == nullptr) throw py::error_already_set();
-    Py_DECREF(result);
-  };
-}
-
 // ---- lanes -----------------------------------------------------------------------------------
 
 paropt::Algorithm algorithm_of(py::handle name) {
@@ -88,38 +72,17 @@ paropt::Algorithm algorithm_of(py::handle name) {
   throw py::value_error(std::string("there is no algorithm '") + text_of(name) + "'");
 }
 
-// Check an all-reduce. The result runs it, and returns the bytes that it has sent through MPI.
-std::function<std::size_t()> reduction(std::shared_ptr<paropt::Lane> lane,
-                                       py::handle algorithm_name, py::handle buffer,
-                                       py::handle result, py::handle op_name) {
-  const Array in(buffer, false), out(result, true);
-  const auto algorithm = algorithm_of(algorithm_name);
+// Returns the bytes sent. The communicator is the user's, and the wait has no deadline.
+std::size_t lane_ring(paropt::Lane& lane, py::handle buffer, py::handle op_name) {
+  const Array array(buffer, true);
   const auto op = named<paropt::Op>(kOps, op_name);
-  const auto dtype = op ? in.reduced_as(*op) : std::nullopt;
-  if (!dtype || !out.fits(in) || !lane->can_run(algorithm)) {
-    throw py::value_error("buffer and out must be matching vectors that the algorithm can reduce");
-  }
-  return [=, from = in.data, to = out.data, bytes = in.bytes] {
-    const std::size_t before = paropt::counts().sent;
-    lane->explained("the all-reduce",
-                    [&] { lane->allreduce(algorithm, from, to, bytes, *dtype, *op); });
-    return paropt::counts().sent - before;
-  };
-}
-
-std::size_t lane_allreduce(std::shared_ptr<paropt::Lane> lane, py::handle algorithm,
-                           py::handle buffer, py::handle result, py::handle op) {
-  const auto run = reduction(lane, algorithm, buffer, result, op);
+  const auto dtype = op ? array.reduced_as(*op) : std::nullopt;
+  if (!dtype) throw py::value_error("buffer must be a vector that the ring can reduce");
   const WithoutGil release;
-  const paropt::ErrorsReturn errors_return(lane->channel().comm);  // it may be the user's
-  return run();
-}
-
-std::shared_ptr<paropt::Job> progress_start(paropt::ProgressThread& thread,
-                                            std::shared_ptr<paropt::Lane> lane,
-                                            py::handle algorithm, py::handle buffer,
-                                            py::handle result, py::handle op) {
-  return thread.start(reduction(lane, algorithm, buffer, result, op));
+  const paropt::ErrorsReturn errors_return(lane.channel().comm);
+  const std::size_t before = paropt::counts().sent;
+  lane.allreduce(paropt::Algorithm::ring, array.data, array.data, array.bytes, *dtype, *op);
+  return paropt::counts().sent - before;
 }
 
 using PlanRow = std::tuple<std::size_t, py::str, py::str, py::str, int>;
@@ -130,57 +93,6 @@ void lane_set_plan(paropt::Lane& lane, const std::vector<PlanRow>& rows) {
     lane.plan.push_back(
         {limit, algorithm_of(algorithm), algorithm_of(narrow), algorithm_of(between), stripes});
   }
-}
-
-// Either half of an all-reduce inside the node, in place, with one slice for each local rank.
-void lane_in_node(paropt::Lane& lane, py::handle vector, const std::vector<py::slice>& slices,
-                  bool reduces) {
-  paropt::SharedAllreduce& shared = lane.shared();
-  const Array array(vector, true);
-  const auto dtype = array.reduced_as(paropt::Op::sum);
-  if (!array || (reduces && !dtype) || static_cast<int>(slices.size()) != lane.group()->size()) {
-    throw py::value_error("vector must be a writable array with a share for each local rank");
-  }
-  paropt::Shares shares;
-  for (const py::slice& slice : slices) {
-    std::size_t start, stop, step, n;
-    if (!slice.compute(array.bytes / array.item, &start, &stop, &step, &n) || step != 1) {
-      throw py::value_error("a share must be a slice of consecutive elements");
-    }
-    shares.push_back({{start * array.item, n * array.item}});
-  }
-  const WithoutGil release;
-  lane.explained("the all-reduce", [&] {
-    if (!reduces) return shared_allgather(*lane.group(), shares, nullptr, array.data, array.bytes);
-    const paropt::Fold sum{*dtype, paropt::Op::sum, 1};
-    shared.reduce_scatter(array.data, array.data, array.bytes, sum, shares, false);
-  });
-}
-
-std::size_t job_wait(paropt::Job& job, const py::object& look) {
-  const std::function<void()> looks = looking(look);
-  const WithoutGil release;
-  return job.wait(looks);
-}
-
-py::list lane_share(paropt::Lane& lane, const py::array_t<std::uint8_t, py::array::c_style>& own) {
-  std::vector<paropt::Shared> found;
-  {
-    const std::uint8_t* const from = own.data();
-    const auto bytes = static_cast<std::size_t>(own.nbytes());
-    WithoutGil release;
-    lane.shared();
-    found =
-        lane.explained("the sharing of messages", [&] { return lane.group()->share(from, bytes); });
-  }
-  py::list views;
-  for (const paropt::Shared& shared : found) {
-    py::array view(py::dtype::of<std::uint8_t>(), {static_cast<py::ssize_t>(shared.bytes)}, {1},
-                   shared.data.get(), keeper(shared.data));
-    py::detail::array_proxy(view.ptr())->flags &= ~py::detail::npy_api::NPY_ARRAY_WRITEABLE_;
-    views.append(std::move(view));
-  }
-  return views;
 }
 
 // The memory is freed with the last view of the array.
@@ -196,72 +108,20 @@ py::array group_allocate(paropt::SharedGroup& group, std::size_t n, const py::dt
 
 std::shared_ptr<paropt::Lane> make_lane(const py::int_& comm, std::vector<std::vector<int>> nodes,
                                         std::shared_ptr<paropt::SharedGroup> group,
-                                        std::array<std::size_t, 3> limits, double timeout,
-                                        std::string elsewhere, bool background,
-                                        const py::object& look) {
+                                        std::array<std::size_t, 3> limits,
+                                        std::array<int, 4> tags) {
   return std::make_shared<paropt::Lane>(communicator(comm), std::move(nodes), std::move(group),
-                                        paropt::LaneOptions{{limits[0], limits[1], limits[2]},
-                                                            timeout,
-                                                            std::move(elsewhere),
-                                                            background,
-                                                            looking(look)});
+                                        paropt::MessageLimits{limits[0], limits[1], limits[2]},
+                                        paropt::Tags{tags[0], tags[1], tags[2], tags[3]});
 }
 
-// ---- batches ---------------------------------------------------------------------------------
-
-using Addressed = std::vector<std::pair<int, py::object>>;  // ranks and buffers
-
-// Messages in flight, with all that they use.
-struct Posted {
-  std::shared_ptr<paropt::Lane> lane;
-  std::vector<Array> arrays;
-  paropt::Batch batch;
-
-  Posted(std::shared_ptr<paropt::Lane> owner, int tag, const Addressed& sends,
-         const Addressed& receives)
-      : lane(std::move(owner)), batch(lane->channel().comm, lane->channel().swapped(), tag) {
-    for (const Addressed* each : {&sends, &receives}) {
-      for (const auto& [rank, buffer] : *each) {
-        if (!arrays.emplace_back(buffer, each == &receives)) {
-          throw py::value_error("a buffer must be a contiguous array");
-        }
-      }
-    }
-    const WithoutGil release;
-    const Array* next = arrays.data();
-    for (const auto& one : sends) batch.send(one.first, next->data, next->bytes), ++next;
-    for (const auto& one : receives) batch.receive(one.first, next->data, next->bytes), ++next;
-  }
-
-  void wait(bool background) {
-    paropt::Waiting& of_lane = lane->waiting();
-    if (!background) return batch.wait(of_lane);
-    const struct Restore {
-      paropt::Waiting& waiting;
-      int spins;
-      double awake;
-      ~Restore() { waiting.spins = spins, waiting.awake = awake; }
-    } restore{of_lane, std::exchange(of_lane.spins, 0),
-              std::exchange(of_lane.awake, paropt::kAwakeInBackground)};
-    batch.wait(of_lane);
-  }
-};
-
-void bind_batches(py::module_& m) {
-  using paropt::Doorbell;
-  const py::call_guard<WithoutGil> released;
-  py::class_<Doorbell>(m, "Doorbell").def(py::init<>()).def("set", &Doorbell::set);
-  py::class_<Posted>(m, "Batch")
-      .def(py::init<std::shared_ptr<paropt::Lane>, int, const Addressed&, const Addressed&>())
-      .def(
-          "advance", [](Posted& posted) { return posted.batch.advance(); }, released)
-      .def(
-          "advance_until",
-          [](Posted& posted, Doorbell& bell, double interval) {
-            posted.batch.advance_until(bell, interval);
-          },
-          released)
-      .def("wait", &Posted::wait, released);
+// For a constructor that is collective. Other threads must run meanwhile: on another rank, theirs
+// may have come first.
+template <class T, class... Arguments>
+std::shared_ptr<T> made_in_node(const py::int_& handle, Arguments... arguments) {
+  const MPI_Comm node = communicator(handle);
+  const WithoutGil release;
+  return std::make_shared<T>(node, std::move(arguments)...);
 }
 
 void bind_neighborhood(py::module_& m) {
@@ -275,60 +135,138 @@ void bind_neighborhood(py::module_& m) {
 }
 
 void bind_groups(py::module_& m) {
+  using paropt::Board;
   using paropt::SharedGroup;
   py::class_<SharedGroup, std::shared_ptr<SharedGroup>>(m, "SharedGroup")
-      .def(py::init([](const py::int_& node, std::vector<int> ranks,
-                       std::vector<std::string> operations) {
-             return std::make_shared<SharedGroup>(communicator(node), std::move(ranks),
-                                                  std::move(operations));
-           }),
-           py::arg("node_handle"), py::arg("ranks"), py::arg("operations"))
+      .def(py::init(&made_in_node<SharedGroup, std::vector<int>, bool>))
       .def("allocate", &group_allocate, py::arg("n"), py::arg("dtype"))
-      .def("enter", &SharedGroup::enter, py::arg("operation"))
-      .def("leave", &SharedGroup::leave)
-      .def("missing", &SharedGroup::missing)
-      .def_property("calls", &SharedGroup::calls, &SharedGroup::set_calls)
-      .def("memory", &SharedGroup::memory);
+      .def_property("calls", &SharedGroup::calls, &SharedGroup::set_calls);
+  py::class_<Board, std::shared_ptr<Board>>(m, "Board")
+      .def(py::init(&made_in_node<Board, std::vector<int>, int, std::vector<std::string>>));
 }
 
 void bind_lanes(py::module_& m) {
-  using paropt::Job;
   using paropt::Lane;
-  using paropt::ProgressThread;
   py::class_<Lane, std::shared_ptr<Lane>>(m, "Lane")
-      .def(py::init(&make_lane), py::arg("comm_handle"), py::arg("nodes"), py::arg("group"),
-           py::arg("limits"), py::arg("timeout"), py::arg("elsewhere"), py::arg("background"),
-           py::arg("look"))
+      .def(py::init(&make_lane))
       .def("set_plan", &lane_set_plan)
-      .def("allreduce", &lane_allreduce, py::arg("algorithm"), py::arg("buffer"), py::arg("out"),
-           py::arg("op"), "Reduce `buffer` into `out`; return the bytes sent through MPI.")
-      .def("in_node", &lane_in_node)
-      .def("share", &lane_share, py::arg("own"),
-           "Return the bytes of every rank, read-only, in memory that the next call overwrites.")
-      .def(
-          "set_timeout", [](Lane& lane, double seconds) { lane.waiting().timeout = seconds; },
-          py::arg("seconds"))
-      .def(
-          "cancel", [](Lane& lane) { lane.waiting().cancelled = true; },
-          "From any thread: end the current wait and every later one as on a timeout.")
-      .def(
-          "fail", [](Lane& lane) { lane.failed = true; }, "Refuse all later calls.")
-      .def("explain", &Lane::explain, py::arg("reason"))
-      .def("memory", &Lane::memory)
-      .def("waited", [](const Lane& lane) { return lane.waiting().seconds; })
+      .def("ring", &lane_ring)
       .def(
           "one_shot_bytes", [](const Lane& lane) { return lane.shared().one_shot_bytes(); },
           "Bytes of the longest vector that is reduced with one wait.");
-  py::class_<Job, std::shared_ptr<Job>>(m, "Job")
-      .def("done", &Job::done)
-      .def("failed", &Job::failed)
-      .def("wait", &job_wait, py::arg("look"),
-           "Wait until it is done; return the bytes sent through MPI.");
-  py::class_<ProgressThread>(m, "ProgressThread")
-      .def(py::init<>())
-      .def("start", &progress_start, py::arg("lane"), py::arg("algorithm"), py::arg("buffer"),
-           py::arg("out"), py::arg("op"))
-      .def("stop", &ProgressThread::stop, py::call_guard<WithoutGil>());
+}
+
+// ---- endpoints -------------------------------------------------------------------------------
+
+// paropt_hpc.comm.core._entries.Entries lists the same.
+PyMethodDef entry_table[] = {
+    entry<&CollectiveCall::allreduce, 4>("allreduce", "(buffer, op, algorithm, out)"),
+    entry<&CollectiveCall::iallreduce, 4>("iallreduce", "(buffer, op, algorithm, out)"),
+    entry<&CollectiveCall::allgather, 3>("allgather", "(buffer, out, counts)"),
+    entry<&CollectiveCall::reduce_scatter, 3>("reduce_scatter", "(buffer, out, op)"),
+    entry<&CollectiveCall::neighbor_exchange, 3>("neighbor_exchange", "(buffer, out, neighbors)"),
+    entry<&CollectiveCall::broadcast, 2>("broadcast", "(buffer, root)"),
+    entry<&CollectiveCall::alltoall, 4>("alltoall", "(buffer, out, send_counts, recv_counts)"),
+    entry<&CollectiveCall::gather, 3>("gather", "(buffer, out, root)"),
+    entry<&CollectiveCall::scatter, 3>("scatter", "(buffer, out, root)"),
+    entry<&CollectiveCall::barrier, 0>("barrier", "()"),
+    entry<&CollectiveCall::in_node, 3>("in_node", "(vector, shares, reduces)"),
+    entry<&CollectiveCall::sparse_allreduce, 9>(
+        "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
+    entry<&MessageCall::send, 3>("send", "(buffer, dest, tag)"),
+    entry<&MessageCall::recv, 3>("recv", "(buffer, source, tag)"),
+    entry<&MessageCall::isend, 3>("isend", "(buffer, dest, tag)"),
+    entry<&MessageCall::irecv, 3>("irecv", "(buffer, source, tag)"),
+    entry<&MessageCall::swap, 2>("swap", "(outgoing, incoming)"),
+    entry<&MessageCall::post, 3>("post", "(tag, sends, receives)"),
+    entry<&MessageCall::allgather_bytes, 2>("allgather_bytes", "(payload, lengths)"),
+    entry<&MessageCall::alltoall_bytes, 1>("alltoall_bytes", "(payloads)"),
+    entry<&MessageCall::neighbor_exchange_bytes, 3>("neighbor_exchange_bytes",
+                                                    "(payload, neighbors, message_type)"),
+};
+
+py::dict entries_of(std::shared_ptr<Endpoint> endpoint, bool counts, bool defers) {
+  const py::capsule self = keeper(std::make_shared<Entries>(Entries{endpoint, counts, defers}));
+  py::dict functions;
+  for (PyMethodDef& method : entry_table) {
+    functions[method.ml_name] =
+        py::reinterpret_steal<py::object>(PyCFunction_New(&method, self.ptr()));
+  }
+  return functions;
+}
+
+py::list take_traffic(Endpoint& endpoint) {
+  py::list rows;
+  for (int operation = 0; operation < kOperations; ++operation) {
+    const auto [calls, volume, seconds, waited] = std::exchange(endpoint.traffic[operation], {});
+    if (calls == 0 && seconds == 0 && volume.sent + volume.received == 0) continue;
+    rows.append(py::make_tuple(operation, volume.sent, volume.received, seconds, waited, calls));
+  }
+  return rows;
+}
+
+py::tuple usage(const Endpoint& endpoint) {
+  const paropt::Counts& now = paropt::counts();
+  const double waited = endpoint.lane->waiting().seconds + endpoint.for_requests.seconds;
+  return py::make_tuple(now.sent, now.received, waited);
+}
+
+std::size_t memory(const Endpoint& endpoint) {
+  const auto of = [](const paropt::Lane& lane) {
+    return lane.memory() + (lane.group() ? lane.group()->memory() : 0);
+  };
+  const std::size_t second = endpoint.background_queue.was_used() ? of(*endpoint.background) : 0;
+  return of(*endpoint.lane) + second + endpoint.ragged.memory();
+}
+
+void set_timeout(Endpoint& endpoint, double seconds, bool in_background) {
+  endpoint.lane->waiting().timeout = endpoint.for_requests.timeout = seconds;
+  if (in_background) endpoint.background->waiting().timeout = seconds;
+}
+
+void set_plans(Endpoint& endpoint, const std::vector<PlanRow>& blocking,
+               const std::vector<PlanRow>& background) {
+  lane_set_plan(*endpoint.lane, blocking), lane_set_plan(*endpoint.background, background);
+}
+
+std::string missing(const Endpoint& endpoint, int peer) {
+  const std::uint64_t call = std::max<std::uint64_t>(1, endpoint.board->calls());
+  return endpoint.board->missing({peer, call, endpoint.for_requests.timeout});
+}
+
+bool can_start(const Endpoint& endpoint, py::handle name) {
+  const paropt::Algorithm algorithm = algorithm_of(name);
+  if (algorithm == paropt::Algorithm::shared && endpoint.background->on_one_node()) return true;
+  return endpoint.has_threads && algorithm != paropt::Algorithm::mpi;
+}
+
+void stop(Endpoint& endpoint, bool cancel) {
+  const WithoutGil release;
+  endpoint.queue.stop(cancel), endpoint.background_queue.stop(cancel);
+}
+
+// paropt_hpc.comm.core._reference.Reference has the same methods, and describes them.
+void bind_endpoints(py::module_& m) {
+  using Lane = std::shared_ptr<paropt::Lane>;
+  py::class_<Endpoint, std::shared_ptr<Endpoint>>(m, "Endpoint")
+      .def(py::init<Lane, Lane, std::shared_ptr<paropt::Board>, const py::object&>())
+      .def("entries", &entries_of, py::arg("counts"), py::arg("defers"))
+      .def("take_traffic", &take_traffic)
+      .def("usage", &usage)
+      .def("memory", &memory)
+      .def("set_timeout", &set_timeout)
+      .def("set_plans", &set_plans)
+      .def("enter", [](Endpoint& endpoint, int operation) { endpoint.board->enter(operation); })
+      .def("leave", [](Endpoint& endpoint) { endpoint.board->leave(); })
+      .def("beat", [](Endpoint&) { paropt::Board::beat_everywhere(); })
+      .def("missing", &missing)
+      .def("can_start", &can_start)
+      .def("has_open_messages", [](Endpoint& one) { return one.requests.has_open_messages(); })
+      .def("fail", [](Endpoint& endpoint) { endpoint.lane->failed = true; })
+      .def("stop", &stop)
+      .attr("Neighborhood") = m.attr("Neighborhood");
+  py::class_<paropt::Doorbell>(m, "Doorbell").def(py::init<>()).def("set", &paropt::Doorbell::set);
+  m.attr("Request") = request_type();
 }
 
 }  // namespace
@@ -354,7 +292,6 @@ PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
   py::register_exception_translator(&translate);
   bind_groups(m);
   bind_lanes(m);
-  bind_entries(m);
-  bind_batches(m);
   bind_neighborhood(m);
+  bind_endpoints(m);
 }

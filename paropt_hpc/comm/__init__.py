@@ -7,12 +7,11 @@ from paropt_hpc import _deprecation
 from paropt_hpc.comm.allreduce.ring_allreduce import ring_allreduce
 from paropt_hpc.comm.collectives import Collectives
 from paropt_hpc.comm.communicator import Communicator, SerialCommunicator
-from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage
 from paropt_hpc.comm.launcher import world
 from paropt_hpc.comm.network.traffic import OperationTraffic, Traffic
 from paropt_hpc.comm.topology import PushTopology, Topology
-from paropt_hpc.comm.transfers.point_to_point import ReceiveRequest
 
 __all__ = [
     "Collectives",

@@ -43,11 +43,11 @@ def _in_memory(
     comm: Communicator, vector: NDArray[Any], shares: Sequence[slice], *, reduces: bool
 ) -> bool:
     transport = comm._transport
-    if transport.lane is None or transport.group is None:
+    if transport.group is None:
         return len(shares) == 1
     began = transport.begin()
-    transport.announce("allreduce")
-    transport.natively(transport.lane.native.in_node, vector, shares, reduces)
+    with transport.announce("allreduce"):
+        transport.entries.in_node(vector, shares, reduces)
     transport.finish(_OPERATION, began, 0, 0)
     return True
 

@@ -6,10 +6,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
+from paropt_hpc.comm.core._tags import Tag
 
 __all__ = ["clock_offsets"]
-
-_TAG = 7421
 
 
 def clock_offsets(comm: Communicator, rounds: int = 20) -> NDArray[np.float64]:
@@ -42,9 +41,9 @@ def _ask(comm: Communicator, rank: int) -> tuple[float, float]:
     """Return the seconds of one round trip, and the offset measured by it."""
     theirs = np.empty(1)
     transport = comm._transport
-    answer = transport.mpi.Irecv(theirs, rank, _TAG)
+    answer = transport.mpi.Irecv(theirs, rank, Tag.CLOCK)
     begun = time.perf_counter()
-    question = transport.mpi.Isend(np.zeros(1), rank, _TAG)
+    question = transport.mpi.Isend(np.zeros(1), rank, Tag.CLOCK)
     transport.complete([question, answer], "clock_offsets")
     end = time.perf_counter()
     return end - begun, (begun + end) / 2 - float(theirs[0])
@@ -52,6 +51,6 @@ def _ask(comm: Communicator, rank: int) -> tuple[float, float]:
 
 def _answer(comm: Communicator) -> None:
     transport = comm._transport
-    transport.complete([transport.mpi.Irecv(np.empty(1), 0, _TAG)], "clock_offsets")
+    transport.complete([transport.mpi.Irecv(np.empty(1), 0, Tag.CLOCK)], "clock_offsets")
     now = np.array([time.perf_counter()])
-    transport.complete([transport.mpi.Isend(now, 0, _TAG)], "clock_offsets")
+    transport.complete([transport.mpi.Isend(now, 0, Tag.CLOCK)], "clock_offsets")

@@ -57,7 +57,6 @@ class Collectives(Messages):
         self.shape = transport.shape
         self.choice = choice
         self._dense = DenseReducer(transport, choice)
-        self._neighborhoods = transport.cached(neighbor_exchange.Neighborhoods)
 
     @spelled
     def allreduce(
@@ -140,15 +139,15 @@ class Collectives(Messages):
         algorithm: str = "auto",
         out: NDArray[Any] | None = None,
     ) -> Request:
-        """Begin an :meth:`allreduce` in a background thread, and return at once.
+        """Begin an :meth:`allreduce`, and return without waiting for other ranks.
 
         Reductions run one after the other in the order of the calls, which must be the same on all
-        ranks. Do not read or write a buffer before its :meth:`Request.wait`. The first call waits
-        for all ranks. The thread needs some time of a core.
+        ranks; blocking collectives overtake them. Do not read or write a buffer before its
+        :meth:`Request.wait`. Until then a thread advances them, which needs some time of a core.
 
         Some reductions are finished when this method returns: those of arrays on a GPU, those by
-        ``"mpi"``, all without the native module, and those between nodes if MPI does not provide
-        ``MPI_THREAD_MULTIPLE``.
+        ``"mpi"``, all without the native module, and those by messages, as between nodes, if MPI
+        does not provide ``MPI_THREAD_MULTIPLE``. Checking mode waits for the calls of all ranks.
 
         Parameters
         ----------
@@ -164,6 +163,9 @@ class Collectives(Messages):
         TypeError, ValueError, ConfigError, CollectiveMismatch
             As :meth:`allreduce`; later errors are raised by ``wait``.
         """
+        request: Request | None = self._fast.iallreduce(buffer, op, algorithm, out)
+        if request is not None:
+            return request
         if device.is_device(buffer):
             self.allreduce(buffer, op, algorithm, out)
             return Request()
@@ -221,15 +223,11 @@ class Collectives(Messages):
         kind = np.dtype(dtype)
         if kind not in DTYPES or n < 0:
             raise ValueError(f"n must be at least 0 and dtype reducible, got {n} and {kind}")
-        transport.check_same_call("empty", f"{n} {kind}")
         lane = transport.lane if transport.group is not None and n > 0 else None
-        if lane is None:
-            array = np.zeros(n, kind)
-        else:
-            transport.barrier("empty")
-            array = lane.empty(n, kind)
-        transport.leave()
-        return array
+        with transport.collective("empty", f"{n} {kind}"):
+            if lane is not None:
+                transport.entries.barrier()
+        return np.zeros(n, kind) if lane is None else lane.empty(n, kind)
 
     @spelled
     def allgather(self, buffer: NDArray[Any], out: NDArray[Any]) -> None:
@@ -276,8 +274,9 @@ class Collectives(Messages):
         """
         transport = self._transport
         start = transport.begin()
-        transport.check_same_call("gather_scalars", f"of {len(values)}")
-        rows = transport.gather_rows(np.array(values, dtype=np.float64), "gather_scalars")
+        own = np.array(values, dtype=np.float64)
+        with transport.collective("gather_scalars", f"of {len(values)}"):
+            rows = transport.gather_rows(own)
         transport.finish("gather_scalars", start, *2 * (rows[0].nbytes * (self.size - 1),))
         return rows
 
@@ -387,8 +386,8 @@ class Collectives(Messages):
             return
         transport = self._transport
         start = transport.begin()
-        transport.check_same_call("barrier")
-        transport.barrier("barrier")
+        with transport.collective("barrier"):
+            transport.entries.barrier()
         transport.finish("barrier", start, 0, 0)
 
     def neighbor_exchange(

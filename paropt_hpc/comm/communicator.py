@@ -9,12 +9,14 @@ from __future__ import annotations
 import math
 import os
 import sys
+import zlib
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Self, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from paropt_hpc._deprecation import old_members
+from paropt_hpc.comm._reference import Reference
 from paropt_hpc.comm.allreduce.ring_allreduce import (
     DEFAULT_SEGMENT_BYTES,
     MAX_COUNT,
@@ -27,16 +29,17 @@ from paropt_hpc.comm.core._arrival import await_ranks
 from paropt_hpc.comm.core._duplex import duplex_bytes
 from paropt_hpc.comm.core._entries import NO_ENTRIES
 from paropt_hpc.comm.core._spelling import no_attribute
+from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core._watchdog import blocking, creating, creation_seconds
 from paropt_hpc.comm.core.ending import abort
-from paropt_hpc.comm.core.lanes import LaneOptions, abandoned
+from paropt_hpc.comm.core.lanes import LaneOptions
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip._neighbor_transfer import settle
 from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
 from paropt_hpc.comm.network.cost_model import Choice, agreed_table
 from paropt_hpc.comm.network.emulated_link import agreed_link
 from paropt_hpc.comm.network.traffic import Traffic
-from paropt_hpc.comm.transfers import _batch
-from paropt_hpc.comm.transfers.point_to_point import make_subgroup, unfinished
+from paropt_hpc.comm.transfers.point_to_point import await_members
 from paropt_hpc.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -70,7 +73,8 @@ class Communicator(Collectives):
         nodes, if the smallest node has so many. For long buffers all ranks do.
     timeout : float, optional
         Seconds that a collective may wait for a rank; 0 waits for ever. Default: the
-        environment variable ``PAROPT_TIMEOUT``, else 300.
+        environment variable ``PAROPT_TIMEOUT``, else 300. Time in which the job is suspended does
+        not count.
     check : bool, optional
         Checking mode: before each collective, compare the calls of all ranks, which costs a message
         of 96 bytes to every rank. Default: whether ``PAROPT_CHECK`` is set and not 0.
@@ -115,13 +119,13 @@ class Communicator(Collectives):
         # One rank sends nothing, so a missing or mismatched native module does not matter.
         module = native.select(backend) if mpi_comm.Get_size() > 1 else None
         await_ranks(mpi_comm, timeout)
-        link = agreed_link(mpi_comm)
-        if link is not None:
-            node_size = 1
-        duplex = duplex_bytes(mpi_comm)
-        options = LaneOptions(segment_bytes, max_count, timeout, node_size, leaders, link, duplex)
-        transport = Transport(options, mpi_comm, module, check=check)
-        table = agreed_table(mpi_comm) if link is None else link.table(transport.shape)
+        rank, size = mpi_comm.Get_rank(), mpi_comm.Get_size()
+        with creating(rank, size, timeout) if size > 1 else nullcontext():
+            link, duplex = agreed_link(mpi_comm), duplex_bytes(mpi_comm)
+            nodes = node_size if link is None else 1
+            options = LaneOptions(segment_bytes, max_count, timeout, nodes, leaders, link, duplex)
+            transport = Transport(options, Reference, mpi_comm, module, check=check)
+            table = agreed_table(mpi_comm) if link is None else link.table(transport.shape)
         smallest = min(map(len, transport.nodes))
         choice = Choice(transport.shape, table, native=module is not None, smallest=smallest)
         super().__init__(transport, choice)
@@ -136,8 +140,7 @@ class Communicator(Collectives):
 
     @timeout.setter
     def timeout(self, seconds: float) -> None:
-        self._transport.set_timeout(seconds)
-        self._dense.set_timeout(seconds)
+        self._transport.set_timeout(seconds, background=True)
 
     @property
     def traffic(self) -> Traffic:
@@ -170,7 +173,7 @@ class Communicator(Collectives):
         Shared, private and pinned memory, without the arrays of :meth:`empty`.
         """
         pinned = self._transport.cached(Gpu).staging.memory_bytes
-        return self._transport.memory_bytes + self._dense.memory_bytes + pinned
+        return int(self._transport.endpoint.memory()) + self._dense.memory_bytes + pinned
 
     @contextmanager
     def patience(self, seconds: float) -> Iterator[None]:
@@ -210,15 +213,14 @@ class Communicator(Collectives):
             raise ValueError(f"color must be at least 0, got {color}")
         if not transport.has_mpi:
             return SerialCommunicator()
-        transport.check_same_call("split")
-        transport.barrier("split")
-        key = self.rank if key is None else key
-        part = cast("MPI.Intracomm", transport.mpi.Split(color, key))
-        transport.leave()
+        with transport.collective("split"):
+            transport.entries.barrier()
+        place = self.rank if key is None else key
+        transport.announce("split")
         try:
-            return self._like(part)
+            return self._made_by("split", lambda: transport.mpi.Split(color, place))
         finally:
-            part.Free()
+            transport.endpoint.leave()
 
     def subgroup(self, ranks: Sequence[int]) -> Communicator:
         """Return a new communicator of some ranks; collective over these ranks only.
@@ -247,11 +249,15 @@ class Communicator(Collectives):
             raise ValueError(f"ranks must include this rank, {self.rank}, got {members}")
         if not transport.has_mpi:
             return SerialCommunicator()
-        part = make_subgroup(transport, members)
+        await_members(transport, members)
+        tag = zlib.crc32(repr(members).encode()) % Tag.FIRST_USER
+        everybody = transport.mpi.Get_group()
+        group = everybody.Incl(members)
         try:
-            return self._like(part)
+            return self._made_by("subgroup", lambda: transport.mpi.Create_group(group, tag))
         finally:
-            part.Free()
+            group.Free()
+            everybody.Free()
 
     def abort(self, message: str, status: int = 1) -> NoReturn:
         """Print a message and end all ranks at once; local.
@@ -300,15 +306,13 @@ class Communicator(Collectives):
         unless a message is unfinished or a collective has failed.
         """
         settle(self._transport)
-        batches = any(one.transport is self._transport for one in _batch.pending.copy())
-        if batches or unfinished(self._transport):
+        if self._transport.endpoint.has_open_messages():
             self._transport.fail()
         self._free()
 
     def _free(self) -> None:
         self._fast = NO_ENTRIES
         self._dense.free()
-        abandoned.extend(unfinished(self._transport))
         self._transport.free()
 
     def abandon(self) -> None:
@@ -341,6 +345,15 @@ class Communicator(Collectives):
     def __repr__(self) -> str:
         return f"<{type(self).__name__} rank {self.rank} of {self.size}>"
 
+    def _made_by(self, operation: str, make: Callable[[], Any]) -> Communicator:
+        """Return a part of this communicator, whose ranks have all arrived."""
+        with blocking(self._transport, operation, creation_seconds(self.timeout, self.size)):
+            part = make()
+            try:
+                return self._like(part)
+            finally:
+                part.Free()
+
     def _like(self, mpi_comm: MPI.Intracomm) -> Communicator:
         """Return a communicator of the ranks of `mpi_comm` with the settings of this one."""
         transport = self._transport
@@ -364,15 +377,19 @@ class SerialCommunicator(Communicator):
     """A communicator of one rank that does not need MPI."""
 
     def __init__(self) -> None:
-        transport = Transport(LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, 0.0, None, 1))
+        self._start(Transport.__new__(Transport))
+
+    def _start(self, transport: Transport) -> None:
+        options = LaneOptions(DEFAULT_SEGMENT_BYTES, MAX_COUNT, 0.0, None, 1)
+        Transport.__init__(transport, options, Reference)
         Collectives.__init__(self, transport, Choice(transport.shape, native=False))
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Rebuild the internals, which differ between releases; keep timeout and traffic."""
         vars(self).update(state)
-        old = self._transport
-        SerialCommunicator.__init__(self)
-        self.timeout, self._transport._traffic = old.options.timeout, old._traffic
+        kept = self._transport.options.timeout, self._transport._traffic
+        self._start(self._transport)  # in place, since other objects may refer to it
+        self.timeout, self._transport._traffic = kept
 
     def abort(self, message: str, status: int = 1) -> NoReturn:
         """End the process with a message and an exit status."""

@@ -10,13 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
-from paropt_hpc.comm.core.polling import poll, wait_until
+from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import CollectiveTimeout
 
 __all__ = ["Inbox", "Received"]
-
-_TAGS = 8192, 16384  # the first tag, and their number; smaller tags are for mailboxes
 
 
 class Received(NamedTuple):
@@ -48,7 +47,7 @@ class Inbox:
         self.rank, self.size = comm.rank, comm.size
         self._mailbox = Mailbox(comm) if comm.size > 1 else None
         opened = comm._transport.cached(_Opened)
-        self._tag = _TAGS[0] + opened.count % _TAGS[1]
+        self._tag = Tag.FIRST_INBOX + opened.count % (Tag.FIRST_USER - Tag.FIRST_INBOX)
         opened.count += 1
         self._own: list[Received] = []
 
@@ -87,8 +86,7 @@ class Inbox:
     def flush(self) -> None:
         """Wait until all messages of this rank have been sent."""
         if self._mailbox is not None:
-            fault = f"messages of rank {self.rank} were not received"
-            wait_until(lambda: not self.unsent, self._mailbox.timeout, fault, self._mailbox.look)
+            self._mailbox.flush()
 
     def _next(self) -> Received | None:
         if self._own:

@@ -64,16 +64,18 @@ class Mailbox:
         self.look = comm._transport.look
         self.timeout = comm._transport.options.timeout
         self._link = comm._transport.options.link
-        self._sending: list[tuple[Testable, NDArray[Any]]] = []
+        self._sending: list[tuple[Testable, int]] = []
         self._bytes = np.empty(0, np.uint8)
 
     def send(self, target: int, tag: int, buffer: NDArray[Any]) -> None:
         """Begin to send a contiguous buffer, which must not change before `flush`."""
-        self._sending.append((self.post(target, tag, buffer), buffer))
+        self._sending.append((self.post(target, tag, buffer), target))
 
     def post(self, target: int, tag: int, buffer: NDArray[Any]) -> Testable:
         """Begin to send a contiguous buffer; the caller keeps it until the request is done."""
         own = as_bytes(buffer, writable=False)
+        if np.may_share_memory(own, self._bytes):  # a received message is passed on
+            self._bytes = np.empty(0, np.uint8)
         return send_over(self._link, own.size, lambda: _kept(self._mpi.Isend(own, target, tag)))
 
     def barrier(self) -> MPI.Request:
@@ -82,9 +84,9 @@ class Mailbox:
 
     def flush(self) -> None:
         """Wait until the buffers of all `send` so far may be used again."""
-        if self._sending:
-            self.wait([request for request, _ in self._sending], "messages were not received")
-            self._sending.clear()
+        for request, target in self._sending:
+            self.wait([request], f"messages were not received by rank {target}")
+        self._sending.clear()
 
     def unsent(self) -> int:
         """Return the number of unfinished `send` calls; the buffers of all others are free."""
@@ -106,7 +108,12 @@ class Mailbox:
 
     def receive(self, source: int, tag: int, out: NDArray[Any]) -> None:
         """Receive a message of the size of `out`."""
-        self.wait([self.expect(source, tag, out)], f"rank {source} did not send")
+        request = self.expect(source, tag, out)
+        try:
+            self.wait([request], f"rank {source} did not send")
+        finally:
+            if request:  # or it would take the message of the next call
+                request.Cancel()
 
     def receive_bytes(self, source: int, tag: int) -> NDArray[np.uint8]:
         """Receive a message of any length: a view that the next call overwrites."""

@@ -13,15 +13,14 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.core import agreement
 from paropt_hpc.comm.core._entries import NO_ENTRIES, Entries
 from paropt_hpc.comm.core._spelling import spelled
-from paropt_hpc.comm.core.buffers import as_bytes, host_array
-from paropt_hpc.comm.core.request import Request
+from paropt_hpc.comm.core.buffers import as_bytes
+from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip import neighbor_exchange
-from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage
+from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage, as_message
 from paropt_hpc.comm.gpu import gpu_collectives
 from paropt_hpc.comm.topology import PushTopology, Topology
-from paropt_hpc.comm.transfers import _batch, point_to_point
-from paropt_hpc.comm.transfers.point_to_point import ReceiveRequest
+from paropt_hpc.comm.transfers import point_to_point
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.kernels import device
 
@@ -38,6 +37,7 @@ class Messages:
         self.rank, self.size = transport.rank, transport.size
         self._transport = transport
         self._fast = self._fast_entries()
+        self._neighborhoods = transport.cached(neighbor_exchange.Neighborhoods)
 
     def _fast_entries(self) -> Entries:
         """Return the native entries, unless checking mode or an emulated link needs Python."""
@@ -68,7 +68,8 @@ class Messages:
         TypeError, ValueError
             An argument is invalid.
         """
-        return point_to_point.isend(self._transport, buffer, dest, tag)
+        request = self._fast.isend(buffer, dest, tag)
+        return request or point_to_point.isend(self._transport, buffer, dest, tag)
 
     def swap(
         self,
@@ -125,7 +126,7 @@ class Messages:
         idle: Callable[[], bool] | None,
     ) -> None:
         if self.size > 1:
-            _batch.swap(self._transport, outgoing, incoming, operation, idle)
+            point_to_point.swap(self._transport, outgoing, incoming, operation, idle)
 
     @spelled
     def irecv(
@@ -152,7 +153,8 @@ class Messages:
         TypeError, ValueError
             An argument is invalid.
         """
-        return point_to_point.irecv(self._transport, buffer, source, tag)
+        request = self._fast.irecv(buffer, source, tag)
+        return request or point_to_point.irecv(self._transport, buffer, source, tag)
 
     def send(self, buffer: NDArray[Any], dest: int, tag: int = 0) -> None:
         """Send a buffer to one rank, as :meth:`isend`, and wait until it may be used again.
@@ -174,12 +176,10 @@ class Messages:
         buffer, source, tag
             As for :meth:`irecv`.
         """
-        if (sender := self._fast.recv(buffer, source, tag)) is not None:
-            return sender
-        request = self.irecv(buffer, source, tag)
-        request.wait()
-        assert request.source is not None
-        return request.source
+        sender: int | None = self._fast.recv(buffer, source, tag)
+        if sender is None:
+            return point_to_point.recv(self._transport, buffer, source, tag)
+        return sender
 
     def allgather_bytes(
         self, payload: NDArray[np.uint8], lengths: NDArray[np.int64] | None = None
@@ -197,17 +197,20 @@ class Messages:
         Returns
         -------
         list of ndarray, uint8
-            The messages in the order of the ranks: views of memory that the next collective
-            overwrites. With one rank, `payload` itself.
+            The messages in the order of the ranks; with one rank, `payload` itself. They may be
+            passed on. With `lengths`, the next such call may overwrite them.
 
         Raises
         ------
         TypeError, ValueError
             `payload` is not as above; nothing has been sent then.
         """
+        views: list[NDArray[np.uint8]] = self._fast.allgather_bytes(payload, lengths)
+        if views:
+            return views
         transport = self._transport
         start = transport.begin()
-        own = _message("payload", payload)
+        own = as_message("payload", payload)
         if lengths is not None and (len(lengths) != self.size or lengths[self.rank] != own.size):
             raise ValueError(
                 f"lengths must have one entry for each of {self.size} ranks, and {own.size} for "
@@ -216,16 +219,12 @@ class Messages:
         if self.size == 1:
             transport.finish("allgather_bytes", start, 0, 0)
             return [own]
-        transport.check_same_call("allgather_bytes")
-        others, counted = self.size - 1, 8 if lengths is None else 0
-        if lengths is None:
-            lengths = transport.gather_rows(np.array([own.size]), "allgather_bytes")[:, 0]
-            views = transport.gather_messages(own, lengths, "allgather_bytes")
-        else:
-            views = transport.share_messages(own, lengths, "allgather_bytes")
-        received = int(lengths.sum()) - own.size
-        sent = others * (counted + own.size)
-        transport.finish("allgather_bytes", start, sent, others * counted + received)
+        known = None if lengths is None else np.array(lengths, np.int64)
+        with transport.collective("allgather_bytes"):
+            views = transport.entries.allgather_bytes(own, known)
+        others, (counted, rounds) = self.size - 1, (8, 2) if lengths is None else (0, 1)
+        sent, received = others * (counted + own.size), sum(map(len, views)) - own.size
+        transport.finish("allgather_bytes", start, sent, others * counted + received, rounds=rounds)
         return views
 
     def alltoall_bytes(self, payloads: Sequence[NDArray[np.uint8]]) -> list[NDArray[np.uint8]]:
@@ -239,26 +238,28 @@ class Messages:
         Returns
         -------
         list of ndarray, uint8
-            The messages for this rank, in the order of their senders: views of memory that the next
-            call overwrites.
+            The messages for this rank, in the order of their senders. They may be passed on.
 
         Raises
         ------
         TypeError, ValueError
             `payloads` is not as above; nothing has been sent then.
         """
+        return self._fast.alltoall_bytes(payloads) or self._alltoall_bytes(payloads)
+
+    def _alltoall_bytes(self, payloads: Sequence[NDArray[np.uint8]]) -> list[NDArray[np.uint8]]:
         transport = self._transport
         start = transport.begin()
-        own = [_message("payloads", payload) for payload in payloads]
+        own = [as_message("payloads", payload) for payload in payloads]
         if len(own) != self.size:
             raise ValueError(f"payloads must have one message for each of {self.size} ranks")
-        transport.check_same_call("alltoall_bytes")
-        arrived = transport.swap_messages(own, "alltoall_bytes") if self.size > 1 else own
+        with transport.collective("alltoall_bytes"):
+            arrived = transport.entries.alltoall_bytes(own) if self.size > 1 else own
         sent, received = (
             sum(view.size + 8 for rank, view in enumerate(views) if rank != self.rank)
             for views in (own, arrived)
         )
-        transport.finish("alltoall_bytes", start, sent, received)
+        transport.finish("alltoall_bytes", start, sent, received, rounds=2)
         return arrived
 
     def gather_texts(self, text: str) -> list[str]:
@@ -289,11 +290,10 @@ class Messages:
         except Exception as caught:
             error = caught
         start = transport.begin()
-        transport.check_same_call("raise_on_all_ranks")
         codes = None
-        if transport.on_any_rank(error is not None, "raise_on_all_ranks"):
-            own = np.array([agreement.fingerprint(error)])
-            codes = transport.gather_rows(own, "raise_on_all_ranks")[:, 0]
+        with transport.collective("raise_on_all_ranks"):
+            if transport.on_any_rank(error is not None):
+                codes = transport.gather_rows(np.array([agreement.fingerprint(error)]))[:, 0]
         transport.finish("raise_on_all_ranks", start, *2 * (8 * (self.size - 1),))
         if codes is not None:
             self._raise_agreed(error, codes)
@@ -319,13 +319,19 @@ class Messages:
         Returns
         -------
         list of NeighborMessage
-            In the order of the ranks. The payloads are views that the next call overwrites.
+            In the order of the ranks. The payloads may be passed on.
 
         Raises
         ------
         TypeError, ValueError
             An argument is invalid; nothing has been sent.
         """
+        if step >= 0 and neighbor_exchange.is_periodic(topology):
+            known = self._neighborhoods.get((topology, step % topology.period))
+            arrived: list[NeighborMessage] | None
+            arrived = known and self._fast.neighbor_exchange_bytes(payload, known, NeighborMessage)
+            if arrived is not None:
+                return arrived
         on_host = partial(neighbor_exchange.swap, self._transport, topology=topology, step=step)
         if device.is_device(payload):
             return gpu_collectives.neighbor_exchange_bytes(self._transport, payload, on_host)
@@ -340,12 +346,3 @@ class Messages:
             described = agreement.describe(error, lowest)
         kind, text = self._transport.mpi.bcast(described, root=lowest)
         raise on_every_rank(agreement.rebuild(kind, text)) from error
-
-
-def _message(name: str, payload: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """Return a message; raise TypeError or ValueError unless it is a vector of bytes."""
-    payload = host_array(payload, name)
-    flat = as_bytes(payload, name, writable=False)
-    if payload.dtype != np.uint8 or payload.ndim != 1:
-        raise TypeError(f"{name} must be a vector of uint8, got {payload.ndim}-d {payload.dtype}")
-    return flat

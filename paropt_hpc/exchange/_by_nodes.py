@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange._node_peers import NodePeers, leaders_of
 from paropt_hpc.exchange._nodes import Nodes
@@ -86,6 +87,7 @@ class ByNodes(Exchange):
         self._share = self._new_share(nodes, peers, self._n, xp)
         return self._share
 
+    @in_step
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Average the gradient, in a copy if its dtype or device requires one; collective."""
         if self._share is None:

@@ -65,12 +65,11 @@ def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult
     """Carry out `sparse_allreduce`, also in checking mode and on an emulated link; collective."""
     transport, plan_for = comm._transport, _planner(comm.choice)
     start = transport.begin()
-    transport.check_same_call("sparse_allreduce")
     entry = transport.entries.sparse_allreduce
-    done = Outcome(*entry(*given, memory.bounds, memory.union, plan_for))
+    with transport.collective("sparse_allreduce"):
+        done = Outcome(*entry(*given, memory.bounds, memory.union, plan_for))
     operation = "allreduce" if done.scheme == "dense" else "allgather_bytes"
-    transport.add_rounds(done.rounds)
-    transport.finish(operation, start, done.sent, done.received)
+    transport.finish(operation, start, done.sent, done.received, rounds=done.rounds)
     return _result(done, given.dense, memory)
 
 

@@ -14,6 +14,7 @@ from pydantic import Field
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.compress import Compressor
 from paropt_hpc.errors import ConfigError
@@ -105,6 +106,7 @@ class Dense(Exchange):
             request = self.comm.iallreduce(entries, "mean", algorithm=self.algorithm)
             self._requests.append(request)
 
+    @in_step
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Wait until all buckets are averaged; collective. See `Exchange.finish`."""
         for request in self._requests:

@@ -9,6 +9,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.comm.core._spelling import op_name
 from paropt_hpc.comm.core.buffers import host_array
 from paropt_hpc.compress import Compressor, Quantize, RandomK, TopK, Whole, why_whole
@@ -89,6 +90,7 @@ class Sparse(Exchange):
     def send(self, gradient: Array, bucket: slice) -> None:
         """Do nothing: `finish` sends the whole gradient."""
 
+    @in_step
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Compress, sum over the ranks and divide; collective. See `Exchange.finish`."""
         # Before the gradient is added to the residual: subtracting it again would not be exact.

@@ -8,7 +8,7 @@ namespace paropt {
 template <class T>
 void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
                        const Neighborhood& neighborhood) {
-  constexpr int kTag = 7305;
+  const int tag = channel.tags.neighbors;
   constexpr std::size_t kMaxScratch = 8 * 1024 * 1024;
   const std::vector<int>&sources = neighborhood.sources, &targets = neighborhood.targets;
   const std::size_t limit = std::min(neighborhood.segment_bytes, channel.segment(sizeof(T)));
@@ -28,10 +28,10 @@ void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
       Transfer* transfer = transfers.data() + next % window * edges;
       const std::size_t bytes = length(next) * sizeof(T);
       for (const int target : targets) {
-        transfer++->send(channel.comm, target, kTag, in + next * stride, bytes);
+        transfer++->send(channel.comm, target, tag, in + next * stride, bytes);
       }
       for (std::size_t j = 0; j < sources.size(); ++j) {
-        transfer++->receive(channel.comm, sources[j], kTag, slot(next, j), bytes);
+        transfer++->receive(channel.comm, sources[j], tag, slot(next, j), bytes);
       }
     }
     // The sends too: mixing in place overwrites the memory that they read.

@@ -48,13 +48,13 @@ bool travel_together(const Team& team, std::size_t bytes) {
 }
 
 void send_to(Channel& channel, int rank, const char* data, std::size_t bytes) {
-  Batch batch(channel.comm, channel.one_way());
+  Batch batch(channel, channel.one_way());
   batch.send(rank, data, bytes);
   batch.wait(channel.waiting);
 }
 
 void receive_from(Channel& channel, int rank, char* data, std::size_t bytes) {
-  Batch batch(channel.comm, channel.one_way());
+  Batch batch(channel, channel.one_way());
   batch.receive(rank, data, bytes);
   batch.wait(channel.waiting);
 }
@@ -76,15 +76,16 @@ void tree_broadcast(Channel& channel, const Team& team, int root, char* data, st
   for (std::size_t t = 0, next = 0; t < items; ++t) {
     for (; tree.place > 0 && next < std::min(items, t + window); ++next) {
       const Range piece = Range{0, bytes}.segment(next, length);
-      transfers[next % window * edges].receive(channel.comm, tree.rank(tree.parent), kCollectiveTag,
-                                               data + piece.begin, piece.bytes);
+      transfers[next % window * edges].receive(channel.comm, tree.rank(tree.parent),
+                                               channel.tags.collective, data + piece.begin,
+                                               piece.bytes);
     }
     const Range piece = Range{0, bytes}.segment(t, length);
     Transfer* transfer = &transfers[t % window * edges];
     transfer->wait(channel.waiting);
     for (const int child : tree.children) {
       (++transfer)->wait(channel.waiting);
-      transfer->send(channel.comm, tree.rank(child), kCollectiveTag, data + piece.begin,
+      transfer->send(channel.comm, tree.rank(child), channel.tags.collective, data + piece.begin,
                      piece.bytes);
     }
   }
@@ -96,7 +97,7 @@ void tree_gather(Channel& channel, const Team& team, int root, const char* own, 
                  std::size_t bytes) {
   const bool together = travel_together(team, bytes);
   if (!together && team.own != root) return send_to(channel, team.ranks[root], own, bytes);
-  Batch batch(channel.comm, channel.one_way());
+  Batch batch(channel, channel.one_way());
   if (!together) {
     for (int other = 0; other < team.size(); ++other) {
       if (other != root) batch.receive(team.ranks[other], all + other * bytes, bytes);
@@ -120,7 +121,7 @@ void tree_scatter(Channel& channel, const Team& team, int root, const char* all,
                   std::size_t bytes) {
   const bool together = travel_together(team, bytes);
   if (!together && team.own != root) return receive_from(channel, team.ranks[root], own, bytes);
-  Batch batch(channel.comm, channel.one_way());
+  Batch batch(channel, channel.one_way());
   if (!together) {
     for (int other = 0; other < team.size(); ++other) {
       if (other != root) batch.send(team.ranks[other], all + other * bytes, bytes);
@@ -143,11 +144,13 @@ void tree_scatter(Channel& channel, const Team& team, int root, const char* all,
   batch.wait(channel.waiting);
 }
 
-void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* out,
-                    std::size_t bytes) {
-  const std::size_t all = team.size() * bytes;
+void bruck_alltoall(Channel& channel, const Team& team, const char* in, const Ranges& parts,
+                    char* out) {
+  const std::size_t bytes = parts[0].bytes, all = team.size() * bytes;
   char *const by_distance = channel.scratch(2 * all), *const given = by_distance + all;
-  std::rotate_copy(in, in + team.own * bytes, in + all, by_distance);
+  for (int distance = 0; distance < team.size(); ++distance) {
+    copy_own(by_distance + distance * bytes, in + parts[team.after(distance)].begin, bytes);
+  }
   for (int hop = 1; hop < team.size(); hop *= 2) {
     Ranges moving;
     for (int run = 1; run * hop < team.size(); run += 2) {
@@ -156,7 +159,7 @@ void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* ou
     for_window(moving, {0, all}, [&](Range run, std::size_t at) {
       copy_own(given + at, by_distance + run.begin, run.bytes);
     });
-    Batch batch(channel.comm, channel.duplex());
+    Batch batch(channel, channel.duplex());
     batch.send(team.ranks[team.after(hop)], given, total(moving));
     batch.receive(team.ranks[team.after(-hop)], out, total(moving));
     batch.wait(channel.waiting);
@@ -170,11 +173,11 @@ void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* ou
 }
 
 void dissemination_barrier(Channel& channel, const Team& team) {
-  constexpr int kTag = 7302;  // a failed collective may have left messages with the usual tag
+  const int tag = channel.tags.barrier;
   for (int distance = 1; distance < team.size(); distance *= 2) {
     Transfer send, receive;
-    send.send(channel.comm, team.ranks[team.after(distance)], kTag, nullptr, 0);
-    receive.receive(channel.comm, team.ranks[team.after(-distance)], kTag, nullptr, 0);
+    send.send(channel.comm, team.ranks[team.after(distance)], tag, nullptr, 0);
+    receive.receive(channel.comm, team.ranks[team.after(-distance)], tag, nullptr, 0);
     receive.wait(channel.waiting);
     send.wait(channel.waiting);
     counts().rounds += 1;

@@ -21,8 +21,8 @@ void tree_scatter(Channel& channel, const Team& team, int root, const char* all,
 
 // Bruck's all-to-all of equal parts. In round k, the parts whose distance to their receiver has
 // bit k set travel 2^k places together.
-void bruck_alltoall(Channel& channel, const Team& team, const char* in, char* out,
-                    std::size_t bytes);
+void bruck_alltoall(Channel& channel, const Team& team, const char* in, const Ranges& parts,
+                    char* out);
 
 // In round k, each rank tells the one 2^k places after it that it has arrived.
 void dissemination_barrier(Channel& channel, const Team& team);

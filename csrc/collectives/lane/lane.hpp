@@ -1,4 +1,4 @@
-// A lane: the communicator and the memory with which one thread runs collectives over all ranks.
+// A lane: the message tags and the memory with which one thread runs collectives over all ranks.
 //
 // Lanes share neither, so that a progress thread and its caller can work at the same time. A lane
 // joins the algorithms for messages with those for shared memory: reductions in lane_reduce.cpp,
@@ -7,9 +7,7 @@
 
 #include <mpi.h>
 
-#include <functional>
 #include <memory>
-#include <string>
 #include <vector>
 
 #include "collectives/algorithms/fold.hpp"
@@ -32,21 +30,21 @@ enum class Algorithm {
   mpi
 };
 
+inline bool is_hierarchical(Algorithm algorithm) {
+  return algorithm == Algorithm::hierarchical || algorithm == Algorithm::hierarchical_narrow;
+}
+
+inline bool needs_group(Algorithm algorithm) {
+  return algorithm == Algorithm::shared || is_hierarchical(algorithm);
+}
+
 // How vectors of up to so many bytes are reduced; see paropt_hpc.comm.network.cost_model.SizeRange.
 struct SizeRange {
   std::size_t limit;
   Algorithm algorithm;
   Algorithm narrow;   // the same for 16-bit floats
   Algorithm between;  // the nodes of a hierarchical all-reduce
-  int stripes;        // of that; the ring has one for each rank of the largest node
-};
-
-struct LaneOptions {
-  MessageLimits limits;
-  double timeout = 0;          // seconds until a wait fails; 0: never
-  std::string elsewhere;       // the ranks of the other nodes, for error messages
-  bool background = false;     // yield the core sooner: other threads compute on it
-  std::function<void()> look;  // see Waiting
+  int stripes;  // into which the nodes cut a vector; the ring takes one per rank of the largest
 };
 
 // Collectives throw TimedOut, Mismatch, and std::runtime_error on an MPI error or a message of an
@@ -56,7 +54,7 @@ class Lane {
   // Local. The caller owns `comm`, which has at least two ranks. `nodes` has the ranks of each
   // node. `group` is that of this node, and null on all nodes if one cannot share memory.
   Lane(MPI_Comm comm, std::vector<std::vector<int>> nodes, std::shared_ptr<SharedGroup> group,
-       LaneOptions options);
+       MessageLimits limits, Tags tags);
 
   // By ascending limits, and the same on all ranks. The last range has no limit.
   std::vector<SizeRange> plan;
@@ -77,6 +75,7 @@ class Lane {
   void allgather(const char* own, char* all, const Ranges& parts);
   void gather(const char* own, char* all, std::size_t bytes, int root);
   void scatter(const char* all, char* own, std::size_t bytes, int root);
+  // The given parts may lie anywhere after `in`.
   void alltoall(const char* in, const Ranges& given, char* out, const Ranges& taken);
 
   int rank() const { return all_.own; }
@@ -90,25 +89,28 @@ class Lane {
   SharedAllreduce& shared() const;
   // Bytes that this lane has allocated.
   std::size_t memory() const { return channel_.own.bytes() + wide_.bytes() + sums_.bytes(); }
-  // Return `reason`, the timeout and the ranks that are missing, as an error message.
-  std::string explain(const std::string& reason) const;
+  bool on_one_node() const { return group_ && nodes_.count() == 1; }
 
-  // Call run(), which waits; on a timeout, throw an exception that names the missing ranks.
+  // Call collective(), unless an exception has left an earlier one unfinished.
   template <class F>
-  decltype(auto) explained(const char* what, F run) {
+  void guarded(F&& collective) {
     if (failed) throw std::runtime_error("the communicator has failed or is freed; make a new one");
     try {
-      return run();
-    } catch (const TimedOut&) {
+      collective();
+    } catch (const Mismatch&) {
+      if (nodes_.count() > 1) failed = true;  // the other nodes know nothing of it
+      throw;
+    } catch (const InStep&) {
+      throw;
+    } catch (...) {
       failed = true;
-      throw TimedOut(explain(std::string(what) + " did not end"));
+      throw;
     }
   }
 
   std::atomic<bool> failed{false};
 
  private:
-  bool on_one_node() const { return group_ && nodes_.count() == 1; }
   bool has_levels() const { return group_ && nodes_.count() > 1 && nodes_.largest() > 1; }
   const SizeRange& range_of(std::size_t bytes) const;
   const Shares& as_shares(const Ranges& parts);
@@ -132,7 +134,6 @@ class Lane {
   Channel channel_;
   Team all_;
   Nodes nodes_;
-  std::string elsewhere_;
   std::uint64_t shared_mixes_ = 0;
   Shares shares_;  // of as_shares()
   Buffer wide_;    // a piece of 16-bit floats as float32

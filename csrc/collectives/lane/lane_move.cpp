@@ -108,7 +108,7 @@ bool Lane::all_parts_are_short(const Ranges& given, const Ranges& taken) {
 
 void Lane::alltoall(const char* in, const Ranges& given, char* out, const Ranges& taken) {
   if (size() > kManyRanks && !on_one_node() && all_parts_are_short(given, taken)) {
-    return bruck_alltoall(channel_, all_, in, out, given[0].bytes);
+    return bruck_alltoall(channel_, all_, in, given, out);
   }
   const auto keep_own = [&] {
     copy_own(out + taken[rank()].begin, in + given[rank()].begin, given[rank()].bytes);
@@ -116,7 +116,7 @@ void Lane::alltoall(const char* in, const Ranges& given, char* out, const Ranges
   const std::size_t shortest_message = on_one_node() ? shared_part_limit(*group_) + 1 : 0;
   if (on_one_node()) shared_alltoall(*group_, in, given, out, taken);
   if (std::max(longest(given), longest(taken)) < shortest_message) return keep_own();
-  Batch batch(channel_.comm, channel_.duplex());
+  Batch batch(channel_, channel_.duplex());
   // Each starts after itself, so that the ranks do not all send to the same one first.
   for (int step = 1; step < size(); ++step) {
     const int to = all_.after(step);

@@ -21,8 +21,6 @@ constexpr std::size_t kPiece = 64 * 1024;
 constexpr std::size_t kShort = 16 * 1024;  // bytes for which only latencies count
 constexpr std::size_t kOverlapped = 1024;  // bytes per rank that outweigh a synchronization
 
-bool is_hierarchical(Algorithm algorithm) { return algorithm >= Algorithm::hierarchical; }
-
 bool widens(Algorithm algorithm, const Fold& fold) {
   return fold.is_narrow() && algorithm != Algorithm::ring && algorithm != Algorithm::shared &&
          algorithm != Algorithm::hierarchical_narrow;
@@ -92,7 +90,7 @@ void Lane::reduce_widened(Algorithm algorithm, const char* in, char* out, std::s
 
 void Lane::reduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
                   const Fold& fold) {
-  if (algorithm >= Algorithm::shared && on_one_node()) return shared_->run(in, out, bytes, fold);
+  if (needs_group(algorithm) && on_one_node()) return shared_->run(in, out, bytes, fold);
   if (widens(algorithm, fold)) return reduce_widened(algorithm, in, out, bytes, fold);
   if (is_hierarchical(algorithm)) return reduce_by_levels(in, out, bytes, fold);
   // Two ranks get the ring's sum from the ring's bytes in half its latencies. A lane without a
@@ -135,7 +133,7 @@ void Lane::reduce_scatter(Algorithm algorithm, const char* in, char* out, std::s
   const Range own = parts[rank()];
   // The ranks of the smallest node pay the latencies for each of their stripes.
   const bool is_short = bytes <= kShort * (nodes_.largest() / nodes_.smallest());
-  if (algorithm >= Algorithm::shared && on_one_node()) {
+  if (needs_group(algorithm) && on_one_node()) {
     shared_->reduce_scatter(in, out, bytes, fold, as_shares(parts), true);
   } else if (widens(algorithm, fold) || (is_hierarchical(algorithm) && is_short)) {
     char* const whole = sums_.take(bytes);

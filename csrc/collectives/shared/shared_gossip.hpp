@@ -10,7 +10,7 @@
 
 namespace paropt {
 
-// `call` counts these exchanges from 1 on, and is the same on all ranks. Throws std::runtime_error
+// `call` counts these exchanges from 1 on, and is the same on all ranks. Throws InStep
 // if a source has passed another n, T or topology, and TimedOut.
 template <class T>
 void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, std::size_t n,
@@ -49,9 +49,9 @@ void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, 
   }
   await_targets(rounds - 1);  // the next collective may use the scratch memory
   if (found == asked) return;
-  throw std::runtime_error("a buffer of " + std::to_string(found >> 24) +
-                           " elements arrived where " + std::to_string(n) +
-                           " were expected; all ranks must pass the same size, dtype and topology");
+  throw InStep("a buffer of " + std::to_string(found >> 24) + " elements arrived where " +
+               std::to_string(n) +
+               " were expected; all ranks must pass the same size, dtype and topology");
 }
 
 }  // namespace paropt

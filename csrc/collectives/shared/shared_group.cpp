@@ -47,22 +47,17 @@ struct SharedControl {
   };
   Record records[2];
   Counter flags[kFlags];
-  struct alignas(kLine) Board {
-    std::atomic<std::uint64_t> entered;
-    std::atomic<std::uint64_t> left;
-    std::atomic<std::uint32_t> operation;
-  } board;
 };
 static_assert(sizeof(SharedControl::Record) == kLine);
 static_assert(sizeof(SharedControl) <= SharedGroup::kControl);
 
-SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, std::vector<std::string> operations)
-    : node_(node), ranks_(std::move(ranks)), operations_(std::move(operations)) {
+SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy)
+    : node_(node), ranks_(std::move(ranks)) {
   MPI_CHECK(MPI_Comm_rank(node, &rank_));
   MPI_CHECK(MPI_Comm_size(node, &size_));
   own_core_ = usable_cores(node) >= size_;
   waiting.spins = own_core_ ? kSpins : kSpinsSharedCores;
-  segment_ = std::make_unique<SharedSegment>(node, kControl + 2 * kCarried + scratch_bytes());
+  segment_ = std::make_unique<SharedSegment>(node, kControl + 2 * kCarried + scratch_bytes(), lazy);
   find_processes();
 }
 
@@ -192,8 +187,9 @@ void SharedGroup::publish(std::uint64_t asked, BufferPlaces places, const void* 
 }
 
 void SharedGroup::await_record(int other) {
+  waiting.peer = ranks_[other];
   if (!wait_for(waiting, control(other).records[calls_ % 2].call, calls_)) {
-    throw TimedOut(missing());
+    throw TimedOut();
   }
 }
 
@@ -242,7 +238,8 @@ void SharedGroup::signal(Flag flag, std::uint64_t value) {
 
 void SharedGroup::await(Flag flag, int other, std::uint64_t value) {
   const auto& raised = control(other).flags[static_cast<int>(flag)].value;
-  if (!wait_for(waiting, raised, value)) throw TimedOut(missing());
+  waiting.peer = ranks_[other];
+  if (!wait_for(waiting, raised, value)) throw TimedOut();
 }
 
 void SharedGroup::await_all(Flag flag, std::uint64_t value) {
@@ -254,6 +251,11 @@ void SharedGroup::await_all(Flag flag, std::uint64_t value) {
 // ---- share -----------------------------------------------------------------------------------
 
 std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
+  std::vector<char> copy;
+  const char* const from = static_cast<const char*>(own);
+  if (shared_ && from >= shared_->base(0) && from < shared_->base(size_)) {
+    copy.assign(from, from + bytes), own = copy.data();  // its owner is about to overwrite it
+  }
   const std::uint64_t asked = fingerprint(Collective::share, Dtype::float32, 0);
   publish(asked, BufferPlaces{bytes, 0}, nullptr, 0);
   compare(asked, BufferPlaces{});
@@ -274,38 +276,6 @@ std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
     found.push_back({data, places_of(other).in});
   }
   return found;
-}
-
-// ---- the board -------------------------------------------------------------------------------
-
-void SharedGroup::enter(int operation) {
-  SharedControl::Board& board = control(rank_).board;
-  board.operation.store(static_cast<std::uint32_t>(operation), std::memory_order_relaxed);
-  board.entered.store(++entered_, std::memory_order_release);
-}
-
-void SharedGroup::leave() { control(rank_).board.left.store(entered_, std::memory_order_release); }
-
-std::string SharedGroup::missing() const {
-  std::string text;
-  for (int other = 0; other < size_; ++other) {
-    const SharedControl::Board& board = control(other).board;
-    const std::uint64_t entered = board.entered.load(std::memory_order_acquire);
-    const std::string& name = operations_[board.operation.load() % operations_.size()];
-    const bool inside = board.left.load() < entered;
-    const bool here = entered == entered_ && inside &&
-                      board.operation.load() == control(rank_).board.operation.load();
-    const bool ahead = entered > entered_;  // it has already passed this call
-    if (other == rank_ || here || ahead) continue;
-    text += (text.empty() ? "" : ", ") + ("rank " + std::to_string(ranks_[other])) + " (last seen ";
-    if (entered == 0) {
-      text += "before its first call)";
-    } else {
-      text +=
-          std::string(inside ? "in " : "after ") + name + ", call " + std::to_string(entered) + ")";
-    }
-  }
-  return text;
 }
 
 }  // namespace paropt

@@ -1,4 +1,4 @@
-// The ranks of one node: their shared memory, and which operation each of them is in.
+// The ranks of one node, and their shared memory.
 //
 // Every collective in this memory begins in the same way: each rank publishes a record of its
 // arguments (and of the places of its buffers, if these are in shared segments), waits for the
@@ -52,10 +52,10 @@ class SharedGroup {
   static constexpr std::size_t kScratchSharedCores = 5 * kScratch / 2;
   static constexpr std::size_t kControl = 1024;  // bytes of the control block
 
-  // Collective over `node`, whose ranks share memory. `ranks` are their numbers in error messages,
-  // `operations` the names of the operations of enter(). All memory for reductions is allocated
-  // here: allocation is collective, and cannot be cancelled.
-  SharedGroup(MPI_Comm node, std::vector<int> ranks, std::vector<std::string> operations);
+  // Collective over `node`, whose ranks share memory. `ranks` are their numbers in the
+  // communicator. All memory for reductions is mapped here, since that is collective and cannot be
+  // cancelled; see SharedSegment for `lazy`.
+  SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy = false);
 
   int rank() const { return rank_; }
   int size() const { return size_; }
@@ -67,15 +67,9 @@ class SharedGroup {
   std::shared_ptr<char> allocate(std::size_t bytes);
 
   // Collective: let all ranks read own[0..bytes); the lengths may differ. The result, by rank, is
-  // valid until this rank's next share(). Throws NoSharedMemory on every rank or on none.
+  // valid until this rank's next share(), whose input it may be. Throws NoSharedMemory on every
+  // rank or on none.
   std::vector<Shared> share(const void* own, std::size_t bytes);
-
-  // Record that this rank enters or leaves an operation, for missing() of the other ranks.
-  void enter(int operation);
-  void leave();
-
-  // The ranks that have not arrived at this rank's operation, and where they were last seen.
-  std::string missing() const;
 
   // Bytes of the segments of this rank, without those of allocate().
   std::size_t memory() const;
@@ -150,7 +144,6 @@ class SharedGroup {
   int rank_ = 0;
   int size_ = 1;
   std::vector<int> ranks_;
-  std::vector<std::string> operations_;
   // The control block, two slots for payloads, the scratch memory.
   std::unique_ptr<SharedSegment> segment_;
   std::shared_ptr<SharedSegment> shared_;
@@ -159,7 +152,6 @@ class SharedGroup {
   std::uint64_t allocated_ = 0;
   bool own_core_ = true;
   std::uint64_t calls_ = 0;
-  std::uint64_t entered_ = 0;
   bool all_arrived_ = true;  // at call `calls_`
 };
 

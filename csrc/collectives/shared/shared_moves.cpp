@@ -248,7 +248,7 @@ void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, ch
     }
   }
   if (any_long && group.reads_others()) await_readers(group);
-  if (!fault.empty()) throw std::runtime_error(fault + "; send_counts and recv_counts must match");
+  if (!fault.empty()) throw InStep(fault + "; send_counts and recv_counts must match");
 }
 
 }  // namespace paropt

@@ -72,7 +72,8 @@ struct SharedSegment::Address {
   }
 };
 
-SharedSegment::SharedSegment(MPI_Comm node, std::size_t bytes) : bytes_(bytes) {
+SharedSegment::SharedSegment(MPI_Comm node, std::size_t bytes, bool lazy)
+    : bytes_(bytes), lazy_(lazy) {
   const ErrorsReturn errors_return(node);
   int size = 0;
   MPI_CHECK(MPI_Comm_rank(node, &rank_));
@@ -105,7 +106,7 @@ int SharedSegment::map(int file, const Address& address, bool named) {
   if (file < 0) return -file;
   if (!address.leads_to(file)) return ENOENT;
   const auto own = static_cast<off_t>(stride_ * static_cast<std::size_t>(rank_));
-  int fault = EINTR;
+  int fault = lazy_ && !named ? 0 : EINTR;
   while (fault == EINTR) fault = posix_fallocate(file, own, static_cast<off_t>(bytes_));
   if (fault != 0) return fault;
   // Linux maps a huge page only if address and file offset are equal modulo its size.

@@ -29,7 +29,8 @@ class SharedSegment {
  public:
   // Collective over `node`, whose ranks are on one machine: allocate `bytes` for every rank, all
   // zero. Throws NoSharedMemory on every rank or on none.
-  SharedSegment(MPI_Comm node, std::size_t bytes);
+  // If `lazy`, the pages of an unnamed file are allocated when they are first used.
+  SharedSegment(MPI_Comm node, std::size_t bytes, bool lazy = false);
 
   // Local: the other ranks keep the memory.
   ~SharedSegment() { unmap(); }
@@ -51,6 +52,7 @@ class SharedSegment {
   void unmap();
 
   std::size_t bytes_;
+  bool lazy_ = false;
   std::size_t stride_ = 0;
   std::size_t total_ = 0;
   int rank_ = 0;

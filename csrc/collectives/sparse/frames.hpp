@@ -42,7 +42,7 @@ inline Frame read_frame(MessageBytes bytes, std::size_t head_bytes) {
     if (plausible && frame_bytes(frame, head_bytes) <= bytes.size) return frame;
   }
   throw std::runtime_error(
-      "another rank sent bytes that belong to no sparse all-reduce; all ranks must call the same "
+      "another rank sent bytes that belong to another collective; all ranks must call the same "
       "collectives in the same order");
 }
 

@@ -11,6 +11,7 @@
 
 #include "base/workspace.hpp"
 #include "collectives/algorithms/team.hpp"
+#include "collectives/transport/errors.hpp"
 #include "frames.hpp"
 #include "kernels/sparse_allreduce/sparse_kernels.hpp"
 #include "sparse_ranges.hpp"
@@ -18,13 +19,13 @@
 namespace paropt {
 
 // Python sees paropt_hpc.errors.MessageError.
-struct Damaged : std::runtime_error {
-  using std::runtime_error::runtime_error;
+struct Damaged : InStep {
+  using InStep::InStep;
 };
 
 // Python sees a ValueError.
-struct ArgumentsDiffer : std::runtime_error {
-  using std::runtime_error::runtime_error;
+struct ArgumentsDiffer : InStep {
+  using InStep::InStep;
 };
 
 // The collectives that the schemes need. A result is valid until the next announce() or alltoall().

@@ -80,6 +80,7 @@ void LaneTransport::collect_in_node(SharedGroup& group) {
 void LaneTransport::exchange_among_leaders() {
   const int nodes = leaders_.size();
   const MPI_Comm comm = lane_.channel().comm;
+  const int tag = lane_.channel().tags.collective;
   for (int known = 1; known < nodes; known *= kRadix) {
     read_frames(known);
     const int ports = std::min<int>(kRadix, ceil_div(nodes, known));
@@ -88,11 +89,10 @@ void LaneTransport::exchange_among_leaders() {
     const auto slot = [&](int port) { return unused + room_for(known, port * known); };
     Transfer sends[kRadix], receives[kRadix];
     for (int port = 1; port < ports; ++port) {
-      sends[port].send(comm, leaders_.ranks[leaders_.after(-port * known)], kCollectiveTag,
-                       arrived_, bytes_before_[end_of(port) - port * known]);
-      receives[port].receive_up_to(comm, leaders_.ranks[leaders_.after(port * known)],
-                                   kCollectiveTag, slot(port),
-                                   room_for(port * known, end_of(port)));
+      sends[port].send(comm, leaders_.ranks[leaders_.after(-port * known)], tag, arrived_,
+                       bytes_before_[end_of(port) - port * known]);
+      receives[port].receive_up_to(comm, leaders_.ranks[leaders_.after(port * known)], tag,
+                                   slot(port), room_for(port * known, end_of(port)));
     }
     for (int port = 1; port < ports; ++port) {
       receives[port].wait(lane_.waiting());

@@ -29,7 +29,6 @@ class Buffer {
   std::size_t bytes_ = 0;
 };
 
-constexpr int kCollectiveTag = 7301;
 constexpr std::size_t kMaxMessage = 1 << 30;
 constexpr std::size_t kMaxWindow = 16;
 
@@ -39,10 +38,19 @@ struct MessageLimits {
   std::size_t max_count;      // elements of any message
 };
 
+// Their values come from paropt_hpc.comm.core._tags.
+struct Tags {
+  int collective = 0;
+  int barrier = 0;
+  int neighbors = 0;
+  int neighbor_bytes = 0;
+};
+
 struct Channel {
   MPI_Comm comm;
   Waiting& waiting;
   MessageLimits limits;
+  Tags tags;
   bool has_two_ranks = false;
   char* lent = nullptr;  // memory that is free while messages travel
   std::size_t lent_bytes = 0;
@@ -115,12 +123,14 @@ struct Pipeline {
         const Outgoing out = outgoing(sent);
         Transfer& send = sends[sent % open_sends];
         send.wait(channel.waiting);
-        if (out.bytes) send.send(channel.comm, out.rank, kCollectiveTag, out.data, out.bytes);
+        if (out.bytes)
+          send.send(channel.comm, out.rank, channel.tags.collective, out.data, out.bytes);
       }
       for (; expected < std::min(items, t + window); ++expected) {
         const Incoming in = incoming(expected);
         Transfer& receive = receives[expected % kMaxWindow];
-        if (in.bytes) receive.receive(channel.comm, in.rank, kCollectiveTag, in.data, in.bytes);
+        if (in.bytes)
+          receive.receive(channel.comm, in.rank, channel.tags.collective, in.data, in.bytes);
       }
       meanwhile(t);
       receives[t % kMaxWindow].wait(channel.waiting);

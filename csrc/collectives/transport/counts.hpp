@@ -14,7 +14,9 @@ struct Counts {
   std::uint64_t touched = 0;   // bytes that sums and copies have read and written
 };
 
-inline Counts& counts() {
+// A fiber may go on in another thread, so the compiler must not reuse the result of a call.
+__attribute__((noinline)) inline Counts& counts() {
+  asm volatile("");
   thread_local Counts of_thread;
   return of_thread;
 }

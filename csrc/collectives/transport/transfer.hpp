@@ -5,8 +5,8 @@
 
 #include <atomic>
 #include <cstddef>
-#include <cstdio>
 #include <string>
+#include <utility>
 
 #include "counts.hpp"
 #include "mpi_common.hpp"
@@ -21,22 +21,24 @@ inline std::atomic<int> transfers_left{0};
 class Transfer {
  public:
   Transfer() = default;
-  Transfer(const Transfer&) = delete;
-  Transfer& operator=(const Transfer&) = delete;
+  Transfer(Transfer&& other) noexcept { *this = other, other.request_ = MPI_REQUEST_NULL; }
   ~Transfer() {
-    if (request_ != MPI_REQUEST_NULL) give_up();
+    if (is_open()) give_up();
   }
 
-  // `bytes` fits an int.
-  void send(MPI_Comm comm, int to, int tag, const void* data, std::size_t bytes) {
-    comm_ = comm, peer_ = to, bytes_ = static_cast<int>(bytes), sends_ = true;
-    MPI_CHECK(MPI_Isend(data, static_cast<int>(bytes), MPI_BYTE, to, tag, comm, &request_));
-    counts().sent += bytes, counts().messages += 1;
+  // `bytes` fits an int, or else one element of `type` is the whole buffer.
+  void send(MPI_Comm comm, int to, int tag, const void* data, std::size_t bytes,
+            MPI_Datatype type = MPI_BYTE) {
+    peer_ = to, bytes_ = bytes, sends_ = true;
+    MPI_CHECK(MPI_Isend(data, count_of(type), type, to, tag, comm, &request_));
+    Counts& now = counts();
+    now.sent += bytes, now.messages += 1;
   }
 
-  void receive(MPI_Comm comm, int from, int tag, void* data, std::size_t bytes) {
-    comm_ = comm, peer_ = from, bytes_ = static_cast<int>(bytes), sends_ = false, exact_ = true;
-    MPI_CHECK(MPI_Irecv(data, bytes_, MPI_BYTE, from, tag, comm, &request_));
+  void receive(MPI_Comm comm, int from, int tag, void* data, std::size_t bytes,
+               MPI_Datatype type = MPI_BYTE) {
+    peer_ = from, bytes_ = bytes, sends_ = false, exact_ = true;
+    MPI_CHECK(MPI_Irecv(data, count_of(type), type, from, tag, comm, &request_));
   }
 
   // For a message that may be shorter; after wait(), bytes() is its length.
@@ -47,64 +49,72 @@ class Transfer {
 
   // Throws TimedOut, or std::runtime_error on an MPI error or a message of another length.
   void wait(Waiting& waiting) {
-    if (request_ == MPI_REQUEST_NULL) return;
+    if (!is_open()) return;
     MPI_Status status;
     waiting.peer = peer_;
-    if (!wait_for(waiting, &request_, &status, bytes_)) throw TimedOut(late(waiting.timeout));
-    waiting.peer = -1;
-    if (sends_) return;
-    int bytes = 0;
-    MPI_CHECK(MPI_Get_count(&status, MPI_BYTE, &bytes));
+    if (!wait_for(waiting, &request_, &status, bytes_)) throw TimedOut();
+    if (!sends_) accept(status);
+  }
+
+  // Whether it has ended; throws as wait() does.
+  bool test() {
+    if (!is_open()) return true;
+    MPI_Status status;
+    int ended = 0;
+    MPI_CHECK(MPI_Test(&request_, &ended, &status));
+    if (ended && !sends_) accept(status);
+    return ended;
+  }
+
+  // End an open transfer; true if it was a receive, and has taken no message. One that has begun
+  // to arrive cannot be cancelled, and never ends if its sender is gone.
+  bool give_up() {
+    int ended = 0, cancelled = 0;
+    MPI_Finalized(&ended);
+    if (!ended && !sends_) {
+      MPI_Cancel(&request_);
+      MPI_Status status;
+      const double patience = transfers_left ? 1e-3 : 1;  // then the buffers are kept anyway
+      for (const auto start = Clock::now(); !ended && seconds_since(start) < patience;) {
+        MPI_Test(&request_, &ended, &status);
+      }
+      if (ended) MPI_Test_cancelled(&status, &cancelled);
+    }
+    if (!ended) MPI_Request_free(&request_), ++transfers_left;
+    request_ = MPI_REQUEST_NULL;
+    return cancelled;
+  }
+
+  bool is_open() const { return request_ != MPI_REQUEST_NULL; }
+  bool sends() const { return sends_; }
+  int peer() const { return peer_; }
+  std::size_t bytes() const { return bytes_; }
+
+ private:
+  Transfer& operator=(const Transfer&) = default;
+
+  int count_of(MPI_Datatype type) const { return type == MPI_BYTE ? static_cast<int>(bytes_) : 1; }
+
+  void accept(const MPI_Status& status) {
+    int count = 0;
+    MPI_CHECK(MPI_Get_count(&status, MPI_BYTE, &count));
+    MPI_Count bytes = count;
+    if (count == MPI_UNDEFINED) MPI_CHECK(MPI_Get_elements_x(&status, MPI_BYTE, &bytes));
     peer_ = status.MPI_SOURCE;
     counts().received += bytes;
     if (!exact_) bytes_ = bytes;
-    if (bytes == bytes_) return;
+    if (static_cast<std::size_t>(bytes) == bytes_) return;
     throw std::runtime_error("rank " + std::to_string(peer_) + " sent " + std::to_string(bytes) +
                              " bytes where " + std::to_string(bytes_) +
                              " were expected; all ranks must pass the same size, dtype, "
                              "segment_bytes and max_count");
   }
 
-  MPI_Request request() const { return request_; }
-  int peer() const { return peer_; }
-  std::size_t bytes() const { return bytes_; }
-
- private:
-  std::string late(double timeout) const {
-    int rank = 0;
-    MPI_Comm_rank(comm_, &rank);
-    const std::string peer = "rank " + std::to_string(peer_);
-    const std::string fault = sends_                    ? peer + " did not receive a message from"
-                              : peer_ == MPI_ANY_SOURCE ? "no rank has sent to"
-                                                        : peer + " did not send to";
-    char rest[64];
-    std::snprintf(rest, sizeof rest, " rank %d within %g s", rank, timeout);
-    return fault + rest + "; raise PAROPT_TIMEOUT if it is only slow";
-  }
-
-  // A message that has begun to arrive cannot be cancelled, and never ends if its sender is gone.
-  // Once any transfer is left, the buffers are kept anyway.
-  void give_up() {
-    int ended = 0;
-    MPI_Finalized(&ended);
-    if (!ended && !sends_) {
-      MPI_Cancel(&request_);
-      const double patience = transfers_left ? 1e-3 : 1;
-      for (const auto start = Clock::now(); !ended && seconds_since(start) < patience;) {
-        MPI_Test(&request_, &ended, MPI_STATUS_IGNORE);
-      }
-    }
-    if (ended) return;
-    MPI_Request_free(&request_);
-    ++transfers_left;
-  }
-
   MPI_Request request_ = MPI_REQUEST_NULL;
-  MPI_Comm comm_;
-  int peer_;
-  int bytes_;
-  bool sends_;
-  bool exact_;
+  int peer_ = -1;
+  std::size_t bytes_ = 0;
+  bool sends_ = false;
+  bool exact_ = true;
 };
 
 }  // namespace paropt

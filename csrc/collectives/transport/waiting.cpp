@@ -21,11 +21,14 @@ constexpr double kEarned = 16;
 constexpr int kMaxIdlePolls = 8, kMaxIdlePollsBesideTraining = 3;
 constexpr double kSecondsPerByte = 1e-9;  // of a message in fragments, at most
 constexpr double kMaxInAdvance = 0.04;
-constexpr int kUnusedTag = 7300;
+// A longer gap between two polls means that the job was suspended, and counts as this much.
+constexpr double kMaxInterval = 0.1;
 
 void pause_core() {
 #if PAROPT_X86
   _mm_pause();
+#elif defined(__aarch64__)
+  asm volatile("isb" ::: "memory");  // `yield` takes no time on most cores
 #else
   std::this_thread::yield();
 #endif
@@ -42,6 +45,7 @@ long context_switches() {
 // first polls it moves slowly, so that a transfer without idle polls does not raise it.
 class IdlePolls {
  public:
+  // Take the duration of a poll into the estimate; return whether that poll was idle.
   bool include(double seconds) {
     constexpr double kMinWork = 4e-7, kRise = 2, kFall = 40;  // the last two per second
     const double known = seconds_, fall = first_ > 0 && first_-- ? 0.02 : kFall * seconds;
@@ -82,7 +86,7 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t byt
                       const Poll& poll) {
   const double in_advance =
       waiting.awake < kAwake ? 0 : std::min(kSecondsPerByte * bytes, kMaxInAdvance);
-  double awake = waiting.awake + in_advance, before = 0, looked = 0, moved = 0;
+  double awake = waiting.awake + in_advance, before = 0, looked = 0, moved = 0, running = 0;
   // This poll is not timed: after a sleep the caches are cold.
   for (bool done = false; !poll();) {
     const bool tired = awake < waiting.awake / 2;
@@ -93,12 +97,19 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t byt
     awake = std::max(0.0, awake - std::min(waited - before, kMaxSleep));
     awake = std::min(waiting.awake + in_advance, awake + kEarned * work);
     if (work > 0 && awake >= waiting.awake / 2) moved = waited;
+    running += std::min(waited - before, kMaxInterval);
     before = waited;
-    if (waiting.timeout > 0 && waited > waiting.timeout) return false;
-    if (waiting.cancelled.load(std::memory_order_relaxed)) return false;
-    if (waiting.look && waited > looked + kLookSeconds) {
+    if (waiting.timeout > 0 && running > waiting.timeout) {
+      // The ranks that wait for this one must not take it for the cause.
+      if (waiting.heartbeat) waiting.heartbeat->beat(waiting.peer, Clock::time_point::max());
+      return false;
+    }
+    if (waited > looked + kLookSeconds || (waiting.look_at_once && *waiting.look_at_once)) {
       looked = waited;
-      waiting.look();
+      const double allowed = waiting.awake;
+      if (waiting.heartbeat) waiting.heartbeat->beat(waiting.peer);
+      if (waiting.look) (*waiting.look)();
+      if (waiting.awake > allowed) awake = waiting.awake;  // a caller has taken over the wait
     }
     if (awake > 0) {
       sched_yield();
@@ -136,6 +147,10 @@ bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status, std::s
   return wait(waiting, 3, bytes, test, test);
 }
 
+bool wait_for(Waiting& waiting, const std::function<bool()>& test, std::size_t bytes) {
+  return wait(waiting, 3, bytes, test, test);
+}
+
 bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least) {
   const auto raised = [&] { return flag.load(std::memory_order_acquire) >= at_least; };
   // A few polls that cost less than reading the clock.
@@ -144,19 +159,15 @@ bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uin
   }
   return wait(waiting, 1, 0, raised, [&] {
     if (int found; !raised() && waiting.probed != MPI_COMM_NULL) {
-      MPI_Iprobe(0, kUnusedTag, waiting.probed, &found, MPI_STATUS_IGNORE);
+      MPI_Iprobe(0, waiting.unused_tag, waiting.probed, &found, MPI_STATUS_IGNORE);
     }
     return raised();
   });
 }
 
-bool make_progress(MPI_Request request) {
-  const auto poll = [=] {
-    int done = 0;
-    return MPI_Request_get_status(request, &done, MPI_STATUS_IGNORE) != MPI_SUCCESS || done;
-  };
+bool make_progress(const std::function<bool()>& test) {
   bool done = false;
-  while (poll_while_busy(poll, kMaxIdlePollsBesideTraining, &done) >= kLookSeconds) {
+  while (poll_while_busy(test, kMaxIdlePollsBesideTraining, &done) >= kLookSeconds) {
   }
   return done;
 }

@@ -13,19 +13,10 @@
 #include <chrono>
 #include <cstdint>
 #include <functional>
-#include <stdexcept>
+
+#include "errors.hpp"
 
 namespace paropt {
-
-// Python sees paropt_hpc.errors.CollectiveTimeout.
-struct TimedOut : std::runtime_error {
-  using std::runtime_error::runtime_error;
-};
-
-// Python sees paropt_hpc.errors.CollectiveMismatch.
-struct Mismatch : std::runtime_error {
-  using std::runtime_error::runtime_error;
-};
 
 using Clock = std::chrono::steady_clock;
 
@@ -44,26 +35,46 @@ constexpr double kLookSeconds = 0.005;
 constexpr double kAwake = 0.01;
 constexpr double kAwakeInBackground = 3e-4;
 
-// The limits of a wait, and the time of all waits so far. One per thread that waits.
-struct Waiting {
-  double timeout = 0;  // seconds; 0: none
-  int spins = kSpins;  // polls of memory before the core is yielded
-  double awake = kAwake;
-  double seconds = 0;                  // waited so far
-  int peer = -1;                       // the rank whose message is awaited now, if there is one
-  bool alone = true;                   // no other thread ran when the core was last yielded
-  std::atomic<bool> cancelled{false};  // set by another thread: the wait ends as on a timeout
-  std::function<void()> look;          // throws where waiting has become pointless; may be empty
-  // A wait for memory probes this, if it is set: the other rank may first need a pending message.
-  MPI_Comm probed = MPI_COMM_NULL;
+// What a rank in a long wait shows to the others of its node; see shared/board.hpp.
+struct Heartbeat {
+  std::atomic<int> peer;
+  std::atomic<Clock::rep> time;
+
+  void beat(int awaited, Clock::time_point now = Clock::now()) {
+    peer = awaited, time = now.time_since_epoch().count();
+  }
+  bool is_within(double seconds) const {
+    return seconds_since(Clock::time_point(Clock::duration(time))) < seconds;
+  }
 };
 
-// Both return false on the deadline.
+// The part of a wait that depends on the thread.
+struct Manner {
+  int spins = kSpins;  // polls of memory before the core is yielded
+  double awake = kAwake;
+  // A wait for memory probes this, if it is set: the other rank may first need a pending message.
+  MPI_Comm probed = MPI_COMM_NULL;
+  int unused_tag = 0;
+  // The rest may be null.
+  const std::function<void()>* look = nullptr;  // throws where waiting has become pointless
+  const std::atomic<int>* look_at_once = nullptr;
+  Heartbeat* heartbeat = nullptr;
+};
+
+// The limits of a wait, and the time of all waits so far. One thread uses it at a time.
+struct Waiting : Manner {
+  double timeout = 0;  // seconds, without those in which the process was stopped; 0: none
+  double seconds = 0;  // waited so far
+  int peer = -1;       // the rank that the current or last wait is for; negative for any
+  bool alone = true;   // no other thread ran when the core was last yielded
+};
+
+// All return false on the deadline. `bytes` are those of the message, which `test` asks MPI about.
 bool wait_for(Waiting& waiting, MPI_Request* request, MPI_Status* status, std::size_t bytes);
+bool wait_for(Waiting& waiting, const std::function<bool()>& test, std::size_t bytes);
 bool wait_for(Waiting& waiting, const std::atomic<std::uint64_t>& flag, std::uint64_t at_least);
 
-// Poll until the request is complete, which gives true, or until MPI has nothing to do. The request
-// stays active, so that its owner gets the status or the error.
-bool make_progress(MPI_Request request);
+// Poll until `test` gives true, or until MPI has nothing to do.
+bool make_progress(const std::function<bool()>& test);
 
 }  // namespace paropt

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,14 +14,14 @@ from paropt_hpc.comm.allreduce.library_reduce import (
     check_reduction,
     has_kernel,
 )
-from paropt_hpc.comm.allreduce.ring_allreduce import ring_volume, run_reference
+from paropt_hpc.comm.allreduce.ring_allreduce import ring_volume
 from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
 from paropt_hpc.comm.core.buffers import as_numbers, for_kernel, grown
-from paropt_hpc.comm.core.lanes import Progress
 from paropt_hpc.comm.core.request import Request
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.transport import GIVEN_UP, Transport
 from paropt_hpc.comm.network.cost_model import Choice
-from paropt_hpc.comm.network.pacing import PacedThread
+from paropt_hpc.comm.network.emulated_link import sleep_until
+from paropt_hpc.comm.network.pacing import _Thread
 from paropt_hpc.comm.transfers.data_movement import check_parts
 
 __all__ = ["DenseReducer"]
@@ -47,21 +46,21 @@ class DenseReducer:
     def __init__(self, transport: Transport, choice: Choice) -> None:
         self._transport = transport
         self._choice = choice
-        self._progress: Progress | None = None
+        self._paced: _Thread | None = None  # runs those in the background over an emulated link
         self._library = LibraryReducer(transport)
         self._whole = np.empty(0, dtype=np.uint8)  # scratch memory of reduce-scatters
         self._moving = 0.0  # start of the last reduction's transfer over an emulated link
-        if transport.lane is not None:
-            transport.lane.native.set_plan(choice.plan)
+        transport.endpoint.set_plans(choice.plan, choice.our_plan)
 
     def run(
         self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None = None
     ) -> None:
         """Reduce a buffer, in place or into `out`."""
         buffer, out, store = in_c_order(buffer, out)
-        reduction = self._begin("allreduce", buffer, op, algorithm, out)
-        sent = self._reduce(reduction)
-        self._finish("allreduce", reduction, *self._volume(reduction, sent))
+        reduction, detail = self._begin(buffer, op, algorithm, out)
+        with self._transport.collective("allreduce", detail):
+            volume = self._reduce(reduction)
+        self._finish("allreduce", reduction, *volume)
         store()
 
     def start(
@@ -70,26 +69,53 @@ class DenseReducer:
         """Begin to reduce a buffer; see :meth:`Communicator.iallreduce`."""
         transport = self._transport
         buffer, out, store = in_c_order(buffer, out)
-        reduction = self._begin("iallreduce", buffer, op, algorithm, out)
-        if not self._runs_in_background(reduction.algorithm):
-            sent = self._reduce(reduction)
-            self._finish("iallreduce", reduction, *self._volume(reduction, sent))
+        reduction, detail = self._begin(buffer, op, algorithm, out)
+        if algorithm == "auto" and transport.endpoint.can_start(ours := self._ours(reduction)):
+            reduction = reduction._replace(algorithm=ours)
+        starts = transport.endpoint.can_start(reduction.algorithm)
+        with transport.collective("iallreduce", detail):
+            outcome: Any = self._start(reduction) if starts else self._reduce(reduction)
+        if not starts:
+            self._finish("iallreduce", reduction, *outcome)
             store()
             return Request()
-        job = self._background().start(reduction.algorithm, reduction.source, reduction.target, op)
-        transport.leave()
-        seconds = time.perf_counter() - reduction.began
-        transport.traffic.record("iallreduce", 0, 0, seconds, begun=reduction.began)
+        transport.count_start("iallreduce", reduction.began)
 
         def wait() -> None:
             began = time.perf_counter()
-            sent = transport.natively(job.wait, transport.look)
-            waited = time.perf_counter() - began
-            volume = self._volume(reduction, sent)
-            transport.traffic.record("iallreduce", *volume, waited, waited, calls=0)
+            try:
+                request = outcome if transport.options.link is None else outcome.result()
+            except GIVEN_UP:
+                transport.fail()
+                raise
+            request.wait()
+            transport.count_wait("iallreduce", began, *request._volume)
             store()
 
-        return Request(job.done, wait)
+        return Request(outcome.done, wait)
+
+    def _ours(self, reduction: _Reduction) -> str:
+        """Return the algorithm of the background lane: the library's would block."""
+        return self._choice.ours(reduction.source.nbytes, narrow=_is_narrow(reduction.source))
+
+    def _start(self, reduction: _Reduction) -> Any:
+        """Return the native request; over an emulated link, a future of the finished one."""
+        _, source, target, op, algorithm = reduction
+        start, link = self._transport.entries.iallreduce, self._transport.options.link
+        if link is None:
+            return start(source, op, algorithm, target)
+
+        def paced() -> Any:
+            start(np.zeros(1), "sum", "recursive_doubling", None)._wait_in_background()
+            arrived, request = time.perf_counter(), start(source, op, algorithm, target)
+            request._wait_in_background()
+            sleep_until(
+                link.outgoing.occupy(self._choice.seconds(algorithm, source.nbytes), arrived)
+            )
+            return request
+
+        self._paced = self._paced or _Thread()
+        return self._paced.start(paced)
 
     def reduce_scatter(self, buffer: NDArray[Any], out: NDArray[Any], op: str) -> None:
         """Reduce a buffer and keep one part; see :meth:`Communicator.reduce_scatter`."""
@@ -102,65 +128,46 @@ class DenseReducer:
         place = check_parts(transport, ("out", out), ("buffer", buffer))
         source, out = for_kernel(source, op), for_kernel(out.reshape(-1), op)
         algorithm = self._chosen("auto", op, source)
-        transport.check_same_call("reduce_scatter", f"{op} of {source.size} {source.dtype}")
         reduction = _Reduction(began, source, source, op, algorithm)
         volume = 0 if algorithm.startswith("hierarchical") else source.nbytes - place.size
-        self._await_link()
-        if transport.lane is not None and algorithm != "mpi":
-            transport.entries.reduce_scatter(source, out, op)
-        else:
-            self._whole = grown(self._whole, source.nbytes)
-            whole = self._whole[: source.nbytes].view(source.dtype)
-            self._without_lane(reduction._replace(target=whole), gather=False)
-            begin = transport.rank * out.size
-            out[:] = whole[begin : begin + out.size]
-        if algorithm == "mpi":  # only its whole all-reduce has the promised bits
-            self._finish("reduce_scatter", reduction, *self._volume(reduction, 0))
+        with transport.collective("reduce_scatter", f"{op} of {source.size} {source.dtype}"):
+            if algorithm == "mpi":  # only its whole all-reduce has the promised bits
+                self._whole = grown(self._whole, source.nbytes)
+                whole = self._whole[: source.nbytes].view(source.dtype)
+                of_library = self._reduce(reduction._replace(target=whole))
+                out[:] = np.split(whole, transport.size)[transport.rank]
+            else:
+                self._await_link()
+                transport.entries.reduce_scatter(source, out, op)
+        if algorithm == "mpi":
+            self._finish("reduce_scatter", reduction, *of_library)
         else:
             way = algorithm if algorithm == "ring" else "halving_doubling"
             self._finish("reduce_scatter", reduction._replace(algorithm=way), volume, volume, 0.5)
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes of memory of the background thread and of scratch vectors."""
-        in_background = 0 if self._progress is None else self._progress.lane.memory()
-        return in_background + self._library.memory_bytes + self._whole.size
-
-    def set_timeout(self, seconds: float) -> None:
-        """Let reductions in the background wait that long for a rank; 0 for no limit; local."""
-        if self._progress is not None:
-            self._progress.lane.native.set_timeout(seconds)
+        """Bytes of memory of scratch vectors."""
+        return self._library.memory_bytes + self._whole.size
 
     def free(self) -> None:
-        """Finish the reductions in the background, then free their memory; collective.
-
-        After a failed collective it is local, and these reductions end with an error.
-        """
-        if self._progress is None:
-            return
-        self._progress.free(failed=self._transport.failed)
-        self._progress = None
+        """Finish the reductions over an emulated link; after a failure they end with an error."""
+        if self._paced is not None:
+            self._transport.endpoint.stop(self._transport.failed)
+            self._paced.stop()
 
     def _begin(
-        self,
-        operation: str,
-        buffer: NDArray[Any],
-        op: str,
-        algorithm: str,
-        out: NDArray[Any] | None,
-    ) -> _Reduction:
-        """Check the arguments, choose the algorithm, and compare the call with the other ranks."""
+        self, buffer: NDArray[Any], op: str, algorithm: str, out: NDArray[Any] | None
+    ) -> tuple[_Reduction, str]:
+        """Check the arguments and choose the algorithm; also return what checking mode compares."""
         began = self._transport.begin()
         source, target = _reducible(buffer, out, op)
-        chosen = self._chosen(algorithm, op, source)
-        self._transport.check_same_call(
-            operation, f"{op} of {source.size} {source.dtype}, {algorithm}"
-        )
-        return _Reduction(began, source, target, op, chosen)
+        reduction = _Reduction(began, source, target, op, self._chosen(algorithm, op, source))
+        return reduction, f"{op} of {source.size} {source.dtype}, {algorithm}"
 
     def _chosen(self, algorithm: str, op: str, source: NDArray[Any]) -> str:
         """Return the algorithm for `source`: ``"mpi"`` if there is no kernel of ours."""
-        chosen = self._choice.choose(algorithm, source.nbytes, narrow=source.itemsize == 2)
+        chosen = self._choice.choose(algorithm, source.nbytes, narrow=_is_narrow(source))
         if has_kernel(op, source.dtype):
             return chosen
         if algorithm not in ("auto", "mpi"):
@@ -170,35 +177,25 @@ class DenseReducer:
             )
         return "mpi"
 
-    def _reduce(self, reduction: _Reduction) -> int:
-        """Reduce in the foreground; return the bytes sent, without those of the MPI library."""
+    def _reduce(self, reduction: _Reduction) -> tuple[int, int]:
+        """Reduce in the foreground; return the bytes sent and received, if no message has them."""
         transport = self._transport
         _, source, target, op, algorithm = reduction
         self._await_link()
-        if transport.size > 1 and algorithm != "mpi" and transport.lane is not None:
-            reduce = transport.lane.native.allreduce
-            return int(transport.natively(reduce, algorithm, source, target, op))
-        return self._without_lane(reduction)
+        if algorithm == "mpi" and transport.size > 1:
+            target[:] = source
+            self._library.reduce(target, op)
+        else:
+            transport.entries.allreduce(source, op, algorithm, target)
+        if algorithm not in ("shared", "mpi") and transport.lane:
+            return 0, 0
+        return ring_volume(source.size, source.itemsize, transport.rank, transport.size)
 
     def _await_link(self) -> None:
         """Begin the transfer over an emulated link when all ranks have arrived."""
         if self._transport.options.link is not None:
             self._transport.barrier("allreduce")
             self._moving = time.perf_counter()
-
-    def _without_lane(self, reduction: _Reduction, *, gather: bool = True) -> int:
-        transport = self._transport
-        _, source, target, op, algorithm = reduction
-        if source is not target:
-            target[:] = source
-        if transport.size == 1:
-            return 0
-        if algorithm == "mpi":
-            self._library.reduce(target, op)
-            return 0
-        options, wait = transport.options, partial(transport.wait, "allreduce")
-        limits = min(options.segment_bytes, options.duplex_bytes), options.max_count
-        return run_reference(transport.mpi, target, op, *limits, wait, gather=gather)
 
     def _finish(
         self, operation: str, reduction: _Reduction, sent: int, received: int, share: float = 1.0
@@ -210,36 +207,9 @@ class DenseReducer:
             transfer = self._moving, share * seconds
         self._transport.finish(operation, reduction.began, sent, received, transfer)
 
-    def _volume(self, reduction: _Reduction, sent: int) -> tuple[int, int]:
-        """Return the bytes sent and received, counted as in `paropt_hpc.comm.Traffic`."""
-        transport, source = self._transport, reduction.source
-        volume = ring_volume(source.size, source.itemsize, transport.rank, transport.size)
-        if transport.size == 1 or reduction.algorithm in ("shared", "mpi"):
-            return volume
-        if reduction.algorithm == "ring":
-            return sent, volume[1] * sent // max(1, volume[0])
-        return sent, sent
 
-    def _runs_in_background(self, algorithm: str) -> bool:
-        if self._transport.size == 1 or self._transport.module is None or algorithm == "mpi":
-            return False
-        from mpi4py import MPI
-
-        return algorithm == "shared" or MPI.Query_thread() == MPI.THREAD_MULTIPLE
-
-    def _background(self) -> Progress:
-        """Return the background thread; the first call creates it, which is collective."""
-        if self._progress is None:
-            transport = self._transport
-            assert transport.module is not None
-            transport.barrier("iallreduce")
-            options = transport.options
-            paced = (
-                None if options.link is None else PacedThread(options.link, self._choice.seconds)
-            )
-            self._progress = Progress(transport.module, transport.mpi.Dup(), options, paced)
-            self._progress.lane.native.set_plan(self._choice.plan)
-        return self._progress
+def _is_narrow(vector: NDArray[Any]) -> bool:
+    return vector.itemsize == 2 and vector.dtype.kind not in "iu"
 
 
 def _reducible(

@@ -17,7 +17,7 @@ installations without the native module.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -27,6 +27,7 @@ from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core._array_order import in_c_order
 from paropt_hpc.comm.core._duplex import UNLIMITED, duplex_bytes
 from paropt_hpc.comm.core._spelling import op_name
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import DTYPES, as_numbers, for_kernel
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.reduce import add
@@ -43,10 +44,10 @@ DEFAULT_SEGMENT_BYTES = 1024 * 1024
 MAX_COUNT = 2**31 - 1
 """The largest count given to one MPI call; MPI's own counts are C ints."""
 
-_TAG = 7301
+_TAG = int(Tag.COLLECTIVE)
 
 Wait = Callable[..., None]
-"""Waits for a request; arguments: the request, a status to fill in, and other open requests."""
+"""Waits for a request; arguments: the request, its status, other open ones, and the other rank."""
 
 
 def ring_allreduce(
@@ -107,21 +108,15 @@ def ring_allreduce(
     duplex = duplex_bytes(comm) if comm.Get_size() > 2 else UNLIMITED
     if module is not None and comm.Get_size() > 1:
         limits = segment_bytes, duplex, max_count
-        lane = module.Lane(
-            comm.handle, [range(comm.Get_size())], None, limits, 0.0, "", False, None
-        )
-        sent = int(lane.allreduce("ring", flat, flat, op))
+        lane = module.Lane(comm.handle, [range(comm.Get_size())], None, limits, [_TAG] * 4)
+        sent = int(lane.ring(flat, op))
     else:
         sent = run_reference(comm, flat, op, min(segment_bytes, duplex), max_count)
     store()
     return sent
 
 
-def wait_for_ever(
-    request: MPI.Request,
-    status: MPI.Status | None = None,
-    others: Sequence[MPI.Request] = (),
-) -> None:
+def wait_for_ever(request: MPI.Request, status: MPI.Status | None, *_: object) -> None:
     """Wait for a request without a timeout."""
     request.Wait(status)
 
@@ -307,8 +302,8 @@ def _scatter(comm: MPI.Intracomm, chunks: list[NDArray[Any]], op: str, wait: Wai
         owner, source = (rank + step) % size, (rank - step) % size
         outgoing, incoming = chunks[owner].view(np.uint16), received.view(np.uint16)
         receive, send = comm.Irecv(incoming, source, _TAG), comm.Isend(outgoing, owner, _TAG)
-        wait(receive, status, [send])
-        wait(send)
+        wait(receive, status, [send], source)
+        wait(send, None, (), owner)
         _check_length(status, incoming)
         sent += outgoing.size
         _fold(op, wide, received.astype(np.float32))
@@ -352,16 +347,16 @@ def _walk(
         following = next(items, None)
         next_receive = expect(following)
         outgoing = flat[item.outgoing]
-        wait(sends[item.number % 2], None, [*sends, receive, next_receive])
+        wait(sends[item.number % 2], None, [*sends, receive, next_receive], right)
         if outgoing.size:
             sends[item.number % 2] = comm.Isend(outgoing, right, _TAG)
             sent += outgoing.size
-        wait(receive, status, [*sends, next_receive])
+        wait(receive, status, [*sends, next_receive], left)
         _check_length(status, place(item))
         arrived(item)
         item, receive = following, next_receive
     for send in sends:
-        wait(send, None, sends)
+        wait(send, None, sends, right)
     return sent
 
 

@@ -8,6 +8,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm.core.lanes import abandoned
 from paropt_hpc.comm.core.polling import drive_mpi
 from paropt_hpc.errors import CollectiveTimeout
@@ -25,11 +26,12 @@ def await_ranks(mpi_comm: "MPI.Intracomm", timeout: float) -> None:
     """
     seconds = max(timeout, _MIN_SECONDS) if timeout else math.inf
     request, deadline = mpi_comm.Ibarrier(), time.monotonic() + seconds
-    pause = 5e-5
+    pause, watch = 5e-5, Stopwatch()
     while not request.Test():
         if not drive_mpi():
             time.sleep(pause := min(1.03 * pause, 1e-3))
-        if time.monotonic() > deadline:
+        may_raise = watch.read() >= seconds  # a suspension must not end the job
+        if time.monotonic() > deadline and (may_raise or not is_in_pool()):
             text = (
                 f"not all {mpi_comm.Get_size()} ranks have made this call within {seconds:g} s; "
                 "to work on this rank alone, as under mpi4py.futures, pass comm=MPI.COMM_SELF; "

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
+
+import numpy as np
 
 from paropt_hpc.comm.core import native
 
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 UNLIMITED = 1 << 30
 _EAGER_LIMIT, _HEADER = 64 * 1024, 1024  # Open MPI's default for TCP, and room for its header
+_keys: list[int] = []
 _DEVICES = Path("/sys/class")
 
 
@@ -33,7 +35,8 @@ def duplex_bytes(comm: MPI.Intracomm) -> int:
         host = comm.Split_type(MPI.COMM_TYPE_SHARED)
         own = UNLIMITED if host.Get_size() == comm.Get_size() else _limit_between_hosts()
         host.Free()
-        comm.Set_attr(_key(), comm.allreduce(own, MPI.MIN))
+        comm.Allreduce(np.array(own), least := np.array(own), MPI.MIN)
+        comm.Set_attr(_key(), int(least))
     return int(comm.Get_attr(_key()) or UNLIMITED)
 
 
@@ -53,8 +56,9 @@ def _has_fabric() -> bool:
     return False
 
 
-@cache
 def _key() -> int:
     from mpi4py import MPI
 
-    return MPI.Comm.Create_keyval()
+    if not _keys:  # threads that come here at once must all get the same
+        _keys.append(MPI.Comm.Create_keyval())
+    return _keys[0]

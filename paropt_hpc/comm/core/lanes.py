@@ -1,7 +1,7 @@
-"""The native side of a communicator: its shared memory, its lanes, its progress thread.
+"""Makes the native endpoint of a communicator, with its shared memory and its two lanes.
 
-A lane (``csrc/collectives/lane/lane.hpp``) has its own communicators and memory. The caller uses
-one lane and the progress thread another, so that their reductions do not interfere.
+A lane (``csrc/collectives/lane/lane.hpp``) has its own tags and memory. Blocking collectives use
+one and `iallreduce` the other, so that they do not interfere.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 import atexit
 import warnings
 import weakref
-from collections import deque
 from collections.abc import Callable
+from functools import cache
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,35 +19,23 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core._duplex import UNLIMITED
+from paropt_hpc.comm.core._tags import Tag, last_tag
+from paropt_hpc.comm.core.buffers import host_array
+from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.network.emulated_link import EmulatedLink
-from paropt_hpc.comm.network.layout import Layout, lay_out, ranks_text
-from paropt_hpc.comm.network.pacing import PacedThread
+from paropt_hpc.comm.network.layout import Layout
+from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = [
-    "OPERATIONS",
-    "Lane",
-    "LaneOptions",
-    "Progress",
-    "abandon",
-    "abandoned",
-    "drain",
-    "warn_of_private_memory",
-]
+__all__ = ["OPERATIONS", "Lane", "LaneOptions", "abandoned", "drain", "warn_of_private_memory"]
 
 # Requests, buffers and lanes of failed collectives. They are kept, because MPI may still read and
 # write them, even after the communicator is freed.
 abandoned: list[Any] = []
 
-
-def abandon(module: ModuleType, *things: Any) -> None:
-    """Keep the arguments of a failed native collective if MPI still has messages of it."""
-    if module.transfers_left():
-        abandoned.extend(things)
-
-
+_endpoints: weakref.WeakSet[Any] = weakref.WeakSet()
 _warned: list[str] = []
 
 OPERATIONS = (
@@ -63,16 +51,19 @@ OPERATIONS = (
     "sparse_allreduce",
     "iallreduce",
     "allgather_bytes",
+    "alltoall_bytes",
+    "neighbor_exchange_bytes",
+    "send",
+    "recv",
+    "swap",
     "gather_scalars",
     "raise_on_all_ranks",
     "empty",
-    "neighbor_exchange_bytes",
-    "alltoall_bytes",
     "split",
     "free",
     "another collective",
 )
-"""Names of the operations in timeout texts; those with a native entry come first."""
+"""Names of the operations; the first are those of ``csrc/bindings/mpi_endpoint.hpp``."""
 
 
 class LaneOptions(NamedTuple):
@@ -92,158 +83,91 @@ class LaneOptions(NamedTuple):
         return min(self.max_count, self.duplex_bytes)
 
 
+class Hooks(NamedTuple):
+    """What the native endpoint needs from Python."""
+
+    owner: weakref.ref[Any]  # the transport; Python cannot collect a cycle through native code
+    as_array: Callable[[object], object]
+    warn: Callable[[str], None]
+    request: type
+    receive_request: type
+    mpi_ops: tuple[object, ...]  # in the order of the native operations
+    tags: tuple[int, int]  # the first and the last of the user's messages
+    swap_tag: int = Tag.SWAP
+    unused_tag: int = Tag.UNUSED
+
+
 class Lane:
-    """Communicators and memory of one thread; creation is collective over `comm`.
+    """The lane of blocking collectives, and the `endpoint` around it; creation is collective."""
 
-    Long waits call `look` repeatedly, which may raise. It is None for the lane of the background
-    thread; the caller that waits for this thread calls `look` itself.
-    """
+    def __init__(self, module: ModuleType, comm: MPI.Intracomm, layout: Layout, owner: Any) -> None:
+        self._comm, self._layout, options = comm, layout, owner.options
+        node = layout.node.handle, layout.members
+        limits = options.segment_bytes, options.duplex_bytes, options.max_count
 
-    def __init__(
-        self,
-        module: ModuleType,
-        comm: MPI.Intracomm,
-        options: LaneOptions,
-        look: Callable[[], None] | None = None,
-    ) -> None:
-        self.comm = comm
-        self.layout: Layout = lay_out(comm, options.node_size, options.leaders)
-        self.group = self._share(module)
-        self.native = module.Lane(
-            comm.handle,
-            self.layout.nodes,
-            self.group,
-            (options.segment_bytes, options.duplex_bytes, options.max_count),
-            options.timeout,
-            ranks_text(self.layout.elsewhere),
-            look is None,
-            look,
-        )
+        def lane(tag: Tag, group: Any) -> Any:
+            tags = tag, Tag.BARRIER, Tag.NEIGHBORS, Tag.NEIGHBOR_BYTES
+            return module.Lane(comm.handle, layout.nodes, group, limits, tags)
 
-    def _share(self, module: ModuleType) -> Any:
-        """Share memory inside each node; None on all nodes if it fails on one."""
-        group, fault, node = None, "", self.layout.node
-        try:
-            group = module.SharedGroup(node.handle, list(self.layout.members), list(OPERATIONS))
-        except MemoryError as error:
-            fault = str(error)
-        return None if self._any_fault(fault) else group
+        self.group = self._in_all_nodes(lambda: module.SharedGroup(*node, False))
+        self.native = lane(Tag.COLLECTIVE, self.group)
+        board = module.Board(*node, comm.Get_size(), OPERATIONS)
+        # The first `iallreduce` could not make it without waiting for the other ranks.
+        second = self.group and self._in_all_nodes(lambda: module.SharedGroup(*node, True))
+        hooks = Hooks(weakref.ref(owner), _as_array, warn_of_private_memory, *_constants(module))
+        self.endpoint = module.Endpoint(self.native, lane(Tag.IALLREDUCE, second), board, hooks)
+        _endpoints.add(self.endpoint)
 
     def empty(self, n: int, dtype: np.dtype[Any]) -> NDArray[Any]:
         """Return a vector of zeros in shared memory or, if that is too small, in private memory.
 
         Collective. Each rank frees its memory with the last view of its vector.
         """
-        array, fault = None, ""
-        try:
-            array = self.group.allocate(n, dtype)
-        except MemoryError as error:
-            fault = str(error)
-        self._any_fault(fault)
+        array = self._in_all_nodes(lambda: self.group.allocate(n, dtype))
         return np.zeros(n, dtype) if array is None else array
 
-    def _any_fault(self, fault: str) -> bool:
-        """Return whether `fault` is set on any rank, and warn on rank 0; collective."""
-        from mpi4py import MPI
-
-        fault = self.comm.allreduce(fault, MPI.MAX)  # the empty text is the smallest
-        if fault and self.comm.Get_rank() == 0:
-            warn_of_private_memory(fault)
-        return fault != ""
-
-    def memory(self) -> int:
-        """Return the bytes of memory allocated, without those of :meth:`empty`."""
-        return int(self.native.memory()) + (0 if self.group is None else int(self.group.memory()))
-
-    def free(self, *, failed: bool = False) -> None:
-        """Free the communicators; collective. The memory is freed with this object.
-
-        After a collective has `failed`, communicators with unfinished messages are kept.
-        """
-        if not failed or (len(self.layout.nodes) == 1 and not _keeps_all()):
-            self.layout.free()
-
-
-class Progress:
-    """A lane and the background thread that uses it; creation is collective.
-
-    Default for `thread`: the native progress thread.
-    """
-
-    def __init__(
-        self,
-        module: ModuleType,
-        comm: MPI.Intracomm,
-        options: LaneOptions,
-        thread: PacedThread | None = None,
-    ) -> None:
-        self.lane = Lane(module, comm, options)
-        self._module = module
-        self._sends = False  # whether a reduction has sent messages, not only used shared memory
-        self._thread = thread or module.ProgressThread()
-        # Arrays that the thread may still use, kept even if the caller drops them. Created after
-        # the thread, so that they are released after it.
-        self._running: deque[tuple[Any, NDArray[Any], NDArray[Any]]] = deque()
-        _working.add(self)
-
-    def start(self, algorithm: str, buffer: NDArray[Any], out: NDArray[Any], op: str) -> Any:
-        """Queue a reduction and return its job; the arrays are kept until it is done."""
-        self._sends = self._sends or algorithm != "shared"
-        job = self._thread.start(self.lane.native, algorithm, buffer, out, op)
-        while self._running and self._running[0][0].done():
-            ended = self._running.popleft()
-            if ended[0].failed():
-                abandon(self._module, ended)
-        self._running.append((job, buffer, out))
-        return job
+    def _in_all_nodes(self, share: Callable[[], Any]) -> Any:
+        """Share memory inside each node; if one cannot, warn on rank 0 and return None on all."""
+        shared, fault = None, ""
+        try:
+            shared = share()
+        except MemoryError as error:
+            fault = str(error)
+        self._comm.Allreduce(np.array(len(fault)), failed := np.array(0))
+        if failed and (faults := self._comm.gather(fault)):
+            warn_of_private_memory(max(faults))
+        return None if failed else shared
 
     def free(self, *, failed: bool = False) -> None:
-        """Finish all started reductions, then free the lane; collective.
-
-        After a collective has `failed` they end with an error instead; see `Lane.free`.
-        """
-        if failed:
-            self.cancel()
-        self._thread.stop()
-        self.lane.free(failed=failed)
-        if not failed or not (self._sends or _keeps_all()):
-            self.lane.comm.Free()
-        _working.discard(self)
-
-    def stop(self) -> None:
-        """Finish all started reductions, and end the thread."""
-        self._thread.stop()
-
-    def cancel(self) -> None:
-        """End all started reductions with an error, and end the thread; local."""
-        self.lane.native.cancel()
-        self.stop()
-        abandon(self._module, *self._running)
-        _working.discard(self)
+        """Free the node's communicator; collective. The memory is freed with this object."""
+        # Open MPI reuses its number, and aborts if a late message arrives for the new one.
+        if not failed or (len(self._layout.nodes) == 1 and not native.is_open_mpi()):
+            self._layout.free()
 
 
-_working: weakref.WeakSet[Progress] = weakref.WeakSet()
+@cache
+def _constants(module: ModuleType) -> tuple[type, type, tuple[object, ...], tuple[int, int]]:
+    from mpi4py import MPI
+
+    def natively(kind: type) -> type:
+        return type(kind.__name__, (module.Request, kind), {"__doc__": kind.__doc__})
+
+    ops = MPI.SUM, "mean", MPI.MIN, MPI.MAX
+    return natively(Request), natively(ReceiveRequest), ops, (Tag.FIRST_USER, last_tag())
 
 
-def drain() -> None:
+def _as_array(given: object) -> object:
+    on_host = getattr(given, "is_cpu", False) or not device.is_device(given)
+    return host_array(given, "buffer") if on_host else None
+
+
+def drain(*, cancel: bool = False) -> None:
     """Finish all background reductions of this process, before MPI is finalised; collective."""
-    for progress in list(_working):
-        progress.stop()
+    for endpoint in list(_endpoints):
+        endpoint.stop(cancel)
 
 
-@atexit.register
-def _cancel_all() -> None:
-    """Cancel background reductions at exit, so that none waits for a rank that is gone."""
-    for progress in list(_working):
-        progress.cancel()
-
-
-def _keeps_all() -> bool:
-    """Return whether a communicator must not be freed after a collective on it has failed.
-
-    Open MPI reuses its number, and aborts the process if a late message arrives for the new one.
-    """
-    return native.is_open_mpi()
+atexit.register(drain, cancel=True)  # none may wait for a rank that is gone
 
 
 def warn_of_private_memory(fault: str) -> None:

@@ -2,7 +2,7 @@
 
 An MPI library moves bytes only while it is called, so a rank cannot block. It yields the core
 between polls until nothing has moved for some milliseconds. Then it sleeps for a small share of the
-time since, up to 2 ms. So a long wait uses almost no processor time. Native waits do the same;
+time since, up to 2 ms. So a long wait uses almost no processor time. Native waits follow this rule;
 ``csrc/collectives/transport/waiting.cpp`` explains the constants.
 """
 
@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar
 
+from paropt_hpc._stopwatch import Stopwatch
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.errors import CollectiveTimeout
 
 __all__ = ["Testable", "poll", "wait_until"]
@@ -25,7 +27,7 @@ _AWAKE, _LOOK_SECONDS = 6e-3, 2e-3
 _SLEEP_SHARE, _MAX_SLEEP = 1 / 32, 2e-3
 _EARNED, _MIN_WORK, _MAX_WORK, _MAX_IDLE_POLLS = 16, 5e-7, 2e-4, 5
 _SECONDS_PER_BYTE, _MAX_IN_ADVANCE = 1e-9, 0.04
-_UNUSED_TAG = 7300
+_UNUSED_TAG = int(Tag.UNUSED)
 
 
 class _IdlePolls:
@@ -89,7 +91,7 @@ def poll(
     ----------
     ask : callable
     seconds : float
-        0 calls it once.
+        0 calls it once. Time in which the job is suspended does not count.
     look : callable, optional
         Called repeatedly during long waits; raises to end the wait, for instance if a rank failed.
     nbytes : int
@@ -101,8 +103,8 @@ def poll(
         if answer := ask():
             return answer
     most = _AWAKE + min(_SECONDS_PER_BYTE * nbytes, _MAX_IN_ADVANCE)
-    begun, awake, before, looked, moved = time.perf_counter(), most, 0.0, 0.0, 0.0
-    while (waited := time.perf_counter() - begun) < seconds:
+    watch, awake, before, looked, moved = Stopwatch(), most, 0.0, 0.0, 0.0
+    while (waited := watch.read()) < seconds:
         if look is not None and waited >= looked + _LOOK_SECONDS:
             looked = waited
             look()

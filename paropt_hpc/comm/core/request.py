@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
-__all__ = ["Request"]
+__all__ = ["ReceiveRequest", "Request"]
 
 
 class Request:
@@ -45,3 +46,23 @@ class Request:
         if self._wait is not None:
             self._wait()
             self._wait = None
+
+
+class ReceiveRequest(Request):
+    """The request of a receive; see :meth:`.Communicator.irecv`.
+
+    Attributes
+    ----------
+    source : int or None
+        The rank that has sent the message; None before it has arrived.
+    """
+
+    def __init__(self, message: Any, operation: str) -> None:
+        super().__init__(message.Test, partial(message.wait, operation))
+        self._message = message
+
+    @property
+    def source(self) -> int | None:
+        """The rank that has sent the message; None before it has arrived."""
+        source: int | None = self._message.source
+        return source

@@ -2,7 +2,6 @@
 
 import atexit
 import threading
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -10,14 +9,15 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.pacing import _Thread
-from paropt_hpc.comm.transfers._batch import Batch
+from paropt_hpc.comm.transfers.point_to_point import post
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
-_TAG, _OPERATION = 7311, "neighbor_exchange"
+_OPERATION = "neighbor_exchange"
 _POLL_SECONDS = 0.002
 _open: list["NeighborTransfer"] = []
 
@@ -44,10 +44,10 @@ class NeighborTransfer:
         began, own = transport.begin(), as_bytes(payload)
         self.transport = transport
         receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
-        self._batch = Batch(transport, _TAG, [(rank, own) for rank in targets], receives)
+        self._batch = post(transport, Tag.GOSSIP, [(rank, own) for rank in targets], receives)
         if counted:
             volume = counted * len(targets), counted * len(incoming)
-            transport.traffic.record(_OPERATION, *volume, time.perf_counter() - began, begun=began)
+            transport.count_start(_OPERATION, began, *volume)
         self._idle = Background(_POLL_SECONDS, transport.module)
         self._polling = threading.Lock()
         _open.append(self)
@@ -58,8 +58,9 @@ class NeighborTransfer:
     def wait(self) -> None:
         """Wait until all messages are sent and received, with the communicator's timeout."""
         self.stop_polling()
-        self._batch.wait(_OPERATION)
-        if self in _open:  # after a failure it stays, since MPI may still use its buffers
+        with self.transport.guard:
+            self._batch.wait(_OPERATION)
+        if self in _open:
             _open.remove(self)
 
     def stop_polling(self) -> None:

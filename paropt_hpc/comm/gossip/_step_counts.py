@@ -9,10 +9,11 @@ from collections import deque
 
 import numpy as np
 
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, RankFailed
 
-_TAG, _OPERATION = 7331, "the comparison of steps"
+_OPERATION = "the comparison of steps"
 
 
 class UnequalSteps(CollectiveMismatch, RankFailed):
@@ -40,11 +41,10 @@ class StepCounts:
         if transport.size == 1 or not transport.has_mpi:
             return
         transport.begin()
-        transport.announce(_OPERATION)
         own = np.array([index, self.begun[index]], np.int64)
-        sent = transport.mpi.Isend(own, (transport.rank + 1) % transport.size, _TAG)
-        transport.complete([self, sent], _OPERATION)
-        transport.leave()
+        with transport.announce(_OPERATION):
+            sent = transport.mpi.Isend(own, (transport.rank + 1) % transport.size, Tag.STEP_COUNT)
+            transport.complete([self, sent], _OPERATION, self._previous)
         index, steps = self._arrived.popleft()
         if steps != self.begun[index]:
             self._give_up(index, steps)
@@ -58,7 +58,7 @@ class StepCounts:
 
     def Test(self) -> bool:
         """Return whether a number has arrived, as a request does."""
-        if (message := self._transport.mpi.Improbe(self._previous, _TAG)) is not None:
+        if (message := self._transport.mpi.Improbe(self._previous, Tag.STEP_COUNT)) is not None:
             message.Recv(numbers := np.empty(2, np.int64))
             self._arrived.append(numbers.tolist())
         return bool(self._arrived)

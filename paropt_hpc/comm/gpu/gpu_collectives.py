@@ -33,17 +33,15 @@ def allreduce(
     began = transport.begin()
     source, target = pair_on_gpu(buffer, out)
     check_op(op, source.dtype)
-    transport.check_same_call(
-        "allreduce", f"{op} of {source.size} {source.dtype} on a GPU, {algorithm}"
-    )
-    reduce = _resident(transport, source, op, algorithm)
+    detail = f"{op} of {source.size} {source.dtype} on a GPU, {algorithm}"
+    with transport.collective("allreduce", detail):
+        reduce = _resident(transport, source, op, algorithm)
+        if reduce is not None and source.size:
+            _copy(source, target)
+            reduce(transport, buffer if out is None else out, op)
     if reduce is None:
-        transport.leave()
         _through_host(transport, source, target, on_host)
         return
-    if source.size:
-        _copy(source, target)
-        reduce(transport, buffer if out is None else out, op)
     volume = ring_volume(source.size, source.dtype.itemsize, transport.rank, transport.size)
     transport.finish("allreduce", began, *volume)
 

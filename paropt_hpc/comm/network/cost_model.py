@@ -256,10 +256,21 @@ class Choice:
         self._check(algorithm)
         return algorithm
 
-    def ours(self, nbytes: int) -> str:
+    @property
+    def our_plan(self) -> list[SizeRange]:
+        """The plan without ``"mpi"``, whose bits may differ between ranks, and which blocks."""
+        limits = sorted({one.limit for one in (*self.plan, *self._modelled)})
+        return list(map(self._our_range, limits))
+
+    def _our_range(self, nbytes: int) -> SizeRange:
+        found = _range_of(self.plan, nbytes)
+        ours = _range_of(self._modelled, nbytes) if found.algorithm == "mpi" else found
+        return ours._replace(limit=nbytes)
+
+    def ours(self, nbytes: int, *, narrow: bool = False) -> str:
         """Return the fastest of our algorithms, which give the same bits on all ranks."""
-        chosen = self.choose("auto", nbytes)
-        return _range_of(self._modelled, nbytes).algorithm if chosen == "mpi" else chosen
+        chosen = self.choose("auto", nbytes, narrow=narrow)
+        return self._our_range(nbytes).algorithm if chosen == "mpi" else chosen
 
     def predicted(self, nbytes: int) -> tuple[Link, float]:
         """Return the link, and the predicted seconds of our dense all-reduce of `nbytes`.

@@ -21,7 +21,6 @@ class Layout:
     nodes: tuple[tuple[int, ...], ...]  # the ranks of every node
     largest: int  # largest number of ranks on a node
     leaders: int  # per node
-    elsewhere: tuple[int, ...]  # the ranks of other nodes
 
     @property
     def size(self) -> int:
@@ -65,15 +64,7 @@ def lay_out(comm: MPI.Intracomm, node_size: int | None = None, leaders: int = 1)
         by_first.setdefault(first, []).append(rank)
     nodes = tuple(map(tuple, by_first.values()))
     leaders = min(leaders, *map(len, nodes))
-    return Layout(
-        node,
-        members,
-        node.Get_rank(),
-        nodes,
-        max(map(len, nodes)),
-        leaders,
-        tuple(sorted(set(range(comm.Get_size())) - set(members))),
-    )
+    return Layout(node, members, node.Get_rank(), nodes, max(map(len, nodes)), leaders)
 
 
 def ranks_text(ranks: tuple[int, ...]) -> str:

@@ -1,4 +1,4 @@
-"""Background reductions and messages over an emulated link."""
+"""Messages over an emulated link."""
 
 from __future__ import annotations
 
@@ -10,17 +10,12 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-from numpy.typing import NDArray
-
 from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-__all__ = ["DelayedSend", "PacedThread", "send_over"]
-
-_LOOK_SECONDS = 0.1
+__all__ = ["DelayedSend", "send_over"]
 
 
 class _Thread:
@@ -52,61 +47,6 @@ class _Thread:
             del started, ended, call  # releases their buffers
 
 
-class _Job:
-    """An unfinished reduction, with the interface of the native job."""
-
-    def __init__(self, ended: futures.Future[int]) -> None:
-        self._ended = ended
-
-    def done(self) -> bool:
-        return self._ended.done()
-
-    def failed(self) -> bool:
-        return self._ended.done() and self._ended.exception() is not None
-
-    def wait(self, look: Callable[[], None]) -> int:
-        while not futures.wait([self._ended], _LOOK_SECONDS).done:
-            look()
-        return self._ended.result()
-
-
-class PacedThread:
-    """Replaces the native progress thread; its reductions take the time of an emulated link.
-
-    Parameters
-    ----------
-    link : EmulatedLink
-    seconds : callable
-        Predicts the seconds of a reduction over the link, from its algorithm and its bytes.
-    """
-
-    def __init__(self, link: EmulatedLink, seconds: Callable[[str, int], float]) -> None:
-        self._link = link
-        self._seconds = seconds
-        self._thread = _Thread()
-
-    def start(
-        self, lane: Any, algorithm: str, buffer: NDArray[Any], out: NDArray[Any], op: str
-    ) -> _Job:
-        """Queue a reduction."""
-        reduce = functools.partial(self._reduce, lane, algorithm, buffer, out, op)
-        return _Job(self._thread.start(reduce))
-
-    def stop(self) -> None:
-        """Finish all started calls, and end the thread."""
-        self._thread.stop()
-
-    def _reduce(
-        self, lane: Any, algorithm: str, buffer: NDArray[Any], out: NDArray[Any], op: str
-    ) -> int:
-        nothing = np.zeros(1, np.float32)
-        lane.allreduce("recursive_doubling", nothing, nothing, "sum")  # wait for all ranks
-        begun = time.perf_counter()
-        sent = int(lane.allreduce(algorithm, buffer, out, op))
-        sleep_until(self._link.outgoing.occupy(self._seconds(algorithm, buffer.nbytes), begun))
-        return sent
-
-
 class DelayedSend:
     """A message that is sent by MPI after its time on an emulated link; tested like a request."""
 
@@ -117,8 +57,8 @@ class DelayedSend:
         """Return whether the buffer may be used again."""
         return self._begun.done() and self._begun.result().Test(status)
 
-    def posted(self, seconds: float) -> MPI.Request | None:
-        """Return MPI's request, if the message passes the link within some seconds."""
+    def posted(self, seconds: float) -> Any:
+        """Return the request, if the message passes the link within some seconds."""
         return self._begun.result() if futures.wait([self._begun], seconds).done else None
 
 

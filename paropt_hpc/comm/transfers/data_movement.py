@@ -6,9 +6,9 @@ itself is copied without MPI.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -16,15 +16,9 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
 from paropt_hpc.comm.core.buffers import as_bytes, host_array
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.transfers.point_to_point import bytes_of, post_receive, post_send
 from paropt_hpc.errors import CollectiveMismatch, on_every_rank
 
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
 __all__ = ["allgather", "alltoall", "broadcast", "check_parts", "check_root", "gather", "scatter"]
-
-_TAG = 7308
 
 Bytes = NDArray[np.uint8]
 
@@ -34,18 +28,9 @@ def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> 
     began = transport.begin()
     buffer, out = in_memory_order(buffer, out)
     own, result = as_bytes(buffer, writable=False), as_bytes(out, "out")
-    place = check_parts(transport, ("buffer", buffer), ("out", out))
-    transport.check_same_call("allgather", f"{buffer.size} {buffer.dtype} of each rank")
-    if transport.lane is not None:
+    check_parts(transport, ("buffer", buffer), ("out", out))
+    with transport.collective("allgather", f"{buffer.size} {buffer.dtype} of each rank"):
         transport.entries.allgather(own, result, None)
-    else:
-        _copy(own, place)
-        _by_library(
-            transport,
-            "allgather",
-            own.size,
-            lambda kind: transport.mpi.Iallgather(_in_place(), [result, kind]),
-        )
     transport.finish("allgather", began, *2 * (own.size * (transport.size - 1),))
 
 
@@ -59,9 +44,8 @@ def broadcast(transport: Transport, buffer: NDArray[Any], root: int = 0) -> None
         buffer = np.ascontiguousarray(buffer)
     flat = as_bytes(buffer, writable=transport.rank != root)
     check_root(transport, root)
-    transport.check_same_call("broadcast", f"{flat.size} bytes from {root}")
-    if transport.size > 1:
-        transport.broadcast(flat, root, "broadcast")
+    with transport.collective("broadcast", f"{flat.size} bytes from {root}"):
+        transport.entries.broadcast(flat, root)
     if store is not None:
         store()
     volume = (flat.size * (transport.size - 1), 0) if transport.rank == root else (0, flat.size)
@@ -79,21 +63,10 @@ def gather(
     if transport.rank == root:
         buffer, out = in_memory_order(buffer, out)
         result = as_bytes(out, "out")
-        place = check_parts(transport, ("buffer", buffer), ("out", out))
+        check_parts(transport, ("buffer", buffer), ("out", out))
         sent, received = 0, result.size - own.size
-    transport.check_same_call("gather", f"{buffer.size} {buffer.dtype} of each rank to {root}")
-
-    def begin(kind: MPI.Datatype) -> MPI.Request:
-        if result is None:
-            return transport.mpi.Igather([own, kind], None, root)
-        return transport.mpi.Igather(_in_place(), [result, kind], root)
-
-    if transport.lane is not None:
+    with transport.collective("gather", f"{buffer.size} {buffer.dtype} of each rank to {root}"):
         transport.entries.gather(own, result, root)
-    else:
-        if result is not None:
-            _copy(own, place)
-        _by_library(transport, "gather", own.size, begin)
     transport.finish("gather", began, sent, received)
 
 
@@ -108,21 +81,10 @@ def scatter(
     if transport.rank == root:
         buffer, out = in_memory_order(buffer, out)
         whole = as_bytes(buffer, writable=False)
-        place = check_parts(transport, ("out", out), ("buffer", buffer))
+        check_parts(transport, ("out", out), ("buffer", buffer))
         sent, received = whole.size - result.size, 0
-    transport.check_same_call("scatter", f"{out.size} {out.dtype} to each rank from {root}")
-
-    def begin(kind: MPI.Datatype) -> MPI.Request:
-        if whole is None:
-            return transport.mpi.Iscatter(None, [result, kind], root)
-        return transport.mpi.Iscatter([whole, kind], _in_place(), root)
-
-    if transport.lane is not None:
+    with transport.collective("scatter", f"{out.size} {out.dtype} to each rank from {root}"):
         transport.entries.scatter(whole, result, root)
-    else:
-        if whole is not None:
-            _copy(place, result)
-        _by_library(transport, "scatter", result.size, begin)
     transport.finish("scatter", began, sent, received)
 
 
@@ -148,14 +110,10 @@ def alltoall(
             f"send_counts[{mine}] and recv_counts[{mine}] must be equal on rank {mine}, got "
             f"{outgoing[mine].size // buffer.itemsize} and {incoming[mine].size // out.itemsize}"
         )
-    transport.check_same_call("alltoall", str(buffer.dtype))
-    _compare_counts(transport, outgoing, incoming)
-    if transport.lane is not None:
-        counts = (list(map(len, parts)) for parts in (outgoing, incoming))
-        transport.call(transport.entries.alltoall, "alltoall", own, result, *counts)
-    else:
-        _copy(outgoing[mine], incoming[mine])
-        transport.complete(_swap(transport, outgoing, incoming), "alltoall")
+    counts = (list(map(len, parts)) for parts in (outgoing, incoming))
+    with transport.collective("alltoall", str(buffer.dtype)):
+        _compare_counts(transport, outgoing, incoming)
+        transport.entries.alltoall(own, result, *counts)
     sent, received = (sum(map(len, parts)) - len(parts[mine]) for parts in (outgoing, incoming))
     transport.finish("alltoall", began, sent, received)
 
@@ -199,33 +157,10 @@ def check_root(transport: Transport, root: int) -> None:
         raise ValueError(f"root must be in [0, {transport.size}), got {root}")
 
 
-def _in_place() -> Any:
-    """Return ``MPI.IN_PLACE``; imported late, since one rank runs without an MPI library."""
-    from mpi4py import MPI
-
-    return MPI.IN_PLACE
-
-
-def _by_library(
-    transport: Transport, operation: str, nbytes: int, begin: Callable[[Any], MPI.Request]
-) -> None:
-    """Run a collective of the MPI library; `begin` starts it with a datatype for `nbytes`."""
-    if transport.size == 1:
-        return
-    with bytes_of(nbytes, transport.options.max_count) as kind:
-        request = begin(kind)
-    transport.complete([request], operation)
-
-
 def _check_dtypes(first: tuple[str, NDArray[Any]], second: tuple[str, NDArray[Any]]) -> None:
     (name, array), (other_name, other) = first, second
     if array.dtype != other.dtype:
         raise TypeError(f"{other_name} must be {array.dtype} like {name}, got {other.dtype}")
-
-
-def _copy(source: Bytes, target: Bytes) -> None:
-    if source.ctypes.data != target.ctypes.data:
-        target[:] = source
 
 
 def _cut(
@@ -254,21 +189,13 @@ def _compare_counts(transport: Transport, outgoing: list[Bytes], incoming: list[
     if not transport.checks:
         return
     own = np.array([[part.size for part in parts] for parts in (outgoing, incoming)])
-    gathered = transport.gather_to_check(own.reshape(-1), "alltoall").reshape(-1, 2, transport.size)
+    gathered = transport.gather_to_check(own.reshape(-1)).reshape(-1, 2, transport.size)
     sent, expected = gathered[:, 0], gathered[:, 1].T
     if (sent != expected).any():
         source, target = np.argwhere(sent != expected)[0]
-        transport.leave()
         raise on_every_rank(
             CollectiveMismatch(
                 f"rank {source} sends {sent[source, target]} bytes to rank {target}, which expects "
                 f"{expected[source, target]}; send_counts and recv_counts must match"
             )
         )
-
-
-def _swap(transport: Transport, outgoing: list[Bytes], incoming: list[Bytes]) -> list[MPI.Request]:
-    """Begin to send and receive the parts of all other ranks; the order differs between ranks."""
-    others = [(transport.rank + step) % transport.size for step in range(1, transport.size)]
-    receives = [post_receive(transport, incoming[rank], rank, _TAG) for rank in reversed(others)]
-    return receives + [post_send(transport, outgoing[rank], rank, _TAG) for rank in others]

@@ -19,26 +19,12 @@ import torch.distributed as dist
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import _private, tested
-from paropt_hpc.torch.backend import overloads, work
+from paropt_hpc.torch.backend import _requests, overloads, work
 from paropt_hpc.torch.backend.arrays import as_array, as_bytes, in_place
 from paropt_hpc.torch.backend.other_devices import OtherDevices
 
 __all__ = ["ParoptProcessGroup", "paropt_group"]
 
-# Keyed by hash, which is faster to get than the member of torch's enumeration.
-_OPERATIONS = {
-    hash(getattr(dist.ReduceOp, theirs)): ours
-    for theirs, ours in {
-        "SUM": "sum",
-        "AVG": "mean",
-        "MIN": "min",
-        "MAX": "max",
-        "PRODUCT": "prod",
-        "BAND": "and",
-        "BOR": "or",
-        "BXOR": "xor",
-    }.items()
-}
 _DONE = work.Done([])
 _beside: weakref.WeakKeyDictionary[dist.ProcessGroup, ParoptProcessGroup] = (
     weakref.WeakKeyDictionary()
@@ -50,10 +36,10 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
     """Turn a blocking collective into a method with torch's interface.
 
     Its first argument holds the tensors of the result, its last one torch's options. Unless these
-    have ``asyncOp = False``, it runs on the group's thread. Tensors of other devices go to the
+    have ``asyncOp = False``, it is only started. Tensors of other devices go to the
     backend of their device, by `name` or that of the function. It takes all of torch's overloads.
     """
-    name = name or operation.__name__
+    name, start = name or operation.__name__, _requests.STARTS.get(operation.__name__)
 
     @functools.wraps(operation)
     def method(self: ParoptProcessGroup, *arguments: Any, **named: Any) -> work.Work:
@@ -67,7 +53,10 @@ def _collective(operation: Callable[..., None], name: str = "") -> Callable[...,
             other: work.Work = getattr(self.elsewhere(tensor.device), name)(*arguments)
             return other
         if getattr(arguments[-1], "asyncOp", True):
-            return self.sequence.start(functools.partial(operation, self, *arguments), result)
+            posted = self.sequence.post(self.comm, start, arguments, result) if start else None
+            return posted or self.sequence.start(
+                functools.partial(operation, self, *arguments), result
+            )
         self.sequence.run(operation, self, *arguments)
         return _DONE  # torch only waits for it
 
@@ -274,7 +263,8 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
     ) -> work.Work:
         """Wait until every rank has called this, as long as the group's timeout allows."""
         if timeout is not None or isinstance(opts, timedelta) or (opts and opts.asyncOp):
-            return self.sequence.start(self.comm.barrier, [])
+            posted = self.sequence.post(self.comm, _requests.barrier, (), [])
+            return posted or self.sequence.start(self.comm.barrier, [])
         self.sequence.run(self.comm.barrier)
         return work.Done([])
 
@@ -342,11 +332,14 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         if operation != "sum":
             raise RuntimeError(f"sparse tensors can only be summed, got {operation}")
         own = tensor.detach().coalesce()
-        indices = [m.copy() for m in self.comm.allgather_bytes(as_bytes(own.indices()))]
+        # The number of entries travels with the indices, since these and the values may be empty.
+        head = torch.cat([torch.tensor(own.values().shape[:1]), own.indices().reshape(-1)])
+        heads = self.comm.allgather_bytes(as_bytes(head))
         values = self.comm.allgather_bytes(as_bytes(own.values().contiguous()))
         total = torch.zeros_like(own)
-        for at, entries in zip(indices, values, strict=True):
-            places = torch.from_numpy(at).view(torch.int64).view(own.sparse_dim(), -1)
+        for message, entries in zip(heads, values, strict=True):
+            head = torch.from_numpy(message.view(np.int64))
+            places = head[1:].view(own.sparse_dim(), int(head[0]))
             numbers = own.values().new_empty((places.shape[1], *own.values().shape[1:]))
             _write(numbers, entries)
             total = total + torch.sparse_coo_tensor(places, numbers, own.shape)
@@ -465,7 +458,7 @@ def paropt_group(group: dist.ProcessGroup | None = None) -> ParoptProcessGroup:
 def _operation(options: Any) -> str:
     if options is None:
         return "sum"
-    operation = _OPERATIONS.get(hash(options.reduceOp))
+    operation = _requests.OPERATIONS.get(hash(options.reduceOp))
     if operation is None:
         raise RuntimeError(
             f"the backend paropt has no {options.reduceOp}; scale the tensor, then use SUM"

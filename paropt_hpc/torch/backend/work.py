@@ -1,8 +1,8 @@
-"""The results of collectives, and the thread that runs the asynchronous ones of a group.
+"""The results of collectives, and the order in which a group runs its asynchronous ones.
 
-If the caller ran them itself, it could wait for a rank that waits for it in another collective, and
-DDP could not overlap communication with computation. All collectives of a group run in the order of
-the calls: a blocking one waits until the thread is idle.
+Most are native requests. A thread of Python runs those that must pack tensors first, and the
+callbacks of futures. All collectives of a group run in the order of the calls: a blocking one waits
+for all that were started before it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ import enum
 import functools
 import queue
 import threading
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -20,6 +22,8 @@ import torch
 from torch.distributed import DistBackendError
 from torch.futures import Future
 
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core._entries import NO_ENTRIES
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.kernels.backend import native_module
@@ -28,7 +32,7 @@ from paropt_hpc.torch._private import MessageMethods, Work
 __all__ = ["Done", "Message", "Sequence", "Started", "Threads", "Work", "as_torch"]
 
 _NO_LIMIT = timedelta(0)
-_YIELD = 0.1  # seconds that a caller waits for a thread on the same core
+_YIELD = 0.1  # seconds for which `get_future` leaves a shared core to the collective
 
 
 def as_torch(error: Exception) -> Exception:
@@ -76,6 +80,8 @@ class Done(Work):
 
 class Started(Work):
     """A collective that runs on the group's thread."""
+
+    _shares_core = False
 
     def __init__(self, call: Callable[[], None], result: Any) -> None:
         super().__init__()
@@ -137,6 +143,8 @@ class Started(Work):
 
     def get_future(self) -> Future:
         """Return a future with the same result or error."""
+        if self._shares_core:
+            self.ends_within(_YIELD)
         # C++ sees an error that a callback raises, but not one from Future.set_exception.
         return self._ended.then(self._outcome)
 
@@ -144,6 +152,59 @@ class Started(Work):
         if self._error is not None:
             raise self._error
         return self._result
+
+
+class _Posted(Work):
+    """A collective that is a native request; `Sequence.post` sets the attributes."""
+
+    _sequence: Sequence
+    _request: Any
+    _result: Any
+    _futures: list[Future]  # that are not complete yet
+
+    def wait(self, timeout: timedelta = _NO_LIMIT) -> bool:
+        """Wait for the end; raise the error of the collective, if any."""
+        if timeout and not poll(self.is_completed, timeout.total_seconds()):
+            raise DistBackendError(f"paropt: timeout of {timeout} while waiting for a collective")
+        try:
+            self._request.wait()
+        except (CollectiveTimeout, RankFailed) as error:
+            raise as_torch(error) from error
+        return True
+
+    def is_completed(self) -> bool:
+        """Return whether it has ended, or a rank has failed."""
+        return self._request.done() or self._sequence.has_lost_a_rank()
+
+    def is_success(self) -> bool:
+        """Return whether it has ended without an error."""
+        return self.is_completed() and self.exception() is None
+
+    def exception(self) -> Exception | None:
+        """Return the error of the collective; None if there is none yet."""
+        try:
+            if self.is_completed():
+                self.wait()
+        except Exception as error:
+            return error
+        return None
+
+    def result(self) -> Any:
+        """Return the tensors that are written."""
+        return self._result
+
+    def get_future(self) -> Future:
+        """Return a future with the same result or error."""
+        future = (ended := Future()).then(lambda _: self.wait() and self._result)
+        self._futures.append(ended)
+        _complete(self._futures) if self._request.done() else self._sequence.follow()
+        return future
+
+
+def _complete(futures: list[Future]) -> None:
+    with suppress(IndexError):  # another thread may take the last one
+        while futures:
+            futures.pop(0).set_result(None)
 
 
 class Threads(enum.Enum):
@@ -169,11 +230,18 @@ class Sequence:
         self._thread: threading.Thread | None = None
         self._begun = 0  # written by callers
         self._ended = 0  # written by the thread
+        # Native requests with their futures. They precede all jobs, and belong to the thread while
+        # it has any.
+        self._posted: deque[tuple[Any, list[Future]]] = deque()
+        self._transport: Any = None  # of these
 
     def run(self, call: Callable[..., None], *arguments: Any) -> None:
         """Run a collective, after all that were started before it."""
-        if self._begun == self._ended or self._on_thread():
+        is_idle = self._begun == self._ended and (not self._posted or self._posted[-1][0].done())
+        if is_idle or self._threads is Threads.NONE or self._on_thread():
             try:
+                if self._posted:
+                    self._finish_posted()
                 call(*arguments)
             except (CollectiveTimeout, RankFailed) as error:
                 raise as_torch(error) from error
@@ -188,17 +256,62 @@ class Sequence:
             self.run(call)
             return Done(result)
         work = self._put(Started(call, result))
-        if self._threads is Threads.SHARED_CORE:
-            work.ends_within(_YIELD)
+        work._shares_core = self._threads is Threads.SHARED_CORE
         return work
+
+    def post(
+        self, comm: Communicator, start: Callable[..., Any], arguments: Any, result: Any
+    ) -> Work | None:
+        """Start a native request, unless `start` declines or a job of the thread comes first."""
+        if self._begun != self._ended or comm._fast is NO_ENTRIES:
+            return None
+        if self._transport is None:
+            self._transport = comm._transport
+            atexit.register(self.stop)  # other ranks may wait for these collectives
+        if (request := start(self._transport.deferred, *arguments)) is None:
+            return None
+        work, posted = _Posted(), self._posted
+        work._sequence, work._request, work._result, work._futures = self, request, result, []
+        while posted and posted[0][0]._has_succeeded():
+            posted.popleft()
+        posted.append((request, work._futures))
+        return work
+
+    def follow(self) -> None:
+        """Let the thread wait for the native requests, and run the callbacks of their futures."""
+        work = self.start(lambda: None, None)
+        if isinstance(work, Started) and work._shares_core:
+            work.ends_within(_YIELD)
+
+    def has_lost_a_rank(self) -> bool:
+        """Return whether a rank has failed, so that the native requests cannot end."""
+        try:
+            self._transport.look()
+        except RankFailed:
+            return True
+        return False
 
     def stop(self) -> None:
         """Finish all started collectives, and end the thread."""
-        if self._thread is not None and not self._on_thread():
+        if self._on_thread():
+            return
+        if self._thread is not None:
             self._jobs.put(None)
             self._thread.join()
             self._thread = None
-            atexit.unregister(self.stop)
+        self._finish_posted()
+        atexit.unregister(self.stop)
+
+    def _finish_posted(self) -> None:
+        while self._posted:
+            request, futures = self._posted.popleft()
+            try:
+                request.wait()
+            except BaseException as error:  # its own error is for its work to raise
+                if not (isinstance(error, RankFailed) or request.done()):
+                    self._transport.give_up(error)  # this rank is about to skip a collective
+                    raise
+            _complete(futures)
 
     def _on_thread(self) -> bool:
         return threading.current_thread() is self._thread
@@ -214,6 +327,7 @@ class Sequence:
 
     def _work(self) -> None:
         while (work := self._jobs.get()) is not None:
+            self._finish_posted()
             work.run()
             self._ended += 1
             del work  # frees its tensors before the next one arrives

@@ -52,7 +52,8 @@ class GlooCommunicator(Communicator):
     ) -> None:
         """Swap without `idle`: gloo moves bytes on a thread of its own."""
         began, own = self._transport.begin(), len(outgoing[self.rank])
-        self._transport.swap(outgoing, incoming, operation)
+        with self._transport.guard:
+            self._transport.swap(outgoing, incoming, operation)
         sent, received = (sum(map(len, buffers)) - own for buffers in (outgoing, incoming))
         self._transport.finish(operation, began, sent, received)
 
@@ -97,7 +98,7 @@ class GlooCommunicator(Communicator):
             "broadcast, allgather_bytes or alltoall_bytes"
         )
 
-    isend = irecv = gather = scatter = alltoall = reduce_scatter = _needs_mpi
+    isend = irecv = recv = gather = scatter = alltoall = reduce_scatter = _needs_mpi
     neighbor_exchange = neighbor_exchange_bytes = _needs_mpi
 
 

@@ -31,7 +31,7 @@ class GlooReducer(DenseReducer):
 
     _transport: GlooTransport
 
-    def _reduce(self, reduction: _Reduction) -> int:
+    def _reduce(self, reduction: _Reduction) -> tuple[int, int]:
         transport = self._transport
         self._moving, source, target, op, algorithm = reduction
         chunks, results = (
@@ -48,7 +48,7 @@ class GlooReducer(DenseReducer):
             return Combined(own, results)
 
         reduce_at_owners(transport, chunks, list(rows), combine)
-        return source.nbytes + (transport.size - 2) * own.size
+        return (moved := source.nbytes + (transport.size - 2) * own.size), moved
 
 
 def _fold(rows: NDArray[Any], op: str, algorithm: str, owner: int) -> NDArray[Any]:

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from paropt_hpc.comm._reference import Reference
 from paropt_hpc.comm.core.lanes import LaneOptions
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.cost_model import Shape
@@ -38,11 +39,14 @@ class GlooTransport(Transport):
         Where this rank listens. A transport among some of these ranks takes it, to skip the search.
     """
 
+    operation = "connect"
+
     def __init__(
         self, store: Store, rank: int, size: int, options: LaneOptions, address: str | None = None
     ) -> None:
-        super().__init__(options)
+        super().__init__(options, _OverGloo)
         self.rank, self.size = rank, size
+        self._attach(_OverGloo(self))
         self._gloo, self.store, self.address = connect(store, rank, size, self._limit(), address)
         self._find_nodes()
         self.barrier("connect")
@@ -50,7 +54,7 @@ class GlooTransport(Transport):
     def _find_nodes(self) -> None:
         # Each torchrun is a node, also in containers that share a host name.
         own = f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}".encode()
-        arrived = self.swap_messages([np.frombuffer(own, np.uint8)] * self.size, "connect")
+        arrived = self.entries.allgather_bytes(np.frombuffer(own, np.uint8), None)
         nodes = [name.tobytes() for name in arrived]
         self.node_ranks = tuple(rank for rank, node in enumerate(nodes) if node == own)
         self.node_rank, self.node_size = self.node_ranks.index(self.rank), len(self.node_ranks)
@@ -89,7 +93,6 @@ class GlooTransport(Transport):
                     f"{operation} has waited {seconds:g} s for rank {peer}; {HOW_TO_WAIT}"
                 ) from error
             raise RankFailed(f"rank {peer} has ended or given up before {operation}") from error
-        self._rounds += 1
         self.waited += time.perf_counter() - began
 
     def _look_for_failures(self) -> None:
@@ -108,37 +111,29 @@ class GlooTransport(Transport):
             del self._gloo
         super().free()
 
-    def barrier(self, operation: str) -> None:
-        """Wait for all ranks."""
-        self.gather_rows(np.zeros(1, np.uint8), operation)
+    def announce(self, operation: str) -> Any:
+        """Keep the name of the operation, for errors."""
+        self.operation = operation
+        return super().announce(operation)
 
-    def gather_rows(self, own: NDArray[Any], operation: str) -> NDArray[Any]:
-        """Gather vectors of the same length and dtype, as rows of a new array."""
-        rows = np.empty((self.size, own.size), own.dtype)
-        self.swap([own.view(np.uint8)] * self.size, list(rows.view(np.uint8)), operation)
-        return rows
 
-    def gather_messages(
-        self, own: Bytes, lengths: NDArray[np.int64], operation: str
-    ) -> list[Bytes]:
-        """Gather the messages of all ranks; every rank passes all `lengths`."""
-        arrived = [np.empty(length, np.uint8) for length in lengths]
-        self.swap([own] * self.size, arrived, operation)
-        return arrived
+class _OverGloo(Reference):
+    """The entries that move bytes, all by `GlooTransport.swap`."""
 
-    def swap_messages(self, payloads: Sequence[Bytes], operation: str) -> list[Bytes]:
-        """Send one message to each rank; return those received."""
-        sizes = np.array([[payload.size] for payload in payloads], np.int64)
-        lengths = np.empty_like(sizes)
-        self.swap(list(sizes.view(np.uint8)), list(lengths.view(np.uint8)), operation)
-        arrived = [np.empty(length, np.uint8) for length in lengths]
-        self.swap(payloads, arrived, operation)
-        return arrived
+    _transport: GlooTransport
 
-    def broadcast(self, flat: Bytes, root: int, operation: str) -> None:
+    def _swap(self, outgoing: Sequence[Bytes], incoming: Sequence[Bytes]) -> None:
+        self._transport.swap(outgoing, incoming, self._transport.operation)
+
+    def barrier(self) -> None:
+        self._transport.gather_rows(np.zeros(1, np.uint8))
+
+    def broadcast(self, buffer: Bytes, root: int) -> None:
         """Scatter the bytes of `root` and gather them, so that its link carries them only twice."""
-        pieces, incoming = np.array_split(flat, self.size), [_NOTHING] * self.size
-        incoming[root] = pieces[self.rank]
-        self.swap(pieces if self.rank == root else [_NOTHING] * self.size, incoming, operation)
-        outgoing = [_NOTHING if rank == root else pieces[self.rank] for rank in range(self.size)]
-        self.swap(outgoing, [_NOTHING] * self.size if self.rank == root else pieces, operation)
+        own, nothing = self._rank, [_NOTHING] * self._size
+        pieces, incoming = np.array_split(buffer, self._size), nothing.copy()
+        if self._size > 1:
+            incoming[root] = pieces[own]
+            self._swap(pieces if own == root else nothing, incoming)
+            outgoing = [_NOTHING if rank == root else pieces[own] for rank in range(self._size)]
+            self._swap(outgoing, nothing if own == root else pieces)

@@ -9,7 +9,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.comm._refusal import note_interruption, refuse
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.train import _module_state, replica
 from paropt_hpc.train._averager import state as states
@@ -191,7 +191,11 @@ class Averager:
         except Exception as error:
             refuse(self.comm, error)
             raise
-        step(source, target)
+        try:
+            step(source, target)
+        except BaseException as error:
+            note_interruption(self.comm, error)
+            raise
         return out if unpack is None else unpack()
 
     @property

@@ -32,6 +32,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Topology
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.polling import Testable, wait_until
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import ConfigError
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AsyncGossip", "AsyncGossipConfig", "meet"]
 
-_QUESTION, _ANSWER = 7411, 7412  # tags
+_QUESTION, _ANSWER = Tag.GOSSIP_QUESTION, Tag.GOSSIP_ANSWER
 
 
 def meet(params: Array, question: Array, asking: bool) -> None:

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
@@ -53,7 +54,8 @@ from paropt_hpc.train.strategies.sequencer import Action, Kind, Sequencer
 
 __all__ = ["ParameterServer", "ParameterServerConfig", "count_workers", "default_bound"]
 
-_ARRIVAL, _GRADIENT, _LOG, _REPLY, _PARAMETERS, _NORM = range(7401, 7407)  # tags
+_ARRIVAL, _GRADIENT, _LOG = Tag.SERVER_ARRIVAL, Tag.SERVER_GRADIENT, Tag.SERVER_LOG
+_REPLY, _PARAMETERS, _NORM = Tag.SERVER_REPLY, Tag.SERVER_PARAMETERS, Tag.SERVER_NORM
 _GRACE = 2.0  # seconds beyond the timeout, in which the leader names the worker that all wait for
 _MAX_SLEEP = 2e-4  # seconds; the leader's sleep adds to every step of every worker
 

@@ -9,7 +9,6 @@ from fake_clock import link_clock
 
 from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
-from paropt_hpc.comm.network.pacing import PacedThread
 from paropt_hpc.errors import ConfigError
 
 PAYLOAD = 0.955  # share of a link that frames, IP and TCP leave

@@ -1,0 +1,257 @@
+// The native side of one communicator: its lanes, its open requests and its counters.
+#pragma once
+
+#include <pybind11/stl.h>
+
+#include <list>
+
+#include "bindings/mpi_arguments.hpp"
+#include "collectives/requests/messages.hpp"
+#include "collectives/requests/queue.hpp"
+#include "collectives/sparse/ragged.hpp"
+
+namespace paropt::bindings {
+namespace {
+
+// The first of paropt_hpc.comm.core.lanes.OPERATIONS.
+enum class Operation {
+  allreduce,
+  allgather,
+  reduce_scatter,
+  neighbor_exchange,
+  broadcast,
+  alltoall,
+  gather,
+  scatter,
+  barrier,
+  sparse_allreduce,
+  iallreduce,
+  allgather_bytes,
+  alltoall_bytes,
+  neighbor_exchange_bytes,
+  send,
+  recv,
+  swap
+};
+constexpr int kOperations = static_cast<int>(Operation::swap) + 1;
+
+struct Volume {
+  std::uint64_t sent = 0;
+  std::uint64_t received = 0;
+};
+
+struct Traffic {
+  std::uint64_t calls = 0;
+  Volume volume;
+  double seconds = 0;
+  double waited = 0;
+
+  // Count the bytes of the messages, or the `least` that the operation needs if that is more.
+  void add(Volume of_messages, Volume least = {}) {
+    volume.sent += std::max(least.sent, of_messages.sent);
+    volume.received += std::max(least.received, of_messages.received);
+  }
+};
+
+// A request with the arrays that it uses, which must outlive it even if the program drops them.
+struct Held {
+  std::shared_ptr<Request> request;
+  std::array<py::object, 2> arrays;
+};
+
+// Each method takes the same work however many requests there are, except has_open_messages().
+// All need the GIL, and release arrays outside the lock, since that may run Python code.
+class HeldRequests {
+ public:
+  using Place = std::list<Held>::iterator;
+
+  ~HeldRequests() {
+    dropped_.remove_if([](const Held& held) { return held.request->has_released_buffers(); });
+    if (!dropped_.empty()) new std::list<Held>(std::move(dropped_));  // MPI may use them for ever
+  }
+
+  Place add(Held held) {
+    std::list<Held> released;
+    const std::lock_guard lock(mutex_);
+    // Two for each new one, so that the finished ones cannot pile up.
+    for (std::size_t left = std::min<std::size_t>(2, dropped_.size()); left > 0; --left) {
+      Request& oldest = *dropped_.front().request;
+      std::list<Held>& next = oldest.test() && oldest.has_released_buffers() ? released : dropped_;
+      next.splice(next.end(), dropped_, dropped_.begin());
+    }
+    return known_.insert(known_.end(), std::move(held));
+  }
+
+  // The program no longer knows this request.
+  void drop(Place place) {
+    std::list<Held> released;
+    const std::lock_guard lock(mutex_);
+    std::list<Held>& next = place->request->has_released_buffers() ? released : dropped_;
+    next.splice(next.end(), known_, place);
+  }
+
+  bool has_open_messages() {
+    const auto is_open = [](const Held& held) {
+      Request& one = *held.request;
+      return dynamic_cast<Messages*>(&one) && !(one.test() && one.has_released_buffers());
+    };
+    const std::lock_guard lock(mutex_);
+    return std::count_if(known_.begin(), known_.end(), is_open) +
+           std::count_if(dropped_.begin(), dropped_.end(), is_open);
+  }
+
+ private:
+  std::mutex mutex_;
+  std::list<Held> known_, dropped_;
+};
+
+// What a paropt_hpc.comm.core.lanes.Hooks has.
+struct Hooks {
+  explicit Hooks(const py::object& given)
+      : owner(given.attr("owner")),
+        as_array(given.attr("as_array")),
+        warn(given.attr("warn")),
+        request(given.attr("request")),
+        receive_request(given.attr("receive_request")),
+        mpi_ops(given.attr("mpi_ops").cast<std::vector<py::object>>()),
+        tags(given.attr("tags").cast<std::pair<int, int>>()),
+        swap_tag(given.attr("swap_tag").cast<int>()),
+        unused_tag(given.attr("unused_tag").cast<int>()) {}
+
+  py::object owner, as_array, warn, request, receive_request;
+  std::vector<py::object> mpi_ops;
+  std::pair<int, int> tags;
+  int swap_tag, unused_tag;
+};
+
+bool allows_threads() {
+  int level = 0;
+  MPI_CHECK(MPI_Query_thread(&level));
+  return level == MPI_THREAD_MULTIPLE;
+}
+
+// Blocking collectives use `lane`, and iallreduce the `background` one, so that they overtake it.
+// PyTorch lets a blocking call meet an asynchronous one, so those are queued on `lane`.
+struct Endpoint {
+  Endpoint(std::shared_ptr<Lane> first, std::shared_ptr<Lane> second, std::shared_ptr<Board> shown,
+           const py::object& given)
+      : lane(std::move(first)),
+        background(std::move(second)),
+        board(std::move(shown)),
+        hooks(given) {
+    Waiting& waiting = lane->waiting();
+    waiting.probed = lane->channel().comm, waiting.unused_tag = hooks.unused_tag;
+    waiting.heartbeat = board->heartbeat(false), waiting.look = &look_from_lane;
+    for_requests = waiting;
+  }
+  ~Endpoint() { static_cast<Manner&>(lane->waiting()) = {}; }
+
+  // Without the GIL, from a long wait: let Python handle signals, and look for ranks that failed.
+  void look(const std::string& fault) const {
+    const struct WithGil {
+      PyGILState_STATE state = parked_at_exit(PyGILState_Ensure);
+      ~WithGil() { PyGILState_Release(state); }
+    } held;
+    const py::object owner = hooks.owner();
+    PyObject* const result = parked_at_exit(
+        [&] { return PyObject_CallMethod(owner.ptr(), "look", "s", fault.c_str()); });
+    if (result == nullptr) throw py::error_already_set();
+    Py_DECREF(result);
+  }
+
+  std::string missing(const Lane& any, std::uint64_t call) const {
+    const Waiting& waiting = any.waiting();
+    return board->missing({waiting.peer, call, waiting.timeout, &any == background.get()});
+  }
+
+  // Run the collective with this number; a timeout names the missing ranks.
+  template <class Work>
+  void run(Lane& any, const char* name, std::uint64_t call, Work&& work) const {
+    try {
+      any.guarded(work);
+    } catch (const TimedOut&) {
+      char within[64];
+      std::snprintf(within, sizeof within, " did not end within %.1f s; ", any.waiting().timeout);
+      throw TimedOut(name + (within + missing(any, call)) +
+                     "; raise PAROPT_TIMEOUT if they are only slow");
+    }
+  }
+
+  Manner of_thread(bool in_background) const {
+    Manner manner{kSpinsSharedCores, kAwakeInBackground, MPI_COMM_NULL, hooks.unused_tag};
+    if (has_threads) manner.probed = lane->channel().comm;
+    manner.heartbeat = board->heartbeat(in_background);
+    return manner;
+  }
+
+  Traffic& traffic_of(Operation operation) { return traffic[static_cast<int>(operation)]; }
+
+  std::shared_ptr<Lane> lane, background;
+  std::shared_ptr<Board> board;
+  Hooks hooks;
+  bool has_threads = allows_threads();
+  std::function<void()> look_from_lane = [this] { look(missing(*lane, board->calls())); };
+  Waiting for_requests;  // each of their waits takes a copy, since any thread may wait
+  Traffic traffic[kOperations] = {};
+  LaneTransport frames{*lane};
+  SparseWorkspace sparse_workspace = {};
+  Ragged ragged{*lane, frames};
+  HeldRequests requests;
+  // Last, since their jobs use all the others.
+  Queue queue{lane->waiting(), of_thread(false)};
+  Queue background_queue{background->waiting(), of_thread(true)};
+};
+
+py::object ours(const char* name) { return py::module_::import("paropt_hpc.errors").attr(name); }
+
+void raise_as(py::handle cls, const char* text, const char* mark = nullptr) {
+  py::object error = cls(text);
+  if (mark) error.attr(mark) = true;
+  PyErr_SetObject(cls.ptr(), error.ptr());
+}
+
+// Set Python's exception for those of errors.hpp and an MpiError; throw any other again.
+void translate(std::exception_ptr thrown) {
+  try {
+    if (thrown) std::rethrow_exception(thrown);
+  } catch (const TimedOut& error) {
+    raise_as(ours("CollectiveTimeout"), error.what());
+  } catch (const Mismatch& error) {
+    raise_as(ours("CollectiveMismatch"), error.what(), "on_every_rank");
+  } catch (const Damaged& error) {
+    raise_as(ours("MessageError"), error.what(), "on_every_rank");
+  } catch (const ArgumentsDiffer& error) {
+    raise_as(PyExc_ValueError, error.what(), "on_every_rank");
+  } catch (const InStep& error) {
+    raise_as(PyExc_RuntimeError, error.what(), "_in_step");
+  } catch (const MpiError& error) {
+    const py::object cls = py::module_::import("mpi4py.MPI").attr("Exception");
+    PyErr_SetObject(cls.ptr(), cls(error.code).ptr());
+  }
+}
+
+// Turn the current exception into Python's, and show it to the communicator with the arguments of
+// the call. Returns null.
+PyObject* report(const Endpoint& endpoint, bool is_fatal,
+                 const std::vector<py::handle>& arguments) {
+  try {
+    translate(std::current_exception());
+  } catch (py::error_already_set& error) {
+    error.restore();
+  } catch (const std::bad_alloc& error) {
+    PyErr_SetString(PyExc_MemoryError, error.what());
+  } catch (const std::exception& error) {
+    PyErr_SetString(PyExc_RuntimeError, error.what());
+  }
+  py::error_already_set error;
+  try {
+    endpoint.hooks.owner().attr("note_native_error")(error.value(), is_fatal, arguments);
+    error.restore();
+  } catch (py::error_already_set& another) {
+    another.restore();
+  }
+  return nullptr;
+}
+
+}  // namespace
+}  // namespace paropt::bindings

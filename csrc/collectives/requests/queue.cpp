@@ -1,0 +1,145 @@
+// The contract is in queue.hpp.
+#include "queue.hpp"
+
+#include "collectives/transport/transfer.hpp"
+
+namespace paropt {
+namespace {
+
+using namespace std::chrono_literals;
+
+// While callers run their jobs themselves, a start wakes nobody, and the thread looks in once per
+// tick. It sleeps until the next start after some ticks without any job. It also does so for a few
+// starts after it has found work, because that program computes before it waits.
+constexpr auto kTick = 2ms;
+constexpr int kIdleTicks = 10;
+constexpr int kEagerStarts = 3;
+constexpr auto kGrace = 20us;  // for a caller on its way from the start to the wait
+
+}  // namespace
+
+bool Job::test() {
+  if (!has_ended()) queue_->wake_thread();
+  return has_ended();
+}
+
+void Job::wait(Waiting& waiting) {
+  if (!has_ended()) queue_->wait(*this, waiting);
+}
+
+bool Job::has_released_buffers() const { return has_ended() && !(error() && transfers_left); }
+
+Queue::Queue(Waiting& of_lane, const Manner& of_thread) : of_lane_(of_lane), of_thread_(of_thread) {
+  of_thread_.look_at_once = &callers_;
+  pause_ = [this] {
+    fiber_->pause();
+    if (cancelled_) throw TimedOut();
+  };
+}
+
+void Queue::start(std::shared_ptr<Job> job) {
+  job->queue_ = this;
+  std::unique_lock lock(mutex_);
+  if (!fiber_) fiber_.emplace([this] { run_on_fiber(); });
+  if (!thread_.joinable() && !stopping_) thread_ = std::thread([this] { run_on_thread(); });
+  jobs_.push_back(std::move(job));
+  if (!std::exchange(thread_sleeps_, false)) return;
+  eager_starts_ = std::max(0, eager_starts_ - 1);
+  lock.unlock();
+  changed_.notify_one();
+}
+
+void Queue::wake_thread() { changed_.notify_one(); }
+
+void Queue::wait(const Job& job, const Manner& manner) {
+  struct Attending {
+    Queue& queue;
+    explicit Attending(Queue& queue) : queue(queue) { ++queue.callers_; }
+    ~Attending() { --queue.callers_; }
+  } const attending(*this);
+  while (!job.has_ended()) {
+    std::unique_lock lock(running_, std::try_to_lock);
+    const auto pause = std::chrono::duration<double>(kLookSeconds);
+    // ThreadSanitizer knows timed locks by this clock only.
+    if (lock || lock.try_lock_until(std::chrono::system_clock::now() + pause)) {
+      if (job.has_ended() || run_next(manner)) continue;
+      lock.unlock();
+    }
+    if (manner.look) (*manner.look)();
+  }
+}
+
+// Run the first job, if there is one, until it ends or pauses; false if it has paused.
+bool Queue::run_next(const Manner& manner) {
+  if (const std::lock_guard lock(mutex_); !jobs_.empty()) current_ = jobs_.front().get();
+  if (current_ == nullptr) return true;
+  Job& job = *current_;
+  const Manner usual = std::exchange<Manner>(of_lane_, manner);
+  of_lane_.look = &pause_;
+  const Counts &now = counts(), before = now;
+  fiber_->resume();
+  job.sent += now.sent - before.sent, job.received += now.received - before.received;
+  static_cast<Manner&>(of_lane_) = usual;
+  if (current_ != nullptr) return false;
+  const std::lock_guard lock(mutex_);
+  job.end(std::exchange(error_, nullptr));
+  jobs_.pop_front(), ++ended_;
+  return true;
+}
+
+void Queue::run_on_fiber() {
+  for (;; fiber_->pause()) {
+    try {
+      current_->run();
+    } catch (const std::exception&) {
+      error_ = std::current_exception();
+    }
+    current_ = nullptr;
+  }
+}
+
+void Queue::run_on_thread() {
+  const auto goes_on = [this] {
+    const std::lock_guard lock(mutex_);
+    return is_unattended() && !stopping_;
+  };
+  while (await_unattended_job()) {
+    for (const std::lock_guard lock(running_); goes_on();) run_next(of_thread_);
+  }
+}
+
+// False if the thread is to end.
+bool Queue::await_unattended_job() {
+  std::unique_lock lock(mutex_);
+  for (int idle_ticks = 0; !stopping_;) {
+    const std::uint64_t ended = ended_;
+    if (is_unattended()) {
+      changed_.wait_for(lock, kGrace);
+      if (is_unattended() && ended == ended_) return eager_starts_ = kEagerStarts, true;
+    }
+    if (stopping_) break;
+    if (jobs_.empty() && (eager_starts_ > 0 || idle_ticks >= kIdleTicks)) {
+      thread_sleeps_ = true;
+      changed_.wait(lock, [this] { return !thread_sleeps_ || stopping_; });
+      idle_ticks = 0;
+    } else {
+      changed_.wait_for(lock, kTick);
+      idle_ticks = ended == ended_ ? idle_ticks + 1 : 0;
+    }
+  }
+  return false;
+}
+
+void Queue::stop(bool cancel) {
+  if (cancel) cancelled_ = true;
+  std::unique_lock lock(mutex_);
+  stopping_ = true;
+  std::thread thread = std::move(thread_);
+  const std::shared_ptr<Job> last = jobs_.empty() ? nullptr : jobs_.back();
+  lock.unlock();
+  wake_thread();
+  if (thread.joinable()) thread.join();
+  if (last) wait(*last, of_thread_);
+}
+
+}  // namespace paropt

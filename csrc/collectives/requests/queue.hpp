@@ -1,0 +1,87 @@
+// The started collectives of a lane, which run one after the other in the order of their starts.
+//
+// MPI advances nothing unless it is called, so a progress thread runs them while the caller
+// computes. But waking a thread takes longer than a short collective. So whoever waits for one runs
+// it itself. A collective runs on a fiber that pauses in long waits. There a caller takes it over
+// from the thread, and gives it back if a signal handler raises.
+#pragma once
+
+#include <condition_variable>
+#include <deque>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <thread>
+
+#include "collectives/transport/counts.hpp"
+#include "fiber.hpp"
+#include "request.hpp"
+
+namespace paropt {
+
+class Queue;
+
+// The request of a collective. Its timeout is that of the lane, and ends it with an error.
+class Job : public Request {
+ public:
+  bool test() final;
+  void wait(Waiting& waiting) final;
+  bool has_released_buffers() const final;
+
+  // Bytes through MPI, once it has ended.
+  std::uint64_t sent = 0, received = 0;
+
+ private:
+  friend class Queue;
+  virtual void run() = 0;
+
+  Queue* queue_ = nullptr;
+};
+
+class Queue {
+ public:
+  // The jobs wait by `of_lane`. On the thread they do so in the given manner.
+  Queue(Waiting& of_lane, const Manner& of_thread);
+  ~Queue() { stop(false); }
+
+  // Waits for nothing. The first call starts the thread.
+  void start(std::shared_ptr<Job> job);
+
+  // Run all jobs, and end the thread. If `cancel`, those that have to wait end as on a timeout.
+  void stop(bool cancel);
+
+  bool was_used() const { return fiber_.has_value(); }
+
+ private:
+  friend class Job;
+
+  void wait(const Job& job, const Manner& manner);
+  bool run_next(const Manner& manner);
+  void run_on_fiber();
+  void run_on_thread();
+  bool await_unattended_job();
+  bool is_unattended() const { return !jobs_.empty() && callers_ == 0; }
+  void wake_thread();
+
+  Waiting& of_lane_;
+  Manner of_thread_;
+  std::function<void()> pause_;
+  std::atomic<int> callers_{0};  // that wait; the thread leaves the jobs to them
+  std::atomic<bool> cancelled_{false};
+
+  std::timed_mutex running_;  // held to resume the fiber, and for the next members
+  std::optional<Fiber> fiber_;
+  Job* current_ = nullptr;  // has begun, and not ended
+  std::exception_ptr error_;
+
+  std::mutex mutex_;  // for the rest
+  std::condition_variable changed_;
+  std::deque<std::shared_ptr<Job>> jobs_;
+  std::uint64_t ended_ = 0;
+  int eager_starts_ = 0;
+  bool thread_sleeps_ = false;
+  bool stopping_ = false;
+  std::thread thread_;
+};
+
+}  // namespace paropt

@@ -1,0 +1,89 @@
+"""Starts collectives as native requests, where their tensors can be used as they are.
+
+Each function takes the deferred entries of a communicator and torch's arguments. It returns None if
+tensors must be packed or converted, or an argument is wrong. The group's thread then does that,
+around the same native collective, so the ranks may differ in which way they take.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch.distributed as dist
+from torch import Tensor
+
+from paropt_hpc.comm.core._entries import Entries
+from paropt_hpc.torch.backend.arrays import as_array
+
+# Keyed by hash, which is faster to get than the member of torch's enumeration.
+OPERATIONS = {
+    hash(getattr(dist.ReduceOp, theirs)): ours
+    for theirs, ours in {
+        "SUM": "sum",
+        "AVG": "mean",
+        "MIN": "min",
+        "MAX": "max",
+        "PRODUCT": "prod",
+        "BAND": "and",
+        "BOR": "or",
+        "BXOR": "xor",
+    }.items()
+}
+
+Start = Callable[..., Any]
+
+
+def _view(tensor: Tensor) -> Any:
+    """Return an array of the same memory, or None, which the entries decline."""
+    try:
+        return None if tensor.is_complex() else as_array(tensor)
+    except (TypeError, RuntimeError):  # sparse, a subclass, or of a dtype that NumPy lacks
+        return None
+
+
+def allreduce(entries: Entries, tensors: list[Tensor], options: Any) -> Any:
+    if len(tensors) != 1:
+        return None
+    operation = OPERATIONS.get(hash(options.reduceOp))
+    return entries.allreduce(_view(tensors[0]), operation, "auto", None)
+
+
+def broadcast(entries: Entries, tensors: list[Tensor], options: Any) -> Any:
+    return entries.broadcast(_view(tensors[0]), options.rootRank) if len(tensors) == 1 else None
+
+
+def all_gather_single(entries: Entries, output: Tensor, own: Tensor, options: Any) -> Any:
+    return entries.allgather(_view(own), _view(output), None)
+
+
+def reduce_scatter_single(entries: Entries, output: Tensor, source: Tensor, options: Any) -> Any:
+    operation = OPERATIONS.get(hash(options.reduceOp))
+    return entries.reduce_scatter(_view(source), _view(output), operation)
+
+
+def all_to_all_single(
+    entries: Entries,
+    output: Tensor,
+    source: Tensor,
+    output_splits: Sequence[int],
+    source_splits: Sequence[int],
+    options: Any,
+) -> Any:
+    if any(tensor.dim() != 1 for tensor in (output, source)) and not (
+        output_splits and source_splits
+    ):
+        return None  # the thread checks that whole rows go to each rank
+    send, receive = (
+        [rows * tensor.shape[1:].numel() for rows in splits] or None
+        for tensor, splits in ((source, source_splits), (output, output_splits))
+    )
+    return entries.alltoall(_view(source), _view(output), send, receive)
+
+
+def barrier(entries: Entries) -> Any:
+    return entries.barrier()
+
+
+STARTS: dict[str, Start] = {
+    start.__name__: start
+    for start in (allreduce, broadcast, all_gather_single, reduce_scatter_single, all_to_all_single)
+}
