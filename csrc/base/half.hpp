@@ -11,6 +11,14 @@
 #define PAROPT_HOST_DEVICE
 #endif
 
+// Every 64-bit Arm processor converts float16, with the same bits as F16C on x86.
+#if defined(__aarch64__) && defined(__ARM_NEON) && !defined(__CUDACC__)
+#define PAROPT_NEON 1
+#include <arm_neon.h>
+#else
+#define PAROPT_NEON 0
+#endif
+
 namespace paropt {
 
 struct Float16 {
@@ -37,13 +45,32 @@ PAROPT_HOST_DEVICE inline float to_float(BFloat16 x) {
   return float_of(std::uint32_t{x.bits} << 16);
 }
 
+#if PAROPT_NEON
+namespace neon {
+
+// Four float16 at any address.
+inline float32x4_t load_float16(const void* from) {
+  return vcvt_f32_f16(vreinterpret_f16_u8(vld1_u8(static_cast<const std::uint8_t*>(from))));
+}
+
+inline void store_float16(void* to, float32x4_t values) {
+  vst1_u8(static_cast<std::uint8_t*>(to), vreinterpret_u8_f16(vcvt_f16_f32(values)));
+}
+
+}  // namespace neon
+#endif
+
 // A NaN becomes quiet, as in hardware. Multiplying by 2^112 corrects the exponent bias and
 // normalises subnormal numbers.
 PAROPT_HOST_DEVICE inline float to_float(Float16 x) {
+#if PAROPT_NEON
+  return vgetq_lane_f32(vcvt_f32_f16(vreinterpret_f16_u16(vdup_n_u16(x.bits))), 0);
+#else
   const std::uint32_t magnitude = x.bits & 0x7fffu, sign = (x.bits & 0x8000u) << 16;
   if (magnitude > 0x7c00) return float_of(sign | 0x7fc00000 | (magnitude & 0x3ffu) << 13);
   if (magnitude == 0x7c00) return float_of(sign | 0x7f800000);
   return float_of(sign | bits_of(float_of(magnitude << 13) * 0x1p112f));
+#endif
 }
 
 template <class T>
@@ -60,6 +87,9 @@ PAROPT_HOST_DEVICE inline BFloat16 rounded<BFloat16>(float x) {
 
 template <>
 PAROPT_HOST_DEVICE inline Float16 rounded<Float16>(float x) {
+#if PAROPT_NEON
+  return {vget_lane_u16(vreinterpret_u16_f16(vcvt_f16_f32(vdupq_n_f32(x))), 0)};
+#else
   const std::uint32_t bits = bits_of(x), magnitude = bits & 0x7fffffff;
   const std::uint32_t sign = bits >> 16 & 0x8000;
   std::uint32_t half;
@@ -73,6 +103,7 @@ PAROPT_HOST_DEVICE inline Float16 rounded<Float16>(float x) {
     half = (magnitude - (112u << 23) + 0xfff + (magnitude >> 13 & 1)) >> 13;
   }
   return {static_cast<std::uint16_t>(sign | half)};
+#endif
 }
 
 PAROPT_HOST_DEVICE inline float sum(float a, float b) { return a + b; }

@@ -32,6 +32,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE V read(const Stored* from) {
     x = _mm512_maskz_cvtph_ps(0xffff, reinterpret_cast<__m256i>(halves));
 #elif PAROPT_LEVEL == 1
     x = _mm256_cvtph_ps(reinterpret_cast<__m128i>(halves));
+#elif PAROPT_NEON
+    x = vcvt_f32_f16(reinterpret_cast<float16x4_t>(halves));
 #else
     for (std::size_t i = 0; i < kFloats; ++i) x[i] = read<float>(from + i);
 #endif
@@ -61,6 +63,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void write(Stored* to, V x) {
           reinterpret_cast<Halves>(_mm512_maskz_cvtps_ph(0xffff, x, _MM_FROUND_TO_NEAREST_INT));
 #elif PAROPT_LEVEL == 1
       halves = reinterpret_cast<Halves>(_mm256_cvtps_ph(x, _MM_FROUND_TO_NEAREST_INT));
+#elif PAROPT_NEON
+      halves = reinterpret_cast<Halves>(vcvt_f16_f32(x));
 #else
       for (std::size_t i = 0; i < kFloats; ++i) halves[i] = rounded<T>(x[i]).bits;
 #endif

@@ -11,6 +11,14 @@ PAROPT_TARGET void dequantize_half(const std::uint8_t* data, std::size_t count, 
       _mm256_storeu_ps(out + i, _mm256_cvtph_ps(_mm_loadu_si128(eight)));
     }
   }
+#elif PAROPT_NEON
+  if constexpr (std::is_same_v<Half, Float16>) {
+    for (; i < count / 8 * 8; i += 8) {
+      const float16x8_t eight = vreinterpretq_f16_u8(vld1q_u8(data + 2 * i));
+      vst1q_f32(out + i, vcvt_f32_f16(vget_low_f16(eight)));
+      vst1q_f32(out + i + 4, vcvt_high_f32_f16(eight));
+    }
+  }
 #endif
   for (; i < count; ++i) out[i] = to_float(Half{load<std::uint16_t>(data + 2 * i)});
 }
@@ -186,6 +194,27 @@ PAROPT_TARGET bool encode_batch(const float* x, std::uint8_t* out) {
   return _mm256_movemask_epi8(_mm256_cmpgt_epi16(most, _mm256_set1_epi16(kLastSafe<Half>))) == 0;
 }
 
+#elif PAROPT_NEON
+
+// As for AVX2. It declines bfloat16, whose plain loops the compiler vectorizes.
+template <class Half>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE bool encode_in_range(const float* acc, float* residual,
+                                                        std::uint8_t* out) {
+  if (!std::is_same_v<Half, Float16>) return false;
+  uint16x8_t most = {};
+#pragma GCC unroll 4
+  for (std::size_t i = 0; i < kGroup; i += 8) {
+    const float32x4_t first = vld1q_f32(acc + i), second = vld1q_f32(acc + i + 4);
+    const float16x8_t halves = vcvt_high_f16_f32(vcvt_f16_f32(first), second);
+    most = vmaxq_u16(most, vreinterpretq_u16_f16(halves) & 0x7fff);
+    vst1q_u8(out + 2 * i, vreinterpretq_u8_f16(halves));
+    if (residual == nullptr) continue;
+    vst1q_f32(residual + i, first - vcvt_f32_f16(vget_low_f16(halves)));
+    vst1q_f32(residual + i + 4, second - vcvt_high_f32_f16(halves));
+  }
+  return vmaxvq_u16(most) < FloatBits<Float16>::kInfinity;
+}
+
 #endif
 
 // As for AVX-512, but in several passes over the group.
@@ -197,7 +226,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void encode_half(const float* x, float* resid
   alignas(64) std::uint8_t buffer[2 * kGroup];
   std::uint8_t* halves = stream ? buffer : out;
   const float* acc = accumulate(x, residual, kGroup, room);
-#if PAROPT_LEVEL == 1
+#if PAROPT_LEVEL == 1 || PAROPT_NEON
   if (__builtin_expect(encode_in_range<Half>(acc, residual, halves), 1)) {
     if (stream) stream_bytes(out, buffer, sizeof buffer);
     return;

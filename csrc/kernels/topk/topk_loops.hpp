@@ -25,6 +25,18 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void accumulate(Float16* residual, const Floa
   for (; j < count; ++j) residual[j] = sum(residual[j], gradient[j]);
 }
 
+#elif PAROPT_NEON
+
+PAROPT_TARGET PAROPT_ALWAYS_INLINE void accumulate(Float16* residual, const Float16* gradient,
+                                                   std::size_t count) {
+  const std::size_t whole = count / 4 * 4;
+  for (std::size_t j = 0; j < whole; j += 4) {
+    const float32x4_t total = neon::load_float16(residual + j) + neon::load_float16(gradient + j);
+    neon::store_float16(residual + j, total);
+  }
+  for (std::size_t j = whole; j < count; ++j) residual[j] = sum(residual[j], gradient[j]);
+}
+
 #endif
 
 template <class T>
