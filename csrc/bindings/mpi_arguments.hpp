@@ -8,6 +8,7 @@
 
 #include <cstring>
 #include <optional>
+#include <vector>
 
 #include "collectives/lane/lane.hpp"
 
@@ -18,8 +19,7 @@ namespace py = pybind11;
 // NumPy's type number of ml_dtypes.bfloat16, which is assigned at run time.
 inline int bfloat16_number = -1;
 
-// In the order of the enumerations.
-constexpr const char* kOps[] = {"sum", "mean", "min", "max"};
+// In the order of the enumeration.
 constexpr const char* kAlgorithms[] = {"ring",   "recursive_doubling", "halving_doubling",
                                        "shared", "hierarchical",       "hierarchical_narrow",
                                        "mpi"};
@@ -46,6 +46,14 @@ inline std::optional<std::size_t> below(std::size_t end, py::handle object) {
   if (value == -1) PyErr_Clear();
   if (value < 0 || static_cast<std::size_t>(value) >= end) return {};
   return value;
+}
+
+// NumPy's own dtype of that kind and size, if we reduce it.
+inline std::optional<Dtype> dtype_with(char kind, std::size_t bytes) {
+  for (std::size_t i = 0; i < std::size(kDtypes); ++i) {
+    if (kDtypes[i].kind == kind && kDtypes[i].bytes == bytes) return static_cast<Dtype>(i);
+  }
+  return {};
 }
 
 // An aligned NumPy array of plain numbers in C order; false for anything else.
@@ -90,28 +98,42 @@ class Array {
            (data == whole.data + part * bytes || is_apart_from(whole));
   }
 
-  // The type as which a kernel reduces it. Complex numbers add as reals, and unsigned as signed.
+  bool is_boolean() const { return *this && dtype_.kind() == 'b'; }
+
+  // The type as which a kernel reduces it. Complex numbers add as reals, and the sign of integers
+  // matters only to min and max. So Python may pass such a view, and the ranks still agree.
   std::optional<Dtype> reduced_as(Op op) const {
     constexpr char kSwapped = PY_LITTLE_ENDIAN ? '>' : '<';
     if (!*this || dtype_.byteorder() == kSwapped) return {};
-    if (dtype_.num() == bfloat16_number) return Dtype::bfloat16;
-    const char kind = dtype_.kind();
-    if (kind == 'f' || (kind == 'c' && op <= Op::mean)) {
-      const std::size_t real = kind == 'c' ? item / 2 : item;
-      if (real == 4) return Dtype::float32;
-      if (real == 8) return Dtype::float64;
-      if (real == 2 && kind == 'f') return Dtype::float16;
-    } else if ((kind == 'i' && op != Op::mean) || (kind == 'u' && op == Op::sum)) {
-      if (item == 4) return Dtype::int32;
-      if (item == 8) return Dtype::int64;
-    }
-    return {};
+    const auto dtype = dtype_for(op);
+    return dtype && can_fold(*dtype, op) ? dtype : std::nullopt;
   }
 
  private:
+  std::optional<Dtype> dtype_for(Op op) const {
+    if (dtype_.num() == bfloat16_number) return Dtype::bfloat16;
+    const char kind = dtype_.kind();
+    if (kind == 'c' && is_sum(op) && item >= 2 * sizeof(float)) return dtype_with('f', item / 2);
+    return dtype_with(kind == 'u' && !is_extremum(op) ? 'i' : kind, item);
+  }
+
   py::object array_;
   py::dtype dtype_;
 };
+
+// From a name, or from one of `mpi_ops`: those of mpi4py in the order of Op, followed by LAND, LOR
+// and LXOR. These three equal the bitwise operations only for booleans.
+inline std::optional<Op> op_for(const Array& array, py::handle given,
+                                const std::vector<py::object>& mpi_ops) {
+  constexpr Op kLogical[] = {Op::bit_and, Op::bit_or, Op::bit_xor};
+  if (PyUnicode_Check(given.ptr())) return named<Op>(kOps, given);
+  for (std::size_t i = 0; i < mpi_ops.size(); ++i) {
+    if (!mpi_ops[i].is(given)) continue;
+    if (i < std::size(kOps)) return static_cast<Op>(i);
+    if (array.is_boolean()) return kLogical[i - std::size(kOps)];
+  }
+  return {};
+}
 
 // Consecutive parts of an array, from a list of their elements, or from None for equal parts.
 inline std::optional<Ranges> parts_of(const Array& array, py::handle counts, int parts) {

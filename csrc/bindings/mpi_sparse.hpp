@@ -44,7 +44,7 @@ inline std::optional<SparseCall> sparse_call(const Array& message, const Array& 
                                              PyObject* const* others) {
   const auto scheme = named<Scheme>(kSchemes, scheme_name);
   const auto dtype = dense.reduced_as(Op::max);  // which excludes complex numbers
-  if (!scheme || !op || *op > Op::mean || !dtype || *dtype > Dtype::float64) return {};
+  if (!scheme || !op || !is_sum(*op) || !dtype || !is_wide_float(*dtype)) return {};
   if (!message || message.item != 1 || !message.is_apart_from(dense)) return {};
   SparseCall call{};
   call.message = {reinterpret_cast<const std::uint8_t*>(message.data), message.bytes};

@@ -390,6 +390,8 @@ def test_unavailable_algorithms_are_refused(world):
         for algorithm in ("shared", "hierarchical", "recursive_doubling"):
             with pytest.raises(ConfigError, match="needs the native module; use 'ring'"):
                 comm.allreduce(np.zeros(3), "sum", algorithm)
+        with pytest.raises(ValueError, match="'ring' has no 'prod' of float64; use 'auto'"):
+            comm.allreduce(np.zeros(3), "prod", "ring")
         comm.allreduce(np.zeros(3), "sum")
     comm = Communicator(world, node_size=1)
     with pytest.raises(ConfigError, match="works inside one node; use 'hierarchical'"):
@@ -544,22 +546,21 @@ def test_reductions_by_the_mpi_library(world, report_faults, dtype, max_count):
                 for values in parts[1:]:
                     want = reduce(want, values)
                 out = np.zeros(n, dtype)
-                comm.allreduce(parts[comm.rank], op, out=out)
-                comm.iallreduce(parts[comm.rank], op).wait()
+                comm.allreduce(parts[comm.rank], op, "mpi", out)
+                comm.iallreduce(parts[comm.rank], op, "mpi").wait()
                 if not (np.array_equal(out, want) and np.array_equal(parts[comm.rank], want)):
                     faults.append(f"{op} of {n} {dtype}: got {out}, expected {want}")
     report_faults(faults)
 
 
-def test_products_have_the_same_bits_on_all_ranks(world, comm, report_faults):
+@pytest.mark.parametrize("algorithm", ["auto", "mpi"])
+def test_products_have_the_same_bits_on_all_ranks(world, comm, report_faults, algorithm):
     values = np.random.default_rng(comm.rank).standard_normal(1001)
-    comm.allreduce(values, "prod")
+    comm.allreduce(values, "prod", algorithm)
     report_faults([] if len(set(world.allgather(values.tobytes()))) == 1 else ["they differ"])
 
 
 def test_unsupported_operations_are_refused(comm):
     with pytest.raises(TypeError, match="op 'xor' needs integers or bool, got float32"):
         comm.allreduce(np.zeros(3, np.float32), "xor")
-    with pytest.raises(ValueError, match="algorithm 'ring' has no 'prod' of float64; use 'auto'"):
-        comm.allreduce(np.zeros(3), "prod", "ring")
     comm.barrier()

@@ -3,7 +3,9 @@
 #include <algorithm>
 #include <chrono>
 #include <cstring>
+#include <limits>
 #include <type_traits>
+#include <utility>
 
 #include "base/common.hpp"
 #include "collectives/transport/counts.hpp"
@@ -14,6 +16,40 @@ namespace {
 constexpr std::size_t kLine = 64;
 constexpr std::size_t kAhead = 2048;  // bytes that a copy prefetches
 
+// A real or an imaginary part, in an array where they alternate.
+template <class Real>
+struct ComplexPart {
+  Real value;
+};
+
+// The type in which values of T are accumulated.
+template <class T>
+struct Accumulator {
+  using type = T;
+};
+template <>
+struct Accumulator<Float16> {
+  using type = float;
+};
+template <>
+struct Accumulator<BFloat16> {
+  using type = float;
+};
+template <class Real>
+struct Accumulator<ComplexPart<Real>> {
+  using type = Real;
+};
+
+template <class T>
+constexpr bool kIsComplex = std::is_same_v<T, ComplexPart<typename Accumulator<T>::type>>;
+
+// What lets one loop serve several reductions; every further loop lengthens the build.
+template <class A>
+struct Adjustment {
+  A factor = 1, divisor = 1;  // of a sum of floats; at least one of them is 1
+  A flipped = 0;              // bits that are inverted while an unsigned maximum is taken
+};
+
 }  // namespace
 }  // namespace paropt
 
@@ -23,33 +59,54 @@ constexpr std::size_t kAhead = 2048;  // bytes that a copy prefetches
 namespace paropt {
 namespace {
 
-// The unsigned integer of the same width, whose sums wrap around; other types are unchanged.
-template <class T, bool = std::is_integral_v<T>>
-struct Wrapping {
-  using type = T;
-};
-template <class T>
-struct Wrapping<T, true> {
-  using type = std::make_unsigned_t<T>;
+struct Operands {
+  const void* const* in;
+  int inputs;
+  void* const* out;
+  int outputs;
+  std::size_t bytes;
 };
 
+template <Op kOp, class T, class A = typename Accumulator<T>::type>
+void reduce(const Operands& of, Adjustment<A> adjustment = {}) {
+  const std::size_t n = of.bytes / sizeof(T);
+  PAROPT_DISPATCH(reduce_all<kOp, A, T>(of.in, of.inputs, of.out, of.outputs, n, adjustment));
+}
+
 template <class T>
-void reduce(Op op, const void* const* in, int inputs, void* const* out, int outputs, std::size_t n,
-            int divisor) {
-  using W = typename Wrapping<T>::type;
-  using A = typename Accumulator<T>::type;
-  using B = typename Accumulator<W>::type;
+void reduce_floats(const Fold& fold, const Operands& operands) {
+  if (fold.op == Op::min) return reduce<Op::min, T>(operands);
+  if (fold.op == Op::max) return reduce<Op::max, T>(operands);
+  if (fold.op == Op::prod) return reduce<Op::prod, T>(operands);
   // If `divisor` is a power of two, multiplying by its inverse gives the same bits and is faster.
-  const bool exact = std::is_floating_point_v<A> && (divisor & (divisor - 1)) == 0;
-  const B factor = exact ? B{1} / static_cast<B>(divisor) : B{1};
-  const B by = exact ? B{1} : static_cast<B>(divisor);
-  if (op == Op::min) {
-    PAROPT_DISPATCH(reduce_all<Op::min, A, T>(in, inputs, out, outputs, n, A{1}, A{1}));
-  } else if (op == Op::max) {
-    PAROPT_DISPATCH(reduce_all<Op::max, A, T>(in, inputs, out, outputs, n, A{1}, A{1}));
-  } else {
-    PAROPT_DISPATCH(reduce_all<Op::sum, B, W>(in, inputs, out, outputs, n, factor, by));
+  const bool exact = (fold.divisor & (fold.divisor - 1)) == 0;
+  const auto divisor = static_cast<typename Accumulator<T>::type>(fold.divisor);
+  reduce<Op::sum, T>(operands, {exact ? 1 / divisor : 1, exact ? 1 : divisor});
+}
+
+// Also for the unsigned type of the same width.
+template <class Signed>
+void reduce_integers(const Fold& fold, const Operands& operands) {
+  using Wrapping = std::make_unsigned_t<Signed>;
+  if (fold.op == Op::sum) return reduce<Op::sum, Wrapping>(operands);
+  if (fold.op == Op::prod) return reduce<Op::prod, Wrapping>(operands);
+  const bool is_signed = kind_of(fold.dtype) == 'i';
+  if constexpr (sizeof(Signed) >= 4) {  // common enough for loops of their own
+    if (is_signed && fold.op == Op::min) return reduce<Op::min, Signed>(operands);
+    if (is_signed) return reduce<Op::max, Signed>(operands);
   }
+  // Inverting the top bit orders signed numbers as unsigned ones; inverting all reverses the order.
+  const Wrapping top = is_signed ? std::numeric_limits<Signed>::min() : 0;
+  Adjustment<Wrapping> adjustment;
+  adjustment.flipped = fold.op == Op::min ? ~top : top;
+  reduce<Op::max, Wrapping>(operands, adjustment);
+}
+
+// Bitwise operations on any integers, and all operations on booleans.
+void reduce_bits(Op op, const Operands& operands) {
+  if (op == Op::bit_xor) return reduce<Op::bit_xor, std::uint8_t>(operands);
+  const bool all = op == Op::bit_and || op == Op::prod || op == Op::min;
+  all ? reduce<Op::bit_and, std::uint8_t>(operands) : reduce<Op::bit_or, std::uint8_t>(operands);
 }
 
 void copy_streaming(void* out, const void* in, std::size_t bytes) {
@@ -68,10 +125,18 @@ void with_narrow_type(Dtype dtype, F f) {
 void Fold::operator()(const void* const* in, int inputs, void* const* out, int outputs,
                       std::size_t bytes) const {
   counts().touched += (inputs + outputs) * bytes;
-  with_type(dtype, [&](auto* type) {
-    using T = std::remove_pointer_t<decltype(type)>;
-    reduce<T>(op, in, inputs, out, outputs, bytes / sizeof(T), divisor);
-  });
+  const Operands operands{in, inputs, out, outputs, bytes};
+  if (dtype == Dtype::float32) return reduce_floats<float>(*this, operands);
+  if (dtype == Dtype::float64) return reduce_floats<double>(*this, operands);
+  if (dtype == Dtype::float16) return reduce_floats<Float16>(*this, operands);
+  if (dtype == Dtype::bfloat16) return reduce_floats<BFloat16>(*this, operands);
+  if (dtype == Dtype::complex64) return reduce<Op::prod, ComplexPart<float>>(operands);
+  if (dtype == Dtype::complex128) return reduce<Op::prod, ComplexPart<double>>(operands);
+  if (dtype == Dtype::boolean || is_bitwise(op)) return reduce_bits(op, operands);
+  if (item() == 1) return reduce_integers<std::int8_t>(*this, operands);
+  if (item() == 2) return reduce_integers<std::int16_t>(*this, operands);
+  if (item() == 4) return reduce_integers<std::int32_t>(*this, operands);
+  reduce_integers<std::int64_t>(*this, operands);
 }
 
 void Fold::widen(float* wide, const void* in, std::size_t n) const {
@@ -88,6 +153,7 @@ void Fold::into_wide(float* wide, const void* in, std::size_t n) const {
     const auto* from = static_cast<const std::remove_pointer_t<decltype(type)>*>(in);
     if (op == Op::min) return PAROPT_DISPATCH(fold_all<Op::min>(wide, from, n));
     if (op == Op::max) return PAROPT_DISPATCH(fold_all<Op::max>(wide, from, n));
+    if (op == Op::prod) return PAROPT_DISPATCH(fold_all<Op::prod>(wide, from, n));
     PAROPT_DISPATCH(fold_all<Op::sum>(wide, from, n));
   });
 }

@@ -16,49 +16,62 @@ namespace paropt {
 //   that comes from two NaNs are not specified, but they are the same on all ranks.
 // min, max: the received value replaces the own one if it is smaller (larger) or NaN. So a NaN on
 //   any rank gives NaN. -0.0 and +0.0 compare equal: the first one stays.
-enum class Op { sum, mean, min, max };
+// prod: integers wrap around. Every NaN is the positive quiet one. Complex numbers multiply as
+//   (ac - bd) + (ad + bc)i, with each product rounded.
+// For booleans, sum and max are bit_or, and prod and min are bit_and.
+enum class Op { sum, mean, min, max, prod, bit_and, bit_or, bit_xor };
+constexpr const char* kOps[] = {"sum", "mean", "min", "max", "prod", "and", "or", "xor"};
 
-enum class Dtype { float32, float64, float16, bfloat16, int32, int64 };
-
-// The type in which values of T are accumulated.
-template <class T>
-struct Accumulator {
-  using type = T;
-};
-template <>
-struct Accumulator<Float16> {
-  using type = float;
-};
-template <>
-struct Accumulator<BFloat16> {
-  using type = float;
-};
-
-inline std::size_t item_bytes(Dtype dtype) {
-  constexpr std::size_t kBytes[] = {4, 8, 2, 2, 4, 8};
-  return kBytes[static_cast<int>(dtype)];
+constexpr bool is_sum(Op op) { return op == Op::sum || op == Op::mean; }
+constexpr bool is_extremum(Op op) { return op == Op::min || op == Op::max; }
+constexpr bool is_bitwise(Op op) {
+  return op == Op::bit_and || op == Op::bit_or || op == Op::bit_xor;
 }
 
-inline bool is_narrow(Dtype dtype) { return dtype == Dtype::float16 || dtype == Dtype::bfloat16; }
+enum class Dtype {
+  float32,
+  float64,
+  float16,
+  bfloat16,
+  int8,
+  int16,
+  int32,
+  int64,
+  uint8,
+  uint16,
+  uint32,
+  uint64,
+  boolean,
+  complex64,
+  complex128
+};
 
-// Call f with a null pointer of the C++ type of `dtype`.
-template <class F>
-decltype(auto) with_type(Dtype dtype, F f) {
-  switch (dtype) {
-    case Dtype::float32:
-      return f(static_cast<float*>(nullptr));
-    case Dtype::float64:
-      return f(static_cast<double*>(nullptr));
-    case Dtype::float16:
-      return f(static_cast<Float16*>(nullptr));
-    case Dtype::bfloat16:
-      return f(static_cast<BFloat16*>(nullptr));
-    case Dtype::int32:
-      return f(static_cast<std::int32_t*>(nullptr));
-    case Dtype::int64:
-      break;
-  }
-  return f(static_cast<std::int64_t*>(nullptr));
+struct DtypeInfo {
+  const char* name;
+  char kind;  // NumPy's letter
+  std::size_t bytes;
+};
+
+// In the order of Dtype.
+constexpr DtypeInfo kDtypes[] = {
+    {"float32", 'f', 4}, {"float64", 'f', 8},   {"float16", 'f', 2},    {"bfloat16", 'f', 2},
+    {"int8", 'i', 1},    {"int16", 'i', 2},     {"int32", 'i', 4},      {"int64", 'i', 8},
+    {"uint8", 'u', 1},   {"uint16", 'u', 2},    {"uint32", 'u', 4},     {"uint64", 'u', 8},
+    {"bool", 'b', 1},    {"complex64", 'c', 8}, {"complex128", 'c', 16}};
+
+constexpr char kind_of(Dtype dtype) { return kDtypes[static_cast<int>(dtype)].kind; }
+constexpr std::size_t item_bytes(Dtype dtype) { return kDtypes[static_cast<int>(dtype)].bytes; }
+constexpr bool is_narrow(Dtype dtype) {
+  return dtype == Dtype::float16 || dtype == Dtype::bfloat16;
+}
+constexpr bool is_wide_float(Dtype dtype) {
+  return dtype == Dtype::float32 || dtype == Dtype::float64;
+}
+
+// Whether a Fold takes this pair. Complex numbers are added as twice as many reals.
+constexpr bool can_fold(Dtype dtype, Op op) {
+  if (kind_of(dtype) == 'c') return op == Op::prod;
+  return kind_of(dtype) == 'f' ? !is_bitwise(op) : op != Op::mean;
 }
 
 // The arithmetic of one reduction.
@@ -69,6 +82,8 @@ struct Fold {
 
   std::size_t item() const { return item_bytes(dtype); }
   bool is_narrow() const { return paropt::is_narrow(dtype); }
+  // Whether two inputs may swap places. The minimum of -0.0 and +0.0 depends on their order.
+  bool commutes() const { return !is_extremum(op) || kind_of(dtype) != 'f'; }
   // The same for sums to which more will be added.
   Fold partial() const { return {dtype, op, 1}; }
 

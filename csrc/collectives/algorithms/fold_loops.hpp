@@ -30,7 +30,7 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<float> load_wide(const BFloat16* from)
 #if PAROPT_LEVEL == 1
   return Vector<float>(_mm256_slli_epi32(_mm256_cvtepu16_epi32(__m128i(halves)), 16));
 #else
-  Register<float>::Bits bits;
+  Register<float>::Bits bits = {};
   for (std::size_t i = 0; i < Register<float>::kItems; ++i) bits[i] = halves[i];
   return Vector<float>(bits << 16);
 #endif
@@ -49,6 +49,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<float> load_wide(const Float16* from) 
   return _mm512_maskz_cvtph_ps(0xffff, _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from)));
 #elif PAROPT_LEVEL == 1
   return _mm256_cvtph_ps(_mm_loadu_si128(reinterpret_cast<const __m128i*>(from)));
+#elif PAROPT_NEON
+  return neon::load_float16(from);
 #else
   return Vector<float>{to_float(from[0]), to_float(from[1]), to_float(from[2]), to_float(from[3])};
 #endif
@@ -59,6 +61,8 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(Float16* to, Vector<float> va
   const __m256i halves = _mm512_maskz_cvtps_ph(0xffff, values, _MM_FROUND_TO_NEAREST_INT);
 #elif PAROPT_LEVEL == 1
   const __m128i halves = _mm256_cvtps_ph(values, _MM_FROUND_TO_NEAREST_INT);
+#elif PAROPT_NEON
+  const float16x4_t halves = vcvt_f16_f32(values);
 #else
   Float16 halves[4];
   for (int i = 0; i < 4; ++i) halves[i] = rounded<Float16>(values[i]);
@@ -83,24 +87,55 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_some(T* to, Vector<A> values, std:
   std::memcpy(to, padded, n * sizeof(T));
 }
 
-// Integer sums are unsigned: they wrap.
-template <Op kOp, class V>
+// Real parts are in the even lanes.
+template <class V, std::size_t... kLane>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE V complex_product(V a, V b, std::index_sequence<kLane...>) {
+  const V by_real = V{a[kLane / 2 * 2]...} * b;
+  const V by_imaginary = V{a[kLane | 1]...} * V{b[kLane ^ 1]...};
+  return by_real + by_imaginary * V{(kLane % 2 ? 1.f : -1.f)...};
+}
+
+// Of registers that were loaded from arrays of T. Integer sums and products are unsigned: they
+// wrap.
+template <Op kOp, class T, class V>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE V folded(V own, V received) {
   if constexpr (kOp == Op::min) {
     return (received < own) | (received != received) ? received : own;
   } else if constexpr (kOp == Op::max) {
     return (received > own) | (received != received) ? received : own;
+  } else if constexpr (kOp == Op::bit_and) {
+    return received & own;
+  } else if constexpr (kOp == Op::bit_or) {
+    return received | own;
+  } else if constexpr (kOp == Op::bit_xor) {
+    return received ^ own;
+  } else if constexpr (kOp == Op::prod && kIsComplex<T>) {
+    return complex_product(received, own, std::make_index_sequence<sizeof(V) / sizeof(T)>());
+  } else if constexpr (kOp == Op::prod) {
+    return received * own;
   } else {
     return received + own;
   }
 }
 
-// At least one of `factor` and `divisor` is 1, and both are but for a mean.
+// An input as it is folded.
 template <Op kOp, class A>
-PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<A> scaled(Vector<A> values, A factor, A divisor) {
-  if constexpr (kOp == Op::sum && std::is_floating_point_v<A>) {
-    if (factor != A{1}) return values * factor;
-    if (divisor != A{1}) return values / divisor;
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<A> prepared(Vector<A> values, const Adjustment<A>& by) {
+  if constexpr (kOp == Op::max && std::is_unsigned_v<A>) return values ^ by.flipped;
+  return values;
+}
+
+// A result as it is stored.
+template <Op kOp, class A>
+PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<A> finished(Vector<A> values, const Adjustment<A>& by) {
+  if constexpr (std::is_integral_v<A>) {
+    return prepared<kOp>(values, by);
+  } else if constexpr (kOp == Op::sum) {
+    if (by.factor != A{1}) return values * by.factor;
+    if (by.divisor != A{1}) return values / by.divisor;
+  } else if constexpr (kOp == Op::prod) {
+    // Which NaN comes out depends on the processor, and on how the compiler orders the factors.
+    return values == values ? values : Vector<A>{} + std::numeric_limits<A>::quiet_NaN();
   }
   return values;
 }
@@ -109,15 +144,16 @@ template <Op kOp, class T>
 PAROPT_TARGET void fold_all(float* own, const T* received, std::size_t n) {
   for (std::size_t i = 0; i < n; i += Register<float>::kItems) {
     const auto next = load_some<float>(received + i, n - i);
-    store_some<float>(own + i, folded<kOp>(load_some<float>(own + i, n - i), next), n - i);
+    const auto both = folded<kOp, T>(load_some<float>(own + i, n - i), next);
+    store_some<float>(own + i, finished<kOp, float>(both, {}), n - i);
   }
 }
 
 template <class To, class From>
 PAROPT_TARGET void convert_all(To* out, const From* in, std::size_t n, float divisor) {
   for (std::size_t i = 0; i < n; i += Register<float>::kItems) {
-    store_some<float>(out + i, scaled<Op::sum>(load_some<float>(in + i, n - i), 1.f, divisor),
-                      n - i);
+    const auto values = load_some<float>(in + i, n - i);
+    store_some<float>(out + i, finished<Op::sum, float>(values, {1, divisor}), n - i);
   }
 }
 
@@ -138,7 +174,7 @@ PAROPT_TARGET void weigh_all(T* out, T a, const T* x, T b, const T* y, std::size
 // They are from two places of the vectors, which keeps more lines in flight between cores.
 template <Op kOp, class A, class T>
 PAROPT_TARGET void reduce_all(const void* const* in, int inputs, void* const* out, int outputs,
-                              std::size_t n, A factor, A divisor) {
+                              std::size_t n, const Adjustment<A> by) {
   constexpr std::size_t kItems = Register<A>::kItems, kRegisters = 8,
                         kRun = kRegisters / 2 * kItems;
   const auto input = [&](int i) { return static_cast<const T*>(in[i]); };
@@ -155,16 +191,18 @@ PAROPT_TARGET void reduce_all(const void* const* in, int inputs, void* const* ou
     }
     Vector<A> sums[kRegisters];
 #pragma GCC unroll 8
-    for (std::size_t r = 0; r < kRegisters; ++r) sums[r] = load_wide(input(0) + at + place(r));
+    for (std::size_t r = 0; r < kRegisters; ++r) {
+      sums[r] = prepared<kOp>(load_wide(input(0) + at + place(r)), by);
+    }
     for (int i = 1; i < inputs; ++i) {
       const T* const from = input(i) + at;
 #pragma GCC unroll 8
       for (std::size_t r = 0; r < kRegisters; ++r) {
-        sums[r] = folded<kOp>(sums[r], load_wide(from + place(r)));
+        sums[r] = folded<kOp, T>(sums[r], prepared<kOp>(load_wide(from + place(r)), by));
       }
     }
 #pragma GCC unroll 8
-    for (std::size_t r = 0; r < kRegisters; ++r) sums[r] = scaled<kOp>(sums[r], factor, divisor);
+    for (std::size_t r = 0; r < kRegisters; ++r) sums[r] = finished<kOp>(sums[r], by);
     for (int o = 0; o < outputs; ++o) {
       T* const to = output(o) + at;
 #pragma GCC unroll 8
@@ -172,9 +210,11 @@ PAROPT_TARGET void reduce_all(const void* const* in, int inputs, void* const* ou
     }
   }
   for (std::size_t at = 2 * apart; at < n; at += kItems) {
-    Vector<A> sum = load_some<A>(input(0) + at, n - at);
-    for (int i = 1; i < inputs; ++i) sum = folded<kOp>(sum, load_some<A>(input(i) + at, n - at));
-    sum = scaled<kOp>(sum, factor, divisor);
+    Vector<A> sum = prepared<kOp>(load_some<A>(input(0) + at, n - at), by);
+    for (int i = 1; i < inputs; ++i) {
+      sum = folded<kOp, T>(sum, prepared<kOp>(load_some<A>(input(i) + at, n - at), by));
+    }
+    sum = finished<kOp>(sum, by);
     for (int o = 0; o < outputs; ++o) store_some<A>(output(o) + at, sum, n - at);
   }
 }

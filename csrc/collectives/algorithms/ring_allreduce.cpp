@@ -50,7 +50,8 @@ void reduce_at_owners(Channel& channel, const Stripe& stripe, const Fold& fold, 
                       char* result) {
   const Team& team = stripe.team;
   const Ranges& chunks = stripe.ranges;
-  const std::size_t length = std::clamp<std::size_t>(longest(chunks), 1, channel.segment(2));
+  const std::size_t segment = channel.segment(fold.item(), SIZE_MAX, fold.is_narrow());
+  const std::size_t length = std::clamp<std::size_t>(longest(chunks), 1, segment);
   const std::size_t steps = team.size() - 1, items = steps * ceil_div(longest(chunks), length);
   const std::size_t window = std::min(items, window_for(length));
   char* const scratch = channel.scratch((2 + window) * length);
@@ -114,9 +115,10 @@ void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& f
       ring.once_per_step(prepare, 2));
 }
 
-void ring_allgather(Channel& channel, const Stripes& stripes, std::size_t item, char* data,
+void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char* data,
                     const ForChunk& deliver) {
-  const Ring ring(stripes, channel.segment(item, longest_chunk(stripes)));
+  const Ring ring(stripes,
+                  channel.segment(item_bytes(dtype), longest_chunk(stripes), is_narrow(dtype)));
   Pipeline{ring.items, ring.window, ring.per_step, false}.run(
       channel,
       [&](std::size_t t) {

@@ -54,8 +54,8 @@ using ForChunk = std::function<void(int)>;
 void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& fold, const char* in,
                          const Sums& sums, const ForChunk& prepare = {});
 
-// Segments consist of items of so many bytes. deliver(c) is called once chunk c is there.
-void ring_allgather(Channel& channel, const Stripes& stripes, std::size_t item, char* data,
+// Segments consist of whole items of `dtype`. deliver(c) is called once chunk c is there.
+void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char* data,
                     const ForChunk& deliver = {});
 
 }  // namespace paropt

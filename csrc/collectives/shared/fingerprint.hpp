@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <iterator>
 #include <string>
 
 #include "collectives/algorithms/fold.hpp"
@@ -11,8 +12,8 @@ namespace paropt {
 // The kind of a call. The first two have one value for each Op; see with_op().
 enum class Collective {
   reduce = 0,
-  reduce_scatter = 4,
-  gather = 8,
+  reduce_scatter = std::size(kOps),
+  gather = 2 * std::size(kOps),
   share,
   barrier,
   broadcast,
@@ -27,9 +28,11 @@ inline Collective with_op(Collective collective, Op op) {
 }
 
 // The arguments on which all ranks must agree, in one word.
+constexpr int kDtypeShift = 6, kSizeShift = 10;
+static_assert(std::size(kDtypes) <= 1 << (kSizeShift - kDtypeShift));
 inline std::uint64_t fingerprint(Collective collective, Dtype dtype, std::size_t n) {
-  return static_cast<std::uint64_t>(n) << 8 | static_cast<std::uint64_t>(dtype) << 4 |
-         static_cast<std::uint64_t>(collective);
+  return static_cast<std::uint64_t>(n) << kSizeShift |
+         static_cast<std::uint64_t>(dtype) << kDtypeShift | static_cast<std::uint64_t>(collective);
 }
 
 // The same with a root, in bits that no size needs.
@@ -40,10 +43,8 @@ inline std::uint64_t rooted(std::uint64_t asked, int root) {
 
 // For an error message.
 inline std::string described(std::uint64_t asked) {
-  constexpr const char* kOps[] = {"sum", "mean", "min", "max"};
-  constexpr const char* kDtypes[] = {"float32", "float64", "float16", "bfloat16", "int32", "int64"};
-  const auto collective = static_cast<Collective>(asked & 15);
-  const std::string n = std::to_string(asked % rooted(0, 1) >> 8);
+  const auto collective = static_cast<Collective>(asked % (1 << kDtypeShift));
+  const std::string n = std::to_string(asked % rooted(0, 1) >> kSizeShift);
   const std::string root = "local rank " + std::to_string(asked >> kRootShift);
   if (collective == Collective::share) return "messages to be shared";
   if (collective == Collective::gather) return n + " bytes to be gathered";
@@ -53,8 +54,11 @@ inline std::string described(std::uint64_t asked) {
   if (collective == Collective::from_root) return n + " bytes to be scattered by " + root;
   if (collective == Collective::alltoall) return "parts for an all-to-all";
   if (collective == Collective::frames) return "a message for a sparse all-reduce";
-  const std::string kind = collective < Collective::reduce_scatter ? "" : "reduce-scatter, ";
-  return kind + kOps[asked & 3] + " of " + n + " " + kDtypes[(asked >> 4 & 15) % 6];
+  const std::size_t op = static_cast<std::size_t>(collective) % std::size(kOps);
+  const std::size_t dtype = (asked % (1 << kSizeShift) >> kDtypeShift) % std::size(kDtypes);
+  const bool scatters = collective == with_op(Collective::reduce_scatter, static_cast<Op>(op));
+  const std::string kind = scatters ? "reduce-scatter, " : "";
+  return kind + kOps[op] + " of " + n + " " + kDtypes[dtype].name;
 }
 
 }  // namespace paropt

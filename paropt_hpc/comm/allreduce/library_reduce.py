@@ -1,4 +1,4 @@
-"""Reductions by the MPI library: on request, and for operations without a kernel of ours."""
+"""Reductions by the MPI library: on request, and in place of missing native kernels."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _PIECE = 32 * 1024  # elements of 8 or 16 bits that are converted to 32 bits at 
 
 
 def has_kernel(op: str, dtype: np.dtype[Any]) -> bool:
-    """Return whether our own algorithms support this reduction."""
+    """Return whether our ring computes this reduction even without the native module."""
     return op in OPS and dtype in DTYPES
 
 

@@ -55,9 +55,14 @@ def _fold(rows: NDArray[Any], op: str, algorithm: str, owner: int) -> NDArray[An
     """Reduce the chunk of `owner`, which has a row from each rank; the rows are overwritten."""
 
     def fold(left: NDArray[Any], right: NDArray[Any]) -> Any:
+        if op == "prod" and left.dtype.kind == "c":
+            # NumPy's own product is fused on some processors, and then rounds differently.
+            a, b, c, d = left.real, left.imag, right.real, right.imag
+            a[:], b[:] = a * c - b * d, a * d + b * c
+            return left
         return _FOLDS[op](left, right, out=left)
 
-    narrow = rows.itemsize == 2 and rows.dtype.kind != "i"
+    narrow = rows.itemsize == 2 and rows.dtype.kind not in "iu"
     terms = list(rows.astype(np.float32) if narrow else rows)
     if algorithm == "ring":
         terms = terms[owner + 1 :] + terms[: owner + 1]
