@@ -2,10 +2,12 @@
 // `make portable` compares this machine with aarch64.
 #include <cstdio>
 #include <cstdlib>
+#include <iterator>
 #include <vector>
 
 #include "../fake/low_rank_chunk.hpp"
 #include "base/common.hpp"
+#include "collectives/algorithms/fold.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 #include "kernels/optimizers/sgd.hpp"
 #include "kernels/quantization/few_bits.hpp"
@@ -147,6 +149,67 @@ void check_low_rank(const std::vector<float>& values) {
   }
 }
 
+// Every 16-bit pattern, and floats around each of them and around the ties between them.
+void check_conversions(paropt::Dtype dtype, paropt::ValueType type) {
+  std::vector<std::uint16_t> halves(65536 + 3);
+  for (std::size_t i = 0; i < halves.size(); ++i) halves[i] = static_cast<std::uint16_t>(i);
+  const std::size_t n = halves.size();
+  auto* const bytes = reinterpret_cast<std::uint8_t*>(halves.data());
+  const paropt::Fold fold{dtype, paropt::Op::sum, 1};
+  std::vector<float> exact(n), near(n);
+  paropt::dequantize(type, bytes, n, 0, n, exact.data()), take(exact);
+  fold.widen(exact.data(), bytes, n), take(exact);
+  // The fewer bits a subnormal number has, the higher is the bit of its tie.
+  for (std::uint32_t tie = 1 << 12; tie <= 1 << 23; tie *= 2) {
+    for (const std::uint32_t offset : {tie - 1, tie, tie + 1, -tie}) {
+      for (std::size_t i = 0; i < n; ++i)
+        near[i] = paropt::float_of(paropt::bits_of(exact[i]) + offset);
+      fold.narrow(bytes, near.data(), n), take(halves);
+      std::vector<float> residual(n);
+      for (float* const kept : {residual.data(), static_cast<float*>(nullptr)}) {
+        const auto counts = paropt::quantize(type, near.data(), kept, n, 0, bytes);
+        take(halves), take(std::vector{counts.saturated, counts.nonfinite});
+      }
+      take(residual);
+    }
+  }
+}
+
+// The bits of T are read as `dtype`. Products of such numbers overflow, and some become NaN.
+template <class T>
+void check_folds(paropt::Dtype dtype) {
+  constexpr std::size_t kItems = 1237;
+  const std::vector<T> a = numbers<T>(3), b = numbers<T>(4), c = numbers<T>(5);
+  std::vector<T> result(kEntries);
+  const void* const in[] = {a.data(), b.data(), c.data()};
+  void* const out = result.data();
+  for (std::size_t number = 0; number < std::size(paropt::kOps); ++number) {
+    const auto op = static_cast<paropt::Op>(number);
+    if (!paropt::can_fold(dtype, op)) continue;
+    const paropt::Fold fold{dtype, op, op == paropt::Op::mean ? 3 : 1};
+    fold(in, 3, &out, 1, kItems * fold.item()), take(result);
+    if (!fold.is_narrow()) continue;
+    std::vector<float> wide(kItems);
+    fold.widen(wide.data(), a.data(), kItems);
+    fold.into_wide(wide.data(), b.data(), kItems), take(wide);
+    fold.narrow(out, wide.data(), kItems), take(result);
+  }
+}
+
+void check_collectives() {
+  using paropt::Dtype;
+  check_conversions(Dtype::float16, paropt::ValueType::float16);
+  check_conversions(Dtype::bfloat16, paropt::ValueType::bfloat16);
+  check_folds<paropt::Float16>(Dtype::float16);
+  check_folds<paropt::BFloat16>(Dtype::bfloat16);
+  for (const Dtype dtype : {Dtype::float32, Dtype::complex64}) check_folds<float>(dtype);
+  for (const Dtype dtype :
+       {Dtype::float64, Dtype::complex128, Dtype::int8, Dtype::int16, Dtype::int32, Dtype::int64,
+        Dtype::uint8, Dtype::uint16, Dtype::uint32, Dtype::uint64, Dtype::boolean}) {
+    check_folds<double>(dtype);
+  }
+}
+
 }  // namespace
 
 int main() {
@@ -169,5 +232,6 @@ int main() {
   check_low_rank<float>(values);
   check_low_rank<paropt::Float16>(values);
   check_low_rank<paropt::BFloat16>(values);
+  check_collectives();
   std::printf("%08x\n", static_cast<unsigned>(digest));
 }
