@@ -47,6 +47,14 @@ bool isa_supported(Isa isa) {
   return supported[static_cast<int>(isa)];
 }
 
+std::vector<const char*> supported_isas() {
+  std::vector<const char*> names;
+  for (const Isa isa : kIsas) {
+    if (isa_supported(isa)) names.push_back(isa_name(isa));
+  }
+  return names;
+}
+
 Isa isa() { return chosen_isa().load(std::memory_order_relaxed); }
 
 void set_isa(Isa isa) {

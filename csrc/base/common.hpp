@@ -9,6 +9,7 @@
 #include <cstdint>
 #include <cstring>
 #include <stdexcept>
+#include <vector>
 
 #include "scalars.hpp"
 
@@ -32,6 +33,7 @@ constexpr Isa kIsas[] = {Isa::baseline, Isa::avx2, Isa::avx512};
 
 const char* isa_name(Isa isa);
 bool isa_supported(Isa isa);
+std::vector<const char*> supported_isas();  // their names
 
 // The instruction set that all threads use, by default the best supported one. set_isa is meant for
 // tests and for PAROPT_ISA. While kernels run it changes their speed, never their results.

@@ -8,7 +8,7 @@ environment variables decide:
     refuses arrays that are not on a GPU.
 ``PAROPT_ISA``
     ``baseline``, ``avx2`` or ``avx512`` forces the instruction set of the native code; unset
-    selects the best that the processor has.
+    selects the best that the processor has. The native collectives read it when they are loaded.
 
 Both are read once, at the first kernel call, because reading the environment can take longer than a
 small kernel. After ``implementation.cache_clear()`` the next call reads them again.
@@ -127,13 +127,18 @@ def native_module() -> ModuleType | None:
         _native = import_extension("_native")
     except ImportError:
         return None
+    return with_isa(_native)
+
+
+def with_isa(module: ModuleType) -> ModuleType:
+    """Apply PAROPT_ISA to an extension module, each of which keeps its own choice."""
     forced = os.environ.get("PAROPT_ISA", "")
     if forced not in ("", *ISAS):
         raise ConfigError(f"PAROPT_ISA must be one of {', '.join(ISAS)}, got {forced!r}")
-    if forced and forced not in _native.isas():
+    if forced and forced not in module.isas():
         raise ConfigError(
-            f"PAROPT_ISA is {forced}, but this processor has only {', '.join(_native.isas())}"
+            f"PAROPT_ISA is {forced}, but this processor has only {', '.join(module.isas())}"
         )
     if forced:
-        _native.set_isa(forced)
-    return _native
+        module.set_isa(forced)
+    return module

@@ -20,7 +20,7 @@ import ml_dtypes
 import numpy as np
 
 from paropt_hpc.errors import ConfigError, MPIMismatchError, install_hint
-from paropt_hpc.kernels.backend import import_extension
+from paropt_hpc.kernels.backend import import_extension, with_isa
 
 __all__ = ["is_open_mpi", "library", "load", "select"]
 
@@ -49,7 +49,7 @@ def select(backend: str | None = None) -> ModuleType | None:
     Raises
     ------
     ConfigError
-        The backend is unknown, or it is ``"native"`` and there is no module for this MPI.
+        The backend or ``PAROPT_ISA`` is invalid, or ``"native"`` has no module for this MPI.
     MPIMismatchError
         The module was built against another MPI than mpi4py has loaded.
     """
@@ -87,7 +87,7 @@ def load() -> ModuleType | None:
     from mpi4py import MPI
 
     if importlib.util.find_spec(_MODULE) is None:
-        return _from_wheel()[0]
+        return (module := _from_wheel()[0]) and with_isa(module)
     try:
         module = import_extension("_mpi")
     except ImportError as error:
@@ -96,7 +96,7 @@ def load() -> ModuleType | None:
     if not _has_loaded_abi(module) or (MPI.Is_initialized() and not module.mpi_initialized()):
         raise _mismatch(module.built_with())
     module.set_bfloat16(np.dtype(ml_dtypes.bfloat16))
-    return module
+    return with_isa(module)
 
 
 def library() -> str:
