@@ -44,6 +44,17 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(BFloat16* to, Vector<float> v
   std::memcpy(to, &halves, sizeof halves);
 }
 
+#if PAROPT_LEVEL == 0 && !PAROPT_NEON
+// In software these conversions are long, and inlining them adds seconds to the build.
+[[gnu::noinline]] static Vector<float> widened_in_software(const Float16* from) {
+  return Vector<float>{to_float(from[0]), to_float(from[1]), to_float(from[2]), to_float(from[3])};
+}
+
+[[gnu::noinline]] static void round_in_software(Float16* to, Vector<float> values) {
+  for (int i = 0; i < 4; ++i) to[i] = rounded<Float16>(values[i]);
+}
+#endif
+
 PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<float> load_wide(const Float16* from) {
 #if PAROPT_LEVEL == 2
   return _mm512_maskz_cvtph_ps(0xffff, _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from)));
@@ -52,22 +63,22 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE Vector<float> load_wide(const Float16* from) 
 #elif PAROPT_NEON
   return neon::load_float16(from);
 #else
-  return Vector<float>{to_float(from[0]), to_float(from[1]), to_float(from[2]), to_float(from[3])};
+  return widened_in_software(from);
 #endif
 }
 
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void store_wide(Float16* to, Vector<float> values) {
 #if PAROPT_LEVEL == 2
   const __m256i halves = _mm512_maskz_cvtps_ph(0xffff, values, _MM_FROUND_TO_NEAREST_INT);
+  std::memcpy(to, &halves, sizeof halves);
 #elif PAROPT_LEVEL == 1
   const __m128i halves = _mm256_cvtps_ph(values, _MM_FROUND_TO_NEAREST_INT);
-#elif PAROPT_NEON
-  const float16x4_t halves = vcvt_f16_f32(values);
-#else
-  Float16 halves[4];
-  for (int i = 0; i < 4; ++i) halves[i] = rounded<Float16>(values[i]);
-#endif
   std::memcpy(to, &halves, sizeof halves);
+#elif PAROPT_NEON
+  neon::store_float16(to, values);
+#else
+  round_in_software(to, values);
+#endif
 }
 
 // The same for the first n elements of a register.
