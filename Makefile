@@ -297,12 +297,12 @@ portable: $(VENV)/portable/here $(VENV)/portable/$(AARCH64)  ## check that the k
 	  there=$$($(QEMU) -L /usr/$(AARCH64) $(VENV)/portable/$(AARCH64)) && \
 	  echo "here $$here, aarch64 $$there" && test "$$here" = "$$there"
 
-$(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp $(KERNELS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp)
+$(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp csrc/collectives/algorithms/fold.cpp $(KERNELS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp)
 	@command -v $(AARCH64)-g++ >/dev/null && test -n "$(QEMU)" || { \
 	  echo "aarch64 needs a cross compiler and QEMU: apt-get install g++-$(AARCH64) qemu-user-static"; exit 1; }
 	@mkdir -p $(@D)
 	@$(if $(findstring here,$(@F)),g++,$(AARCH64)-g++ -Wall -Wextra -Werror) -std=c++17 -O1 \
-	  -ffp-contract=off -fopenmp -Icsrc $< $(KERNELS) -o $@
+	  -ffp-contract=off -fopenmp -Icsrc $(filter %.cpp,$^) -o $@
 
 build:  ## create a virtual environment, compile the kernels, install the package
 	@$(MAKE) $(if $(findstring jobserver,$(MAKEFLAGS)),,-j2) $(VENV)/.installed

@@ -75,7 +75,7 @@ paropt::Algorithm algorithm_of(py::handle name) {
 // Returns the bytes sent. The communicator is the user's, and the wait has no deadline.
 std::size_t lane_ring(paropt::Lane& lane, py::handle buffer, py::handle op_name) {
   const Array array(buffer, true);
-  const auto op = named<paropt::Op>(kOps, op_name);
+  const auto op = named<paropt::Op>(paropt::kOps, op_name);
   const auto dtype = op ? array.reduced_as(*op) : std::nullopt;
   if (!dtype) throw py::value_error("buffer must be a vector that the ring can reduce");
   const WithoutGil release;
@@ -288,7 +288,8 @@ PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
       },
       "Of this thread so far: bytes sent and received, messages, rounds, and bytes touched.");
   m.def("isa", [] { return paropt::isa_name(paropt::isa()); });
-  m.def("set_isa", &set_isa, py::arg("name"), "Choose an instruction set; meant for tests.");
+  m.def("isas", &paropt::supported_isas);
+  m.def("set_isa", &set_isa, py::arg("name"), "Choose an instruction set, as PAROPT_ISA does.");
   py::register_exception_translator(&translate);
   bind_groups(m);
   bind_lanes(m);

@@ -17,7 +17,7 @@ class CollectiveCall : public Call {
 
   Result reduce_scatter() {
     const Array in = array(0, false), out = array(1, true);
-    const auto op = op_at(2);
+    const auto op = op_at(2, in);
     const auto dtype = op ? in.reduced_as(*op) : std::nullopt;
     if (!dtype || !out.fits(in, rank_, size_)) return {};
     const Algorithm algorithm = lane_.choose(in.bytes, *dtype);
@@ -33,7 +33,7 @@ class CollectiveCall : public Call {
   Result neighbor_exchange() {
     const Array in = array(0, false), out = array(1, true);
     const auto dtype = in.reduced_as(Op::mean);
-    if (!dtype || *dtype > Dtype::float64 || !out.fits(in)) return {};
+    if (!dtype || !is_wide_float(*dtype) || !out.fits(in)) return {};
     const auto& neighbors = py::handle(arguments_[2]).cast<const Neighborhood&>();
     const Volume volume{neighbors.targets.size() * in.bytes, neighbors.sources.size() * in.bytes};
     return run({Operation::neighbor_exchange, "neighbor_exchange", volume}, [&](Lane& lane) {
@@ -105,7 +105,7 @@ class CollectiveCall : public Call {
   // Returns a result of the plan if there is no more to say, and otherwise outcome_of().
   Result sparse_allreduce() {
     const Array message = array(0, false), dense = array(1, true);
-    auto call = sparse_call(message, dense, arguments_[2], op_at(3), arguments_ + 4);
+    auto call = sparse_call(message, dense, arguments_[2], op_at(3, dense), arguments_ + 4);
     if (!call) return {};
     const SparsePlan plan = plan_of(py::handle(arguments_[8])(call->n, call->item));
     if (is_for_another_vector(*plan.kernels, *call)) return {};
@@ -153,7 +153,7 @@ class CollectiveCall : public Call {
   Result reduction(Operation operation, Lane& chosen) {
     const bool in_place = arguments_[3] == Py_None;
     const Array in = array(0, in_place), out = in_place ? in : array(3, true);
-    const auto op = op_at(1);
+    const auto op = op_at(1, in);
     const auto dtype = op ? in.reduced_as(*op) : std::nullopt;
     if (!dtype || !(in_place || (out.fits(in) && out.has_shape_of(in)))) return {};
     const auto algorithm = algorithm_at(2, chosen, in.bytes, *dtype);
@@ -168,11 +168,8 @@ class CollectiveCall : public Call {
                                               : run_or_start(call, work);
   }
 
-  std::optional<Op> op_at(int index) const {
-    for (std::size_t op = 0; op < endpoint_.hooks.mpi_ops.size(); ++op) {
-      if (endpoint_.hooks.mpi_ops[op].ptr() == arguments_[index]) return static_cast<Op>(op);
-    }
-    return named<Op>(kOps, arguments_[index]);
+  std::optional<Op> op_at(int index, const Array& reduced) const {
+    return op_for(reduced, arguments_[index], endpoint_.hooks.mpi_ops);
   }
 
   std::optional<Algorithm> algorithm_at(int index, const Lane& lane, std::size_t bytes,

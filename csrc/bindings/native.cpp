@@ -499,14 +499,6 @@ std::uint32_t crc32(const Bytes& data) {
   return unlocked([=] { return paropt::crc32(d, size); });
 }
 
-std::vector<std::string> isas() {
-  std::vector<std::string> names;
-  for (const paropt::Isa isa : paropt::kIsas) {
-    if (paropt::isa_supported(isa)) names.emplace_back(paropt::isa_name(isa));
-  }
-  return names;
-}
-
 void set_isa(const std::string& name) {
   for (const paropt::Isa isa : paropt::kIsas) {
     if (name == paropt::isa_name(isa)) return paropt::set_isa(isa);
@@ -574,7 +566,8 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def(
       "isa", [] { return std::string(paropt::isa_name(paropt::isa())); },
       "Name of the instruction set in use.");
-  m.def("isas", &isas, "Names of the instruction sets that this processor supports.");
+  m.def("isas", &paropt::supported_isas,
+        "Names of the instruction sets that this processor supports.");
   m.def("set_isa", &set_isa, py::arg("name"), "Choose the instruction set for all threads.");
   m.def("openmp_threads", &paropt::openmp_max_threads, "Threads per kernel; 1 without OpenMP.");
   m.def("set_openmp_threads", &set_openmp_threads, py::arg("threads"),

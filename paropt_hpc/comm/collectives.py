@@ -82,9 +82,8 @@ class Collectives(Messages):
         op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"} or MPI.Op
             A mean needs floats. For the first four a NaN on any rank gives NaN. The last three are
             bitwise and need integers or bool. For bool, "sum" and "max" are "or", "prod" and "min"
-            are "and". The MPI library computes products, bitwise operations, and everything for
-            bool and integers below 32 bits; the bits are still the same on all ranks. Arrays on a
-            GPU support none of these, only the first four.
+            are "and". Arrays on a GPU support only the first four, for real floats, int32
+            and int64.
         algorithm : str
             ``"auto"``: the fastest for this size as measured by ``paropt tune-comm``, else as
             predicted by a model of latency and bandwidth. Beyond 8 KiB it sends

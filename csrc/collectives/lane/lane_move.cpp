@@ -45,7 +45,7 @@ void Lane::gather_among(const Team& team, const Ranges& chunks, char* data) {
   // Three ranks take fewer steps in a ring.
   const bool ring =
       team.size() == 3 || (team.size() > 3 && total(chunks) >= kLongPart * team.size());
-  ring ? ring_allgather(channel_, {{team, chunks}}, 1, data)
+  ring ? ring_allgather(channel_, {{team, chunks}}, Dtype::uint8, data)
        : doubling_allgather(channel_, team, chunks, data);
 }
 
@@ -79,7 +79,7 @@ void Lane::allgather(const char* own, char* all, const Ranges& parts) {
   copy_own(all + parts[rank()].begin, own, parts[rank()].bytes);
   if (!has_levels()) return gather_among(all_, parts, all);
   const Striping striping = nodes_.by_parts(parts);
-  ring_allgather(channel_, striping.own, 1, all);
+  ring_allgather(channel_, striping.own, Dtype::uint8, all);
   shared_allgather(*group_, striping.shares, nullptr, all, longest(parts));
 }
 

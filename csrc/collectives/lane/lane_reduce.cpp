@@ -21,9 +21,10 @@ constexpr std::size_t kPiece = 64 * 1024;
 constexpr std::size_t kShort = 16 * 1024;  // bytes for which only latencies count
 constexpr std::size_t kOverlapped = 1024;  // bytes per rank that outweigh a synchronization
 
+// The product of one node may be out of the range of float16 although that of all nodes is not.
 bool widens(Algorithm algorithm, const Fold& fold) {
   return fold.is_narrow() && algorithm != Algorithm::ring && algorithm != Algorithm::shared &&
-         algorithm != Algorithm::hierarchical_narrow;
+         (algorithm != Algorithm::hierarchical_narrow || fold.op == Op::prod);
 }
 
 // A mean of 16-bit floats is divided in the node, or its sum could overflow float16.
@@ -37,7 +38,7 @@ void Lane::reduce_stripes(const Stripes& stripes, Algorithm algorithm, const Fol
                           const char* in, char* out) {
   if (algorithm == Algorithm::ring) {
     ring_reduce_scatter(channel_, stripes, fold, in, {out});
-    return ring_allgather(channel_, stripes, fold.item(), out);
+    return ring_allgather(channel_, stripes, fold.dtype, out);
   }
   const auto run = algorithm == Algorithm::halving_doubling ? halving_doubling : recursive_doubling;
   for (const Stripe& stripe : stripes) run(channel_, stripe.team, stripe.ranges[0], fold, in, out);
@@ -49,7 +50,7 @@ void Lane::reduce_overlapped(const Striping& striping, const char* in, char* out
   ring_reduce_scatter(channel_, striping.own, fold, out, {out}, [&](int node) {
     shared_->reduce_scatter(in, out, bytes, fold.partial(), striping.shares_of(node), false);
   });
-  ring_allgather(channel_, striping.own, fold.item(), out, [&](int node) {
+  ring_allgather(channel_, striping.own, fold.dtype, out, [&](int node) {
     shared_allgather(*group_, striping.shares_of(node), nullptr, out, bytes);
   });
 }
@@ -96,7 +97,7 @@ void Lane::reduce(Algorithm algorithm, const char* in, char* out, std::size_t by
   // Two ranks get the ring's sum from the ring's bytes in half its latencies. A lane without a
   // group may meet the Python reference on the other rank.
   const bool at_once =
-      size() == 2 && group_ && bytes <= kShort && fold.op <= Op::mean && !fold.is_narrow();
+      size() == 2 && group_ && bytes <= kShort && fold.commutes() && !fold.is_narrow();
   if (at_once || algorithm == Algorithm::recursive_doubling) {
     return recursive_doubling(channel_, all_, {0, bytes}, fold, in, out);
   }

@@ -63,9 +63,9 @@ struct Channel {
     return has_two_ranks && length > 4 * limits.duplex_bytes ? kMaxMessage : limits.duplex_bytes;
   }
   // Bytes of a segment. That of 16-bit floats has half as many, to leave room for float32 sums.
-  std::size_t segment(std::size_t item, std::size_t length = SIZE_MAX) const {
+  std::size_t segment(std::size_t item, std::size_t length = SIZE_MAX, bool narrow = false) const {
     const std::size_t bytes = std::min({limits.segment_bytes, duplex_bytes(length), kMaxMessage});
-    return std::clamp<std::size_t>(bytes / (item == 2 ? 4 : item), 1, limits.max_count) * item;
+    return std::clamp<std::size_t>(bytes / (narrow ? 4 : item), 1, limits.max_count) * item;
   }
   // Bytes of the longest message that is only moved.
   std::size_t one_way() const { return std::min(limits.max_count, kMaxMessage); }

@@ -168,13 +168,11 @@ class DenseReducer:
     def _chosen(self, algorithm: str, op: str, source: NDArray[Any]) -> str:
         """Return the algorithm for `source`: ``"mpi"`` if there is no kernel of ours."""
         chosen = self._choice.choose(algorithm, source.nbytes, narrow=_is_narrow(source))
-        if has_kernel(op, source.dtype):
+        if self._choice._native or self._transport.size == 1 or has_kernel(op, source.dtype):
             return chosen
         if algorithm not in ("auto", "mpi"):
-            raise ValueError(
-                f"algorithm {algorithm!r} has no {op!r} of {source.dtype}; use 'auto', which "
-                "uses the MPI library"
-            )
+            reason = f"algorithm {algorithm!r} has no {op!r} of {source.dtype}"
+            raise ValueError(f"without the native module, {reason}; use 'auto'")
         return "mpi"
 
     def _reduce(self, reduction: _Reduction) -> tuple[int, int]:

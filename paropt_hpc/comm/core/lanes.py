@@ -152,7 +152,8 @@ def _constants(module: ModuleType) -> tuple[type, type, tuple[object, ...], tupl
     def natively(kind: type) -> type:
         return type(kind.__name__, (module.Request, kind), {"__doc__": kind.__doc__})
 
-    ops = MPI.SUM, "mean", MPI.MIN, MPI.MAX
+    bitwise, logical = (MPI.BAND, MPI.BOR, MPI.BXOR), (MPI.LAND, MPI.LOR, MPI.LXOR)
+    ops = MPI.SUM, "mean", MPI.MIN, MPI.MAX, MPI.PROD, *bitwise, *logical
     return natively(Request), natively(ReceiveRequest), ops, (Tag.FIRST_USER, last_tag())
 
 

@@ -1,6 +1,6 @@
 """Starts collectives as native requests, where their tensors can be used as they are.
 
-Each function takes the deferred entries of a communicator and torch's arguments. It returns None if
+Each function takes the transport of a communicator and torch's arguments. It returns None if
 tensors must be packed or converted, or an argument is wrong. The group's thread then does that,
 around the same native collective, so the ranks may differ in which way they take.
 """
@@ -11,8 +11,8 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor
 
-from paropt_hpc.comm.core._entries import Entries
-from paropt_hpc.torch.backend.arrays import as_array
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.torch.backend.arrays import as_array, byte_counts
 
 # Keyed by hash, which is faster to get than the member of torch's enumeration.
 OPERATIONS = {
@@ -40,47 +40,47 @@ def _view(tensor: Tensor) -> Any:
         return None
 
 
-def allreduce(entries: Entries, tensors: list[Tensor], options: Any) -> Any:
+def allreduce(comm: Transport, tensors: list[Tensor], options: Any) -> Any:
     if len(tensors) != 1:
         return None
     operation = OPERATIONS.get(hash(options.reduceOp))
-    return entries.allreduce(_view(tensors[0]), operation, "auto", None)
+    return comm.deferred.allreduce(_view(tensors[0]), operation, "auto", None)
 
 
-def broadcast(entries: Entries, tensors: list[Tensor], options: Any) -> Any:
-    return entries.broadcast(_view(tensors[0]), options.rootRank) if len(tensors) == 1 else None
+def broadcast(comm: Transport, tensors: list[Tensor], options: Any) -> Any:
+    return (
+        comm.deferred.broadcast(_view(tensors[0]), options.rootRank) if len(tensors) == 1 else None
+    )
 
 
-def all_gather_single(entries: Entries, output: Tensor, own: Tensor, options: Any) -> Any:
-    return entries.allgather(_view(own), _view(output), None)
+def all_gather_single(comm: Transport, output: Tensor, own: Tensor, options: Any) -> Any:
+    return comm.deferred.allgather(_view(own), _view(output), None)
 
 
-def reduce_scatter_single(entries: Entries, output: Tensor, source: Tensor, options: Any) -> Any:
+def reduce_scatter_single(comm: Transport, output: Tensor, source: Tensor, options: Any) -> Any:
     operation = OPERATIONS.get(hash(options.reduceOp))
-    return entries.reduce_scatter(_view(source), _view(output), operation)
+    return comm.deferred.reduce_scatter(_view(source), _view(output), operation)
 
 
 def all_to_all_single(
-    entries: Entries,
+    comm: Transport,
     output: Tensor,
     source: Tensor,
     output_splits: Sequence[int],
     source_splits: Sequence[int],
     options: Any,
 ) -> Any:
-    if any(tensor.dim() != 1 for tensor in (output, source)) and not (
-        output_splits and source_splits
-    ):
-        return None  # the thread checks that whole rows go to each rank
-    send, receive = (
-        [rows * tensor.shape[1:].numel() for rows in splits] or None
-        for tensor, splits in ((source, source_splits), (output, output_splits))
-    )
-    return entries.alltoall(_view(source), _view(output), send, receive)
+    try:
+        send = byte_counts(source, source_splits, comm.size)
+        receive = byte_counts(output, output_splits, comm.size)
+    except (RuntimeError, IndexError):
+        return None
+    counts = ([count // source.itemsize for count in way] for way in (send, receive))
+    return comm.deferred.alltoall(_view(source), _view(output), *counts)
 
 
-def barrier(entries: Entries) -> Any:
-    return entries.barrier()
+def barrier(comm: Transport) -> Any:
+    return comm.deferred.barrier()
 
 
 STARTS: dict[str, Start] = {

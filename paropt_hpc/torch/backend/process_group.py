@@ -20,7 +20,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.torch import _private, tested
 from paropt_hpc.torch.backend import _requests, overloads, work
-from paropt_hpc.torch.backend.arrays import as_array, as_bytes, in_place
+from paropt_hpc.torch.backend.arrays import as_array, as_bytes, byte_counts, in_place
 from paropt_hpc.torch.backend.other_devices import OtherDevices
 
 __all__ = ["ParoptProcessGroup", "paropt_group"]
@@ -208,8 +208,8 @@ class ParoptProcessGroup(_private.GroupMethods, dist.ProcessGroup):
         options: Any = None,
     ) -> None:
         """Send every rank a part of a tensor: the rows of its split, by default equally many."""
-        receive = _byte_counts(output, output_splits, self.comm.size)
-        send = _byte_counts(source, source_splits, self.comm.size)
+        receive = byte_counts(output, output_splits, self.comm.size)
+        send = byte_counts(source, source_splits, self.comm.size)
         own = as_bytes(source.contiguous())
         in_place(output, lambda whole: self.comm.alltoall(own, as_bytes(whole), send, receive))
 
@@ -464,23 +464,6 @@ def _operation(options: Any) -> str:
             f"the backend paropt has no {options.reduceOp}; scale the tensor, then use SUM"
         )
     return operation
-
-
-def _byte_counts(tensor: torch.Tensor, rows: Sequence[int], size: int) -> list[int]:
-    """Return the bytes of each rank's part of a tensor."""
-    if not rows:
-        if tensor.numel() and tensor.shape[0] % size:
-            raise RuntimeError(
-                f"the first dimension must be a multiple of {size} ranks, got {tensor.shape[0]}; "
-                "pass split sizes"
-            )
-        return [tensor.nbytes // size] * size
-    if sum(rows) != tensor.shape[0]:
-        raise RuntimeError(
-            f"split sizes must add up to the first dimension, {tensor.shape[0]}, got {list(rows)}"
-        )
-    row = tensor.nbytes // tensor.shape[0] if tensor.shape[0] else 0
-    return [count * row for count in rows]
 
 
 def _scatter_rows(rows: torch.Tensor, parts: Sequence[torch.Tensor]) -> None:

@@ -268,7 +268,7 @@ class Sequence:
         if self._transport is None:
             self._transport = comm._transport
             atexit.register(self.stop)  # other ranks may wait for these collectives
-        if (request := start(self._transport.deferred, *arguments)) is None:
+        if (request := start(self._transport, *arguments)) is None:
             return None
         work, posted = _Posted(), self._posted
         work._sequence, work._request, work._result, work._futures = self, request, result, []

@@ -1,11 +1,8 @@
 """The model of an emulated link, without MPI."""
 
-import threading
 import time
 
-import numpy as np
 import pytest
-from fake_clock import link_clock
 
 from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
@@ -71,34 +68,3 @@ def test_a_sleep_polls_and_raises_a_failure():
     sleep_until(time.perf_counter() - 1, failed)  # over already
     with pytest.raises(RuntimeError, match="a rank has failed"):
         sleep_until(time.perf_counter() + 100, failed)
-
-
-class Lane:
-    """Replaces the native lane."""
-
-    def allreduce(self, algorithm, buffer, out, op):
-        if op == "unknown":
-            raise ValueError(op)
-        return buffer.nbytes
-
-
-def test_a_thread_paces_its_reductions(monkeypatch):
-    clock, may_end, buffer = link_clock(monkeypatch), threading.Event(), np.zeros(5)
-
-    def seconds(algorithm, nbytes):
-        may_end.wait()
-        return 0.02
-
-    thread = PacedThread(EmulatedLink("100Mbit"), seconds)
-    jobs = [thread.start(Lane(), "ring", buffer, buffer, "sum") for _ in range(2)]
-    assert not jobs[1].done()
-    may_end.set()
-    assert [job.wait(lambda: None) for job in jobs] == [40, 40]
-    assert clock.now == pytest.approx(0.04)
-    assert not jobs[0].failed()
-    failing = thread.start(Lane(), "ring", buffer, buffer, "unknown")
-    for _ in range(2):  # raises it every time
-        with pytest.raises(ValueError, match="unknown"):
-            failing.wait(lambda: None)
-    assert failing.failed()
-    thread.stop()

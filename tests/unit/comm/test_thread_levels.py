@@ -50,3 +50,43 @@ def test_every_collective_at_every_thread_level(run_ranks, level):
     reached = re.findall("done at (" + "|".join(names) + ")", done.stdout)
     assert len(reached) == 2
     assert all(names.index(name) >= names.index(level.upper()) for name in reached)
+
+
+@pytest.mark.slow
+def test_threads_make_communicators_at_once(run_ranks):
+    source = """
+from concurrent.futures import ThreadPoolExecutor
+from mpi4py import MPI
+from paropt_hpc.comm import Communicator
+def count(parent):
+    with Communicator(parent) as comm, comm.split(0) as part:
+        return part.gather_scalars(1).sum() + comm.empty(1)[0]
+parents = [MPI.COMM_WORLD.Dup() for _ in range(3)]
+with ThreadPoolExecutor(3) as pool:
+    for _ in range(15):
+        assert list(pool.map(count, parents)) == [2, 2, 2]
+"""
+    done = run_ranks(2, source)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["funneled", "multiple"])
+def test_a_wait_moves_the_messages_of_mpi4py(run_ranks, level):
+    source = """
+import time
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc.comm import Communicator
+world, long = MPI.COMM_WORLD, np.zeros(1 << 26, np.uint8)
+with Communicator(world, timeout=10) as comm:
+    for pause in 0, 0.05:  # after it, the thread has begun
+        sent = world.Recv(long, 0) if world.rank else world.Isend(long, 1)
+        request = comm.iallreduce(np.ones(1))
+        time.sleep(pause)
+        request.wait()
+        sent and sent.Wait()
+"""
+    in_fragments = {"MPIR_CVAR_CH4_CMA_ENABLE": "0", "OMPI_MCA_smsc": "^cma"}
+    done = run_ranks(2, source, MPI4PY_RC_THREAD_LEVEL=level, **in_fragments)
+    assert done.returncode == 0, done.stderr

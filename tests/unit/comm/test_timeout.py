@@ -58,8 +58,8 @@ def outcome(run_ranks, n, source, options="{}", **variables):
         "ranks.gather_scalars(1.0)",
         "ranks.allgather_bytes(np.zeros(4, np.uint8))",
         "exchange.sparse_allreduce(ranks, encode(None, np.ones(4), 4), np.zeros(4))",
+        "ranks.iallreduce(np.zeros(4), 'sum').wait()",
         # MPI creates and frees communicators without a deadline, so the ranks synchronise before.
-        "ranks.iallreduce(np.zeros(4), 'sum')",
         "ranks.empty(100)",
         "ranks.split(0)",
         "ranks.free()",
@@ -113,7 +113,7 @@ def test_of_other_nodes_only_the_ranks_are_known(run_ranks):
     _, output = outcome(
         run_ranks, 2, LATE.format(call=call), "{'node_size': 1}", PAROPT_TIMEOUT="1"
     )
-    assert "all ranks of this node have arrived; missing: one or more of ranks 1" in output
+    assert "within 1.0 s; missing: rank 1; raise" in output
 
 
 @pytest.mark.slow
