@@ -178,7 +178,7 @@ def test_no_step_follows_an_exception_between_two_collectives(world, monkeypatch
     if comm.rank == 0:
         monkeypatch.setattr(comm, "swap", swap_then_raise)
     with pytest.raises(RankFailed if comm.rank else Alarm):
-        average(gradient)
+        average(average(gradient))  # two ranks need only one swap per step
     with pytest.raises(RuntimeError, match="has failed"):
         average(gradient)
     comm.free()

@@ -35,10 +35,10 @@ def deadline(seconds: float, explain: Callable[[], str]) -> Iterator[None]:
 def blocking(transport: Transport, operation: str, seconds: float = 0.0) -> Iterator[None]:
     """Give a block after `Transport.barrier` these seconds, by default the timeout."""
     seconds, began = seconds or transport.options.timeout, time.monotonic()
-    endpoint, reason = transport.endpoint, f"the MPI library's {operation} did not end"
+    reason = f"the MPI library's {operation} did not end"
 
     def explain() -> str:
-        endpoint.beat()
+        transport.endpoint.beat()
         return f"rank {transport.rank}: CollectiveTimeout: {transport.explain(reason, -1, seconds)}"
 
     with deadline(seconds, explain):
