@@ -2,7 +2,8 @@
 
     PYTHONPATH=TREE python tests/compat/make_few_bits_fixtures.py tests/fixture/releases/COMMIT
 
-The archive has ``messages/BITS.npz``, and ``states/`` from few_bit_states.py.
+The archive has ``messages/BITS.npz``, and ``states/`` from few_bit_states.py. Further arguments
+select among 2, 3 and 4 ranks.
 """
 
 import contextlib
@@ -50,7 +51,7 @@ def write_messages(bits: int) -> None:
     np.savez(f"messages/{bits}.npz", **arrays, next_square=after)
 
 
-def main(target: Path) -> None:
+def main(target: Path, sizes: list[str]) -> None:
     mpiexec = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
     with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
         Path("messages").mkdir()
@@ -58,10 +59,11 @@ def main(target: Path) -> None:
             write_messages(bits)
         for ranks, *cases in ["2"], ["2", "auto"], ["3"], ["4"]:
             script = [sys.executable, HERE / "few_bit_states.py", "write", *cases]
-            subprocess.run([*mpiexec, "-n", ranks, *script], check=True)
+            if ranks in sizes:
+                subprocess.run([*mpiexec, "-n", ranks, *script], check=True)
         with tarfile.open(target / "few_bits.tar.xz", "w:xz") as archive:
             archive.add(".", filter=runpy.run_path(str(HERE / "make_fixtures.py"))["anonymous"])
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]).resolve())
+    main(Path(sys.argv[1]).resolve(), sys.argv[2:] or ["2", "3", "4"])

@@ -49,6 +49,11 @@ WITH_TOP_K = {
 WITH_QUANTIZED_GOSSIP = {
     "gossip-4-bits": LARGE + "strategy.name='gossip' strategy.bits=4 strategy.overlap=true"
 }
+WITH_SPECULATION = {
+    "speculation": "strategy.name='parameter-server' strategy.staleness_policy='speculate' "
+    "strategy.synchronous_steps=3",
+    "gossip-momentum": "strategy.name='gossip' strategy.mixing_momentum=0.6",
+}
 BEFORE_EXCHANGE = {
     "float16": "strategy.wire='float16' strategy.loss_scale_period=3",
     "reselect": TOPK + "strategy.sparse_scheme='reselect' compress.min_entries=2000 "
@@ -65,6 +70,7 @@ HAS_EXCHANGE = "exchange" in Config.model_fields
 HAS_FEW_BITS = HAS_EXCHANGE and find_spec("paropt_hpc.exchange.few_bits") is not None
 HAS_TOP_K = HAS_FEW_BITS and find_spec("paropt_hpc.exchange.top_k") is not None
 HAS_QUANTIZED_GOSSIP = bool(find_spec("paropt_hpc.train.strategies").submodule_search_locations)
+HAS_SPECULATION = find_spec("paropt_hpc.train._averager") is not None  # of the same release
 HAS_TABLES = find_spec("paropt_hpc.train.data.tables") is not None
 HOUSES = "id,area,town,built,price,kind\n" + "".join(
     f"{i},{'' if i % 41 == 0 else i % 97 + 0.5},{('Ulm', 'Köln', 'Graz')[i % 3]},"
@@ -84,6 +90,7 @@ def write_settings():
     trainings = TRAININGS | (WITH_EXCHANGE if HAS_EXCHANGE else BEFORE_EXCHANGE)
     trainings |= WITH_TOP_K if HAS_TOP_K else {}
     trainings |= WITH_QUANTIZED_GOSSIP if HAS_QUANTIZED_GOSSIP else {}
+    trainings |= WITH_SPECULATION if HAS_SPECULATION else {}
     for name, own in (trainings | (WITH_FEW_BITS if HAS_FEW_BITS else {})).items():
         lines = f"model.hidden=[4] train.epochs=3 train.batch=128 train.lr=0.05 {own}".split()
         values = dict(line.split("=") for line in lines)

@@ -31,8 +31,10 @@ STRATEGIES = {
     "gossip": lambda *both: train.Gossip(*both, ALONE),
     "push-sum": lambda *both: train.PushSum(*both, ALONE),
     "choco": lambda *both: train.ChocoGossip(*both, ALONE, compress.TopK(0.5)),
+    "mixing momentum": lambda *both: train.Gossip(*both, ALONE, mixing_momentum=0.6),
 }
 UNKNOWN = {("replica 1 bit", "ecbb87e")}  # cases that a release does not have
+UNKNOWN |= {("replica mixing momentum", commit) for commit in ("ecbb87e", "c152d2b")}
 
 
 def replica(name):

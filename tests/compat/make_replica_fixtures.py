@@ -3,11 +3,12 @@
     mpiexec -n 4 python tests/compat/make_replica_fixtures.py tests/fixture/releases/COMMIT
 
 In the archive, ``NAME/RANK.pickle`` has the parameters and the state amid a training, and the
-parameters with which the release has ended it. Without an argument, the script continues the
+parameters with which the release has ended it. With ``check COMMIT``, the script continues the
 states in the working folder. The gradients are periodic, so that the archive is small.
 """
 
 import copyreg
+import functools
 import io
 import pickle
 import sys
@@ -16,7 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
-from paropt_hpc.comm import topology, world
+from paropt_hpc.comm import Communicator, topology, world
 from paropt_hpc.compress import TopK
 from paropt_hpc.exchange import FewBits
 from paropt_hpc.train import (
@@ -50,13 +51,32 @@ STRATEGIES = {
     "4-bits": lambda comm: AllReduce(comm, SGD(0.1), exchange=FewBits(comm, 4)),
     "2-bits": lambda comm: AllReduce(comm, SGD(0.1), exchange=FewBits(comm, 2)),
 }
+FROM_4CA5463 = {
+    "momentum": lambda comm: Gossip(comm, SGD(0.1), RING, mixing_momentum=0.6),
+    "momentum-4-bits": lambda comm: Gossip(comm, SGD(0.1), RING, bits=4, mixing_momentum=0.6),
+    "momentum-overlap": lambda comm: Gossip(comm, None, RING, overlap=True, mixing_momentum=0.6),
+    "momentum-4-bits-overlap": lambda comm: Gossip(
+        comm, None, RING, bits=4, overlap=True, mixing_momentum=0.6
+    ),
+    "speculating-server": lambda comm: ParameterServer(
+        comm, SGD(0.1, momentum=0.9), 4, policy="speculate", clip_norm=20, synchronous_steps=2
+    ),
+    "4-bits-by-nodes": lambda _: STRATEGIES["4-bits"](two_nodes()),
+}
+
+
+@functools.cache
+def two_nodes() -> Communicator:
+    from mpi4py import MPI
+
+    return Communicator(MPI.COMM_WORLD, node_size=2)
 
 
 class Training:
     """A new replica, whose parameters follow another target on each rank and in each step."""
 
     def __init__(self, comm, name):
-        self.strategy = STRATEGIES[name](comm)
+        self.strategy = (STRATEGIES | FROM_4CA5463)[name](comm)
         self.params = [np.zeros(shape, np.float32) for shape in SHAPES]
         self.replica = Replica(self.strategy, self.params)
 
@@ -84,15 +104,15 @@ def stored(comm, name):
     return pickle.dumps(then)
 
 
-def write(comm, target):
+def write(comm, path, names, stored):
     # NumPy 1.26.0 cannot read the pickles of NumPy 2.
     copyreg.pickle(np.ndarray, lambda one: (np.array, (one.tolist(), one.dtype.str)))
     files = {}
-    for name in STRATEGIES:
+    for name in names:
         parts = comm.allgather_bytes(np.frombuffer(stored(comm, name), np.uint8))
         files |= {f"{name}/{rank}.pickle": bytes(part) for rank, part in enumerate(parts)}
     if comm.rank == 0:
-        with tarfile.open(target / "replica.tar.xz", "w:xz") as archive:
+        with tarfile.open(path, "w:xz") as archive:
             for name, data in files.items():
                 member = tarfile.TarInfo(name)
                 member.size = len(data)
@@ -112,13 +132,17 @@ def deviation(comm, name, *, with_state):
     return comm.gather_scalars(np.abs(end - then["end"]).max()).max()
 
 
-def check(comm):
-    for name in STRATEGIES:
-        # Sums may be taken in another order than by the release.
-        assert deviation(comm, name, with_state=True) < 1e-5, name
+def check(comm, commit):
+    for name in STRATEGIES | ({} if commit == "c152d2b" else FROM_4CA5463):
+        # That release took sums in another order, and servers take them as gradients arrive.
+        limit = 1e-5 if commit == "c152d2b" or "server" in name else 0
+        assert deviation(comm, name, with_state=True) <= limit, name
         assert deviation(comm, name, with_state=False) > 1e-3, name
 
 
 if __name__ == "__main__":
     with world() as ranks:
-        write(ranks, Path(sys.argv[1])) if sys.argv[1:] else check(ranks)
+        if sys.argv[1] == "check":
+            check(ranks, sys.argv[2])
+        else:
+            write(ranks, Path(sys.argv[1], "replica.tar.xz"), STRATEGIES | FROM_4CA5463, stored)

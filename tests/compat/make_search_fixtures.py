@@ -113,6 +113,11 @@ ONLY["2e68fe8"] = ONLY["9670a7c"] | {
     "maximize": population("de", None, "objective.maximize = true"),
 }
 ONLY["b1666b2"] = ONLY["2e68fe8"] | {"classic-de": population("classic-de")}
+ONLY["4ca5463"] = ONLY["b1666b2"] | {
+    # Their schedules follow from the budget.
+    f"preempted-{n}": (search(n, function("preempted"), evaluations=400)[0], [])
+    for n in ("sa", "lshade")
+}
 ASYNCHRONOUS = population(
     "de", RASTRIGIN, "islands = {count = 2, interval = 2, asynchronous = true}", evaluations=320
 )
@@ -127,7 +132,7 @@ def write(name, settings, first):
     Path(f"{name}.toml").write_text(settings)
     folder, resumed = Path("runs", name), Path("resumed", name)
     os.environ["PREEMPT"] = "1"
-    assert run(name, *(f"--set={one}" for one in first)) == (75 if name == "preempted" else 0)
+    assert run(name, *(f"--set={one}" for one in first)) == (75 if "preempted" in name else 0)
     del os.environ["PREEMPT"]
     shutil.copytree(folder, "unfinished", ignore=shutil.ignore_patterns("*.png"))
     assert run(name, "--resume") == 0

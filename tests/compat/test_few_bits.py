@@ -13,7 +13,7 @@ HERE = Path(__file__).parent
 SCRIPT = runpy.run_path(str(HERE / "make_few_bits_fixtures.py"))
 
 
-@pytest.fixture(autouse=True, params=["b1666b2", "ecbb87e", "c152d2b"])
+@pytest.fixture(autouse=True, params=["b1666b2", "ecbb87e", "c152d2b", "4ca5463"])
 def release(request, unpack_release):
     unpack_release(request.param, "few_bits")
     return request.param
@@ -39,7 +39,8 @@ def test_messages_are_read_and_written_to_the_bit(bits):
         pytest.param(release, ranks, marks=[pytest.mark.full] * (ranks not in in_gate))
         for release, in_gate in {"b1666b2": "234", "ecbb87e": "2", "c152d2b": "4"}.items()
         for ranks in "234"
-    ],
+    ]
+    + [pytest.param("4ca5463", "4", marks=pytest.mark.full)],
     indirect=["release"],
 )
 def test_states_and_checkpoints_load_whole_and_go_on(release, ranks):

@@ -58,6 +58,7 @@ CHANGED = {
     "b1666b2": DIVERGED,
     "ecbb87e": DIVERGED,
     "c152d2b": set(),
+    "4ca5463": set(),
 }
 
 

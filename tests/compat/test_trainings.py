@@ -25,7 +25,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :Deprecati
 RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 EXAMPLES = RELEASES / "2dad7c3" / "examples"
 MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec").split()
-COMMITS = ["2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e", "c152d2b"]
+COMMITS = ["2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e", "c152d2b", "4ca5463"]
 first_only = pytest.mark.parametrize("names", COMMITS[:1], indirect=True)
 from_second = pytest.mark.parametrize("names", COMMITS[1:], indirect=True)
 from_third = pytest.mark.parametrize("names", COMMITS[2:], indirect=True)
@@ -155,7 +155,15 @@ def test_the_command_of_an_old_job_array(names):
 @pytest.mark.parametrize("commit", COMMITS[5:])
 def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, commit):
     unpack_release(commit, "replica")
-    python(Path(__file__).with_name("make_replica_fixtures.py"), launcher=(*MPIEXEC, "-n", "4"))
+    script = Path(__file__).with_name("make_replica_fixtures.py")
+    python(script, "check", commit, launcher=(*MPIEXEC, "-n", "4"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", COMMITS[6:])
+def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit):
+    unpack_release(commit, "averager")
+    python(Path(__file__).with_name("make_averager_fixtures.py"), launcher=(*MPIEXEC, "-n", "4"))
 
 
 @pytest.mark.medium

@@ -1,0 +1,78 @@
+"""Let a release write the states of `Averager` that the tests open; on 4 ranks.
+
+    mpiexec -n 4 python tests/compat/make_averager_fixtures.py tests/fixture/releases/COMMIT
+
+In the archive, ``NAME/RANK.pickle`` has a state, and a digest of the release's next results.
+Without an argument, the script continues the states in the working folder.
+"""
+
+import hashlib
+import pickle
+import runpy
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator, world
+from paropt_hpc.train import Averager
+
+REPLICA = runpy.run_path(str(Path(__file__).with_name("make_replica_fixtures.py")))
+BEFORE, AFTER = range(105), range(105, 109)  # below 2 bits, the first 100 calls are the warm-up
+OPTIONS: dict[str, dict[str, Any]] = {
+    "dense": {},
+    "top-k": {"density": 0.1},
+    "4-bits": {"bits": 4},
+    "4-bits-by-nodes": {"bits": 4},
+    "1-bit": {"bits": 1},
+    "half-a-bit-by-nodes": {"bits": 0.5},
+    "gossip": {"topology": "ring"},
+    "gossip-4-bits": {"topology": "ring", "bits": 4},
+    "gossip-overlap": {"topology": "ring", "overlap": True},
+    "gossip-2-bits-overlap": {"topology": "ring", "bits": 2, "overlap": True},
+}
+
+
+def make(comm: Communicator, name: str) -> Averager:
+    return Averager(REPLICA["two_nodes"]() if "by-nodes" in name else comm, **OPTIONS[name])
+
+
+def arrays_of(step: int, rank: int) -> list[np.ndarray]:
+    """Return periodic arrays, which keep the archive small; their sums are exact in any order."""
+    period = np.arange(1, 38) * (5 * step + rank + 1) % 53 / 32 - 1
+    return [np.resize(np.float32(period), shape) for shape in REPLICA["SHAPES"]]
+
+
+def digest_of_rest(average: Averager) -> str:
+    """Make the last calls, and return a digest of their results."""
+    digest = hashlib.sha256()
+    for step in AFTER:
+        results = average(arrays_of(step, average.comm.rank))
+        digest.update(np.concatenate(results, axis=None))
+    average.finish(results)
+    return digest.hexdigest()
+
+
+def stored(comm: Communicator, name: str) -> bytes:
+    average = make(comm, name)
+    for step in BEFORE:
+        average(arrays_of(step, comm.rank))
+    return pickle.dumps((average.state_dict(), digest_of_rest(average)))
+
+
+def check(comm: Communicator, name: str) -> None:
+    state, digest = pickle.loads(Path(name, f"{comm.rank}.pickle").read_bytes())
+    average = make(comm, name)
+    average.load_state_dict(state)
+    assert digest_of_rest(average) == digest, name
+    assert (digest_of_rest(make(comm, name)) == digest) == (name == "dense"), name
+
+
+if __name__ == "__main__":
+    with world() as ranks:
+        if sys.argv[1:]:
+            REPLICA["write"](ranks, Path(sys.argv[1], "averager.tar.xz"), OPTIONS, stored)
+        else:
+            for case in OPTIONS:
+                check(ranks, case)
