@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.inbox import Inbox
@@ -239,7 +240,10 @@ class Manager:
         self._columns, self._observer, self._request = problem.columns, observer, request
         self._best = problem.columns.best(problem.earlier)
         self._running: dict[int, tuple[int, Rows]] = {}  # number and row by leader
-        self._heard: dict[int, float] = {}  # time of each leader's last message
+        self._stopwatch = Stopwatch(max_interval=1.25)  # `_listen` waits for a second
+        self._heard: dict[int, float] = {}  # its reading at each leader's last message
+        # Heartbeats follow the clock, since the stopwatch also leaves out a slow sampler.
+        self._contact: dict[int, float] = {}
         self._ends = False  # after an error: results of running trials are ignored
         if table.path is not None:
             self._recover(LastResults(table.path))
@@ -305,7 +309,7 @@ class Manager:
             number, row = taken
             _post(channel, leader, {"number": number, "row": row.tolist()})
             self._running[leader] = (number, row)
-            self._heard[leader] = time.monotonic()
+            self._heard[leader] = self._stopwatch.read()
             given = True
         return given
 
@@ -314,19 +318,20 @@ class Manager:
     ) -> None:
         """Handle a message, if one arrives within a second; raise if a group no longer responds."""
         received = channel.take(1.0)
-        now = time.monotonic()
+        now, clock = self._stopwatch.read(), time.monotonic()
         if received is not None:
             message = json.loads(received.payload.tobytes())
             if not message.get("status"):  # a failure does not tell how long a success takes
                 patience.learn(now - self._heard.get(received.source, now))
-            self._heard[received.source] = now
+            self._heard[received.source], self._contact[received.source] = now, clock
             self._answer(channel, received.source, message)
         limit = longest_silence(patience.seconds)
         for leader, after in zip(leaders, [*leaders[1:], channel.size], strict=True):
             silent = now - self._heard.setdefault(leader, now)
-            if leader not in self._running and silent > heartbeat:
+            unattended = clock - self._contact.setdefault(leader, clock)
+            if leader not in self._running and unattended > heartbeat:
                 _post(channel, leader, {})  # heartbeat of rank 0
-                self._heard[leader] = now
+                self._heard[leader], self._contact[leader] = now, clock
             elif leader in self._running and silent > limit:
                 where = ranks_text(tuple(range(leader, after)))
                 raise CollectiveTimeout(

@@ -35,7 +35,7 @@ from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.polling import Testable, wait_until
 from paropt_hpc.comm.mailbox import Mailbox
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.kernels import rng
 from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, pinned_like
 from paropt_hpc.settings import Positive
@@ -121,6 +121,7 @@ class AsyncGossip(Mixing, Asynchronous):
         self._copy = _host_vector(params)  # this rank's question
         self._answer = _host_vector(params)
         self._asked: list[Testable] = []  # sends the question, receives the answer
+        self._partner = -1  # the rank that was asked last
         self._buffers = {asker: _host_vector(params) for asker in self._askers}
         self._questions: dict[int, MPI.Request] = {}
         self._answering: dict[int, Testable] = {}
@@ -149,7 +150,8 @@ class AsyncGossip(Mixing, Asynchronous):
         # A rank enters the barrier without an open question: after it, none is left to answer.
         arrived = mail.barrier()
         self._wait(params, arrived.Test, "a rank did not reach the end of the phase")
-        mail.wait(list(self._answering.values()), "an answer was not received")
+        for asker, request in self._answering.items():
+            mail.wait([request], f"rank {asker} did not receive its answer")
         self._answering.clear()
         self._questions = {a: r for a, r in self._questions.items() if not mail.withdraw(r)}
         self._receiving = False
@@ -233,7 +235,7 @@ class AsyncGossip(Mixing, Asynchronous):
         if not targets:
             return
         draw = rng.philox(self.seed, "pairs", self.comm.rank, self._step)
-        partner = targets[int(draw.integers(len(targets)))]
+        partner = self._partner = targets[int(draw.integers(len(targets)))]
         copy_to_host(params, self._copy)  # also waits until a GPU has read the last answer
         answer = self._mail.expect(partner, _ANSWER, self._answer)
         self._asked = [self._mail.post(partner, _QUESTION, self._copy), answer]
@@ -248,7 +250,13 @@ class AsyncGossip(Mixing, Asynchronous):
 
         begun, mail = time.perf_counter(), self._mail
         timeout, look = (0.0, None) if mail is None else (mail.timeout, mail.look)
-        wait_until(progressed, timeout, fault, look)
+        try:
+            wait_until(progressed, timeout, fault, look)
+        except CollectiveTimeout as error:
+            if not self._asked:
+                raise
+            # A rank that only waits would have answered.
+            raise CollectiveTimeout(f"rank {self._partner} is silent: {error}") from None
         seconds = time.perf_counter() - begun
         self.comm.traffic.record("pair_exchange", 0, 0, seconds, seconds, calls=0)
 

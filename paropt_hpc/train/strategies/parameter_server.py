@@ -21,10 +21,12 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.mailbox import Mailbox
+from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.compress import CompressConfig, Compressor, Whole
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import ExchangeConfig
@@ -206,7 +208,7 @@ class ParameterServer(Asynchronous):
         ends = [params.size * i // len(self.servers) for i in range(len(self.servers) + 1)]
         self._slices = [slice(*pair) for pair in itertools.pairwise(ends)]
         self._mail = Mailbox(self.comm) if self.comm.size > 1 else None
-        if self._speculates and self._mail is not None and self.comm.rank != self.servers.start:
+        if self._mail is not None and self.comm.rank != self.servers.start:
             self._mail.timeout += _GRACE if self._mail.timeout else 0
         self._pulled = pinned_like(params)
         self._pushed: list[NDArray[Any] | None] = [None] * len(self._slices)
@@ -291,7 +293,9 @@ class ParameterServer(Asynchronous):
         for server, data in zip(self.servers, payload, strict=False):
             self._mail.send(server, _GRADIENT, data)
         sent = time.perf_counter()
-        self._mail.wait(awaited, f"the servers, from rank {lead} on, did not answer")
+        self._mail.wait(awaited[:2], f"rank {lead} (server) did not answer")
+        for server, request in enumerate(awaited[2:], lead + 1):
+            self._mail.wait([request], f"rank {server} (server) did not answer")
         self._mail.flush()
         copy_to_device(values, params)
         end = time.perf_counter()
@@ -361,7 +365,8 @@ class ParameterServer(Asynchronous):
 
     def _lead(self, mail: Mailbox) -> None:
         header = np.zeros(5)
-        self._since = dict.fromkeys(range(self.workers), time.monotonic())
+        self._stopwatch = Stopwatch()
+        self._since = dict.fromkeys(range(self.workers), 0.0)
         while not self.sequencer.closed:
             worker = self._next_arrival(mail)
             mail.receive(worker, _ARRIVAL, header)
@@ -380,17 +385,20 @@ class ParameterServer(Asynchronous):
         found: list[int] = []
 
         def arrived() -> bool:
+            self._stopwatch.read()  # it counts only while it is read
             sender = mail.sender(_ARRIVAL)
             found.extend([] if sender is None else [sender])
             return bool(found)
 
         late = next(iter(self._since), -1)  # workers are inserted as they begin
-        waited = time.monotonic() - self._since[late] if late >= 0 else 0.0
+        waited = self._stopwatch.read() - self._since[late] if late >= 0 else 0.0
         limit = max(mail.timeout - waited, 1e-3) if mail.timeout else math.inf
         if not poll(arrived, limit, mail.look, max_sleep=_MAX_SLEEP):
+            others = tuple(self.servers[1:])
+            blocked = f", or be waiting for a server (rank {ranks_text(others)})" if others else ""
             raise CollectiveTimeout(
                 f"rank {late} (worker) did not push within {mail.timeout:g} s; it may have "
-                "died; raise PAROPT_TIMEOUT if one step takes longer"
+                f"died{blocked}; raise PAROPT_TIMEOUT if one step takes longer"
             )
         self._waited += time.perf_counter() - begun
         return found[0]
@@ -449,7 +457,7 @@ class ParameterServer(Asynchronous):
             reply = np.array([kind, task, self.sequencer.version, was_dropped], np.int64)
             mail.send(worker, _REPLY, reply)
             if kind == Kind.REPLY:
-                self._since[worker] = time.monotonic()
+                self._since[worker] = self._stopwatch.read()
         self._dropped.discard(worker)
         values = self._slice.params
         if kind == Kind.REPLY:
