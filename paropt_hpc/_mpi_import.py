@@ -82,14 +82,14 @@ def _defect() -> str:
     """Start MPI in a child process; return why that fails, or nothing."""
     if not sys.executable or getattr(sys, "frozen", False):  # there is no Python to start
         return ""
+    from paropt_hpc._waits import run_within
+
     command = [sys.executable, "-c", _TRIAL, *map(str, sys.path)]
     try:
         # A file: a daemon of the library may keep a pipe open for long.
         with tempfile.TemporaryFile() as output:
             streams: dict[str, Any] = dict.fromkeys(("stdout", "stderr"), output)
-            done = subprocess.run(
-                command, stdin=subprocess.DEVNULL, timeout=TRIAL_SECONDS, check=False, **streams
-            )
+            done = run_within(TRIAL_SECONDS, command, stdin=subprocess.DEVNULL, **streams)
             output.seek(0)
             text = output.read().decode(errors="replace")
     except subprocess.TimeoutExpired:

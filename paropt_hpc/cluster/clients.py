@@ -6,6 +6,8 @@ import shutil
 import subprocess
 from collections.abc import Mapping
 
+from paropt_hpc._waits import run_within
+
 __all__ = ["TIMED_OUT", "ask", "is_forgotten", "records", "run"]
 
 TIMED_OUT = 124
@@ -17,9 +19,8 @@ def run(*command: str, env: Mapping[str, str] | None = None) -> subprocess.Compl
     if shutil.which(command[0]) is None:
         return subprocess.CompletedProcess(command, 127, "", f"{command[0]} is not on PATH")
     try:
-        return subprocess.run(
-            command, capture_output=True, errors="replace", timeout=_PATIENCE, check=False, env=env
-        )
+        pipe = subprocess.PIPE
+        return run_within(_PATIENCE, command, stdout=pipe, stderr=pipe, errors="replace", env=env)
     except subprocess.TimeoutExpired:
         silent = f"no answer in {_PATIENCE} s; is the Slurm controller up?"
         return subprocess.CompletedProcess(command, TIMED_OUT, "", silent)

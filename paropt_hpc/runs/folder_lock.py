@@ -9,6 +9,7 @@ import warnings
 import weakref
 from pathlib import Path
 
+from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.errors import ConfigError
 
 __all__ = ["FolderLock"]
@@ -46,10 +47,10 @@ class FolderLock:
         self._file = os.open(folder / name, os.O_RDWR | os.O_CREAT, 0o644)
         #: Release the lock; at the latest, garbage collection does.
         self.close = weakref.finalize(self, os.close, self._file)
-        job, begun = _job(), time.monotonic()
+        job, waited = _job(), Stopwatch(max_interval=2.0)
         while not self._locked(folder):
             owner = os.pread(self._file, 1000, 0).decode(errors="replace").strip()
-            if not owner.startswith(f"{job} ") or time.monotonic() - begun > _SAME_JOB_S:
+            if not owner.startswith(f"{job} ") or waited.read() > _SAME_JOB_S:
                 self.close()
                 raise ConfigError(
                     f"{folder} is in use by {owner or 'another job'}; wait until it ends, or use "

@@ -9,6 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
+from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.cluster import clients
 from paropt_hpc.cluster.supervisor import _progress, decisions, steps
 from paropt_hpc.cluster.supervisor._records import Records
@@ -30,6 +31,7 @@ _POLL_FIXED = 60  # only the time limit can change
 _POLL_URGENT = 1  # an action is due
 _UNLISTED = 10  # seconds after which a step that Slurm does not list is signalled with its job
 _AWAIT_END = 30  # seconds in which Slurm ends a requeued job
+_MAX_INTERVAL = 2.0  # seconds that a turn of a loop counts at most: the job may have been suspended
 
 
 class Supervision:
@@ -86,8 +88,8 @@ class Supervision:
 
     def await_end(self) -> None:
         """Wait for Slurm's SIGTERM; until then the next lines of the batch script must not run."""
-        deadline = time.monotonic() + _AWAIT_END
-        while self._stop.number != signal.SIGTERM and time.monotonic() < deadline:
+        stopwatch = Stopwatch(_MAX_INTERVAL)
+        while self._stop.number != signal.SIGTERM and stopwatch.read() < _AWAIT_END:
             time.sleep(0.1)
 
     def _ask_for_requeue(self) -> str:
@@ -187,7 +189,7 @@ class Supervision:
         records: Records,
     ) -> int:
         """Wait for a process, and return its status as a shell would."""
-        done, deadline = Action.WAIT, math.inf
+        done, deadline, stopwatch = Action.WAIT, math.inf, Stopwatch(_MAX_INTERVAL)
         while True:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 status = process.wait(0.2)
@@ -195,10 +197,10 @@ class Supervision:
             if not self._plan.request.srun:
                 self._forward(witness.number, process)
             if records.has_just_left():
-                deadline = time.monotonic() + self._grace
+                deadline = stopwatch.read() + self._grace
                 if records.is_unasked():
                     self._stop_the_rest()
-            if time.monotonic() > deadline:
+            if stopwatch.read() > deadline:
                 deadline = math.inf
                 self._end_the_rest(process)
             pause = POLL if self._plan.stands_by or done is not Action.WAIT else _POLL_FIXED
@@ -237,9 +239,9 @@ class Supervision:
             if not self._may_requeue:
                 return
             self._controller.signal("TERM", [self._controller.job])
-        hosts, deadline = self._job.hosts, time.monotonic() + self._grace
+        hosts, grace, stopwatch = self._job.hosts, self._grace, Stopwatch(_MAX_INTERVAL)
         while self._job.is_running and self._action(hosts) in (Action.WAIT, Action.SIGNAL):
-            if time.monotonic() > deadline or not self._controller.steps():
+            if stopwatch.read() > grace or not self._controller.steps():
                 return
             time.sleep(_POLL_URGENT)
             self._refresh()

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import added_attributes
+from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.errors import ConfigError, EvaluationError
 from paropt_hpc.metaheuristics.objectives._missing_output import (
     FIRST_BATCH,
@@ -144,7 +145,16 @@ class _Overdue(BaseException):
 
 @added_attributes(_held=lambda _: ExitStack())
 class Alarm:
-    """Interrupts a call in the main thread after a time limit."""
+    """Interrupts a call in the main thread after a time limit.
+
+    The system's timer runs on while the job is suspended. So a thread keeps a stopwatch, and an
+    alarm that is early by that watch is set again. Frequent alarms could do without the thread, but
+    would interrupt the system calls of a healthy function.
+    """
+
+    _MAX_INTERVAL = 0.2  # seconds between two readings of the stopwatch
+    _reading = 0.0
+    _begun = 0.0, 0.0  # the reading and the processor time at the start of the call
 
     def __init__(self, seconds: float | None) -> None:
         if seconds is not None and not seconds > 0:
@@ -158,6 +168,12 @@ class Alarm:
         if threading.current_thread() is not threading.main_thread():
             raise ConfigError("time_limit needs the main thread; in other threads use Isolated")
         self._held.enter_context(handling(signal.SIGALRM, self._ring))
+        self._reading, ended = 0.0, threading.Event()
+        stopwatch = Stopwatch(self._MAX_INTERVAL)
+        thread = threading.Thread(target=self._keep_time, args=(stopwatch, ended), daemon=True)
+        thread.start()
+        self._held.callback(thread.join)
+        self._held.callback(ended.set)
 
     def __exit__(self, *_: object) -> None:
         if self.seconds is not None:
@@ -167,6 +183,7 @@ class Alarm:
         """Call a function, but raise `_Overdue` in it when the time is up."""
         if self.seconds is None:
             return function(row)
+        self._begun = self._reading, time.thread_time()
         self._armed = True
         try:
             # Repeated every second, in case the function catches the first interruption.
@@ -176,9 +193,19 @@ class Alarm:
             self._armed = False
             signal.setitimer(signal.ITIMER_REAL, 0)
 
+    def _keep_time(self, stopwatch: Stopwatch, ended: threading.Event) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # for the main thread
+        while not ended.wait(self._MAX_INTERVAL / 4):
+            self._reading = stopwatch.read()
+
     def _ring(self, number: int, frame: FrameType | None) -> None:
-        if self._armed:
+        if not self._armed or self.seconds is None:
+            return
+        # Compiled code that holds the GIL stops the thread too, but takes processor time.
+        used = max(self._reading - self._begun[0], time.thread_time() - self._begun[1])
+        if used + self._MAX_INTERVAL >= self.seconds:
             raise _Overdue
+        signal.setitimer(signal.ITIMER_REAL, self.seconds - used, 1.0)
 
 
 class Scalar:

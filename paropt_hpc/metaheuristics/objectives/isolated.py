@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._cores import usable_cores
+from paropt_hpc._waits import within
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 
@@ -59,7 +60,7 @@ class Isolated:
         assert self._pipe is not None
         try:
             self._pipe.send(row)
-            if not self._pipe.poll(self.time_limit):
+            if not within(self.time_limit, self._pipe.poll):
                 self.close()
                 raise TimeoutError(f"took longer than {self.time_limit} s and was killed")
             good, value = self._pipe.recv()
@@ -96,7 +97,7 @@ class Isolated:
             os.environ.update(before)
         theirs.close()
         try:
-            if not self._pipe.poll(_START):
+            if not within(_START, self._pipe.poll):
                 self.close()
                 raise RuntimeError(f"the child process did not start within {_START} s")
             self._pipe.recv()

@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from paropt_hpc._waits import run_within
 from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError
 
@@ -197,9 +198,9 @@ def _family_of(launcher: list[str]) -> Family | None:
 def _answer(*command: str) -> str:
     """Return what a tool prints; nothing if it is missing or hangs."""
     try:
-        return subprocess.run(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-            text=True, errors="replace", timeout=_SECONDS, check=False,
+        return run_within(
+            _SECONDS, command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT, text=True, errors="replace",
         ).stdout  # fmt: skip
     except (OSError, subprocess.TimeoutExpired):
         return ""

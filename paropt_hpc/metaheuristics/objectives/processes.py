@@ -7,11 +7,11 @@ import re
 import selectors
 import signal
 import subprocess
-import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO
 
+from paropt_hpc._waits import countdown
 from paropt_hpc.metaheuristics.objectives.environment import without_launcher
 from paropt_hpc.metaheuristics.objectives.log_lines import excerpt, lines_backwards
 
@@ -84,24 +84,21 @@ class Processes:
         The process does not get the files themselves: ``> /dev/stdout`` would empty them, and only
         a pipe tells when its children in the background have printed everything.
         """
-        start, limit = time.monotonic(), self._time_limit
-
-        def remaining() -> float | None:
-            return None if limit is None else max(0.0, start + limit - time.monotonic())
-
+        next_slice = countdown(self._time_limit)
         with selectors.DefaultSelector() as selector:
             for pipe, file in zip((process.stdout, process.stderr), streams, strict=True):
                 assert pipe is not None
                 selector.register(pipe, selectors.EVENT_READ, file)
             while selector.get_map():
-                if remaining() == 0:
+                if (timeout := next_slice()) == 0:
                     return False
-                for key, _ in selector.select(remaining()):
+                for key, _ in selector.select(timeout):
                     if not key.data.write(os.read(key.fd, 1 << 16)):
                         selector.unregister(key.fileobj)
                     key.data.flush()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(remaining())
+        while process.poll() is None and (timeout := next_slice()) != 0:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(timeout)
         return process.returncode is not None
 
     @contextlib.contextmanager
