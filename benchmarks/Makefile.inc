@@ -1,6 +1,6 @@
 # The benchmarks; included by the Makefile at the root. README.md here lists all of them.
 
-.PHONY: bench bench-readme bench-check bench-tools bench-gpu bench-search convergence
+.PHONY: bench bench-readme bench-nonblocking bench-check bench-tools bench-gpu bench-search convergence
 
 # Other libraries, in environments of their own.
 BASELINES ?= .venv-baselines
@@ -48,6 +48,11 @@ bench-readme: bench-tools  ## as root: time the README's table and chart again, 
 
 bench: build $(VENV)/.torch  ## time the other figures of docs/benchmarks, or PARTS="..."; some need root
 	@$(call measure_parts,$(MANUAL_PARTS))
+
+bench-nonblocking: build $(VENV)/.torch  ## as root: time the nonblocking calls beside mpi4py's
+	@$(MAKE) MPI=openmpi build .venv-openmpi/.torch
+	@$(call measure,collectives/bench_nonblocking,nonblocking) $(BOTH_MPIS)
+	@$(BIN)/python benchmarks/report.py nonblocking
 
 bench-check: build  ## name the README's figures that were measured before this version
 	@$(BIN)/python benchmarks/check_readme.py
