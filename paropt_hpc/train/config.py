@@ -344,6 +344,9 @@ def changed_setting(saved: dict[str, Any], config: Config) -> tuple[str, Any, An
         then, now = saved.get("strategy", {}), tables["strategy"]
         had_no_effect = then.get("overlap") is None or now["tracking"]
         now["overlap"] = then.get("overlap", False) if had_no_effect else bool(now["overlap"])
+    for section in "strategy", "exchange":  # a state moves between ranks and nodes
+        if "hierarchical" in tables[section]:
+            tables[section]["hierarchical"] = saved.get(section, {}).get("hierarchical")
     if tables.pop("seed") != saved.get("seed"):
         return "run.seed", saved.get("seed"), config.run.seed
     for section, values in tables.items():

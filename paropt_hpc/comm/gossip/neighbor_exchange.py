@@ -70,6 +70,17 @@ def mix(
     return buffer if out is None else out
 
 
+def mix_share(transport: Transport, vector: NDArray[Any], topology: Any, step: int) -> None:
+    """As `mix` in place, among ranks whose neighbors alone have vectors of the same length."""
+    start, (targets, sources, _, _) = transport.begin(), topology.neighbors(transport.rank, step)
+    with transport.guard:
+        transport.entries.neighbor_exchange(
+            vector, vector, _neighborhood(transport, topology, step)
+        )
+    sent, received = vector.nbytes * len(targets), vector.nbytes * len(sources)
+    transport.finish("neighbor_exchange", start, sent, received)
+
+
 def swap(
     transport: Transport,
     payload: NDArray[np.uint8],

@@ -51,6 +51,11 @@ class Averager:
         is 0.6 to 0.9 for fixed, symmetric weights, and otherwise 0. Values can then leave the range
         of the neighbors' values. With 0, and without `bits` and `overlap`, a call multiplies by the
         mixing matrix.
+    hierarchical : bool, optional
+        Average the ranks of a node exactly, so that a link carries one message per node. Top-k then
+        selects from a node's sum, and the topology joins nodes: a graph or matrix of your own has
+        one row per node. On a single node the result is the exact mean. By default, Top-k and
+        gossip treat every rank as a node.
 
     Attributes
     ----------
@@ -72,15 +77,24 @@ class Averager:
         topology: Any = None,
         overlap: bool = False,
         mixing_momentum: float | None = None,
+        hierarchical: bool | None = None,
     ) -> None:
         self.comm = as_communicator(comm)
         if not isinstance(self.comm, Communicator):
             raise ConfigError(f"comm must be a communicator such as MPI.COMM_WORLD, got {comm!r}")
         with self.comm.raise_on_all_ranks():
             self._method = method_for(
-                self.comm, density, bits, topology, overlap=bool(overlap), momentum=mixing_momentum
+                self.comm,
+                density,
+                bits,
+                topology,
+                overlap=bool(overlap),
+                momentum=mixing_momentum,
+                hierarchical=hierarchical,
             )
-        self._agree([self._method.options], "pass the same options")
+        self._agree(
+            [self._method.options, f"hierarchical={bool(hierarchical)}"], "pass the same options"
+        )
         self._packing: Packing | None = None
         self._loaded: dict[str, Any] | None = None  # a state that waits for the first call
         self._calls = 0
@@ -168,7 +182,7 @@ class Averager:
     def _header(self) -> dict[str, Any]:
         return {
             "averager": states.VERSION,
-            "options": self._method.options,
+            "options": self._method.saved_options,
             "rank": self.comm.rank,
             "size": self.comm.size,
             "calls": self._calls,

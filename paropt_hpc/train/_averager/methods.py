@@ -11,13 +11,14 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
-from paropt_hpc.comm.topology import from_matrices, make
+from paropt_hpc.comm.topology import from_matrices
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train.strategies._mixing_weights import default_momentum
+from paropt_hpc.train.strategies._node_gossip import named_graph
 from paropt_hpc.train.strategies.gossip import Gossip
 
 # From a vector to another one, or to itself; collective.
@@ -27,7 +28,13 @@ Step = Callable[[Array, Array], None]
 class ByExchange:
     """The mean over all ranks in every step."""
 
-    def __init__(self, comm: Communicator, density: float | None, bits: float | None) -> None:
+    def __init__(
+        self,
+        comm: Communicator,
+        density: float | None,
+        bits: float | None,
+        hierarchical: bool | None,
+    ) -> None:
         self.part: Exchange = Dense(comm, overlap=False)
         self.options = "no compression"
         self._top_k = None if density is None else TopK(float(density))
@@ -35,6 +42,7 @@ class ByExchange:
             self.part, self.options = Sparse(comm, self._top_k), f"density={self._top_k.density}"
         elif bits is not None:
             self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
+        self.saved_options = self.options
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
     def start(self, packing: Packing, arrays: Any) -> None:
@@ -77,23 +85,26 @@ class ByGossip:
     """A weighted mean over the neighbors in every step."""
 
     def __init__(
-        self, comm: Communicator, topology: Any, bits: Any, overlap: bool, momentum: float | None
+        self, comm: Communicator, topology: Any, momentum: float | None, **options: Any
     ) -> None:
+        bits, overlap, hierarchical = options["bits"], options["overlap"], options["hierarchical"]
         if isinstance(topology, str):
-            topology = make(topology, comm.size)
+            topology = named_graph(topology, comm, hierarchical)
         elif not hasattr(topology, "neighbors"):
             topology = from_matrices(topology)
-        checked: Any = Gossip(comm, None, topology).topology  # one that keeps the mean
+        # One that keeps the mean.
+        checked: Any = Gossip(comm, None, topology, hierarchical=hierarchical).topology
         if momentum is None:
             momentum = default_momentum(topology, bits, overlap)
-        self._new = partial(
-            Gossip, comm, None, checked, bits=bits, overlap=overlap, mixing_momentum=momentum
-        )
+        self._new = partial(Gossip, comm, None, checked, mixing_momentum=momentum, **options)
         self.part = self._new()
-        self.options = (
+        sent = f"bits={bits and int(bits)}, overlap={overlap}"
+        self.options = self.saved_options = (
             f"a topology with the checksum {_checksum(topology):08x}, "
-            f"bits={bits and int(bits)}, overlap={overlap}, mixing_momentum={float(momentum)}"
+            f"{sent}, mixing_momentum={float(momentum)}"
         )
+        if hierarchical:  # the graph, and with it the momentum, depend on the number of nodes
+            self.saved_options = f"a topology, {sent}, hierarchical=True"
 
     def start(self, packing: Packing, arrays: Any) -> None:
         """Allocate the state and the vector of `packing`; collective."""
@@ -129,12 +140,21 @@ def _checksum(topology: Any) -> int:
 
 
 def method_for(
-    comm: Communicator, density: Any, bits: Any, topology: Any, *, overlap: bool, momentum: Any
+    comm: Communicator,
+    density: Any,
+    bits: Any,
+    topology: Any,
+    *,
+    overlap: bool,
+    momentum: Any,
+    hierarchical: Any,
 ) -> ByExchange | ByGossip:
     """Return the method, or raise ConfigError; local."""
     for name, value in ("density", density), ("bits", bits):
         if isinstance(value, bool) or not isinstance(value, Real | None):
             raise ConfigError(f"{name} must be a number or None, got {value!r}")
+    if hierarchical not in (None, False, True):
+        raise ConfigError(f"hierarchical must be True, False or None, got {hierarchical!r}")
     if density is not None and bits is not None:
         raise ConfigError(
             f"density={density} and bits={bits} exclude each other; pass density for Top-k, or "
@@ -144,9 +164,9 @@ def method_for(
         if overlap or momentum:
             option = "overlap=True" if overlap else f"mixing_momentum={momentum}"
             raise ConfigError(f"{option} is for gossip; pass a topology too, or leave it out")
-        return ByExchange(comm, density, bits)
+        return ByExchange(comm, density, bits, hierarchical)
     if density is not None:
         raise ConfigError(
             f"density={density} and topology exclude each other; compress gossip with bits=4"
         )
-    return ByGossip(comm, topology, bits, overlap, momentum)
+    return ByGossip(comm, topology, momentum, bits=bits, overlap=overlap, hierarchical=hierarchical)

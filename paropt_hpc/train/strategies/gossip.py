@@ -28,14 +28,17 @@ from paropt_hpc.comm import (
     Topology,
 )
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm._node import nodes_of
+from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.comm.gossip._step_counts import StepCounts
-from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
+from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic, mix_share
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
+from paropt_hpc.exchange._link_hint import log_hint, needs_hint
 from paropt_hpc.kernels.arrays import Array, all_finite, clip, copied, namespace, norm, to_host
-from paropt_hpc.kernels.few_bits import BITS
+from paropt_hpc.kernels.few_bits import BITS, nbytes
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
@@ -48,6 +51,7 @@ from paropt_hpc.train.strategies._mixing_weights import (
     takes_momentum,
     undirected,
 )
+from paropt_hpc.train.strategies._node_gossip import NodeGossip, messages_per_link, named_graph
 from paropt_hpc.train.strategies._public_copies import PublicCopies
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
@@ -105,6 +109,7 @@ class Mixing(Strategy):
 
     clip_norm: float | None = None
     _mixes = True
+    _joins_nodes = False  # whether the topology has a row for each node
 
     def __init__(
         self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology | PushTopology
@@ -115,7 +120,12 @@ class Mixing(Strategy):
                 f"topology must be a Topology, got {type(topology).__name__}; see make, from_edges "
                 "and from_matrices in paropt_hpc.comm.topology"
             )
-        if topology.size != comm.size:
+        if self._joins_nodes and topology.size != (nodes := self.comm.shape.nodes):
+            raise ConfigError(
+                f"with hierarchical, the topology needs one row for each of {nodes} nodes, got "
+                f"{topology.name} of {topology.size}; make it for Communicator.shape.nodes"
+            )
+        if not self._joins_nodes and topology.size != comm.size:
             raise ConfigError(
                 f"topology must be one of {comm.size} ranks, the size of the communicator, "
                 f"got {topology.name} of {topology.size}"
@@ -222,12 +232,14 @@ class MixingConfig(StrategyConfig):
 
     def mixing(self, parts: Parts) -> tuple[Communicator, Optimizer, Topology]:
         """Return the arguments of `Mixing`."""
-        return parts.comm, parts.optimizer(), make(self.topology, parts.comm.size)
+        graph = named_graph(self.topology, parts.comm, self.get("hierarchical"))
+        return parts.comm, parts.optimizer(), graph
 
 
 @added_attributes(
     bits=None, overlap=False, mixing_momentum=0.0, _copies=None, _exact=None, _velocity=None
 )
+@added_attributes(hierarchical=None, _node=None, _regrouped=False)
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -261,6 +273,10 @@ class Gossip(Mixing):
         closer, for one more vector and no more traffic. Take 0.9, or 0.8 with `overlap`, or 0.6
         with 2 bits. The weights must be fixed and symmetric, and are scaled to have no negative
         eigenvalue. The mean is preserved, but values can leave the range of the neighbors' values.
+    hierarchical : bool, optional
+        Average the ranks of a node exactly, and gossip between nodes. The topology then has one row
+        for each of ``comm.shape.nodes``. A node averages its gradients before the optimizer, and
+        its ranks share the copies and the momentum. The mean over all ranks is preserved.
 
     Notes
     -----
@@ -292,7 +308,9 @@ class Gossip(Mixing):
         bits: int | None = None,
         overlap: bool = False,
         mixing_momentum: float = 0.0,
+        hierarchical: bool | None = None,
     ) -> None:
+        self.hierarchical, self._joins_nodes = hierarchical, bool(hierarchical)
         super().__init__(comm, optimizer, topology)
         if order not in ORDERS:
             raise ConfigError(f"order must be one of {', '.join(ORDERS)}, got {order!r}")
@@ -314,6 +332,8 @@ class Gossip(Mixing):
         self._velocity: Array | None = None  # on the host; its sum over the ranks stays zero
         self._exact: ExactMixing | None = None
         self._copies: PublicCopies | None = None
+        self._node: NodeGossip | None = None
+        self._regrouped = False  # the loaded state is of another layout of the ranks
         self.order = order
         self.tracking = tracking
         self._tracked: Array | None = None  # estimate of the mean gradient
@@ -322,7 +342,7 @@ class Gossip(Mixing):
     def _agreement(self) -> str:
         return (
             f"{super()._agreement()}, mixing_momentum={self.mixing_momentum}, "
-            f"bits={self.bits}, overlap={self.overlap}"
+            f"bits={self.bits}, overlap={self.overlap}" + ", hierarchical" * self._joins_nodes
         )
 
     @property
@@ -344,23 +364,40 @@ class Gossip(Mixing):
     def _allocate(self, params: Array) -> None:
         self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
         bits = 0 if self.sent_whole else int(self.bits or 0)
-        if self.comm.size == 1 or not (bits or self.overlap or self.mixing_momentum):
+        if needs_hint(self.comm, self.hierarchical) and is_periodic(self.topology):
+            size = nbytes(params.size, bits) if bits else params.nbytes * (1 + self.tracking)
+            by_ranks, by_nodes = messages_per_link(self.topology, nodes_of(self.comm))
+            log_hint(self.comm, "gossip", by_ranks * size, by_nodes * size)
+        graph = self.topology
+        if self.hierarchical and self.comm.size > 1:
+            self._node = NodeGossip(self.comm, self.topology, params.size)
+            graph, params = self._node.graph, params[self._node.share]
+        if self.topology.size == 1 or not (bits or self.overlap or self.mixing_momentum):
             return
         rule = mixing_rule(self.topology, bits, self.overlap, self.mixing_momentum)
         if rule.momentum:
             self._velocity = np.zeros(params.size, params.dtype)
         if bits or self.overlap:
             self._copies = PublicCopies(
-                self.comm, self.topology, rule, params, bits=bits, overlap=self.overlap
+                self.comm, graph, rule, params, bits=bits, overlap=self.overlap
             )
         else:
-            self._exact = ExactMixing(self.comm, self.topology, rule, params)
+            self._exact = ExactMixing(self.comm, graph, rule, params)
 
+    @in_step
     def _mix(self, buffer: Array) -> None:
+        if self._node is None:
+            self._mix_share(buffer)
+        else:
+            self._node.mix(buffer, self._mix_share)
+
+    def _mix_share(self, buffer: Array) -> None:
         if self._copies is not None:
             self._copies.mix(buffer, self._velocity, self._step)
         elif self._exact is not None and self._velocity is not None:
             self._exact.mix(buffer, self._velocity)
+        elif self._node is not None:
+            mix_share(self.comm._transport, buffer, self._node.graph, self._step)
         else:
             super()._mix(buffer)
 
@@ -373,11 +410,14 @@ class Gossip(Mixing):
         if self._velocity is not None:
             self._velocity[:] = 0
         if self._copies is not None:
-            self._copies.restore(params)
+            self._copies.restore(params if self._node is None else params[self._node.share])
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
         self._count_step()
+        if self._node is not None and (self.tracking or type(self.optimizer) is not NoOptimizer):
+            samples = self._as_one_rank(self._node, params, gradient, samples)
+        self._regrouped = False
         if self.tracking:
             gradient = self._track(gradient)
         before = not _adapts_first(self.order, self.overlap)
@@ -387,6 +427,19 @@ class Gossip(Mixing):
         if not before:
             self._mix(params)
         self._step += 1
+
+    @in_step
+    def _as_one_rank(
+        self, node: NodeGossip, params: Array, gradient: Array, samples: tuple[int, int] | None
+    ) -> tuple[int, int]:
+        """Give the ranks of a node the same gradient and state; return the node's samples."""
+        if self._regrouped:
+            self.optimizer.load_state_dict(node.average_state(self.optimizer.state_dict(), params))
+            for vector in params, self._last:
+                if vector is not None:
+                    node.average(vector)
+        own, total = (1, self.comm.size) if samples is None or self.tracking else samples
+        return node.average_gradients(gradient, own), total
 
     def _track(self, gradient: Array) -> Array:
         if self._tracked is None or self._last is None:
@@ -404,19 +457,33 @@ class Gossip(Mixing):
         state = super().state_dict()
         if self._tracked is not None and self._last is not None:
             state |= {"tracked": self._tracked, "last": self._last}
+        own = {}
         if self._copies is not None:
-            state["public"] = self._copies.own
+            own["public"] = self._copies.own
         if self._velocity is not None:
-            state["mixing_velocity"] = self._velocity
-        return state
+            own["mixing_velocity"] = self._velocity
+        if self._node is None:
+            return state | own
+        # Without a layout, the ranks that load this state still regroup.
+        return state | (
+            {} if self._regrouped else {"layout": self._node.layout, self._node.key: own}
+        )
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a saved state of this rank, after `start`; local."""
+        """Restore a saved state of this rank, after `start`; local.
+
+        With `hierarchical` and another layout of the ranks, the next step gives the ranks of a node
+        their mean parameters and optimizer state, and the mixing momentum starts anew.
+        """
         super().load_state_dict(state)
+        own = state
+        if self._node is not None:
+            self._regrouped = state.get("layout") != self._node.layout
+            own = {} if self._regrouped else state.get(self._node.key, {})
         if self._copies is not None:
-            self._copies.restore(state.get("public"))
+            self._copies.restore(own.get("public"))
         if self._velocity is not None:
-            saved = state.get("mixing_velocity")
+            saved = own.get("mixing_velocity")
             self._velocity[:] = 0 if saved is None else to_host(saved)
         if "tracked" in state:
             self._tracked, self._last = state["tracked"].copy(), state["last"].copy()
@@ -433,6 +500,8 @@ class GossipConfig(MixingConfig):
     overlap: bool | None = False  # let a message travel during the next step
     # momentum of the move toward the neighbors; a new run takes 0.6 to 0.9 where that is stable
     mixing_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
+    # average the gradients of a node exactly, and let the topology join nodes
+    hierarchical: bool | None = None
 
     def _stable_momentum(self) -> float:
         """Return the momentum for a new run, which may resume on any number of ranks."""
@@ -463,6 +532,7 @@ class GossipConfig(MixingConfig):
             bits=self.bits,
             overlap=overlap,
             mixing_momentum=momentum,
+            hierarchical=self.hierarchical,
         )
 
 

@@ -1,0 +1,172 @@
+"""Gossip between nodes, as BlueFog's ``hierarchical_neighbor_allreduce`` (Ying et al., 2021).
+
+The ranks of a node average exactly. Each then mixes one share of the vector with the ranks that
+have the same share on the neighboring nodes, and the node gathers the shares.
+"""
+
+import json
+import logging
+import zlib
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator, PushTopology, Topology
+from paropt_hpc.comm._node import gather_in_node, nodes_of, reduce_in_node
+from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
+from paropt_hpc.exchange._nodes import Nodes
+from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
+from paropt_hpc.kernels.few_bits import ROW
+
+
+def named_graph(name: str, comm: Communicator, hierarchical: bool | None) -> Topology:
+    """Return a topology of the ranks or of the nodes, whose number may change in a requeue."""
+    count = comm.shape.nodes if hierarchical else comm.size
+    if hierarchical and name == "hypercube" and count.bit_count() > 1:
+        if comm.rank == 0:
+            logging.getLogger(__name__).warning(
+                "paropt: a hypercube needs a power of two, so the %d nodes form a mesh", count
+            )
+        name = "mesh"
+    return make(name, count)
+
+
+def messages_per_link(topology: Any, nodes: Sequence[Sequence[int]]) -> tuple[float, float]:
+    """Return how many leave the busiest node in a step: by ranks, and on such a graph of nodes."""
+
+    def busiest(graph: Any, node_of: dict[int, int]) -> float:
+        leaving = Counter(
+            node
+            for step in range(graph.period)
+            for rank, node in node_of.items()
+            for target in graph.neighbors(rank, step).targets
+            if node_of[target] != node
+        )
+        return float(max(leaving.values(), default=0) / graph.period)
+
+    name = topology.name if topology.name in TOPOLOGIES.keys() - {"hypercube"} else "mesh"
+    by_ranks = busiest(topology, {rank: node[0] for node in nodes for rank in node})
+    return by_ranks, busiest(make(name, len(nodes)), {i: i for i in range(len(nodes))})
+
+
+class ShareGraph:
+    """A graph of nodes, as a topology of the ranks that have a share.
+
+    A node with more ranks moves less, by the ratio of the smallest node's ranks to its own. The
+    moves then cancel over the ranks whenever they would over equal nodes, also on directed graphs.
+    """
+
+    def __init__(self, graph: Topology | PushTopology, nodes: Sequence[Sequence[int]]) -> None:
+        self._graph, self._nodes, self._smallest = graph, nodes, min(map(len, nodes))
+        self._places = {
+            rank: (node, local) for node, own in enumerate(nodes) for local, rank in enumerate(own)
+        }
+        self.size, self.period, self.name = len(self._places), graph.period, graph.name
+        self.max_degree = graph.max_degree
+
+    def neighbors(self, rank: int, step: int = 0) -> Neighbors:
+        """Return the ranks with the same share on the neighboring nodes."""
+        node, local = self._places[rank]
+        if local >= self._smallest:
+            return Neighbors((), (), 1.0, ())
+        targets, sources, own_weight, weights = self._graph.neighbors(node, step)
+        scale = self._smallest / len(self._nodes[node])
+        return Neighbors(
+            tuple(self._nodes[other][local] for other in targets),
+            tuple(self._nodes[other][local] for other in sources),
+            scale * own_weight + (1 - scale),
+            tuple(scale * weight for weight in weights),
+        )
+
+
+class NodeGossip:
+    """What the ranks of a node do together, for vectors of n entries; all methods are collective.
+
+    Attributes
+    ----------
+    graph : ShareGraph
+    share : slice
+        The entries that this rank mixes; empty if its node has more ranks than there are shares.
+    layout : int
+        A checksum of which ranks share a node.
+    key : str
+        Names the state of this share: `Strategy.reshard` averages all arrays of one name.
+    """
+
+    def __init__(self, comm: Communicator, graph: Topology | PushTopology, n: int) -> None:
+        self._comm, members = comm, nodes_of(comm)
+        leaders = np.empty(comm.size, "<i4")
+        for node in members:
+            leaders[list(node)] = node[0]
+        nodes = Nodes(leaders.tolist(), comm.rank)
+        self.graph: Any = ShareGraph(graph, members)
+        self._local_rank, self._local_size = nodes.local_rank, nodes.local_size
+        self._shares, self.share = nodes.shares_of(n), nodes.share_of(n)
+        # A further copy costs less than leaving the sums to a few ranks.
+        self._has_few_shares = nodes.local_size > 3 * nodes.shares
+        self.layout = zlib.crc32(leaders.tobytes())
+        self.key = f"share {nodes.local_rank}"
+
+    def mix(self, vector: Array, between_nodes: Callable[[Array], None]) -> None:
+        """Replace a vector by the mean of the node, mixed with those of its neighbors."""
+        if self._local_size == self._comm.size:
+            self._comm.allreduce(vector, "mean")
+            return
+        host = to_host(vector)
+        if self._has_few_shares:
+            self.average(host)
+        else:
+            self._reduce(host, self._shares, self._local_size)
+        if (own := host[self.share]).size:
+            between_nodes(own)
+        self._gather(host, self._shares)
+        copy_to_device(host, vector)
+
+    def average(self, vector: Array, divisor: float | None = None) -> None:
+        """Replace a vector by its sum over the node, divided by default by the number of ranks."""
+        host, shares = to_host(vector), ranges_of(vector.size, self._local_size, ROW)
+        self._reduce(host, shares, divisor or self._local_size)
+        self._gather(host, shares)
+        copy_to_device(host, vector)
+
+    def average_gradients(self, gradient: Array, samples: int) -> int:
+        """Replace a gradient by the mean over the samples of the node; return their number."""
+        self.average(sums := np.array([samples, samples**2], np.float64), 1)
+        total, squares = map(int, sums)
+        if squares * self._local_size == total**2:  # all ranks have equally many
+            self.average(gradient)
+        else:
+            gradient[:] = samples and gradient * samples  # without samples it may be NaN
+            self.average(gradient, total)
+        return total
+
+    def average_state(self, state: dict[str, Any], params: Array) -> dict[str, Any]:
+        """Return the node's mean of the arrays of an optimizer, and the largest of its numbers."""
+        # A rank that has not had a sample yet has no arrays.
+        forms = {
+            name: [one.shape, one.dtype.str] if hasattr(one, "shape") else one
+            for name, one in state.items()
+            if type(one) in (int, float) or (getattr(one, "ndim", 0) and one.dtype.kind == "f")
+        }
+        texts, mean = self._comm.gather_texts(json.dumps(forms)), dict(state)
+        of_node = [json.loads(texts[rank]) for rank in self._comm.node_ranks]
+        for name in sorted(set().union(*of_node)):
+            mean[name] = form = max(one[name] for one in of_node if name in one)
+            if isinstance(form, list):
+                values = to_host(state[name]).copy() if name in state else np.zeros(*form)
+                self.average(values.reshape(-1))
+                mean[name] = like(values, params)
+        return mean
+
+    def _reduce(self, host: Array, shares: list[slice], divisor: float) -> None:
+        if self._local_size > 1:
+            reduce_in_node(self._comm, host, shares)
+            with np.errstate(all="ignore"):
+                host[shares[self._local_rank]] /= divisor
+
+    def _gather(self, host: Array, shares: list[slice]) -> None:
+        if self._local_size > 1:
+            gather_in_node(self._comm, host, shares)
