@@ -73,10 +73,10 @@ TEST_MARKS := $(or $(MARKS),not slow and not medium)
 # On two ranks a ring has one neighbor, and several algorithms take a shortcut.
 COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
   data_movement sparse_allreduce neighbor_exchange exchange)
-test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives on 3
+test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives on 3 in both checking modes
 	@rm -rf $(VENV)/outcomes; status=0; part="$(MAKE) -k -o build OUTCOMES=$(VENV)/outcomes"; \
-	$$part test-unit test-mpi test-torch MARKS="$(TEST_MARKS)" NP="$(or $(NP),2)" || status=1; \
-	$(if $(filter 3,$(NP)),,$$part test-mpi MARKS="$(TEST_MARKS)" NP=3 MPI_TESTS="$(COLLECTIVES)" || status=1;) \
+	$$part test-unit test-mpi test-torch MARKS="$(TEST_MARKS)" NP="$(or $(NP),2)" CHECK=0 || status=1; \
+	$$part test-mpi MARKS="$(TEST_MARKS)" NP=3 CHECK="$(if $(filter 3,$(NP)),,0) 1" MPI_TESTS="$(COLLECTIVES)" || status=1; \
 	$(BIN)/python tests/total.py $(VENV)/outcomes $$status
 
 # tests/gate.py chooses among the slow tests, and those on other numbers of ranks, by the folders
@@ -87,7 +87,7 @@ test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: e
 	@samples=$$($(BIN)/python tests/gate.py $(GATE_BASE)) || exit; status=0; \
 	echo "== SAMPLES=$$samples"; part="$(MAKE) -k -o build LEAN=1 SAMPLES=$$samples"; \
 	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
-	$$part test-mpi NP="1 4" || status=1; \
+	$$part test-mpi NP="1 4" CHECK=1 || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
 	exit $$status
 
@@ -142,7 +142,7 @@ test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as
 # a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
 # With OUTCOMES=FOLDER tests/total.py gives the summary, and only the gate lists the longest tests.
 DURATIONS := --durations=10 --durations-min=1
-REPORT = $(if $(OUTCOMES),-q -rN --outcomes=$(OUTCOMES)/$${n:+NP=$$n} $(if $(STRICT),$(DURATIONS)),$(DURATIONS))
+REPORT = $(if $(OUTCOMES),-q -rN --outcomes=$(OUTCOMES)/$${n:+NP=$$n$${check:+,CHECK=$$check}} $(if $(STRICT),$(DURATIONS)),$(DURATIONS))
 PYTEST = -m pytest -q --no-header $(REPORT) $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
   $(SAMPLES:%=--samples=%) $(if $(STRICT),--strict-skips)
 # Test processes: one per core, since most tests wait for the ranks that they start.
@@ -153,13 +153,13 @@ in_workers = $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=$(2) --dist wo
 # $(call on_ranks,NUMBERS,PATHS). Every rank must run the same tests in the same order: no cache.
 # A rank that waits inside MPI runs no signal handler, so the timeout needs a thread.
 on_ranks = status=0 && for n in $(1); do \
-    echo "== $(patsubst tests/mpi/test_%.py,%,$(2)), $(MPI), $$n rank(s)"; \
+    echo "== $(patsubst tests/mpi/test_%.py,%,$(2)), $(MPI), $$n rank(s)$${check:+, PAROPT_CHECK=$$check}"; \
     $(MPIEXEC) -n $$n $(BIN)/python -m mpi4py $(PYTEST) --color=no -m "$(MARKS)" \
       --with-mpi --timeout-method=thread -p no:cacheprovider $(2) || status=1; \
   done; exit $$status
 
 # More ranks than cores: a waiting rank yields its core. Not for benchmarks.
-YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos test-wheel
+YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos test-wheel sanitize
 $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
@@ -197,8 +197,12 @@ test-ptx: build $(VENV)/.torch $(NVRTC)
 	@$(call in_workers,torch,3) tests/torch/cuda
 
 MPI_TESTS ?= tests/mpi
+# Checking mode tells why ranks diverge, but keeps them away from the entries that users get.
+CHECK ?= 0 1
 test-mpi: build $(VENV)/.test-tools
-	@$(CROWDED) $(call on_ranks,$(or $(NP),1 2 3 4),$(MPI_TESTS))
+	@$(CROWDED) failed=0 && for check in $(CHECK); do \
+	  (export PAROPT_CHECK=$$check; $(call on_ranks,$(or $(NP),1 2 3 4),$(MPI_TESTS))) || failed=1; \
+	done; exit $$failed
 
 TORCH_NP := 4
 test-torch: test-torch-scripts test-torch-ranks  ## the tests that need PyTorch, on 4 ranks or on NP="2 3"
@@ -280,15 +284,17 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 
 SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
             ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib
-sanitize: build $(VENV)/.test-tools  ## test the kernels and the sparse all-reduce under AddressSanitizer and UBSan
+SANITIZED_MPI := $(COLLECTIVES) $(patsubst %,tests/mpi/test_%.py,communicator point_to_point requests failures \
+  mismatch folds layouts sparse_layouts averager gossip_nodes)
+sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer, UBSan and ThreadSanitizer
 	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
 	  PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
 	  $(BIN)/python setup.py -q build \
 	  --build-base $(VENV)/sanitized/build --build-lib $(VENV)/sanitized/lib
 	@$(SANITIZED) $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=8 \
 	  -k "not reference- and not [reference]" tests/unit/kernels
-	@$(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python $(PYTEST) --with-mpi \
-	  tests/mpi/test_sparse_allreduce.py tests/mpi/test_sparse_layouts.py tests/mpi/test_averager.py
+	@for check in $(CHECK); do PAROPT_CHECK=$$check $(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python -m mpi4py $(PYTEST) \
+	  --with-mpi --timeout-method=thread -p no:cacheprovider -m "not slow" $(SANITIZED_MPI) || exit; done
 
 AARCH64  := aarch64-linux-gnu
 QEMU      = $(shell command -v qemu-aarch64-static || command -v qemu-aarch64)

@@ -19,8 +19,7 @@ hypothesis.settings.register_profile(
 )
 hypothesis.settings.load_profile("ranks")
 
-# If the ranks diverge, the test fails with a message instead of hanging.
-os.environ.setdefault("PAROPT_CHECK", "1")
+# `make test-mpi` runs them with PAROPT_CHECK=0, as users do, and with 1, which explains a hang.
 os.environ.setdefault("PAROPT_TIMEOUT", "120")
 
 
