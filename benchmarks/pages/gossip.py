@@ -9,6 +9,7 @@ IN_ENGINE = ", in paropt train"
 NAMES = {"4 bits": "all-reduce in 4 bits", "PeriodicSync": "`PeriodicSync`"}
 OVERLAPPED = ", 4 bits with overlap"
 TASKS = {"gpt": "GPT, AdamW", "cnn": "CNN, SGD", "cnn-two-texts": "CNN, SGD, code or prose"}
+TASKS["lstm"] = "LSTM, SGD"
 
 
 def runs_of(name: str, **case: object) -> list[Result]:
@@ -22,6 +23,7 @@ def over_ddp(runs: list[Result], task: str = "gpt") -> methods.Point:
         "gpt": runs_of("tuned_ddp"),
         "cnn": runs_of("few_bits_steps", task="cnn-sgd"),
         "cnn-two-texts": runs_of("gossip_steps", task=task),
+        "lstm": runs_of("gossip_steps", task=task),
     }
     return methods.point_of(runs, "", 0, baselines[task])
 

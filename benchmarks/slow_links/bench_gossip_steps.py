@@ -5,7 +5,9 @@
 The GPT's baseline is that of bench_tuned_ddp.py. Its rates and warm-up follow a few runs of seed 3
 with momentum; the product of rate and weight decay is DDP's. The CNN keeps the settings of
 DDP in bench_few_bits_steps.py. With two texts, one half of the ring reads code and the other prose,
-and one rank stands for DDP.
+and one rank stands for DDP. So it does for the LSTM, which has plain SGD with a high rate and tight
+clipping, as is usual for such models. Hierarchical gossip runs on nodes of 4 ranks, with momentum
+and without tuning: `Averager` has the rate of 16 ranks, and `paropt train` that of 4.
 """
 
 import itertools
@@ -24,13 +26,19 @@ from slow_links.bench_few_bits_steps import Convolutions, characters, code_and_p
 from slow_links.flat_model import CLIP_NORM, FlatModel
 from slow_links.language_model import LENGTH
 from slow_links.methods import SIZES, WARMUP, loss_on, schedule
+from slow_links.word_model import LSTM, words
 
 from paropt_hpc.comm import Communicator, topology
-from paropt_hpc.train import SGD, AdamW, Gossip
+from paropt_hpc.kernels.arrays import clip
+from paropt_hpc.train import SGD, AdamW, Averager, Gossip
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies._mixing_weights import default_momentum
 
-SEEDS, RULES, DDP_LENGTHS = (0, 1, 2), ("momentum", "plain"), (800, 600)
+SEEDS, RULES, NODE_SIZE = (0, 1, 2), ("momentum", "plain"), 4
+# The rules of hierarchical gossip: what `Averager` does, and what `paropt train` does.
+PARAMETERS, GRADIENTS = "nodes average parameters", "nodes average gradients"
+DDP_LENGTHS = {"cnn-two-texts": (800, 600), "lstm": (500, 350, 250)}  # gossip takes the first
+CLIP_NORMS = {"gpt": CLIP_NORM, "lstm": 0.25}
 DECAY_PER_STEP = 0.006 * 0.1  # DDP's rate times its weight decay
 
 
@@ -43,6 +51,7 @@ class Case(NamedTuple):
     lr: float
     warmup: int = 400
     overlap: bool = False
+    rule: str | None = None  # by default each of RULES
 
 
 CASES = {
@@ -53,6 +62,12 @@ CASES = {
     "gpt-mesh-16-overlap": Case("gpt", "mesh", 16, 0.024, overlap=True),
     "cnn": Case("cnn", "ring", 8, 0.1, WARMUP),
     "cnn-two-texts": Case("cnn-two-texts", "ring", 8, 0.1, WARMUP),
+    "lstm": Case("lstm", "mesh", 4, 20.0, WARMUP, False, "momentum"),
+    "lstm-overlap": Case("lstm", "mesh", 4, 20.0, WARMUP, True, "momentum"),
+    "gpt-nodes-averager": Case("gpt", "ring", 16, 0.024, rule=PARAMETERS),
+    "gpt-nodes-averager-overlap": Case("gpt", "ring", 16, 0.024, overlap=True, rule=PARAMETERS),
+    "gpt-nodes-train": Case("gpt", "ring", 16, 0.012, rule=GRADIENTS),
+    "gpt-nodes-train-overlap": Case("gpt", "ring", 16, 0.012, overlap=True, rule=GRADIENTS),
 }
 
 
@@ -78,20 +93,34 @@ def model_and_optimizer(case: Case, seed: int, steps: int) -> tuple[FlatModel, O
         return FlatModel(characters(), *sizes, small_gpt), optimizer
     if case.task == "cnn":
         return FlatModel(characters(), *sizes, Convolutions), SGD(rate, 0.9)
+    if case.task == "lstm":
+        return FlatModel(words(), *sizes, LSTM), SGD(rate, 0.0)
     return TwoTexts(*sizes), SGD(rate, 0.9)
 
 
-def train(comm: Communicator, case: Case, rule: str, seed: int, steps: int) -> Result:
+def train(comm: Communicator, case: Case, seed: int, steps: int) -> Result:
     """Return the final loss of the ranks' mean; collective."""
     model, optimizer = model_and_optimizer(case, seed, steps)
-    graph = topology.make(case.graph, comm.size)
-    momentum = default_momentum(graph, 4, case.overlap) if rule == "momentum" else 0.0
-    gossip = Gossip(comm, optimizer, graph, bits=4, overlap=case.overlap, mixing_momentum=momentum)
-    gossip.clip_norm = CLIP_NORM if case.task == "gpt" else None
-    gossip.start(model.params)
-    for step in range(steps):
-        gossip.step(model.params, model.gradient(step, comm.rank, comm.size))
-    gossip.finish(model.params)
+    by_nodes = case.rule not in RULES
+    graph = topology.make(case.graph, comm.shape.nodes if by_nodes else comm.size)
+    momentum = 0.0 if case.rule == "plain" else default_momentum(graph, 4, case.overlap)
+    options = {"bits": 4, "overlap": case.overlap, "mixing_momentum": momentum}
+    options |= {"hierarchical": True} if by_nodes else {}
+    gradients = (model.gradient(step, comm.rank, comm.size) for step in range(steps))
+    if case.rule == PARAMETERS:
+        average = Averager(comm, topology=case.graph, **options)
+        for gradient in gradients:
+            clip(gradient, CLIP_NORMS[case.task])
+            optimizer.update(model.params, gradient)
+            average(model.params, out=model.params)
+        average.finish(model.params, out=model.params)
+    else:
+        gossip = Gossip(comm, optimizer, graph, **options)
+        gossip.clip_norm = CLIP_NORMS.get(case.task)
+        gossip.start(model.params)
+        for gradient in gradients:
+            gossip.step(model.params, gradient)
+        gossip.finish(model.params)
     return {"loss": loss_on(model.module, model.text.report), "mixing_momentum": momentum}
 
 
@@ -100,16 +129,17 @@ def train_all(wanted: list[Result]) -> list[Result]:
     from mpi4py import MPI
 
     torch.set_flush_denormal(True)
-    with Communicator(MPI.COMM_WORLD) as comm:
+    node_size = None if wanted[0]["rule"] in RULES else NODE_SIZE
+    with Communicator(MPI.COMM_WORLD, node_size=node_size) as comm:
         return [
-            train(comm, Case(*map(run.get, Case._fields)), run["rule"], run["seed"], run["steps"])
+            train(comm, Case(*map(run.get, Case._fields)), run["seed"], run["steps"])
             for run in wanted
         ]
 
 
-def measure(runs: Runs, case: Case, rule: str, steps: int = SIZES["steps"]) -> None:
+def measure(runs: Runs, case: Case, steps: int) -> None:
     """Train the seeds that are not stored yet."""
-    wanted = [case._asdict() | {"rule": rule, "steps": steps, "seed": seed} for seed in SEEDS]
+    wanted = [case._asdict() | {"steps": steps, "seed": seed} for seed in SEEDS]
     if missing := [run for run in wanted if not runs.find(run)]:
         for run, found in zip(missing, launch(train_all, case.ranks, wanted=missing), strict=True):
             runs.get(run, case.ranks, partial(dict, found, python=platform.python_version()))
@@ -123,9 +153,11 @@ def main() -> None:
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     for rule, name in itertools.product(options.rules, options.cases):
-        measure(runs, case := CASES[name], rule)
-        for steps in DDP_LENGTHS if case.task == "cnn-two-texts" else ():
-            measure(runs, case._replace(ranks=1), "plain", steps)
+        case = CASES[name]._replace(rule=CASES[name].rule or rule)
+        lengths = DDP_LENGTHS.get(case.task, ())
+        measure(runs, case, max(lengths, default=SIZES["steps"]))
+        for steps in lengths:
+            measure(runs, case._replace(ranks=1, overlap=False, rule="plain"), steps)
 
 
 if __name__ == "__main__":
