@@ -22,10 +22,10 @@ constexpr int kManyRanks = 32;
 
 void Lane::barrier() {
   if (!on_one_node() && !has_levels()) return dissemination_barrier(channel_, all_);
-  shared_barrier(*group_);
+  group_->synchronize();
   if (on_one_node()) return;
   if (group_->rank() == 0) dissemination_barrier(channel_, nodes_.team_of(0));
-  shared_barrier(*group_);
+  group_->synchronize();
 }
 
 void Lane::broadcast(char* data, std::size_t bytes, int root) {
@@ -113,8 +113,8 @@ void Lane::alltoall(const char* in, const Ranges& given, char* out, const Ranges
   const auto keep_own = [&] {
     copy_own(out + taken[rank()].begin, in + given[rank()].begin, given[rank()].bytes);
   };
-  const std::size_t shortest_message = on_one_node() ? shared_part_limit(*group_) + 1 : 0;
-  if (on_one_node()) shared_alltoall(*group_, in, given, out, taken);
+  const std::size_t shortest_message =
+      on_one_node() ? shared_alltoall(*group_, in, given, out, taken) : 0;
   if (std::max(longest(given), longest(taken)) < shortest_message) return keep_own();
   Batch batch(channel_, channel_.duplex());
   // Each starts after itself, so that the ranks do not all send to the same one first.

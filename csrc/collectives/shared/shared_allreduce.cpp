@@ -64,8 +64,7 @@ void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fo
     }
     fold(inputs_.data(), size_, outputs_.data(), size_, part.bytes);
   }
-  group_.signal(Flag::read, group_.calls());
-  group_.await_all(Flag::read, group_.calls());
+  group_.synchronize();
 }
 
 // ---- chunked ---------------------------------------------------------------------------------

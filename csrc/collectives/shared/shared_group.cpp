@@ -7,7 +7,7 @@
 
 #include <algorithm>
 #include <atomic>
-#include <cerrno>
+#include <cstdlib>
 #include <cstring>
 
 #include "collectives/transport/counts.hpp"
@@ -28,6 +28,11 @@ int usable_cores(MPI_Comm node) {
   if (sched_getaffinity(0, sizeof cores, &cores) != 0) CPU_ZERO(&cores);
   MPI_CHECK(MPI_Allreduce(MPI_IN_PLACE, &cores, sizeof cores, MPI_BYTE, MPI_BOR, node));
   return CPU_COUNT(&cores);
+}
+
+bool single_copy_is_allowed() {
+  const char* const value = std::getenv("PAROPT_SINGLE_COPY");
+  return value == nullptr || std::strcmp(value, "0") != 0;
 }
 
 }  // namespace
@@ -67,39 +72,37 @@ void SharedGroup::find_processes() {
   struct Trial {
     std::uint64_t secret;
     std::uint64_t address;
-    std::int64_t process;
+    std::int32_t process;
+    std::int32_t allowed;
   };
   std::uint64_t secret =
       static_cast<std::uint64_t>(Clock::now().time_since_epoch().count()) ^ 0x9e3779b97f4a7c15u;
-  const Trial own{secret, reinterpret_cast<std::uint64_t>(&secret), getpid()};
+  const Trial own{secret, reinterpret_cast<std::uint64_t>(&secret), getpid(),
+                  single_copy_is_allowed()};
   std::vector<Trial> trials(static_cast<std::size_t>(size_));
   MPI_CHECK(MPI_Allgather(&own, sizeof own, MPI_BYTE, trials.data(), sizeof own, MPI_BYTE, node_));
+  // Not even a trial then: a sandbox may end the process for the system call.
+  if (!std::all_of(trials.begin(), trials.end(), [](Trial one) { return one.allowed; })) return;
   for (const Trial& trial : trials) processes_.push_back(static_cast<pid_t>(trial.process));
   const int next = (rank_ + 1) % size_;
   std::uint64_t found = 0;
-  int works = 1;
-  try {
-    read(next, &found, trials[next].address, sizeof found);
-    if (found == trials[next].secret) write(next, &found, trials[next].address, sizeof found);
-  } catch (const std::runtime_error&) {
-    works = 0;
-  }
-  works = works != 0 && found == trials[next].secret;
+  read(next, &found, trials[next].address, sizeof found);
+  if (found == trials[next].secret) write(next, &found, trials[next].address, sizeof found);
+  int works = !copy_failed_ && found == trials[next].secret;
   MPI_CHECK(MPI_Allreduce(MPI_IN_PLACE, &works, 1, MPI_INT, MPI_MIN, node_));
   if (works == 0) processes_.clear();
 }
 
-void SharedGroup::read(int other, void* to, std::uint64_t address, std::size_t bytes) const {
+void SharedGroup::read(int other, void* to, std::uint64_t address, std::size_t bytes) {
   transfer(false, other, static_cast<char*>(to), address, bytes);
 }
 
-void SharedGroup::write(int other, const void* from, std::uint64_t address,
-                        std::size_t bytes) const {
+void SharedGroup::write(int other, const void* from, std::uint64_t address, std::size_t bytes) {
   transfer(true, other, static_cast<char*>(const_cast<void*>(from)), address, bytes);
 }
 
 void SharedGroup::transfer(bool writes, int other, char* place, std::uint64_t address,
-                           std::size_t bytes) const {
+                           std::size_t bytes) {
   counts().touched += 2 * bytes;
   while (bytes > 0) {
     const iovec here{place, bytes};
@@ -107,8 +110,8 @@ void SharedGroup::transfer(bool writes, int other, char* place, std::uint64_t ad
     const ssize_t count =
         (writes ? process_vm_writev : process_vm_readv)(processes_[other], &here, 1, &there, 1, 0);
     if (count <= 0) {
-      throw std::runtime_error("the memory of rank " + std::to_string(ranks_[other]) +
-                               " cannot be accessed: " + std::strerror(errno));
+      copy_failed_ = true;
+      return;
     }
     place += count;
     address += static_cast<std::uint64_t>(count);
@@ -214,6 +217,12 @@ bool SharedGroup::compare(std::uint64_t asked, BufferPlaces places) {
   return same_place;
 }
 
+bool SharedGroup::synchronize(bool succeeded) {
+  const std::uint64_t asked = fingerprint(Collective::barrier, Dtype::float32, 0);
+  publish(asked, {succeeded, 0}, nullptr, 0);
+  return compare(asked, {succeeded, 0}) && succeeded;
+}
+
 BufferPlaces SharedGroup::places_of(int rank) const {
   return control(rank).records[calls_ % 2].places;
 }
@@ -268,13 +277,12 @@ std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
     shared_ = std::make_shared<SharedSegment>(node_, std::max(most, before + before / 2));
   }
   if (bytes > 0) copy_between(shared_->base(rank_), own, bytes);
-  signal(Flag::shared, calls_);
-  await_all(Flag::shared, calls_);
   std::vector<Shared> found;
   for (int other = 0; other < size_; ++other) {
     const std::shared_ptr<const char> data(shared_, shared_->base(other));
     found.push_back({data, places_of(other).in});
   }
+  synchronize();
   return found;
 }
 

@@ -13,6 +13,7 @@
 #include <cstdint>
 #include <memory>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "collectives/algorithms/fold.hpp"
@@ -32,8 +33,8 @@ struct BufferPlaces {
 };
 
 // Flags with which a rank tells the others its progress.
-enum class Flag { staged, reduced, read, shared, offered, mixed };
-constexpr int kFlags = 6;
+enum class Flag { staged, reduced, offered, mixed };
+constexpr int kFlags = 4;
 
 // Bytes of one rank that all ranks can read; `data` keeps the memory alive.
 struct Shared {
@@ -89,6 +90,8 @@ class SharedGroup {
   // Wait for the records of this call; true if all buffers are at the same place. Throws Mismatch
   // on all ranks if `asked` differs.
   bool compare(std::uint64_t asked, BufferPlaces places = {});
+  // A barrier, which takes a record. Returns whether all have passed true.
+  bool synchronize(bool succeeded = true);
   // Number of calls so far, the same on all ranks. Only tests set it, to a larger number.
   std::uint64_t calls() const { return calls_; }
   void set_calls(std::uint64_t calls) { await_records(), calls_ = calls; }
@@ -104,11 +107,14 @@ class SharedGroup {
   std::size_t scratch_bytes() const { return own_core_ ? kScratch : kScratchSharedCores; }
 
   // Whether every rank can read and write the ordinary memory of the others; containers may forbid
-  // it.
+  // it, and so does PAROPT_SINGLE_COPY=0.
   bool reads_others() const { return !processes_.empty(); }
-  // Copy from or to the memory of another rank, which must not use it meanwhile.
-  void read(int other, void* to, std::uint64_t address, std::size_t bytes) const;
-  void write(int other, const void* from, std::uint64_t address, std::size_t bytes) const;
+  // Copy from or to the memory of another rank, which must not use it until finish_copies().
+  void read(int other, void* to, std::uint64_t address, std::size_t bytes);
+  void write(int other, const void* from, std::uint64_t address, std::size_t bytes);
+  // Wait for the copies of all ranks. False on all of them if any copy has failed, as it does on
+  // memory that the kernel cannot pin.
+  bool finish_copies() { return synchronize(!std::exchange(copy_failed_, false)); }
 
   // Copy to shared memory that others will read, and that this rank will not.
   void offer(void* to, const void* from, std::size_t bytes) const {
@@ -136,8 +142,7 @@ class SharedGroup {
   std::uint64_t place(const void* data, std::size_t bytes) const;
   [[noreturn]] void disagree() const;
   void find_processes();
-  void transfer(bool writes, int other, char* place, std::uint64_t address,
-                std::size_t bytes) const;
+  void transfer(bool writes, int other, char* place, std::uint64_t address, std::size_t bytes);
   void await_records();
 
   MPI_Comm node_;
@@ -148,6 +153,7 @@ class SharedGroup {
   std::unique_ptr<SharedSegment> segment_;
   std::shared_ptr<SharedSegment> shared_;
   std::vector<pid_t> processes_;  // by rank; empty where they cannot read one another's memory
+  bool copy_failed_ = false;
   std::vector<Buffer> buffers_;
   std::uint64_t allocated_ = 0;
   bool own_core_ = true;

@@ -43,44 +43,47 @@ bool is_direct(const SharedGroup& group, std::size_t bytes) {
   return group.reads_others() && bytes > kMaxWindow;
 }
 
-// Before the caller may change what the others read.
-void await_readers(SharedGroup& group) {
-  group.signal(Flag::read, group.calls());
-  group.await_all(Flag::read, group.calls());
-}
-
-// Publish the address of a buffer, and a flag. Then call copies(), which may access all buffers.
-template <class Copies>
-void copy_directly(SharedGroup& group, std::uint64_t asked, const char* own, bool flag,
-                   Copies copies) {
+// Return call(), during which other ranks access this rank's buffer if it is `exposed`.
+template <class Call>
+bool exposing(bool exposed, Call call) {
   try {
-    group.publish(asked, {reinterpret_cast<std::uint64_t>(own), flag}, nullptr, 0);
-    group.compare(asked);
-    copies();
-    await_readers(group);
+    return call();
   } catch (const Mismatch&) {
     throw;
   } catch (...) {
-    ++transfers_left;  // a late rank may still access the buffer
+    transfers_left += exposed;  // a late rank may still access the buffer
     throw;
   }
 }
 
+// Publish the address of a buffer, and a flag. Then call copies(), which may access all buffers.
+// False on all ranks if a copy has failed. None changes an input, so the call can be repeated.
+template <class Copies>
+bool copy_directly(SharedGroup& group, std::uint64_t asked, const char* own, bool flag,
+                   Copies copies) {
+  return exposing(true, [&] {
+    group.publish(asked, {reinterpret_cast<std::uint64_t>(own), flag}, nullptr, 0);
+    group.compare(asked);
+    copies();
+    return group.finish_copies();
+  });
+}
+
 // From or to a range of the buffer that a rank has published.
-void read(const SharedGroup& group, int rank, Range range, char* to) {
+void read(SharedGroup& group, int rank, Range range, char* to) {
   const std::uint64_t address = group.places_of(rank).in + range.begin;
   if (rank == group.rank()) return copy_own(to, reinterpret_cast<char*>(address), range.bytes);
   group.read(rank, to, address, range.bytes);
 }
 
-void write(const SharedGroup& group, int rank, Range range, const char* from) {
+void write(SharedGroup& group, int rank, Range range, const char* from) {
   const std::uint64_t address = group.places_of(rank).in + range.begin;
   if (rank == group.rank()) return copy_own(reinterpret_cast<char*>(address), from, range.bytes);
   group.write(rank, from, address, range.bytes);
 }
 
 // The root writes one chunk to all ranks while they read the rest, so that all are equally busy.
-void broadcast_directly(const SharedGroup& group, int root, char* data, std::size_t bytes) {
+void broadcast_directly(SharedGroup& group, int root, char* data, std::size_t bytes) {
   const Range written = Range{0, bytes}.chunk(root, group.size(), kLine);
   for (int other = 0; group.rank() == root && other < group.size(); ++other) {
     write(group, other, written, data + written.begin);
@@ -90,8 +93,7 @@ void broadcast_directly(const SharedGroup& group, int root, char* data, std::siz
 }
 
 // The root's own copy is the cheaper one, so it also reads the start of a single other part.
-void gather_directly(const SharedGroup& group, int root, const char* own, char* all,
-                     std::size_t bytes) {
+void gather_directly(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes) {
   const std::size_t start = group.size() == 2 ? bytes / 4 / kLine * kLine : 0;
   if (group.rank() != root)
     return write(group, root, {group.rank() * bytes + start, bytes - start}, own + start);
@@ -99,24 +101,61 @@ void gather_directly(const SharedGroup& group, int root, const char* own, char* 
   if (start > 0) read(group, 1 - root, {0, start}, all + (1 - root) * bytes);
 }
 
+// The flag of a rank says that its share is packed.
+void allgather_directly(SharedGroup& group, const Shares& shares, char* data) {
+  for (int step = 0; step < group.size(); ++step) {
+    const int other = (group.rank() + step) % group.size();
+    for_window(shares[other], {0, SIZE_MAX}, [&](Range piece, std::size_t at) {
+      read(group, other, group.places_of(other).out ? Range{at, piece.bytes} : piece,
+           data + piece.begin);
+    });
+  }
+}
+
 std::uint64_t asking(Collective request, std::size_t bytes) {
   return fingerprint(request, Dtype::float32, bytes);
 }
 
-}  // namespace
-
-void shared_barrier(SharedGroup& group) {
-  group.publish(asking(Collective::barrier, 0), {}, nullptr, 0);
-  group.compare(asking(Collective::barrier, 0));
+// In an all-to-all, a cell has the address and length of its part, and then the part if it fits the
+// `room`. The record has the length of a cell, and whether any part has not fitted.
+void publish_parts(SharedGroup& group, const char* in, const Ranges& given, std::size_t room) {
+  const std::size_t stride = sizeof(Range) + std::min(room, longest(given));
+  char* const payload = group.claim((group.size() - 1) * stride);
+  for (int other = group.rank(); (other = (other + 1) % group.size()) != group.rank();) {
+    char* const cell = payload + cell_index(group.rank(), other) * stride;
+    const Range part{reinterpret_cast<std::size_t>(in + given[other].begin), given[other].bytes};
+    std::memcpy(cell, &part, sizeof part);
+    if (part.bytes <= room) group.offer(cell + sizeof part, in + given[other].begin, part.bytes);
+  }
+  group.publish(asking(Collective::alltoall, 0), {stride, longest(given) > room});
 }
+
+// Return the length of the part from that rank, and copy it if it is as expected.
+std::size_t take_part(SharedGroup& group, int other, char* to, std::size_t expected,
+                      std::size_t room) {
+  const std::size_t stride = group.places_of(other).in;
+  const char* const cell =
+      group.payload(other, (group.size() - 1) * stride) + cell_index(other, group.rank()) * stride;
+  Range part;
+  std::memcpy(&part, cell, sizeof part);
+  if (part.bytes != expected) return part.bytes;
+  if (part.bytes <= room) {
+    copy_between(to, cell + sizeof part, part.bytes);
+  } else if (group.reads_others()) {
+    group.read(other, to, part.begin, part.bytes);
+  }
+  return part.bytes;
+}
+
+}  // namespace
 
 void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t bytes) {
   if (group.size() == 1) return;
   const std::uint64_t asked = rooted(asking(Collective::broadcast, bytes), root);
   // Many readers of the same pages would queue for the kernel's locks.
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
-    return copy_directly(group, asked, data, false,
-                         [&] { broadcast_directly(group, root, data, bytes); });
+    const auto copies = [&] { broadcast_directly(group, root, data, bytes); };
+    if (copy_directly(group, asked, data, false, copies)) return;
   }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     char* const payload = group.claim(window.bytes);
@@ -134,15 +173,8 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
   const std::uint64_t asked = asking(Collective::gather, checked);
   const std::size_t bytes = longest(shares);
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
-    return copy_directly(group, asked, own ? own : data, own != nullptr, [&] {
-      for (int step = 0; step < group.size(); ++step) {
-        const int other = (group.rank() + step) % group.size();
-        for_window(shares[other], {0, bytes}, [&](Range piece, std::size_t at) {
-          read(group, other, group.places_of(other).out ? Range{at, piece.bytes} : piece,
-               data + piece.begin);
-        });
-      }
-    });
+    const auto copies = [&] { allgather_directly(group, shares, data); };
+    if (copy_directly(group, asked, own ? own : data, own != nullptr, copies)) return;
   }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
     const auto source = [&](Range piece, std::size_t at) {
@@ -170,8 +202,8 @@ void shared_gather(SharedGroup& group, int root, const char* own, char* all, std
   const std::uint64_t asked = rooted(asking(Collective::to_root, bytes), root);
   const bool is_root = group.rank() == root;
   if (is_direct(group, bytes)) {
-    return copy_directly(group, asked, is_root ? all : own, false,
-                         [&] { gather_directly(group, root, own, all, bytes); });
+    const auto copies = [&] { gather_directly(group, root, own, all, bytes); };
+    if (copy_directly(group, asked, is_root ? all : own, false, copies)) return;
   }
   for_rounds(bytes, window_of(group, 8 * bytes), [&](Range window) {
     char* const payload = group.claim(window.bytes);
@@ -190,8 +222,8 @@ void shared_gather(SharedGroup& group, int root, const char* own, char* all, std
 void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes) {
   const std::uint64_t asked = rooted(asking(Collective::from_root, bytes), root);
   if (is_direct(group, bytes)) {
-    return copy_directly(group, asked, all, false,
-                         [&] { read(group, root, {group.rank() * bytes, bytes}, own); });
+    const auto copies = [&] { read(group, root, {group.rank() * bytes, bytes}, own); };
+    if (copy_directly(group, asked, all, false, copies)) return;
   }
   for_rounds(bytes, cell_of(group, window_of(group, bytes)), [&](Range window) {
     const std::size_t carried = (group.size() - 1) * window.bytes;
@@ -209,46 +241,27 @@ void shared_scatter(SharedGroup& group, int root, const char* all, char* own, st
   });
 }
 
-std::size_t shared_part_limit(const SharedGroup& group) {
-  return group.reads_others() ? SIZE_MAX - 1 : cell_of(group, kMinWindow) - sizeof(Range);
-}
-
-// A cell has the address and length of its part, and then the part if it fits. The record has the
-// length of a cell, and whether any part has not fitted.
-void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, char* out,
-                     const Ranges& taken) {
-  const std::size_t room = cell_of(group, kMinWindow) - sizeof(Range), others = group.size() - 1;
-  const std::size_t stride = sizeof(Range) + std::min(room, longest(given));
-  const int rank = group.rank();
+std::size_t shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, char* out,
+                            const Ranges& taken) {
+  const std::size_t room = cell_of(group, kMinWindow) - sizeof(Range);
   bool any_long = longest(given) > room;
-  char* const payload = group.claim(others * stride);
-  for (int other = rank; (other = (other + 1) % group.size()) != rank;) {
-    char* const cell = payload + cell_index(rank, other) * stride;
-    const Range part{reinterpret_cast<std::size_t>(in + given[other].begin), given[other].bytes};
-    std::memcpy(cell, &part, sizeof part);
-    if (part.bytes <= room) group.offer(cell + sizeof part, in + given[other].begin, part.bytes);
-  }
-  group.publish(asking(Collective::alltoall, 0), {stride, any_long});
-  group.compare(asking(Collective::alltoall, 0));
   std::string fault;
-  for (int other = rank; (other = (other + 1) % group.size()) != rank;) {
-    const auto [theirs, has_long] = group.places_of(other);
-    const char* const cell =
-        group.payload(other, others * theirs) + cell_index(other, rank) * theirs;
-    Range part;
-    std::memcpy(&part, cell, sizeof part);
-    any_long = any_long || has_long;
-    if (part.bytes != taken[other].bytes) {
-      fault = "rank " + std::to_string(other) + " sent " + std::to_string(part.bytes) +
-              " bytes where " + std::to_string(taken[other].bytes) + " were expected";
-    } else if (part.bytes <= room) {
-      copy_between(out + taken[other].begin, cell + sizeof part, part.bytes);
-    } else if (group.reads_others()) {
-      group.read(other, out + taken[other].begin, part.begin, part.bytes);
+  publish_parts(group, in, given, room);
+  const bool complete = exposing(any_long && group.reads_others(), [&] {
+    group.compare(asking(Collective::alltoall, 0));
+    for (int other = group.rank(); (other = (other + 1) % group.size()) != group.rank();) {
+      any_long = any_long || group.places_of(other).out;
+      const auto [begin, expected] = taken[other];
+      const std::size_t sent = take_part(group, other, out + begin, expected, room);
+      if (sent == expected) continue;
+      fault = "rank " + std::to_string(other) + " sent " + std::to_string(sent) + " bytes where " +
+              std::to_string(expected) + " were expected; send_counts and recv_counts must match";
     }
-  }
-  if (any_long && group.reads_others()) await_readers(group);
-  if (!fault.empty()) throw InStep(fault + "; send_counts and recv_counts must match");
+    return !any_long || (group.reads_others() && group.finish_copies());
+  });
+  if (fault.empty()) return complete ? SIZE_MAX : room + 1;
+  if (complete) throw InStep(fault);
+  throw std::runtime_error(fault);  // the other ranks go on to send messages
 }
 
 }  // namespace paropt

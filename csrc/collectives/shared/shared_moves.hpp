@@ -1,6 +1,6 @@
 // Collectives that move bytes among the ranks of a node, in the records of shared_group.hpp.
 //
-// Long buffers are copied directly between the processes, where they may do that. Otherwise
+// Long buffers are copied directly between the processes, where that succeeds. Otherwise
 // they take a record for each window: a rank fills one of its two while the others read the other.
 //
 // All are collective over the group, and throw TimedOut, or Mismatch if the sizes differ.
@@ -10,8 +10,6 @@
 #include "shared_group.hpp"
 
 namespace paropt {
-
-void shared_barrier(SharedGroup& group);
 
 void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t bytes);
 
@@ -24,10 +22,10 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
 void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes);
 void shared_scatter(SharedGroup& group, int root, const char* all, char* own, std::size_t bytes);
 
-// Move a range of `in` to each other rank, and one from each to `out`, but only parts of up to
-// shared_part_limit() bytes. Throws std::runtime_error where any part has an unexpected length.
-std::size_t shared_part_limit(const SharedGroup& group);
-void shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, char* out,
-                     const Ranges& taken);
+// Move a range of `in` to each other rank, and one from each to `out`. Returns the length from
+// which parts have not been moved, the same on all ranks. Throws std::runtime_error where any part
+// has an unexpected length.
+std::size_t shared_alltoall(SharedGroup& group, const char* in, const Ranges& given, char* out,
+                            const Ranges& taken);
 
 }  // namespace paropt
