@@ -65,7 +65,7 @@ void Lane::gather_by_leaders(const char* own, char* all, const Ranges& parts) {
       std::equal(sorted.begin(), sorted.end(), parts.begin(),
                  [](Range a, Range b) { return a.begin == b.begin && a.bytes == b.bytes; });
   char* const data = in_order ? all : sums_.take(bytes);
-  shared_allgather(*group_, as_shares(here), own, data, longest(parts));
+  shared_allgather(*group_, as_shares(here), own, data, longest(parts), group_->rank() == 0);
   if (group_->rank() == 0) gather_among(nodes_.team_of(0), of_nodes, data);
   shared_broadcast(*group_, 0, data, bytes);
   for_window(sorted, {0, bytes}, [&](Range part, std::size_t at) {

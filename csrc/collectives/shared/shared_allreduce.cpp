@@ -1,4 +1,4 @@
-// The contract and the three methods (one-shot, zero-copy, chunked) are in shared_allreduce.hpp.
+// The contract and the four methods are in shared_allreduce.hpp.
 #include "shared_allreduce.hpp"
 
 #include <algorithm>
@@ -14,6 +14,8 @@ constexpr std::size_t kMinPart = 32 * 1024;
 constexpr std::size_t kMaxPart = 128 * 1024;
 // Bytes that a rank reads from all others in one shot, if each has its own core.
 constexpr std::size_t kOneShotOwnCore = 8 * 1024;
+// The chunked method moves fewer cache lines, but each rank reads the flags of all.
+constexpr std::size_t kMaxTwoShot = 32 * 1024;
 
 // One of `parts` of about equal length that are split at cache lines.
 Range part_of(std::size_t bytes, int parts, int part) {
@@ -49,6 +51,33 @@ void SharedAllreduce::one_shot(const char* in, std::size_t bytes, Range range, c
   inputs_[rank_] = in + range.begin;
   outputs_[0] = out;
   fold(inputs_.data(), size_, outputs_.data(), 1, range.bytes);
+}
+
+void SharedAllreduce::one_shot_by_last(std::uint64_t asked, const char* in, char* out,
+                                       std::size_t bytes, const Fold& fold) {
+  char* const payload = group_.claim(bytes);
+  group_.offer(payload, in, bytes);
+  const auto reduce = [&] { one_shot(in, bytes, {0, bytes}, payload, fold); };
+  group_.publish(asked, {}, std::cref(reduce));  // a copy would be allocated
+  group_.compare(asked);
+  copy_between(out, group_.payload(group_.last_rank(), bytes), bytes);
+}
+
+// ---- two-shot --------------------------------------------------------------------------------
+
+void SharedAllreduce::two_shot(std::uint64_t asked, const char* in, char* out, std::size_t bytes,
+                               const Fold& fold) {
+  group_.publish(asked, {}, in, bytes);
+  group_.compare(asked);
+  const Range own = part_of(bytes, size_, rank_);
+  if (own.bytes > 0) one_shot(in, bytes, own, out + own.begin, fold);
+  group_.publish(asked, {}, out + own.begin, own.bytes);
+  group_.compare(asked);
+  for (int owner = 0; owner < size_; ++owner) {
+    const Range part = part_of(bytes, size_, owner);
+    if (owner == rank_ || part.bytes == 0) continue;
+    copy_between(out + part.begin, group_.payload(owner, part.bytes), part.bytes);
+  }
 }
 
 // ---- zero-copy -------------------------------------------------------------------------------
@@ -136,10 +165,12 @@ void SharedAllreduce::run(const char* in, char* out, std::size_t bytes, const Fo
   const std::uint64_t asked =
       fingerprint(with_op(Collective::reduce, fold.op), fold.dtype, bytes / fold.item());
   if (bytes <= one_shot_bytes_) {
+    if (group_.has_tree()) return one_shot_by_last(asked, in, out, bytes, fold);
     group_.publish(asked, BufferPlaces{}, in, bytes);
     group_.compare(asked);
     return one_shot(in, bytes, {0, bytes}, out, fold);
   }
+  if (group_.has_tree() && bytes <= kMaxTwoShot) return two_shot(asked, in, out, bytes, fold);
   const BufferPlaces here = group_.places(in, out, bytes);
   group_.publish(asked, here, nullptr, 0);
   const Rounds rounds = rounds_of(in, out, bytes);

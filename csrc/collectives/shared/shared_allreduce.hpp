@@ -1,10 +1,12 @@
 // All-reduce among the ranks of one node through shared memory, without messages.
 //
-// After the ranks have compared their arguments (see shared_group.hpp), they use one of three
+// After the ranks have compared their arguments (see shared_group.hpp), they use one of four
 // methods, depending on the size and place of the buffers:
 //
 //   one-shot   Short vectors. The record carries the values, and every rank reduces all of them:
-//              one wait per call.
+//              one wait per call. On a large node the last rank to arrive does so for all.
+//   two-shot   Somewhat longer ones on a large node. Each rank reduces a part of the values that
+//              the records carry, and a second record carries its result.
 //   zero-copy  Buffers from allocate(), at the same place on every rank. Each rank reduces its
 //              share of all inputs directly into all outputs.
 //   chunked    All others, in rounds of limited size. In a round every rank
@@ -46,7 +48,7 @@ class SharedAllreduce {
   void reduce_scatter(const char* in, char* out, std::size_t bytes, const Fold& fold,
                       const Shares& shares, bool packed);
 
-  // Bytes of the longest one-shot vector, the same on all ranks. In one shot every rank reads all
+  // Bytes of the longest one-shot vector, the same on all ranks. In one shot a rank reads all
   // vectors. The chunked method reads less but waits twice more, which is cheap on separate cores.
   std::size_t one_shot_bytes() const { return one_shot_bytes_; }
 
@@ -54,6 +56,10 @@ class SharedAllreduce {
   struct Rounds;
 
   void one_shot(const char* in, std::size_t bytes, Range range, char* out, const Fold& fold);
+  void one_shot_by_last(std::uint64_t asked, const char* in, char* out, std::size_t bytes,
+                        const Fold& fold);
+  void two_shot(std::uint64_t asked, const char* in, char* out, std::size_t bytes,
+                const Fold& fold);
   void zero_copy(BufferPlaces places, std::size_t bytes, const Fold& fold);
   Rounds rounds_of(const char* in, char* out, std::size_t bytes) const;
   char* slot(int rank, std::size_t round) const;

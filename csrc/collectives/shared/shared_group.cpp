@@ -50,8 +50,26 @@ struct SharedControl {
   struct alignas(kLine) Counter {
     std::atomic<std::uint64_t> value;
   };
+  // What the records of a subtree have in common; the arguments are those of its first rank.
+  struct Summary {
+    std::uint64_t asked;
+    BufferPlaces places;
+    bool same_asked, same_places;
+    int last_rank;
+
+    void include(const Summary& other) {
+      same_asked = same_asked && other.same_asked && asked == other.asked;
+      same_places = same_places && other.same_places && places == other.places;
+    }
+  };
   Record records[2];
   Counter flags[kFlags];
+
+  // Of the branch that this rank hosts. One summary is enough: its readers are done with it before
+  // the branch can complete the next call.
+  alignas(kLine) std::atomic<std::uint64_t> arrivals;   // of its children, in all calls
+  alignas(kLine) std::atomic<std::uint64_t> completed;  // the last call at which all have arrived
+  Summary summary;
 };
 static_assert(sizeof(SharedControl::Record) == kLine);
 static_assert(sizeof(SharedControl) <= SharedGroup::kControl);
@@ -60,6 +78,7 @@ SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy)
     : node_(node), ranks_(std::move(ranks)) {
   MPI_CHECK(MPI_Comm_rank(node, &rank_));
   MPI_CHECK(MPI_Comm_size(node, &size_));
+  branches_ = branches_above(rank_, size_);
   own_core_ = usable_cores(node) >= size_;
   waiting.spins = own_core_ ? kSpins : kSpinsSharedCores;
   segment_ = std::make_unique<SharedSegment>(node, kControl + 2 * kCarried + scratch_bytes(), lazy);
@@ -175,10 +194,12 @@ char* SharedGroup::claim(std::size_t bytes) {
   return const_cast<char*>(payload(rank_, bytes));
 }
 
-void SharedGroup::publish(std::uint64_t asked, BufferPlaces places) {
+void SharedGroup::publish(std::uint64_t asked, BufferPlaces places,
+                          const std::function<void()>& if_last) {
   SharedControl::Record& record = control(rank_).records[calls_ % 2];
   record.asked = asked;
   record.places = places;
+  if (has_tree()) arrive(0, if_last);
   record.call.store(calls_, std::memory_order_release);
 }
 
@@ -197,16 +218,28 @@ void SharedGroup::await_record(int other) {
 }
 
 void SharedGroup::await_records() {
-  constexpr int kAhead = 8;  // so that the cache misses overlap
-  for (int other = 0; other < size_ && !all_arrived_; ++other) {
-    if (other + kAhead < size_) __builtin_prefetch(&control(other + kAhead).records[calls_ % 2]);
-    if (other != rank_) await_record(other);
+  if (all_arrived_) return;
+  if (has_tree()) {
+    for (const Branch& branch : branches_) {
+      for (const Subtree& child : branch.children) {
+        if (!child.contains(rank_)) await_subtree(child);
+      }
+    }
+  } else {
+    for (int other = 0; other < size_; ++other) {
+      if (other != rank_) await_record(other);
+    }
   }
   all_arrived_ = true;
 }
 
 bool SharedGroup::compare(std::uint64_t asked, BufferPlaces places) {
   await_records();
+  if (has_tree()) {
+    const SharedControl::Summary& all = control(branches_.back().host).summary;
+    if (!all.same_asked) disagree();
+    return all.same_places;
+  }
   bool same_place = true;
   for (int other = 0; other < size_; ++other) {
     if (other == rank_) continue;
@@ -256,6 +289,45 @@ void SharedGroup::await_all(Flag flag, std::uint64_t value) {
     if (other != rank_) await(flag, other, value);
   }
 }
+
+// ---- combining tree --------------------------------------------------------------------------
+//
+// The last child to arrive at a branch summarizes it, and goes on to the parent. Arriving waits for
+// nobody. So the tree is complete as soon as the last rank has published, even if no other one has
+// a core at that time.
+//
+// A rank waits for the siblings along its path, from the bottom up, and not for the root. Flags are
+// raised from the top down, and the record last. So while the flag of a subtree is missing, its
+// first rank either is the cause or waits for a part of that subtree, and a timeout can follow it.
+
+void SharedGroup::arrive(std::size_t level, const std::function<void()>& if_last) {
+  const auto& [host, children] = branches_[level];
+  SharedControl& branch = control(host);
+  if ((branch.arrivals.fetch_add(1, std::memory_order_acq_rel) + 1) % children.size() != 0) return;
+  const auto summary_of = [&](const Subtree& child) -> SharedControl::Summary {
+    if (child.size > 1) return control(child.host).summary;
+    const SharedControl::Record& record = control(child.host).records[calls_ % 2];
+    return {record.asked, record.places, true, true, child.first};
+  };
+  SharedControl::Summary summary = summary_of(children[0]);
+  for (std::size_t i = 1; i < children.size(); ++i) summary.include(summary_of(children[i]));
+  summary.last_rank = rank_;
+  branch.summary = summary;
+  if (level + 1 < branches_.size()) {
+    arrive(level + 1, if_last);
+    branch.completed.store(calls_, std::memory_order_release);
+  } else if (if_last && summary.same_asked) {
+    if_last();
+  }
+}
+
+void SharedGroup::await_subtree(const Subtree& subtree) {
+  if (subtree.size == 1) return await_record(subtree.first);
+  waiting.peer = ranks_[subtree.first];
+  if (!wait_for(waiting, control(subtree.host).completed, calls_)) throw TimedOut();
+}
+
+int SharedGroup::last_rank() const { return control(branches_.back().host).summary.last_rank; }
 
 // ---- share -----------------------------------------------------------------------------------
 

@@ -5,12 +5,16 @@
 // records of the others and compares them. If they differ, all ranks throw. The record can carry
 // some data: to gather a few bytes takes no further step. In later rounds of a call a rank may wait
 // for some records only; it then waits for the others before it publishes its next one.
+//
+// On a large node a combining tree compares the records, so that the flags that a rank reads grow
+// with the logarithm of the ranks.
 #pragma once
 
 #include <mpi.h>
 #include <sys/types.h>
 
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <string>
 #include <utility>
@@ -18,6 +22,7 @@
 
 #include "collectives/algorithms/fold.hpp"
 #include "collectives/transport/waiting.hpp"
+#include "combining_tree.hpp"
 #include "fingerprint.hpp"
 #include "shared_segment.hpp"
 
@@ -62,6 +67,7 @@ class SharedGroup {
   int size() const { return size_; }
   // Whether every rank can have its own core.
   bool own_core() const { return own_core_; }
+  bool has_tree() const { return !branches_.empty(); }
 
   // Collective: allocate `bytes` of shared memory, all zero, for every rank; return this rank's.
   // Throws NoSharedMemory on every rank or on none.
@@ -84,7 +90,11 @@ class SharedGroup {
   void publish(std::uint64_t asked, BufferPlaces places, const void* payload, std::size_t bytes);
   // The same in two steps, between which the caller writes the payload.
   char* claim(std::size_t bytes);
-  void publish(std::uint64_t asked, BufferPlaces places = {});
+  // With a tree, the last rank to arrive calls if_last(), unless `asked` differs. That may read all
+  // payloads and rewrite its own. After compare(), last_rank() names it.
+  void publish(std::uint64_t asked, BufferPlaces places = {},
+               const std::function<void()>& if_last = {});
+  int last_rank() const;
   // Wait for the record of one rank.
   void await_record(int other);
   // Wait for the records of this call; true if all buffers are at the same place. Throws Mismatch
@@ -143,12 +153,15 @@ class SharedGroup {
   [[noreturn]] void disagree() const;
   void find_processes();
   void transfer(bool writes, int other, char* place, std::uint64_t address, std::size_t bytes);
+  void arrive(std::size_t level, const std::function<void()>& if_last);
+  void await_subtree(const Subtree& subtree);
   void await_records();
 
   MPI_Comm node_;
   int rank_ = 0;
   int size_ = 1;
   std::vector<int> ranks_;
+  std::vector<Branch> branches_;  // above this rank
   // The control block, two slots for payloads, the scratch memory.
   std::unique_ptr<SharedSegment> segment_;
   std::shared_ptr<SharedSegment> shared_;

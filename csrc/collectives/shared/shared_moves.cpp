@@ -168,12 +168,14 @@ void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t byte
 }
 
 void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, char* data,
-                      std::size_t checked) {
+                      std::size_t checked, bool receives) {
   if (group.size() == 1 && own == nullptr) return;
   const std::uint64_t asked = asking(Collective::gather, checked);
   const std::size_t bytes = longest(shares);
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
-    const auto copies = [&] { allgather_directly(group, shares, data); };
+    const auto copies = [&] {
+      if (receives) allgather_directly(group, shares, data);
+    };
     if (copy_directly(group, asked, own ? own : data, own != nullptr, copies)) return;
   }
   for_rounds(bytes, window_of(group, bytes), [&](Range window) {
@@ -189,7 +191,7 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
       copy_own(data + piece.begin, source(piece, at), piece.bytes);
     });
     group.compare(asked);
-    for (int step = 1; step < group.size(); ++step) {
+    for (int step = 1; receives && step < group.size(); ++step) {
       const int other = (group.rank() + step) % group.size();
       for_window(shares[other], window, [&](Range piece, std::size_t at) {
         copy_between(data + piece.begin, group.payload(other, window.bytes) + at, piece.bytes);

@@ -14,9 +14,9 @@ namespace paropt {
 void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t bytes);
 
 // Give every rank all shares of `data`. This rank's share is packed in `own`, or is in its place if
-// that is null. The ranks compare `checked`.
+// that is null. The ranks compare `checked`. One that `receives` nothing only gives its share.
 void shared_allgather(SharedGroup& group, const Shares& shares, const char* own, char* data,
-                      std::size_t checked);
+                      std::size_t checked, bool receives = true);
 
 // As tree_gather and tree_scatter.
 void shared_gather(SharedGroup& group, int root, const char* own, char* all, std::size_t bytes);
