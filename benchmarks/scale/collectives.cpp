@@ -138,10 +138,10 @@ paropt::Lane make_lane(MPI_Comm comm, const Job& job) {
   const int host = rank_of(comm) / job.per_host;
   MPI_Comm node = MPI_COMM_SELF;
   if (job.per_host > 1) MPI_Comm_split(comm, host, 0, &node);
-  auto group = std::make_shared<paropt::SharedGroup>(node, nodes[host], std::vector<std::string>{});
-  paropt::LaneOptions options;
-  options.limits = {job.segment_bytes, paropt::kMaxMessage, paropt::kMaxMessage};
-  return {comm, std::move(nodes), std::move(group), options};
+  auto group = std::make_shared<paropt::SharedGroup>(node, nodes[host]);
+  const paropt::MessageLimits limits{job.segment_bytes, paropt::kMaxMessage, paropt::kMaxMessage};
+  return {
+      comm, std::move(nodes), std::move(group), limits, {kTag + 1, kTag + 2, kTag + 3, kTag + 4}};
 }
 
 }  // namespace

@@ -12,7 +12,9 @@
 #include <cstring>
 #include <map>
 #include <simgrid/s4u/Actor.hpp>
+#include <simgrid/s4u/Engine.hpp>
 #include <simgrid/s4u/Semaphore.hpp>
+#include <tuple>
 #include <utility>
 
 #include "collectives/shared/shared_group.hpp"
@@ -22,29 +24,45 @@ namespace {
 
 namespace s4u = simgrid::s4u;
 
-struct Rank {
-  double owed = 0;  // seconds of work that have not passed yet
-  const char* control = nullptr;
-  std::uint64_t shown[paropt::SharedGroup::kControl / 8] = {};
+constexpr std::size_t kWords = paropt::SharedGroup::kControl / 8;
+
+struct Rank;
+
+// The control block of a rank, which the ranks below its branch of the combining tree write too.
+struct Block {
+  const std::uint64_t* words = nullptr;
+  std::uint64_t noticed[kWords] = {};  // any difference is the work of the running rank
+  std::uint64_t shown[kWords] = {};
+  double shown_at[kWords] = {};
   std::vector<Rank*> waiters;
+
+  bool has_changed() const { return std::memcmp(noticed, words, sizeof noticed) != 0; }
+};
+
+struct Rank {
+  double owed = 0;                     // seconds of work that have not passed yet
+  std::vector<Block*> blocks;          // that it writes
   std::map<MPI_Request*, int> copies;  // bytes of the pending receives from the same host
   s4u::SemaphorePtr woken = s4u::Semaphore::create(0);
 
-  bool has_signalled() const { return std::memcmp(shown, control, sizeof shown) != 0; }
+  bool has_signalled() const {
+    return std::any_of(blocks.begin(), blocks.end(), std::mem_fn(&Block::has_changed));
+  }
 };
 
 Costs costs;
 int per_host = 1;
 char* memory = nullptr;
 std::vector<Rank*> by_actor;
-std::map<const char*, Rank*, std::greater<>> by_control;
+std::map<const char*, Block, std::greater<>> by_control;
 
 Rank& own() { return *by_actor[s4u::this_actor::get_pid()]; }
 void touch(std::size_t bytes) { own().owed += bytes / costs.memory_rate; }
 
 void await(const char* flag, std::uint64_t at_least) {
-  Rank &rank = own(), &other = *by_control.lower_bound(flag)->second;
-  const std::uint64_t& value = other.shown[(flag - other.control) / 8];
+  Rank& rank = own();
+  auto& [control, other] = *by_control.lower_bound(flag);
+  const std::uint64_t& value = other.shown[(flag - control) / 8];
   if (value < at_least || rank.has_signalled()) catch_up();
   while (value < at_least) {
     other.waiters.push_back(&rank);
@@ -64,13 +82,27 @@ void start(const Costs& given, int ranks_per_host) {
   by_actor[actor] = rank;
 }
 
+// The writes to a word take turns, as the arrivals at a branch do.
 void catch_up() {
   Rank& rank = own();
-  const bool signalled = rank.has_signalled();
-  s4u::this_actor::sleep_for(std::exchange(rank.owed, 0) + signalled * costs.signal);
-  if (!signalled) return;
-  std::memcpy(rank.shown, rank.control, sizeof rank.shown);
-  for (Rank* waiter : std::exchange(rank.waiters, {})) waiter->woken->release();
+  const double now = s4u::Engine::get_clock();
+  double seconds = std::exchange(rank.owed, 0);
+  std::vector<std::tuple<Block*, std::size_t, std::uint64_t>> writes;
+  for (Block* block : rank.blocks) {
+    if (!block->has_changed()) continue;
+    for (std::size_t i = 0; i < kWords; ++i) {
+      if (block->noticed[i] == block->words[i]) continue;
+      writes.emplace_back(block, i, block->noticed[i] = block->words[i]);
+      seconds = std::max(seconds, block->shown_at[i] - now);
+    }
+  }
+  if (!writes.empty()) seconds += costs.signal;
+  for (const auto& [block, i, value] : writes) block->shown_at[i] = now + seconds;
+  s4u::this_actor::sleep_for(seconds);
+  for (const auto& [block, i, value] : writes) block->shown[i] = value;
+  for (const auto& [block, i, value] : writes) {
+    for (Rank* waiter : std::exchange(block->waiters, {})) waiter->woken->release();
+  }
 }
 
 char* buffer() { return memory; }
@@ -149,7 +181,8 @@ template void weighted_sum(float*, float, const float*, float, const float*, std
 template void weighted_sum(double*, double, const double*, double, const double*, std::size_t);
 
 // All ranks are in one process. Each has one segment, which begins with its control block.
-SharedSegment::SharedSegment(MPI_Comm node, std::size_t bytes) : bytes_(bytes), stride_(bytes) {
+SharedSegment::SharedSegment(MPI_Comm node, std::size_t bytes, bool)
+    : bytes_(bytes), stride_(bytes) {
   int size = 0;
   MPI_Comm_rank(node, &rank_);
   MPI_Comm_size(node, &size);
@@ -160,8 +193,13 @@ SharedSegment::SharedSegment(MPI_Comm node, std::size_t bytes) : bytes_(bytes), 
     madvise(begin_, size * bytes, MADV_NOHUGEPAGE);
   }
   MPI_Bcast(&begin_, sizeof begin_, MPI_BYTE, 0, node);
-  simulated::own().control = base(rank_);
-  simulated::by_control[base(rank_)] = &simulated::own();
+  const auto writes_to = [&](int rank) {
+    simulated::Block& block = simulated::by_control[base(rank)];
+    block.words = reinterpret_cast<const std::uint64_t*>(base(rank));
+    simulated::own().blocks.push_back(&block);
+  };
+  writes_to(rank_);
+  for (const Branch& branch : branches_above(rank_, size)) writes_to(branch.host);
 }
 void SharedSegment::unmap() {}
 void SharedSegment::touch() {}
