@@ -68,6 +68,8 @@ class Lane {
                       Dtype dtype, Op op);
   // As in neighbor_exchange.hpp, for float32 and float64.
   void mix(const char* in, char* out, std::size_t n, Dtype dtype, const Neighborhood& neighborhood);
+  // The number of a new exchange with neighbors through shared memory; see shared_gossip.hpp.
+  std::uint64_t next_shared_mix() { return ++shared_mixes_; }
 
   void barrier();
   void broadcast(char* data, std::size_t bytes, int root);

@@ -4,16 +4,6 @@
 
 #include "base/parallel.hpp"
 
-namespace paropt::few_bits {
-
-// The records of one row in all messages.
-struct Records {
-  const std::uint8_t* first;
-  std::size_t count, stride;
-};
-
-}  // namespace paropt::few_bits
-
 #define PAROPT_LOOPS "kernels/common/vector_loops.hpp"
 #include "base/foreach_isa.hpp"
 #undef PAROPT_LOOPS

@@ -24,6 +24,12 @@ struct Piece {
   std::size_t n;
 };
 
+// The records of one row in all messages.
+struct Records {
+  const std::uint8_t* first;
+  std::size_t count, stride;
+};
+
 // Call f with the bits as an integral_constant.
 template <class F>
 auto with_bits(int bits, F f) {
