@@ -130,6 +130,8 @@ void define_few_bits(py::module_& m) {
   m.def("few_bits_decode", &decode);
   define_gossip<float>(m);
   define_gossip<double>(m);
+  m.def("gossip_kernels",
+        [] { return py::capsule(&paropt::gossip::kernels(), paropt::gossip::kKernelsName); });
 }
 
 }  // namespace

@@ -7,89 +7,80 @@
 #include "base/parallel.hpp"
 #include "kernels/quantization/few_bits.hpp"
 
+#define PAROPT_LOOPS "kernels/common/vector_loops.hpp"
+#include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
+#define PAROPT_LOOPS "kernels/quantization/few_bits_loops.hpp"
+#include "base/foreach_isa.hpp"
+#undef PAROPT_LOOPS
 #define PAROPT_LOOPS "kernels/gossip/gossip_loops.hpp"
 #include "base/foreach_isa.hpp"
 
 namespace paropt::gossip {
 namespace {
 
-constexpr std::size_t kTile = 16 * few_bits::kRow;  // entries that stay in the L1 cache
+using few_bits::kRow;
+constexpr std::size_t kTask = 32 * kRow;  // entries that a thread takes at a time
 constexpr std::size_t kWorkPerEntry = 8;
 
-template <class Visit>
-void for_each_tile(std::size_t n, const Visit& visit) {
-  parallel_for(ceil_div(n, kTile), kWorkPerEntry * n,
-               [&](std::size_t tile) { visit(tile * kTile, std::min(kTile, n - tile * kTile)); });
-}
-
-std::size_t bytes_before(std::size_t entry, int bits) {
-  return entry / few_bits::kRow * few_bits::record_bytes(bits);
+// Only a quantized row that lies in several arrays is copied.
+template <class T>
+Nonfinite run_range(const Pass<T>& pass, std::size_t at, std::size_t end) {
+  const auto run_contiguous = PAROPT_DISPATCH(gossip_pass<T>);
+  Nonfinite found;
+  for (std::size_t count; at < end; at += count) {
+    const std::size_t position = (pass.first + at) * sizeof(T);
+    const auto [data, bytes] = pass.params.find(position);
+    count = std::min(bytes / sizeof(T), end - at);
+    if (pass.bits && at + count < end) count -= count % kRow;
+    if (count > 0) {
+      found += run_contiguous(pass, reinterpret_cast<T*>(data), at, count);
+      continue;
+    }
+    alignas(64) T joined[kRow];
+    count = std::min(kRow, end - at);
+    pass.params.read(position, count * sizeof(T), joined);
+    found += run_contiguous(pass, joined, at, count);
+    pass.params.write(position, count * sizeof(T), joined);
+  }
+  return found;
 }
 
 template <class T>
-void add_records(const std::uint8_t* records, int bits, T* copy, std::size_t count) {
-  alignas(64) float change[kTile];
-  alignas(64) std::uint16_t square[kTile] = {};
-  few_bits::decode<float>({records, 1}, square, bits, {0, INFINITY}, {{change, count}});
-  PAROPT_DISPATCH(add_finite(copy, change, count));
+Nonfinite run(const Pass<T>& pass) {
+  std::atomic<std::int64_t> all{0}, nans{0};
+  parallel_for(ceil_div(pass.n, kTask), kWorkPerEntry * pass.n, [&](std::size_t task) {
+    const Nonfinite found = run_range(pass, task * kTask, std::min(pass.n, (task + 1) * kTask));
+    if (found.all) all += found.all, nans += found.nans;
+  });
+  return {all, nans};
 }
 
-template <class T>
-void write_records(const T* params, const T* copy, std::size_t count, T share, int bits,
-                   std::uint8_t* records) {
-  alignas(64) float change[kTile];
-  alignas(64) std::uint16_t residual[kTile] = {};
-  alignas(64) static constexpr std::uint16_t kSquare[kTile] = {};
-  PAROPT_DISPATCH(narrow_difference(share, params, copy, count, change));
-  few_bits::encode<float>({{change, count}}, residual, kSquare, bits, records);
-}
+bool uses_threads(std::size_t n) { return threads_for_nested(kWorkPerEntry * n) > 1; }
 
 }  // namespace
 
+const Kernels& kernels() {
+  static const Kernels table{{run<float>, run<double>}, uses_threads};
+  return table;
+}
+
 template <class T>
 void extrapolate(T* params, T* velocity, std::size_t n, T momentum) {
-  for_each_tile(n, [=](std::size_t at, std::size_t count) {
-    PAROPT_DISPATCH(decay_and_add(params + at, velocity + at, momentum, count));
-  });
+  publish<T>(params, nullptr, n, 0, 0, nullptr, velocity, momentum);
 }
 
 template <class T>
 std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::uint8_t* message,
                     T* velocity, T momentum) {
-  std::atomic<std::size_t> nonfinite{0};
-  for_each_tile(n, [&](std::size_t at, std::size_t count) {
-    if (velocity != nullptr) {
-      PAROPT_DISPATCH(decay_and_add(params + at, velocity + at, momentum, count));
-    }
-    if (const unsigned found = PAROPT_DISPATCH(count_nonfinite(params + at, count)))
-      nonfinite += found;
-    if (bits == 0) {
-      PAROPT_DISPATCH(add_difference(copy + at, share, params + at, copy + at, count));
-    } else {
-      std::uint8_t* records = message + bytes_before(at, bits);
-      write_records(params + at, copy + at, count, share, bits, records);
-      add_records(records, bits, copy + at, count);
-    }
-  });
-  return nonfinite;
+  const Pieces whole(params, n * sizeof(T));
+  return run<T>({whole, 0, n, velocity, copy, bits, nullptr, true, momentum, share, message}).all;
 }
 
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
           const std::vector<Neighbor<T>>& neighbors, T* velocity) {
-  for_each_tile(n, [&](std::size_t at, std::size_t count) {
-    alignas(64) T move[kTile];
-    if (velocity != nullptr) std::fill_n(move, count, T{0});
-    for (const auto& [copy, message, weight] : neighbors) {
-      if (message != nullptr) add_records(message + bytes_before(at, bits), bits, copy + at, count);
-      if (velocity != nullptr) {
-        PAROPT_DISPATCH(add_unequal(move, weight, copy + at, own + at, count));
-      } else {
-        PAROPT_DISPATCH(add_difference(params + at, weight, copy + at, own + at, count));
-      }
-    }
-    if (velocity != nullptr) PAROPT_DISPATCH(add_to_both(params + at, velocity + at, move, count));
-  });
+  run<T>({Pieces(params, n * sizeof(T)), 0, n, velocity, const_cast<T*>(own), bits, &neighbors});
 }
 
 template void extrapolate(float*, float*, std::size_t, float);

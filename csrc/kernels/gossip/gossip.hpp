@@ -5,7 +5,10 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <tuple>
 #include <vector>
+
+#include "pieces.hpp"
 
 namespace paropt::gossip {
 
@@ -32,5 +35,40 @@ std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::u
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
           const std::vector<Neighbor<T>>& neighbors, T* velocity);
+
+// Numbers of parameters, as a message ends with them.
+struct Nonfinite {
+  std::int64_t all = 0, nans = 0;
+
+  void operator+=(Nonfinite more) { all += more.all, nans += more.nans; }
+};
+
+// pull(), publish() or both in this order, in one pass over `n` parameters from `first` on. All
+// pointers, also those of the neighbors, are to the start of that range.
+template <class T>
+struct Pass {
+  const Pieces& params;
+  std::size_t first, n;
+  T* velocity;
+  T* own;  // null: the parameters are their own copy, and to publish is only to extrapolate
+  int bits = 0;
+  const std::vector<Neighbor<T>>* neighbors = nullptr;  // null: no pull
+  bool publishes = false;
+  T momentum = 0, share = 0;
+  std::uint8_t* message = nullptr;
+};
+
+template <class T>
+using RunPass = Nonfinite (*)(const Pass<T>&);
+
+// What the module _native hands to _mpi, as in sparse_kernels.hpp.
+struct Kernels {
+  std::tuple<RunPass<float>, RunPass<double>> run;
+  bool (*uses_threads)(std::size_t n);  // in a pass over so many parameters
+};
+
+constexpr char kKernelsName[] = "paropt_hpc._native.gossip_kernels";  // of the capsule
+
+const Kernels& kernels();
 
 }  // namespace paropt::gossip
