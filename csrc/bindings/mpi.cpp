@@ -12,6 +12,7 @@
 #include "base/common.hpp"
 #include "bindings/mpi_arguments.hpp"
 #include "bindings/mpi_entries.hpp"
+#include "bindings/mpi_gossip.hpp"
 #include "bindings/mpi_messages.hpp"
 
 namespace py = pybind11;
@@ -132,6 +133,7 @@ void bind_neighborhood(py::module_& m) {
     return paropt::Neighborhood{targets, sources, weights, own_weight, segment_bytes, shared};
   };
   py::class_<paropt::Neighborhood>(m, "Neighborhood").def(py::init(make));
+  m.def("gossip_plan", &gossip_plan);
 }
 
 void bind_groups(py::module_& m) {
@@ -173,6 +175,7 @@ PyMethodDef entry_table[] = {
     entry<&CollectiveCall::in_node, 3>("in_node", "(vector, shares, reduces)"),
     entry<&CollectiveCall::sparse_allreduce, 9>(
         "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
+    entry<&GossipCall::step, 5>("gossip", "(plan, params, velocity, step, pending)"),
     entry<&MessageCall::send, 3>("send", "(buffer, dest, tag)"),
     entry<&MessageCall::recv, 3>("recv", "(buffer, source, tag)"),
     entry<&MessageCall::isend, 3>("isend", "(buffer, dest, tag)"),

@@ -27,6 +27,7 @@ class Entries:
     barrier: Entry = _decline
     in_node: Entry = _decline
     sparse_allreduce: Entry = _decline
+    gossip: Entry = _decline
     send: Entry = _decline
     recv: Entry = _decline
     isend: Entry = _decline

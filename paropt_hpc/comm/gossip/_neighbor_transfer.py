@@ -14,40 +14,25 @@ from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.network.pacing import _Thread
-from paropt_hpc.comm.transfers.point_to_point import post
+from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
 _OPERATION = "neighbor_exchange"
 _POLL_SECONDS = 0.002
-_open: list["NeighborTransfer"] = []
+_open: list["OpenTransfer"] = []
 
 
-class NeighborTransfer:
-    """Begins to send `payload` to the `targets`, and to fill a buffer from each source; local.
+class OpenTransfer:
+    """Messages that have been posted, and that are completed before their communicator ends.
 
     MPI moves bytes only while it is called. So a `background` thread, if there is one, polls until
-    `wait`. The traffic counts `counted` bytes per message.
+    `wait`.
     """
 
-    def __init__(
-        self,
-        transport: Transport,
-        payload: NDArray[Any],
-        targets: Sequence[int],
-        incoming: Mapping[int, NDArray[Any]],
-        *,
-        counted: int,
-        background: _Thread | None = None,
-    ) -> None:
+    def __init__(self, transport: Transport, batch: Message, background: _Thread | None) -> None:
         from mpi4py import MPI
 
-        began, own = transport.begin(), as_bytes(payload)
-        self.transport = transport
-        receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
-        self._batch = post(transport, Tag.GOSSIP, [(rank, own) for rank in targets], receives)
-        if counted:
-            volume = counted * len(targets), counted * len(incoming)
-            transport.count_start(_OPERATION, began, *volume)
+        self.transport, self._batch = transport, batch
         self._idle = Background(_POLL_SECONDS, transport.module)
         self._polling = threading.Lock()
         _open.append(self)
@@ -60,6 +45,10 @@ class NeighborTransfer:
         self.stop_polling()
         with self.transport.guard:
             self._batch.wait(_OPERATION)
+        self.forget()
+
+    def forget(self) -> None:
+        """Note that all messages have ended."""
         if self in _open:
             _open.remove(self)
 
@@ -73,6 +62,31 @@ class NeighborTransfer:
         with self._polling, suppress(Exception):  # the batch keeps its error for `wait`
             if not self._idle.awaited.is_set():
                 self._batch.advance(self._idle)
+
+
+class NeighborTransfer(OpenTransfer):
+    """Begins to send `payload` to the `targets`, and to fill a buffer from each source; local.
+
+    The traffic counts `counted` bytes per message.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        payload: NDArray[Any],
+        targets: Sequence[int],
+        incoming: Mapping[int, NDArray[Any]],
+        *,
+        counted: int,
+        background: _Thread | None = None,
+    ) -> None:
+        began, own = transport.begin(), as_bytes(payload)
+        receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
+        batch = post(transport, Tag.GOSSIP, [(rank, own) for rank in targets], receives)
+        if counted:
+            volume = counted * len(targets), counted * len(incoming)
+            transport.count_start(_OPERATION, began, *volume)
+        super().__init__(transport, batch, background)
 
 
 @cache

@@ -13,16 +13,27 @@ waits for the last second half, so that the link does not idle for a latency in 
 """
 
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer, polling_thread
+from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer, OpenTransfer, polling_thread
+from paropt_hpc.comm.transfers.point_to_point import Message
 from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels import _gossip, few_bits
-from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
+from paropt_hpc.kernels.arrays import Array, to_host
 from paropt_hpc.train.strategies._mixing_weights import Rule
+from paropt_hpc.train.strategies._native_step import (
+    Layout,
+    NativeStep,
+    Params,
+    as_vector,
+    native_step,
+    scaled,
+)
 
 # Copies stay finite, so a message ends with the number of its sender's parameters that are not, and
 # the number of NaNs among them. Only these raise: infinities may be a mask or a bound.
@@ -38,7 +49,7 @@ class _Segment:
 
     entries: slice
     bytes: slice  # of a message; the last segment is open-ended, and so has the counts
-    transfer: NeighborTransfer | None = None
+    transfer: OpenTransfer | None = None
 
     def wait(self) -> bool:
         """Complete the open transfer; return whether there was one."""
@@ -95,16 +106,60 @@ class PublicCopies:
         self._segments = _segments(params, bits, overlap)
         self._restored = self._lost = False
         self._gain, self._share, self._momentum = rule
+        self._pending: Sequence[Any] = ()  # requests of the native step, one for each segment
+        self._native = self._native_step(topology) if bits or overlap else None
 
-    def mix(self, params: Array, velocity: Array | None, step: int) -> None:
+    def _native_step(self, topology: Topology | PushTopology) -> NativeStep | None:
+        size = self.own.size
+        ends = tuple(segment.entries.indices(size)[1] for segment in self._segments)
+        layout = Layout(
+            size,
+            self.own.dtype,
+            self._momentum,
+            self._share,
+            self._bits,
+            copies=(self.own, *self._copies),
+            messages=tuple(self._messages),
+            ends=ends if self._overlap else (),
+            calls=int(size > 0),
+        )
+        steps = [scaled(step, self._gain) for step in self._steps]
+        return native_step(self._comm, topology, steps, layout)
+
+    def mix(self, params: Params, velocity: Array | None, step: int) -> None:
         """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
-        host = to_host(params)
         if self._restored:
             if self._lost:
-                self._set_own(host)
+                with as_vector(params) as host:
+                    self._set_own(host)
             # It belongs to no step: a resumed run reports the bytes of an uninterrupted one.
             self._send(self._whole, step - 1, counted=0).wait()
             self._restored = False
+        if self._native:
+            self._mix_natively(self._native, params, velocity, step)
+            return
+        with as_vector(params) as host:
+            self._mix_in_python(host, velocity, step)
+
+    def _mix_natively(
+        self, native: NativeStep, params: Params, velocity: Array | None, step: int
+    ) -> None:
+        last, transport = self._segments[-1], self._comm._transport
+        if last.transfer:
+            last.transfer.stop_polling()
+        counts, self._pending = native.take(
+            params, velocity, step % len(self._steps), self._pending
+        )
+        if last.transfer:
+            last.transfer.forget()
+        if self._overlap:
+            last.transfer = OpenTransfer(
+                transport, Message(transport, *self._pending), self._thread
+            )
+        if counts:
+            self._check_sources(counts, step - 1 if self._overlap else step)
+
+    def _mix_in_python(self, host: Array, velocity: Array | None, step: int) -> None:
         nonfinite = 0
         for segment in self._segments:
             vectors = host[segment.entries], None if velocity is None else velocity[segment.entries]
@@ -117,13 +172,12 @@ class PublicCopies:
             segment.transfer = self._send(buffers, step, counted=last * self._message.size)
             if not self._overlap:
                 self._pull(segment, *vectors, step)
-        copy_to_device(host, params)
 
     def restore(self, own: Array | None) -> None:
         """Continue from a saved copy, or from the next parameters; all ranks must call it."""
         for segment in self._segments:
             segment.wait()
-        self._restored, self._lost = True, own is None
+        self._restored, self._lost, self._pending = True, own is None, ()
         if own is not None:
             self._set_own(own)
 
@@ -134,9 +188,9 @@ class PublicCopies:
             reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
             raise on_every_rank(DivergenceError(reason))
 
-    def _check_sources(self, step: int) -> None:
+    def _check_sources(self, nonfinite: Sequence[Sequence[int]], step: int) -> None:
         """Warn of a source's infinities and NaNs that this rank lacks, and later raise for NaNs."""
-        (own, own_nans), *counts = (pair.tolist() for pair in self._nonfinite)
+        (own, own_nans), *counts = nonfinite
         sources = self._steps[step % len(self._steps)].sources
         for source, (count, nans) in zip(sources, counts, strict=False):
             earlier = self._nan_steps.pop(source, None)
@@ -168,7 +222,7 @@ class PublicCopies:
 
     def _pull(self, segment: _Segment, params: Array, velocity: Array | None, step: int) -> None:
         if (arrived := segment.wait()) and segment is self._segments[-1]:
-            self._check_sources(step)
+            self._check_sources([pair.tolist() for pair in self._nonfinite], step)
         decodes, weights = arrived and self._bits, self._steps[step % len(self._steps)].weights
         neighbors = [
             (copy[segment.entries], message[segment.bytes] if decodes else None, self._gain * w)

@@ -1,0 +1,42 @@
+// An exchange with neighbors in which a message is computed, sent and used segment by segment.
+//
+// A segment is used as soon as it has arrived, while its vectors are still in the cache. Until then
+// the rank computes and sends further ones, so that a long latency is paid once. Neighbors on the
+// same node read it from slots of shared memory, with the flags of shared/shared_gossip.hpp.
+#pragma once
+
+#include <functional>
+#include <string>
+#include <vector>
+
+#include "collectives/lane/lane.hpp"
+#include "collectives/shared/board.hpp"
+#include "kernels/gossip/pieces.hpp"
+
+namespace paropt::gossip {
+
+using Arrivals = std::vector<const char*>;  // a segment of each source
+
+// All but the last of the `count` segments have `stride` bytes; the last has the rest.
+struct Segments {
+  const Pieces& outgoing;
+  std::size_t stride, count;
+  // Null, or room for the whole message of each source, which those on this node leave unused. With
+  // it, `outgoing` must be one array.
+  char* const* incoming;
+  std::function<void(std::size_t)> produce;
+  std::function<void(std::size_t, const Arrivals&)> consume;  // may overwrite what it has sent
+};
+
+// The bytes of a vector that a segment should stand for at most; the same for neighbors.
+std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood);
+
+// Collective among neighbors. If neighborhood.shared is set, all ranks of a node must make equally
+// many calls. Throws as Messages::wait does; MPI may then still use the `workspace`.
+void run_pipeline(Lane& lane, const Board& board, const Neighborhood& neighborhood,
+                  const Segments& segments, Buffer& workspace);
+
+// What the current wait of the lane is missing, as a clause of a message.
+std::string silent_neighbor(const Lane& lane);
+
+}  // namespace paropt::gossip

@@ -1,0 +1,127 @@
+"""A step of gossip as one native call; see ``csrc/collectives/gossip``."""
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple, TypeAlias
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator, PushTopology, Topology
+from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core.buffers import FLOATS
+from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
+from paropt_hpc.comm.topology import Neighbors
+from paropt_hpc.kernels import backend, few_bits
+from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
+
+# A vector, or NumPy vectors that do not overlap and stand for their concatenation.
+Params: TypeAlias = Array | list[Array]
+
+MAX_WORKSPACE_BYTES = 32 * 1024 * 1024
+_OPERATION = "neighbor_exchange"
+
+
+class Layout(NamedTuple):
+    """The constants and buffers of all steps; ``gossip_step.hpp`` describes them."""
+
+    size: int
+    dtype: np.dtype[Any]
+    momentum: float = 0.0
+    share: float = 1.0
+    bits: int = 0
+    copies: tuple[Array, ...] = ()
+    messages: tuple[Array, ...] = ()
+    ends: tuple[int, ...] = ()
+    calls: int = 1  # as which the traffic counts a step
+    workspace_bytes: int = MAX_WORKSPACE_BYTES
+
+
+def scaled(neighbors: Neighbors, gain: float) -> Neighbors:
+    """Return the neighbors with `gain` times their weights."""
+    targets, sources, own_weight, weights = neighbors
+    return Neighbors(targets, sources, own_weight, tuple(gain * weight for weight in weights))
+
+
+@contextmanager
+def as_vector(params: Params) -> Iterator[Array]:
+    """Yield one contiguous vector on the host; if it is a copy, write it back at the end."""
+    if not isinstance(params, list):
+        yield (host := np.require(to_host(params), requirements="CAW"))
+        copy_to_device(host, params)
+        return
+    yield (rest := np.concatenate(params or [np.empty(0)]))
+    for array in params:
+        array[:], rest = rest[: array.size], rest[array.size :]
+
+
+class NativeStep:
+    """The steps with the given neighbors, one for each step of a period; its creation is local.
+
+    Neighbors on a node use shared memory if the topology is of our own classes. All ranks must
+    then take each step. With any other, only neighbors need to.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        topology: Topology | PushTopology,
+        steps: Sequence[Neighbors],
+        layout: Layout,
+    ) -> None:
+        self._comm, self._steps, self._layout = comm, steps, layout
+        module: Any = comm._transport.module
+        degree = max(1, *map(topology.max_degree, range(len(steps))))
+        segment_bytes, shared = layout.workspace_bytes // (2 * degree), is_periodic(topology)
+        neighborhoods = [module.Neighborhood(*step, segment_bytes, shared) for step in steps]
+        kernels = backend.implementation().gossip_kernels()
+        self._plan = module.gossip_plan(kernels, neighborhoods, layout, Tag.GOSSIP)
+
+    def take(
+        self, params: Params, velocity: Array | None, step: int = 0, pending: Sequence[Any] = ()
+    ) -> Any:
+        """Take this step of the period, and return what the entry does."""
+        if outcome := self._comm._fast.gossip(self._plan, params, velocity, step, pending):
+            return outcome
+        if self._fits(params if isinstance(params, list) else [params]):
+            return self._counted(params, velocity, step, pending)
+        with as_vector(params) as host:
+            if not self._fits([host]):
+                raise ValueError(
+                    f"params must have {self._layout.size} entries of {self._layout.dtype} as at "
+                    f"the start, got {host.size} of {host.dtype}"
+                )
+            return self._counted(host, velocity, step, pending)
+
+    def _fits(self, arrays: list[Array]) -> bool:
+        dtype = self._layout.dtype
+        usable = (isinstance(x, np.ndarray) and x.flags.carray and x.dtype == dtype for x in arrays)
+        return all(usable) and sum(x.size for x in arrays) == self._layout.size
+
+    def _counted(
+        self, params: Params, velocity: Array | None, step: int, pending: Sequence[Any]
+    ) -> Any:
+        """Take the same step, and count it here, where a listener sees it."""
+        transport, layout, neighbors = self._comm._transport, self._layout, self._steps[step]
+        began, waited = transport.begin(), transport.endpoint.usage()[2]
+        outcome = transport.entries.gossip(self._plan, params, velocity, step, pending)
+        seconds, waited = time.perf_counter() - began, transport.endpoint.usage()[2] - waited
+        nbytes = layout.size * layout.dtype.itemsize
+        if layout.bits:
+            nbytes = few_bits.nbytes(layout.size, layout.bits)
+        volume = nbytes * len(neighbors.targets), nbytes * len(neighbors.sources)
+        transport._traffic.record(_OPERATION, *volume, seconds, waited, layout.calls, began)
+        return outcome
+
+
+def native_step(
+    comm: Communicator,
+    topology: Topology | PushTopology,
+    steps: Sequence[Neighbors],
+    layout: Layout,
+) -> NativeStep | None:
+    """Return None where Python must take the steps, which is so on all ranks or on none."""
+    transport = comm._transport
+    if transport.lane is None or transport.options.link or backend.name() != "native":
+        return None
+    return NativeStep(comm, topology, steps, layout) if layout.dtype in FLOATS else None
