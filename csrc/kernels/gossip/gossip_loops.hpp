@@ -163,7 +163,8 @@ PAROPT_TARGET void pull_directly(const GossipTile<T> tile, T* copy, const float*
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_at(const GossipTile<T>& tile, T move, std::size_t i) {
   const T velocity = or_zero(tile.velocity[i] + move);
-  tile.params[i] += move;
+  // A NaN keeps its bits. Which of two NaNs a sum returns would be up to the compiler.
+  tile.params[i] += zero_unless(tile.params[i] == tile.params[i], move);
   tile.velocity[i] = velocity;
 }
 
