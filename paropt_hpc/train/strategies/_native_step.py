@@ -47,7 +47,7 @@ def scaled(neighbors: Neighbors, gain: float) -> Neighbors:
 def as_vector(params: Params) -> Iterator[Array]:
     """Yield one contiguous vector on the host; if it is a copy, write it back at the end."""
     if not isinstance(params, list):
-        yield (host := np.require(to_host(params), requirements="CAW"))
+        yield (host := np.require(to_host(params), requirements=("C", "A", "W")))
         copy_to_device(host, params)
         return
     yield (rest := np.concatenate(params or [np.empty(0)]))
