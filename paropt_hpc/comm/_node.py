@@ -1,7 +1,7 @@
 """The two halves of an all-reduce inside a node, for exchanges that compress between nodes.
 
 Both are collective over the ranks of one node, and work in place. `shares` has a slice for each of
-these ranks, which may be empty. What stays in shared memory is not counted as traffic.
+these ranks, which may be empty. What stays in the node is not counted as traffic.
 """
 
 from collections.abc import Sequence
@@ -56,4 +56,8 @@ def _swap(comm: Communicator, *both: Sequence[NDArray[Any]]) -> None:
     nothing = np.empty(0, np.uint8)
     by_rank = (dict(zip(comm.node_ranks, parts, strict=True)) for parts in both)
     outgoing, incoming = ([one.get(rank, nothing) for rank in range(comm.size)] for one in by_rank)
+    counter = comm.traffic.operations[_OPERATION]
+    before = counter.bytes_sent, counter.bytes_received
     comm.swap(outgoing, incoming, _OPERATION)
+    counter = comm.traffic[_OPERATION]  # this collects the native counters
+    counter.bytes_sent, counter.bytes_received = before

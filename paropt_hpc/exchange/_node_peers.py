@@ -1,7 +1,7 @@
 """The collectives of `Nodes.average` on one communicator, which thus keeps timeout and traffic."""
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 
 import numpy as np
 
@@ -46,13 +46,19 @@ class NodePeers:
     def average(
         self, vector: Array, shares: Sequence[slice], between_nodes: Callable[[Array], int]
     ) -> None:
-        """Run `Nodes.average` on a NumPy vector; collective over the communicator.
+        """Run `Nodes.average` on a NumPy vector; collective over the communicator."""
+        with self.sharing_timeouts():
+            self._nodes.average(vector, shares, self._reduce, between_nodes, self._gather)
+
+    @contextmanager
+    def sharing_timeouts(self) -> Iterator[None]:
+        """Return the context of a step.
 
         Only the node of a missing rank knows who it is, while the others would blame their peers.
         So the first timeout is passed on to all ranks.
         """
         try:
-            self._nodes.average(vector, shares, self._reduce, between_nodes, self._gather)
+            yield
         except CollectiveTimeout as error:
             self._comm.interrupt(f"{_TIMED_OUT}{error}")
             raise

@@ -12,15 +12,27 @@ from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.comm.core._spelling import op_name
 from paropt_hpc.comm.core.buffers import host_array
-from paropt_hpc.compress import Compressor, Quantize, RandomK, TopK, Whole, why_whole
+from paropt_hpc.compress import (
+    CompressConfig,
+    Compressor,
+    Quantize,
+    RandomK,
+    TopK,
+    Whole,
+    why_whole,
+)
 from paropt_hpc.errors import ConfigError, MessageError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
+from paropt_hpc.exchange._node_peers import leaders_of
+from paropt_hpc.exchange._node_sparse import NodeMean
+from paropt_hpc.exchange._node_top_k import NodeTopK, without_shares
+from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.quantized import QuantizedMean
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.arrays import Array, all_finite, clip, to_host
+from paropt_hpc.kernels.arrays import Array, all_finite, clip, copy_to_device, to_host
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.settings import PositiveFloat
 
@@ -76,11 +88,14 @@ class Sparse(Exchange):
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate buffers for gradients of `n` entries; clear the residual."""
         super().start(n, dtype, xp)
-        self.sent_whole = why_whole(n, self.comm.size)
+        self.sent_whole = self._why_whole(n)
         self._used = Whole(self.compressor) if self.sent_whole else self.compressor
         self.density = 1.0 if self.sent_whole else self.compressor.density
         self._used.start(n, dtype, xp)
         self._memory = SumMemory()
+
+    def _why_whole(self, n: int) -> str:
+        return why_whole(n, self.comm.size)
 
     @property
     def residual(self) -> Array | None:
@@ -135,11 +150,60 @@ class Sparse(Exchange):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state."""
-        self._used.load_state_dict(state["compressor"])
+        self._used.load_state_dict(without_shares(state)["compressor"])
         bounds = state.get("bounds")
         # With another number of ranks the ranges are computed again.
         fits = bounds is not None and bounds.size == self.comm.size + 1
         self._memory.bounds = to_host(bounds) if fits else None
+
+
+class _SparseByNodes(Sparse):
+    """Top-k of each node's sum. With one rank per node, or nothing to compress, it is `Sparse`."""
+
+    def __init__(
+        self, comm: Communicator, top_k: TopK, scheme: str = "auto", clip_norm: float | None = None
+    ) -> None:
+        self._nodes = Nodes(leaders_of(comm), comm.rank)
+        if self._nodes.count < comm.size:
+            top_k = NodeTopK(top_k, comm, self._nodes)
+        super().__init__(comm, top_k, scheme, clip_norm=clip_norm)
+        self._mean: NodeMean | None = None
+
+    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
+        """Allocate this rank's share of the state; collective."""
+        super().start(n, dtype, xp)
+        self._mean = None
+        if isinstance(self._used, NodeTopK):
+            self._mean = NodeMean(self.comm, self._nodes, self._used, self.scheme, _reduce)
+
+    def _why_whole(self, n: int) -> str:
+        alone = "the ranks of one node are averaged exactly" if self.comm.shape.nodes == 1 else ""
+        return super()._why_whole(n) or alone
+
+    @property
+    def residual(self) -> Array | None:
+        """The residual of this rank alone: None once it is part of the node's."""
+        if self._mean is None:
+            return super().residual
+        return self._mean.loaded.get("compressor", {}).get("residual")
+
+    def _sum_messages(self, gradient: Array, out: Array) -> None:
+        if self._mean is None:
+            super()._sum_messages(gradient, out)
+        else:  # `gradient` is `out`
+            self._mean.average(vector := to_host(gradient), self.span)
+            copy_to_device(vector, out)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank, without copies; local."""
+        return super().state_dict() if self._mean is None else self._mean.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state of any layout, or one of `Sparse`; local."""
+        if self._mean is None:
+            super().load_state_dict(state)
+        else:
+            self._mean.load_state_dict(state)
 
 
 class SparseConfig(ExchangeConfig):
@@ -150,13 +214,27 @@ class SparseConfig(ExchangeConfig):
     scheme: Literal["auto", "allgather", "split", "reselect", "dense"] = "auto"
     # largest norm of one rank's gradient, divided by the square root of the number of ranks
     clip_norm: PositiveFloat | None = None
+    # Top-k selects from the exact sum of each node, so that a link carries one message per node
+    hierarchical: bool | None = None
 
     compresses = True
+
+    def check(self, compress: CompressConfig) -> None:
+        """Raise ValueError if this exchange does not support the settings in ``[compress]``."""
+        super().check(compress)
+        if self.hierarchical and compress.method != "topk":
+            raise ValueError(
+                f"exchange.hierarchical needs compress.method = 'topk', got {compress.method!r}; "
+                "to quantize the sum of each node, set exchange.name = 'few-bits'"
+            )
 
     def build(self, comm: Communicator, compressor: Compressor | None) -> Sparse:
         """Return the exchange."""
         assert compressor is not None  # `check` guarantees it
         clip_norm = None if self.clip_norm is None else self.clip_norm * math.sqrt(comm.size)
+        if self.hierarchical:
+            assert isinstance(compressor, TopK)
+            return _SparseByNodes(comm, compressor, self.scheme, clip_norm)
         return Sparse(comm, compressor, self.scheme, clip_norm=clip_norm)
 
 

@@ -10,6 +10,7 @@ from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.exchange import Dense, Exchange, ExchangeConfig, Sparse
+from paropt_hpc.exchange._node_top_k import for_resharding
 from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, clip, namespace
 from paropt_hpc.runs.checkpoint import merge, only
 from paropt_hpc.train.optimisation import TrainConfig
@@ -262,6 +263,7 @@ class AllReduce(Strategy):
         A new rank gets the sum of every `size`-th old residual, times new over old size, since
         the exchange divides by the number of ranks.
         """
+        states = for_resharding(states)
         own = states[rank::size] or [combine(states[:1], lambda vectors: np.zeros_like(vectors[0]))]
         ratio = size / len(states)
         dealt = combine(own, lambda vectors: ratio * np.sum(vectors, axis=0))

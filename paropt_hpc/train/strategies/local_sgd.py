@@ -9,6 +9,7 @@ from paropt_hpc._deprecation import compat, old_arguments, old_members
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange
+from paropt_hpc.exchange._node_top_k import NodeTopK, for_resharding
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer
@@ -102,7 +103,9 @@ class LocalSGD(Strategy):
         self._steps += 1
         if self._steps == self.round_length:
             self.finish(params)
-            self._outer.anticipate(params)
+            # A rank has no residual of its own if its node shares one.
+            if not isinstance(getattr(self._outer.exchange, "compressor", None), NodeTopK):
+                self._outer.anticipate(params)
 
     def finish(self, params: Array) -> None:
         """End the round, so that all ranks have the same parameters; collective."""
@@ -136,6 +139,10 @@ class LocalSGD(Strategy):
         super().load_state_dict(state)
         self._outer.load_state_dict(state)
         self._rounds, self._steps = int(state["rounds"]), int(state["steps"])
+
+    def reshard(self, states: list[dict[str, Any]], rank: int, size: int) -> dict[str, Any]:
+        """Give every rank the mean of all vectors; see `Strategy.reshard`."""
+        return super().reshard(for_resharding(states), rank, size)
 
 
 class LocalSGDConfig(StrategyConfig):

@@ -1,0 +1,248 @@
+"""Hierarchical Top-k."""
+
+from copy import deepcopy
+from functools import reduce
+
+import fake_gpu
+import numpy as np
+import placed_ranks
+import pytest
+from mpi4py import MPI
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.compress import TopK
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.exchange._node_sparse import link_bytes
+from paropt_hpc.exchange.sparse import SparseConfig
+from paropt_hpc.kernels.arrays import placed, to_host
+from paropt_hpc.train import AllReduce, Config, LocalSGD, train
+
+pytestmark = pytest.mark.mpi(min_size=3)
+
+N = 9001
+LAYOUTS = {
+    "pairs": lambda rank: rank // 2,
+    "round-robin": lambda rank: rank % 2,
+    "unequal": lambda rank: int(rank > 0),
+    "single": lambda rank: 0,
+    "apart": lambda rank: rank,
+}
+
+
+def on_nodes(layout, **options):
+    return placed_ranks.placed(MPI.COMM_WORLD, LAYOUTS[layout](MPI.COMM_WORLD.rank), **options)
+
+
+@pytest.fixture(scope="module")
+def comms():
+    made = {layout: on_nodes(layout, check=layout == "round-robin") for layout in LAYOUTS}
+    yield (made := made | {"reference": on_nodes("pairs", backend="reference")})
+    for comm in made.values():
+        comm.free()
+
+
+@pytest.fixture(scope="module", params=["pairs", "round-robin", "unequal", "reference"])
+def nodes(request, comms):
+    return comms[request.param]
+
+
+@pytest.fixture(scope="module")
+def peers(nodes):
+    """On the leaders, a communicator with one rank per node."""
+    part = MPI.COMM_WORLD.Split(nodes.node_rank)
+    backend = "reference" if nodes._transport.module is None else None
+    with Communicator(part, node_size=1, check=False, backend=backend) as comm:
+        yield comm
+    part.Free()
+
+
+def started(comm, state=None, *, by_nodes=True, scheme="auto", dtype="f4", xp=np, n=N, **options):
+    config = SparseConfig(scheme=scheme, hierarchical=by_nodes)
+    exchange = config.build(comm, TopK(**{"density": 0.05} | options))
+    exchange.start(n, np.dtype(dtype), xp)
+    if state:
+        exchange.load_state_dict(state)
+    return exchange
+
+
+def gradient_of(rank, step, dtype="f4"):
+    """Ties, then noise, then all large entries at either end."""
+    gradient = np.random.default_rng([rank, step]).standard_normal(N).astype(dtype)
+    gradient[{3: slice(-700, None), 4: slice(700)}.get(step, slice(0))] *= 100
+    return gradient if step > 1 else step * gradient.round()
+
+
+def mean_of(exchange, gradient):
+    exchange.finish(gradient)
+    return to_host(gradient)
+
+
+def means(exchange, steps, dtype="f4", xp=np):
+    gradients = (xp.asarray(gradient_of(exchange.comm.rank, step, dtype)) for step in steps)
+    return np.array([mean_of(exchange, gradient) for gradient in gradients])
+
+
+def total(size, steps):
+    return sum(gradient_of(rank, step, "f8") for rank in range(size) for step in steps) / size
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"density": 1e-9},
+        {"density": 1, "scheme": "dense"},
+        {"dtype": "f8", "scheme": "split"},
+        {"momentum": 0.9, "warmup_steps": 4, "overshoot": 1.5},
+        {"values": "qsgd4", "scheme": "reselect", "overshoot": 1.5},
+    ],
+    ids=str,
+)
+def test_means_and_bytes_are_those_of_one_rank_per_node(world, nodes, peers, options):
+    ours, theirs = started(nodes, **options), started(peers, by_nodes=False, **options)
+    dtype, leads = options.get("dtype", "f4"), nodes.node_rank == 0
+    nodes.traffic.reset(), peers.traffic.reset()
+    states, found = [], []
+    for step in range(6):
+        states.append(deepcopy(ours.state_dict()))
+        found.extend(means(ours, [step], dtype))
+        node_sum = reduce(np.add, (gradient_of(rank, step, dtype) for rank in nodes.node_ranks))
+        expected = world.bcast(mean_of(theirs, node_sum) * (peers.size / nodes.size))
+        np.testing.assert_allclose(found[-1], expected, rtol=4 * np.finfo(dtype).eps)
+    assert nodes.traffic.bytes_sent == leads * peers.traffic.bytes_sent
+    assert world.allreduce(states[-1]["share"]["residual"].size) == nodes.shape.nodes * N
+    resumed = means(started(nodes, states[3], **options), [3, 4, 5], dtype)
+    assert resumed.tobytes() == world.bcast(np.array(found[3:]).tobytes())
+
+
+@pytest.mark.parametrize(("layout", "n"), [("single", N), ("pairs", 100)])
+def test_one_node_and_a_short_vector_give_the_exact_mean(comms, layout, n):
+    comm = comms[layout]
+    found = mean_of(started(comm, dtype="f8", n=n), gradient_of(comm.rank, 2, "f8")[:n])
+    np.testing.assert_allclose(found, total(comm.size, [2])[:n], atol=1e-14)
+
+
+@pytest.mark.parametrize("after", LAYOUTS)
+@pytest.mark.parametrize("before", ["pairs", "unequal", "single", "apart"])
+def test_another_layout_loses_neither_residual_nor_velocity(world, comms, before, after):
+    first = started(comms[before], dtype="f8", momentum=0.5, scheme="reselect")
+    means(first, [2, 3], "f8")
+    state = first.state_dict()
+    saved, owed = state.get("share", state["compressor"]), np.zeros(N)
+    own = saved.get("residual", 0) + 0.5 * saved["velocity"]
+    owed[saved.get("start", 0) :][: own.size] = own
+    for _ in range(2):  # also if it is saved again before a step
+        moved = started(comms[after], state, dtype="f8", momentum=0.5, density=1)
+        state = moved.state_dict()
+    expected = world.allreduce(owed) / world.size
+    np.testing.assert_allclose(mean_of(moved, np.zeros(N)), expected, atol=1e-12)
+
+
+@pytest.mark.parametrize("kind", [AllReduce, LocalSGD])
+def test_fewer_ranks_lose_no_residual(world, nodes, kind):
+    exchange = started(nodes, dtype="f8")
+    owed = total(nodes.size, [2, 3]) - means(exchange, [2, 3], "f8").sum(0)
+    states = world.allgather({"strategy": {"exchange": exchange.state_dict()}})
+    dealt = [kind(nodes, None).reshard(states, rank, 2)["strategy"]["exchange"] for rank in (0, 1)]
+    found = np.mean([state["compressor"]["residual"] for state in dealt], axis=0)
+    np.testing.assert_allclose(found, owed, atol=1e-12)
+
+
+@pytest.mark.parametrize("layouts", [("apart", "pairs"), ("pairs", "apart"), ("pairs", "single")])
+def test_local_sgd_loses_no_change_on_another_layout(world, comms, layouts):
+    params, state = np.zeros(N), None
+    for layout, density, step in zip(layouts, (0.05, 1), (2, 3), strict=True):
+        strategy = LocalSGD(comms[layout], None, started(comms[layout], density=density), period=1)
+        strategy.start(np.zeros(N))
+        if state:
+            strategy.load_state_dict(state)
+        params += gradient_of(world.rank, step, "f8")
+        strategy.step(params, np.zeros(N))
+        state = strategy.state_dict()
+    np.testing.assert_allclose(params, total(world.size, [2, 3]), atol=1e-12)
+
+
+def test_a_nan_reaches_all_ranks_or_skips_the_step(nodes):
+    exchange, gradient = started(nodes), gradient_of(nodes.rank, 2)
+    gradient[-1] = np.nan if nodes.rank == 1 else 0
+    assert not exchange.finish(gradient.copy(), check=True)
+    assert np.array_equal(means(exchange, [2]), means(started(nodes), [2]))
+    assert np.isnan(mean_of(exchange, gradient)[-1])
+
+
+@pytest.mark.parametrize("layout", ["pairs", "unequal", "single"])
+def test_a_gpu_gives_the_result_of_the_host(world, comms, layout, monkeypatch):
+    cupy = fake_gpu.install(monkeypatch, uuid=10 * world.rank)
+    means(first := started(comms["unequal"]), [2])
+    here = started(comms[layout], first.state_dict())
+    there = started(comms[layout], placed(first.state_dict(), cupy.asarray), xp=cupy)
+    np.testing.assert_allclose(means(here, [3, 4]), means(there, [3, 4], xp=cupy), atol=1e-4)
+
+
+def test_the_estimate_is_near_the_bytes_sent(world, nodes):
+    exchange = started(nodes, scheme="allgather")
+    nodes.traffic.reset()
+    means(exchange, [2])
+    sent = world.bcast(nodes.traffic.bytes_sent)
+    assert link_bytes(nodes, N, "f4", 0.05)[1] == pytest.approx(sent, rel=0.1)
+
+
+def test_the_leaders_end_with_the_communicator():
+    with on_nodes("pairs") as comm:
+        means(exchange := started(comm), [2])
+    assert all(one._transport.freed for one in exchange._mean._leaders._among)
+    with pytest.raises(ValueError, match="freed"):
+        means(exchange, [3])
+
+
+def test_other_compressors_are_refused():
+    values = {"compress": {"method": "randomk"}, "exchange": {"hierarchical": True}}
+    with pytest.raises(ValueError, match="hierarchical needs"):
+        Config.model_validate(values)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [CollectiveTimeout, RankFailed])
+def test_all_ranks_name_the_one_that_is_missing(world, kind, report_faults):
+    comm, faults = on_nodes("pairs"), []
+    means(exchange := started(comm), [2])
+    comm.timeout = 1 if kind is CollectiveTimeout else 60
+    world.Barrier()
+    if comm.rank != 1:
+        with pytest.raises((CollectiveTimeout, RankFailed)) as caught:
+            means(exchange, [3])
+        if caught.type is not kind or "rank 1 " not in str(caught.value):
+            faults.append(repr(caught.value))
+    elif kind is RankFailed:
+        comm.interrupt("its disk is full")
+    report_faults(faults)
+    comm.abandon()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:the communication time")
+@pytest.mark.parametrize("strategy", ["allreduce", "localsgd"])
+def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, folder, strategy):
+    def run(ranks, epochs, name="resumed"):
+        in_step = strategy == "allreduce"
+        steps = {"epochs": epochs, "batch": 128, "accumulate": 1 + in_step}
+        values = {
+            "model": {"hidden": [256]},
+            "train": steps | {"lr": 0.05, "schedule": "constant"},
+            "strategy": {"name": strategy} | ({} if in_step else {"period": 2}),
+            "compress": {"method": "topk", "density": 0.1, "momentum_correction": in_step},
+            "exchange": {"hierarchical": True, "clip_norm": 5.0, "scheme": "allgather"},
+            "run": {"dir": str(folder / name), "resume": name == "resumed" and epochs > 1},
+        }
+        return train(Config.model_validate(values), ranks)
+
+    nodes = comms["pairs"]
+    whole, _ = run(nodes, 2, "whole"), run(nodes, 1)
+    assert run(nodes, 2).final_loss == whole.final_loss
+    sent = whole.steps / 2 * nodes.shape.nodes * link_bytes(nodes, whole.parameters, "f4", 0.1)[1]
+    assert whole.bytes_sent_per_rank * nodes.size == pytest.approx(sent, rel=0.15)
+    assert run(comms["single"], 3).final_loss < whole.final_loss
+    longer = run(comms["round-robin"], 4)
+    with nodes.split(int(nodes.rank == 0)) as fewer:
+        if nodes.rank > 0:
+            assert run(fewer, 6).final_loss < longer.final_loss
