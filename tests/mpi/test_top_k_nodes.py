@@ -15,7 +15,7 @@ from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange._node_sparse import link_bytes
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels.arrays import placed, to_host
-from paropt_hpc.train import AllReduce, Config, LocalSGD, train
+from paropt_hpc.train import AllReduce, Averager, Config, LocalSGD, train
 
 pytestmark = pytest.mark.mpi(min_size=3)
 
@@ -162,6 +162,26 @@ def test_local_sgd_loses_no_change_on_another_layout(world, comms, layouts):
     np.testing.assert_allclose(params, total(world.size, [2, 3]), atol=1e-12)
 
 
+@pytest.mark.parametrize("after", ["round-robin", "single"])
+@pytest.mark.parametrize("before", [False, True])
+def test_an_averager_delivers_the_residual_of_any_state(world, comms, before, after):
+    first = Averager(comms["pairs"], density=0.25, hierarchical=before)
+    found = np.hstack(first(np.array_split(gradient_of(world.rank, 2, "f8"), 2)))
+    second = Averager(comms[after], density=0.25, hierarchical=True)
+    second.load_state_dict(first.state_dict())
+    for _ in range(4):
+        found += np.hstack(second(np.array_split(np.zeros(N), 2)))
+    np.testing.assert_allclose(found, total(world.size, [2]), atol=1e-14)
+
+
+def test_an_averager_sends_k_entries_per_node_and_forgets_nans(nodes):
+    average = Averager(nodes, density=0.01, hierarchical=True)
+    assert np.isnan(average(np.full(N, np.nan if nodes.rank == 1 else 0, "f4"))).any()
+    found = average(gradient_of(nodes.rank, 2))
+    assert np.isfinite(found).all()
+    assert 91 <= np.count_nonzero(found) <= 91 * nodes.shape.nodes
+
+
 def test_a_nan_reaches_all_ranks_or_skips_the_step(nodes):
     exchange, gradient = started(nodes), gradient_of(nodes.rank, 2)
     gradient[-1] = np.nan if nodes.rank == 1 else 0
@@ -223,7 +243,7 @@ def test_all_ranks_name_the_one_that_is_missing(world, kind, report_faults):
 @pytest.mark.filterwarnings("ignore:the communication time")
 @pytest.mark.parametrize("strategy", ["allreduce", "localsgd"])
 def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, folder, strategy):
-    def run(ranks, epochs, name="resumed"):
+    def run(ranks, epochs, name="resumed", hierarchical=True):
         in_step = strategy == "allreduce"
         steps = {"epochs": epochs, "batch": 128, "accumulate": 1 + in_step}
         values = {
@@ -231,7 +251,7 @@ def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, f
             "train": steps | {"lr": 0.05, "schedule": "constant"},
             "strategy": {"name": strategy} | ({} if in_step else {"period": 2}),
             "compress": {"method": "topk", "density": 0.1, "momentum_correction": in_step},
-            "exchange": {"hierarchical": True, "clip_norm": 5.0, "scheme": "allgather"},
+            "exchange": {"hierarchical": hierarchical, "clip_norm": 5.0, "scheme": "allgather"},
             "run": {"dir": str(folder / name), "resume": name == "resumed" and epochs > 1},
         }
         return train(Config.model_validate(values), ranks)
@@ -242,7 +262,8 @@ def test_a_training_reports_the_bytes_of_the_links_and_resumes_anywhere(comms, f
     sent = whole.steps / 2 * nodes.shape.nodes * link_bytes(nodes, whole.parameters, "f4", 0.1)[1]
     assert whole.bytes_sent_per_rank * nodes.size == pytest.approx(sent, rel=0.15)
     assert run(comms["single"], 3).final_loss < whole.final_loss
-    longer = run(comms["round-robin"], 4)
+    run(nodes, 4, hierarchical=None)
+    longer = run(comms["round-robin"], 5)
     with nodes.split(int(nodes.rank == 0)) as fewer:
         if nodes.rank > 0:
-            assert run(fewer, 6).final_loss < longer.final_loss
+            assert run(fewer, 7).final_loss < longer.final_loss

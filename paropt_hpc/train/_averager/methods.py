@@ -12,9 +12,10 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.topology import from_matrices
-from paropt_hpc.compress import TopK
+from paropt_hpc.compress import Compressor, TopK
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
+from paropt_hpc.exchange import Dense, Exchange, FewBits
+from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train.strategies._mixing_weights import default_momentum
@@ -37,9 +38,11 @@ class ByExchange:
     ) -> None:
         self.part: Exchange = Dense(comm, overlap=False)
         self.options = "no compression"
-        self._top_k = None if density is None else TopK(float(density))
-        if self._top_k is not None:
-            self.part, self.options = Sparse(comm, self._top_k), f"density={self._top_k.density}"
+        self._top_k: Compressor | None = None
+        if density is not None:
+            sparse = SparseConfig(hierarchical=bool(hierarchical)).build(comm, TopK(float(density)))
+            self.part, self._top_k = sparse, sparse.compressor
+            self.options = f"density={self._top_k.density}"
         elif bits is not None:
             self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
         self.saved_options = self.options
@@ -66,7 +69,7 @@ class ByExchange:
     def step(self, source: Array, target: Array) -> None:
         """Average, with compression."""
         self._counts.begun[self._index] += 1
-        if self._dense:
+        if self._dense and self.part.residual is None:  # a state of several nodes brings one
             self._comm.allreduce(source, "mean", out=target)
             return
         self.part._average_into(source, target)
