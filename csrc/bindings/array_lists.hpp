@@ -3,9 +3,12 @@
 #pragma once
 
 #include <pybind11/numpy.h>
+#include <pybind11/stl.h>
 
 #include <algorithm>
+#include <cstdint>
 #include <cstring>
+#include <utility>
 #include <vector>
 
 // Whether all are plain NumPy arrays, aligned and in C order, with the shapes and dtypes of
@@ -27,6 +30,25 @@ inline bool are_like(const pybind11::list& arrays, const pybind11::list& models,
     if (!std::equal(a.shape(), a.shape() + a.ndim(), b.shape(), b.shape() + b.ndim())) return false;
   }
   return true;
+}
+
+// Whether no two of these contiguous arrays overlap, except that a target may be its own source.
+inline bool are_apart(const std::vector<pybind11::array>& sources,
+                      const std::vector<pybind11::array>& targets) {
+  if (sources.size() != targets.size()) return false;
+  const auto span_of = [](const pybind11::array& array) {
+    const auto begin = reinterpret_cast<std::uintptr_t>(array.data());
+    return std::pair<std::uintptr_t, std::uintptr_t>(begin, begin + array.nbytes());
+  };
+  std::vector<std::pair<std::uintptr_t, std::uintptr_t>> spans;
+  spans.reserve(2 * sources.size());
+  for (std::size_t i = 0; i < sources.size(); ++i) {
+    spans.push_back(span_of(sources[i]));
+    if (const auto target = span_of(targets[i]); target != spans.back()) spans.push_back(target);
+  }
+  std::sort(spans.begin(), spans.end());
+  const auto overlap = [](const auto& low, const auto& high) { return low.second > high.first; };
+  return std::adjacent_find(spans.begin(), spans.end(), overlap) == spans.end();
 }
 
 // Copy each array of floats to its target and return true, or do nothing unless they are alike.

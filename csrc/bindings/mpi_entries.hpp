@@ -104,9 +104,10 @@ class CollectiveCall : public Call {
 
   // Returns a result of the plan if there is no more to say, and otherwise outcome_of().
   Result sparse_allreduce() {
-    const Array message = array(0, false), dense = array(1, true);
+    const std::vector<Array> pieces = result_pieces(arguments_[1]);
+    const Array message = array(0, false), dense = pieces.empty() ? array(1, true) : pieces[0];
     auto call = sparse_call(message, dense, arguments_[2], op_at(3, dense), arguments_ + 4);
-    if (!call) return {};
+    if (!call || !try_extend(*call, pieces)) return {};
     const SparsePlan plan = plan_of(py::handle(arguments_[8])(call->n, call->item));
     if (is_for_another_vector(*plan.kernels, *call)) return {};
     LaneTransport& transport = endpoint_.frames;

@@ -38,6 +38,26 @@ inline SumMemory memory_of(py::handle bounds, py::handle union_size) {
   return memory;
 }
 
+// The arrays of a paropt_hpc.exchange._sparse_native.Pieces; none for any other object.
+inline std::vector<Array> result_pieces(py::handle given) {
+  std::vector<Array> pieces;
+  if (!PyList_Check(given.ptr()) || !py::hasattr(given, "dtype")) return pieces;
+  for (const py::handle piece : given) pieces.emplace_back(piece, true);
+  return pieces;
+}
+
+// Let a call for the first piece cover all of them, unless one is unusual.
+inline bool try_extend(SparseCall& call, const std::vector<Array>& pieces) {
+  std::size_t first = 0;
+  for (const Array& piece : pieces) {
+    if (!piece.is_like(pieces[0])) return false;
+    call.n = first + piece.bytes / piece.item;
+    call.segments.push_back({piece.data, first, call.n});
+    first = call.n;
+  }
+  return true;
+}
+
 // Empty for unusual arguments. `others` are keep, after, and the two attributes of the memory.
 inline std::optional<SparseCall> sparse_call(const Array& message, const Array& dense,
                                              py::handle scheme_name, std::optional<Op> op,

@@ -107,7 +107,7 @@ auto with_floats(const py::array& array, F f) {
 }
 
 template <class T, class I>
-std::size_t topk_as(const T* gradient, T* residual, std::size_t n, std::size_t k,
+std::size_t topk_as(paropt::Segmented<const T> gradient, T* residual, std::size_t n, std::size_t k,
                     const py::array& indices, const py::array& values,
                     const std::optional<py::array>& hint) {
   require_index_type<I>(n);
@@ -379,19 +379,26 @@ py::object try_quantize(const py::array& values, int type, py::array& out) {
 }
 
 template <class T>
-py::object try_topk_message_as(const py::array& gradient, py::array& residual, std::size_t k,
+py::object try_topk_message_as(const Arrays& gradient, py::array& residual, std::size_t k,
                                const py::array& indices, const py::array& values,
                                const py::array& hint, const py::array& out) {
   constexpr auto kType = sizeof(T) == 4 ? paropt::ValueType::float32 : paropt::ValueType::float64;
-  const auto a = Pair<T, T>::of(gradient, residual);
-  if (!a || a->room != a->count || k > a->count || !holds<std::uint32_t>(indices))
+  paropt::Segments segments;
+  std::size_t n = 0;
+  for (const py::array& piece : gradient) {
+    const auto a = Pair<T, T>::of(piece, residual);
+    if (!a) return py::none();
+    segments.push_back({const_cast<T*>(a->in), n, n + a->count});
+    n += a->count;
+  }
+  if (n != static_cast<std::size_t>(residual.size()) || k > n || !holds<std::uint32_t>(indices))
     return py::none();
-  const std::size_t n = a->count;
   std::uint8_t* const o = entries<std::uint8_t>(out, out.size());
   if (out.size() < static_cast<py::ssize_t>(paropt::max_chosen_message_bytes(n, k, kType)))
     return py::none();
   const std::size_t nonfinite =
-      topk_as<T, std::uint32_t>(a->in, a->out, n, k, indices, values, hint);
+      topk_as<T, std::uint32_t>(paropt::Segmented<const T>(segments), pointer<T>(residual, n, true),
+                                n, k, indices, values, hint);
   const auto* const i = static_cast<const std::uint32_t*>(indices.data());
   const void* const v = values.data();
   const std::size_t bytes = unlocked(
@@ -399,12 +406,13 @@ py::object try_topk_message_as(const py::array& gradient, py::array& residual, s
   return py::make_tuple(bytes, nonfinite);
 }
 
-// topk and encode_message. Returns the numbers of bytes and of entries that are not finite.
-py::object try_topk_message(const py::array& gradient, py::array& residual, std::size_t k,
+// topk and encode_message, for a gradient in consecutive pieces. Returns the numbers of bytes and
+// of entries that are not finite.
+py::object try_topk_message(const Arrays& gradient, py::array& residual, std::size_t k,
                             const py::array& indices, const py::array& values,
                             const py::array& hint, const py::array& out) {
   const auto call =
-      holds<float>(gradient) ? try_topk_message_as<float> : try_topk_message_as<double>;
+      holds<float>(residual) ? try_topk_message_as<float> : try_topk_message_as<double>;
   return call(gradient, residual, k, indices, values, hint, out);
 }
 
@@ -473,8 +481,9 @@ void decode_sum_messages(const std::vector<Bytes>& messages, Array<T>& dense, T 
   T* out = output(dense, n);
   I* i = output(indices, room);
   T* v = output(values, room);
-  unlocked(
-      [&] { paropt::decode_sum_messages(parts.data(), parts.size(), n, scale, i, v, room, out); });
+  unlocked([&] {
+    paropt::decode_sum_messages<T, I>(parts.data(), parts.size(), n, scale, i, v, room, out);
+  });
 }
 
 template <class T, class I>
@@ -598,6 +607,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("try_quantize", &try_quantize);
   m.def("try_topk_message", &try_topk_message);
   m.def("are_like", &are_like);
+  m.def("are_apart", &are_apart);
   m.def("try_copy_arrays", &try_copy_arrays);
   m.def("sparse_kernels",
         [] { return py::capsule(&paropt::sparse_kernels(), paropt::kSparseKernelsName); });

@@ -125,12 +125,15 @@ class Sparsifier(Compressor):
         return self._message(indices, sent, vector.size)
 
     def _message(self, indices: NDArray[Any], sent: Any, n: int) -> NDArray[np.uint8]:
-        if indices.size > self._capacity:
-            kind = self.residual.dtype if self._values.type is None else self._values.type
-            size = message.max_bytes_up_to(n, indices.size, kind)
-            self._encoded = array_module(self.residual).empty(size, np.uint8)
-            self._capacity = indices.size
+        self._reserve(n, indices.size)
         return message.encode(indices, sent, n, out=self._encoded)
+
+    def _reserve(self, n: int, k: int) -> None:
+        if k > self._capacity:
+            kind = self.residual.dtype if self._values.type is None else self._values.type
+            size = message.max_bytes_up_to(n, k, kind)
+            self._encoded = array_module(self.residual).empty(size, np.uint8)
+            self._capacity = k
 
     @property
     def saturated(self) -> int:
@@ -261,18 +264,25 @@ class TopK(Sparsifier):
 
     def compress(self, gradient: NDArray[Any]) -> NDArray[np.uint8]:
         """Add `gradient` to the residual, then remove and encode the entries to send."""
-        # Plain Top-k is one native call. A subclass may have replaced any step of it.
+        encoded = self._try_compress([gradient]) if self._capacity >= 0 else None
+        return super().compress(gradient) if encoded is None else encoded
+
+    def _try_compress(self, pieces: list[NDArray[Any]]) -> NDArray[np.uint8] | None:
+        """Compress a gradient in consecutive pieces by one native call, or do nothing."""
+        # A subclass may have replaced any step of it.
         plain = self.overshoot == 1 and self._velocity is None and self._values.type is None
-        if plain and type(self) is TopK and self._capacity >= 0:
-            native, k = fast_path(gradient, self.residual), self._count(self.residual.size)
-            done = native and native.try_topk_message(
-                gradient, self.residual, k, *self._selected, self._hint.words, self._encoded
-            )
-            if done:
-                size, self.nonfinite = done
-                self.steps += 1
-                return self._encoded[:size]
-        return super().compress(gradient)
+        native = fast_path(pieces[0], self.residual) if plain and type(self) is TopK else None
+        if native is None:
+            return None
+        self._reserve(self.residual.size, k := self._count(self.residual.size))
+        done = native.try_topk_message(
+            pieces, self.residual, k, *self._selected, self._hint.words, self._encoded
+        )
+        if not done:
+            return None
+        size, self.nonfinite = done
+        self.steps += 1
+        return self._encoded[:size]
 
     def _take(self, gradient: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
         """Add `gradient` to the residual, then remove and return the entries to send."""

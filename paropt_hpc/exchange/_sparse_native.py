@@ -42,6 +42,35 @@ class Outcome(NamedTuple):
     rounds: int
 
 
+class Pieces(list[NDArray[Any]]):
+    """Consecutive pieces of the dense result. The native code refuses a plain list."""
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """Of all pieces."""
+        return self[0].dtype
+
+    @property
+    def size(self) -> int:
+        """The entries of all pieces."""
+        return sum(map(len, self))
+
+
+def is_available(comm: Communicator) -> bool:
+    """Return whether the native code can run on this communicator."""
+    return comm._transport.lane is not None and _planner(comm.choice) is not None
+
+
+def mean_into_pieces(
+    comm: Communicator, message: NDArray[np.uint8], out: list[NDArray[Any]], memory: SumMemory
+) -> None:
+    """Write the mean by an exact scheme, as `Sparse` does into one array; collective."""
+    pieces: Any = Pieces(out)
+    given = Arguments(message, pieces, "auto", "sum", None, 1 / comm.size)
+    if not try_unchecked(comm, given, memory):
+        run(comm, given, memory)
+
+
 def try_unchecked(
     comm: Communicator, arguments: tuple[Any, ...], memory: SumMemory | None
 ) -> SparseResult | None:
@@ -52,13 +81,13 @@ def try_unchecked(
     done = comm._fast.sparse_allreduce(*(arguments + known))
     if done is None or type(done) is SparseResult:
         return done
-    return _result(Outcome(*done), host_array(arguments[1], "dense_out"), memory)
+    dense = arguments[1] if type(arguments[1]) is Pieces else host_array(arguments[1], "dense_out")
+    return _result(Outcome(*done), dense, memory)
 
 
 def can_run(comm: Communicator, given: Arguments) -> bool:
     """Return whether `run` takes these arguments."""
-    on_host = isinstance(given.dense, np.ndarray)
-    return on_host and comm._transport.lane is not None and _planner(comm.choice) is not None
+    return isinstance(given.dense, np.ndarray) and is_available(comm)
 
 
 def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult:
@@ -90,7 +119,7 @@ def _planner(choice: Choice) -> Callable[[int, int], Plan] | None:
     return plan_for
 
 
-def _result(done: Outcome, dense: NDArray[Any], memory: SumMemory | None) -> SparseResult:
+def _result(done: Outcome, dense: NDArray[Any] | Pieces, memory: SumMemory | None) -> SparseResult:
     if memory is not None and done.union is not None:
         memory.bounds = np.array(done.bounds, np.int64) if done.bounds else None
         memory.union = done.union

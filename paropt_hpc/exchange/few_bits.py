@@ -22,9 +22,11 @@ from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
 from paropt_hpc.exchange.top_k import plan
 from paropt_hpc.exchange.top_k.exchange import TopKShare
+from paropt_hpc.exchange.top_k.operations import Operations
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, like
+from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
 
 __all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
@@ -97,13 +99,26 @@ class FewBitMean:
 
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
         """Replace the gradient by the mean, in place; collective. Return the bytes sent."""
+        decode = partial(self._passes.decode, surge=SURGE)
+        return self._average_by(self._passes.encode, decode, gradient, gradient, bits)
+
+    def _average_by(
+        self,
+        encode: Callable[..., None],
+        decode: Callable[..., None],
+        gradient: Any,
+        out: Any,
+        bits: int,
+    ) -> int:
+        def pack(_: int | None, message: Array) -> None:
+            encode(gradient, _if_any(self.residual), self.square, bits, message)
+
         self.prepare(bits)
         sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
-        calls = partial(self._encode, gradient, bits), partial(self._combine, bits)
-        messages = allreduce(self._peers, sizes, self._passes.buffer, *calls)
+        combine = partial(self._combine, bits)
+        messages = allreduce(self._peers, sizes, self._passes.buffer, pack, combine)
         self.steps += 1
-        rate = max(RATE, 1 / (self.steps + 1))
-        self._passes.decode(messages, self.square, bits, rate, gradient, surge=SURGE)
+        decode(messages, self.square, bits, max(RATE, 1 / (self.steps + 1)), out)
         return bytes_sent(self._peers, sizes)
 
     def unsent(self) -> Array:
@@ -113,9 +128,6 @@ class FewBitMean:
             owned = found[self._ranges[self._peers.rank]]
             owned += self.owned[: len(owned)].view(bfloat16).astype(np.float32)
         return found
-
-    def _encode(self, gradient: Any, bits: int, _: int | None, out: Array) -> None:
-        self._passes.encode(gradient, _if_any(self.residual), self.square, bits, out)
 
     def _combine(self, bits: int, shard: int, arrived: Array, out: Array) -> None:
         square = self.square[self._ranges[shard]]
@@ -140,6 +152,14 @@ class _QuantizedShare:
 
     def average(self, own: Array) -> int:
         return self._mean.average(own, self.bits) if len(self._mean.square) else 0
+
+    def average_pieces(self, native: Any, gradient: list[Array], out: list[Array]) -> None:
+        """Call the kernels directly: the pieces are checked, which takes Python long for many."""
+
+        def decode(*arguments: Any) -> None:
+            native.few_bits_decode(*arguments, SURGE)
+
+        self._mean._average_by(native.few_bits_encode, decode, gradient, out, self.bits)
 
     def state_dict(self) -> dict[str, Any]:
         vectors = {name: getattr(self._mean, name) for name in VECTORS}
@@ -206,6 +226,24 @@ class FewBits(ByNodes):
         if isinstance(self._share, _QuantizedShare):
             self._share.bits = self.bits  # a caller may change them between steps
         return super().finish(gradient, check=check)
+
+    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        share, native = self._share, fast_path(gradient[0], out[0])
+        if share is None or native is None:
+            return False
+        if gradient[0].dtype != np.float32 or self._peers is not None or self._unsent_steps:
+            vector = self._staging.take(self._n, np.float32, np)
+            with np.errstate(over="ignore"):
+                np.concatenate(gradient, out=vector)
+            self.finish(vector)
+            Operations().spread(vector, out)
+        elif isinstance(share, _QuantizedShare):
+            share.average_pieces(native, gradient, out)
+        else:  # the low-rank kernels work in place
+            if out is not gradient:
+                native.try_copy_arrays(gradient, out)
+            share.average(out)
+        return True
 
     def note_clipping(self, factor: float) -> None:
         """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""

@@ -132,7 +132,8 @@ std::string summed_twice(const std::vector<std::uint8_t>& bytes, std::size_t n) 
   const std::size_t room = 2 * n;
   std::vector<std::uint64_t> indices(room), places(room);
   std::vector<T> values(room), sums(room), dense(n), scattered(n);
-  paropt::decode_sum_messages(both, 2, n, T{1}, indices.data(), values.data(), room, dense.data());
+  paropt::decode_sum_messages(both, 2, n, T{1}, indices.data(), values.data(), room,
+                              paropt::Segmented(dense.data()));
   const std::size_t found = paropt::decode_merge_messages(both, 2, n, indices.data(), values.data(),
                                                           room, places.data(), sums.data());
   for (std::size_t i = 0; i < found; ++i) {

@@ -61,6 +61,7 @@ struct SparseCall {
   std::optional<std::uint64_t> keep;
   SumMemory memory;
   Network network;
+  Segments segments = {};  // if there are any, they take the place of `dense`
 };
 
 // See paropt_hpc.exchange.SparseResult. Only schemes with ranges set more than `scheme`.
@@ -76,7 +77,7 @@ struct SparseWorkspace {
     Workspace indices, values;
   };
   Entries own, decoded, sums, chosen, dropped;
-  Workspace encoded, codes, errors;
+  Workspace encoded, codes, errors, contiguous;
 };
 
 // Whether the message is intact, but for another length or type. That is an invalid argument, which

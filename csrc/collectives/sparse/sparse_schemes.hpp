@@ -70,11 +70,15 @@ class SparseSum : protected SparseContext {
   }
 
   SparseResult dense() {
-    const std::string damage = damage_in([&] { write_sum(&call.message, 1, dense_, call.n, 1); });
+    T* const sums = contiguous(0, call.n);
+    const std::string damage = damage_in([&] {
+      if (!try_sparse_sum(&call.message, 1, sums, call.n, 1))
+        add_all(&call.message, 1, sums, call.n);
+    });
     const Status status{!damage.empty()};
     throw_any_damage(transport, transport.announce(frame_of(status, {}, damage), sizeof status));
-    transport.allreduce(dense_, call.n, sizeof(T));
-    multiply(dense_, call.n, call.after);
+    transport.allreduce(sums, call.n, sizeof(T));
+    write_scaled(sums, 0, call.n);
     return {Scheme::dense};
   }
 
@@ -104,37 +108,58 @@ class SparseSum : protected SparseContext {
   // All ranks have the same messages here, so all throw or none.
   void write_result(const MessageBytes* messages, std::size_t count, std::size_t first,
                     std::size_t end) {
-    const std::string damage =
-        damage_in([&] { write_sum(messages, count, dense_ + first, end - first, call.after); });
+    const std::string damage = damage_in([&] {
+      if (try_sparse_sum(messages, count, dense_.from(first), end - first, call.after)) return;
+      T* const sums = contiguous(first, end);
+      add_all(messages, count, sums, end - first);
+      write_scaled(sums, first, end);
+    });
     if (!damage.empty()) throw Damaged(damage);
   }
 
   const TypedKernels<T, I>& typed_ = std::get<TypedKernels<T, I>>(kernels.typed);
 
  private:
-  // Messages with many entries are added one by one, which bounds the workspace.
-  void write_sum(const MessageBytes* messages, std::size_t count, T* out, std::size_t n, T after) {
+  // Messages with many entries are left to add_all(), which bounds the workspace.
+  bool try_sparse_sum(const MessageBytes* messages, std::size_t count, Segmented<T> out,
+                      std::size_t n, T after) {
     constexpr std::size_t kMinSparsity = 8;
-    const T scale = call.mean ? 1.0 / transport.size() : 1;
     const std::size_t entries = entries_in(messages, count);
-    if (kMinSparsity * entries <= n) {
-      const Entries all = take(workspace.decoded, entries);
-      return typed_.decode_sum(messages, count, n, scale, all.indices, all.values, all.k, out,
-                               after);
-    }
+    if (kMinSparsity * entries > n) return false;
+    const Entries all = take(workspace.decoded, entries);
+    typed_.decode_sum(messages, count, n, scale_, all.indices, all.values, all.k, out, after);
+    return true;
+  }
+
+  void add_all(const MessageBytes* messages, std::size_t count, T* out, std::size_t n) {
     std::fill_n(out, n, T{0});
     for (std::size_t m = 0; m < count; ++m) {
-      typed_.decode_add(messages[m].data, messages[m].size, n, scale, out);
+      typed_.decode_add(messages[m].data, messages[m].size, n, scale_, out);
     }
-    multiply(out, n, after);
   }
 
-  static void multiply(T* values, std::size_t n, T factor) {
-    if (factor == 1) return;
-    for (std::size_t i = 0; i < n; ++i) values[i] *= factor;
+  // Memory for the sums of a range: if possible that of the result.
+  T* contiguous(std::size_t first, std::size_t end) {
+    return call.segments.empty() ? dense_.address(first)
+                                 : take<T>(workspace.contiguous, end - first);
   }
 
-  T* const dense_ = static_cast<T*>(call.dense);
+  // The pass that scales the sums also moves them to their segments.
+  void write_scaled(const T* sums, std::size_t first, std::size_t end) {
+    dense_.for_each(first, end, [&](T* out, std::size_t at, std::size_t count) {
+      const T factor = call.after;
+      const T* const in = sums + (at - first);
+      if (in != out) {
+        for (std::size_t i = 0; i < count; ++i) out[i] = in[i] * factor;
+      } else if (factor != 1) {
+        for (std::size_t i = 0; i < count; ++i) out[i] *= factor;
+      }
+    });
+  }
+
+  const T scale_ = call.mean ? 1.0 / transport.size() : 1;
+  const Segmented<T> dense_ =
+      call.segments.empty() ? static_cast<T*>(call.dense) : Segmented<T>(call.segments);
 };
 
 // The schemes "split" and "reselect": each rank sums one range, and all gather the sums.

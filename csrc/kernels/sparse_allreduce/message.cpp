@@ -289,7 +289,7 @@ static std::vector<Sparse<T, I>> decode_all(const MessageBytes* messages, std::s
 
 template <class T, class I>
 void decode_sum_messages(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
-                         I* indices, T* values, std::size_t room, T* dense, T after) {
+                         I* indices, T* values, std::size_t room, Segmented<T> dense, T after) {
   const auto vectors = decode_all(messages, count, n, indices, values, room);
   scatter_sum(dense, n, vectors.data(), count, scale, after);
 }
@@ -319,7 +319,7 @@ template void decode_add_message(const std::uint8_t*, std::size_t, std::size_t, 
 
 #define PAROPT_INSTANTIATE_SUM(T, I)                                                            \
   template void decode_sum_messages(const MessageBytes*, std::size_t, std::size_t, T, I*, T*,   \
-                                    std::size_t, T*, T);                                        \
+                                    std::size_t, Segmented<T>, T);                              \
   template std::size_t decode_merge_messages(const MessageBytes*, std::size_t, std::size_t, I*, \
                                              T*, std::size_t, I*, T*)
 PAROPT_INSTANTIATE_SUM(float, std::uint32_t);

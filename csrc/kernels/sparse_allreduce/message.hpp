@@ -7,6 +7,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "base/segmented.hpp"
 #include "kernels/common/message_format.hpp"
 #include "kernels/index_encoding/index_codec.hpp"
 
@@ -68,7 +69,7 @@ struct MessageBytes {
 // std::uint64_t. `after` is as for scatter_sum.
 template <class T, class I>
 void decode_sum_messages(const MessageBytes* messages, std::size_t count, std::size_t n, T scale,
-                         I* indices, T* values, std::size_t room, T* dense, T after = 1);
+                         I* indices, T* values, std::size_t room, Segmented<T> dense, T after = 1);
 
 // Write the non-zero entries of that sum, with scale 1, by ascending index to `to_indices` and
 // `to_values`, and return their number. These have room for the entries of all messages too.

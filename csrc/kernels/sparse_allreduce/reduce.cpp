@@ -117,20 +117,20 @@ void scale_sums(T* block, std::size_t begin, const Sparse<T, I>* vectors,
   for_places([&](std::size_t place) { block[place] = scaled[place]; });
 }
 
-// scatter_sum for the indices [first, n).
+// scatter_sum for the indices [first, n), whose entries begin at `out`.
 template <class T, class I>
-void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* vectors,
+void sum_range(T* out, std::size_t first, std::size_t n, const Sparse<T, I>* vectors,
                std::size_t count, T scale, T after, bool stream) {
   alignas(kLine) T cached[kBlock / sizeof(T)];
   auto next = counts_below(vectors, count, first), before = next;
   // The first block ends at a cache line, so that all others begin at one.
-  const std::size_t odd = reinterpret_cast<std::uintptr_t>(dense + first) % kLine / sizeof(T);
+  const std::size_t odd = reinterpret_cast<std::uintptr_t>(out) % kLine / sizeof(T);
   std::size_t end = 0;
   for (std::size_t begin = first; begin < n; begin = end) {
     end = std::min(n, begin + kBlock / sizeof(T) - (begin == first ? odd : 0));
     const std::size_t bytes = (end - begin) * sizeof(T);
     const bool streams = stream && (begin > first || odd == 0) && bytes % kLine == 0;
-    T* const block = streams ? cached : dense + begin;
+    T* const block = streams ? cached : out + (begin - first);
     std::memset(block, 0, bytes);
     for (std::size_t v = 0; v < count; ++v) {
       const auto& [indices, values, k] = vectors[v];
@@ -138,7 +138,7 @@ void sum_range(T* dense, std::size_t first, std::size_t n, const Sparse<T, I>* v
     }
     if (after != 1) scale_sums(block, begin, vectors, before, next, after), before = next;
     if (!streams) continue;
-    PAROPT_DISPATCH(stream_lines(reinterpret_cast<char*>(dense + begin),
+    PAROPT_DISPATCH(stream_lines(reinterpret_cast<char*>(out + (begin - first)),
                                  reinterpret_cast<char*>(block), bytes));
   }
 #if PAROPT_X86
@@ -175,11 +175,13 @@ std::size_t merge_range(std::size_t first, std::size_t n, const Sparse<T, I>* ve
 }  // namespace
 
 template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
-                 T after) {
+void scatter_sum(Segmented<T> dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count,
+                 T scale, T after) {
   check_rising(vectors, count, n);
   parallel_ranges(n, kBlock / sizeof(T), n, [=](std::size_t first, std::size_t end) {
-    sum_range(dense, first, end, vectors, count, scale, after, n * sizeof(T) >= kStreamBytes);
+    dense.for_each(first, end, [&](T* part, std::size_t at, std::size_t length) {
+      sum_range(part, at, at + length, vectors, count, scale, after, n * sizeof(T) >= kStreamBytes);
+    });
   });
 }
 
@@ -223,8 +225,8 @@ template void scatter_add(double*, std::size_t, const std::uint32_t*, const doub
 template void scatter_add(double*, std::size_t, const std::uint64_t*, const double*, std::size_t,
                           double);
 
-#define PAROPT_INSTANTIATE_SUMS(T, I)                                                 \
-  template void scatter_sum(T*, std::size_t, const Sparse<T, I>*, std::size_t, T, T); \
+#define PAROPT_INSTANTIATE_SUMS(T, I)                                                           \
+  template void scatter_sum(Segmented<T>, std::size_t, const Sparse<T, I>*, std::size_t, T, T); \
   template std::size_t merge_sum(std::size_t, const Sparse<T, I>*, std::size_t, I*, T*)
 PAROPT_INSTANTIATE_SUMS(float, std::uint32_t);
 PAROPT_INSTANTIATE_SUMS(float, std::uint64_t);

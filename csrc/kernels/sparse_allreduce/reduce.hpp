@@ -4,6 +4,8 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "base/segmented.hpp"
+
 namespace paropt {
 
 // out[i] += in[i] for i < n. The arrays do not overlap, or are the same. The result does not depend
@@ -32,8 +34,8 @@ struct Sparse {
 // is written, unless the indices of each vector are strictly ascending and below n. The finished
 // sums are multiplied by `after`, which is positive, in the same pass.
 template <class T, class I>
-void scatter_sum(T* dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count, T scale,
-                 T after = 1);
+void scatter_sum(Segmented<T> dense, std::size_t n, const Sparse<T, I>* vectors, std::size_t count,
+                 T scale, T after = 1);
 
 // Write the non-zero entries of that sum, with scale 1, by ascending index; return their number.
 // `indices` and `values` have room for the entries of all vectors and overlap none of them. The

@@ -125,7 +125,7 @@ struct Memory {
 template <class T, class I>
 class Search {
  public:
-  Search(const T* gradient, T* residual, std::size_t n, std::size_t k)
+  Search(Segmented<const T> gradient, T* residual, std::size_t n, std::size_t k)
       : gradient_(gradient),
         residual_(residual),
         n_(n),
@@ -195,7 +195,7 @@ class Search {
   void for_each_list(std::size_t block, std::size_t end, const Visit& visit) const;
   void finish(Cut<T> cut, I* indices, T* values);
 
-  const T* gradient_;
+  Segmented<const T> gradient_;
   T* residual_;
   std::size_t n_, k_, capacity_, blocks_;
   std::size_t list_;  // scratch entries per thread, for the candidates of a block
@@ -226,9 +226,9 @@ void Search<T, I>::carve(Arena& arena) {
 template <class T, class I>
 std::size_t Search<T, I>::sample(std::size_t lines) const {
   const T* addend = runs_[0].seen ? nullptr : residual_;  // when seen, the residual is the sum
-  const T* x = runs_[0].seen && residual_ != nullptr ? residual_ : gradient_;
+  const Segmented<const T> x = runs_[0].seen && residual_ != nullptr ? residual_ : gradient_;
   const std::size_t stratum = n_ / lines;
-  const std::size_t lead = -reinterpret_cast<std::uintptr_t>(x) / sizeof(T) % kLine;
+  const std::size_t lead = -reinterpret_cast<std::uintptr_t>(x.address(0)) / sizeof(T) % kLine;
   const auto place = [=](std::size_t line) {
     const std::uint64_t hash = (line + 1) * 0x9e3779b97f4a7c15;  // Fibonacci hashing
     return (line * stratum + (hash >> 32) % (stratum - 2 * kLine)) / kLine * kLine + lead;
@@ -236,10 +236,19 @@ std::size_t Search<T, I>::sample(std::size_t lines) const {
   Key* key = sample_;
   for (std::size_t line = 0; line < lines; ++line) {
     const std::size_t soon = place(std::min(line + 24, lines - 1)), first = place(line);
-    __builtin_prefetch(x + soon);
+    __builtin_prefetch(x.address(soon));
     if (addend != nullptr) __builtin_prefetch(addend + soon);
-    for (std::size_t j = first; j < first + kLine; ++j) {
-      *key++ = key_of(addend == nullptr ? x[j] : sum(addend[j], x[j]));
+    T joined[kLine];
+    const T* entries = joined;
+    x.for_each(first, first + kLine, [&](const T* part, std::size_t at, std::size_t count) {
+      if (count == kLine) {
+        entries = part;
+      } else {
+        std::copy_n(part, count, joined + (at - first));
+      }
+    });
+    for (std::size_t j = 0; j < kLine; ++j) {
+      *key++ = key_of(addend == nullptr ? entries[j] : sum(addend[first + j], entries[j]));
     }
   }
   return lines * kLine;
@@ -298,17 +307,19 @@ bool Search<T, I>::collect_block(std::size_t block, Key bound, std::size_t& nonf
   const bool direct = threads_ == 1 && capacity_ - used_ >= count;
   const auto thread = static_cast<std::size_t>(threads_ == 1 ? 0 : thread_number());
   const List list = direct ? pool_.from(used_) : scratch_.from(thread * list_);
-  const std::size_t found =
-      PAROPT_DISPATCH(collect(gradient_ + first, residual, accumulate, count, static_cast<I>(first),
-                              bound, guess_, list.positions, list.values));
+  std::size_t found = 0;
+  gradient_.for_each(first, first + count, [&](const T* part, std::size_t at, std::size_t length) {
+    T* const sums = residual == nullptr ? nullptr : residual_ + at;
+    found += PAROPT_DISPATCH(collect(part, sums, accumulate, length, static_cast<I>(at), bound,
+                                     guess_, list.positions + found, list.values + found));
+    if (!run.seen && bound > FloatBits<T>::kInfinity) {
+      nonfinite += PAROPT_DISPATCH(count_nonfinite(sums == nullptr ? part : sums, length));
+    }
+  });
   if (!run.seen) {
     // Non-finite entries are candidates unless the bound is above the key of infinity.
     if (bound <= FloatBits<T>::kInfinity || residual != nullptr) {
       nonfinite += PAROPT_DISPATCH(count_nonfinite(list.values, found));
-    }
-    if (bound > FloatBits<T>::kInfinity) {
-      const T* rest = residual == nullptr ? gradient_ + first : residual;
-      nonfinite += PAROPT_DISPATCH(count_nonfinite(rest, count));
     }
     run.seen = true;
   }
@@ -428,7 +439,7 @@ void Search<T, I>::finish(Cut<T> cut, I* indices, T* values) {
 }  // namespace
 
 template <class T, class I>
-std::size_t topk(const T* gradient, T* residual, std::size_t n, std::size_t k, I* indices,
+std::size_t topk(Segmented<const T> gradient, T* residual, std::size_t n, std::size_t k, I* indices,
                  T* values, Hint* hint) {
   return Search<T, I>(gradient, residual, n, k).run(indices, values, hint);
 }
@@ -464,13 +475,15 @@ void take_at_least(const T* acc, T* clear, std::size_t n, KeyOf<T> bound, const 
   });
 }
 
-#define PAROPT_TOPK(T)                                                                           \
-  template std::size_t topk(const T*, T*, std::size_t, std::size_t, std::uint32_t*, T*, Hint*);  \
-  template std::size_t topk(const T*, T*, std::size_t, std::size_t, std::uint64_t*, T*, Hint*);  \
-  template Reach count_at_least(const T*, T*, std::size_t, KeyOf<T>);                            \
-  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, const Reach&, std::uint32_t*, \
-                              T*);                                                               \
-  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, const Reach&, std::uint64_t*, \
+#define PAROPT_TOPK(T)                                                                            \
+  template std::size_t topk(Segmented<const T>, T*, std::size_t, std::size_t, std::uint32_t*, T*, \
+                            Hint*);                                                               \
+  template std::size_t topk(Segmented<const T>, T*, std::size_t, std::size_t, std::uint64_t*, T*, \
+                            Hint*);                                                               \
+  template Reach count_at_least(const T*, T*, std::size_t, KeyOf<T>);                             \
+  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, const Reach&, std::uint32_t*,  \
+                              T*);                                                                \
+  template void take_at_least(const T*, T*, std::size_t, KeyOf<T>, const Reach&, std::uint64_t*,  \
                               T*);
 PAROPT_TOPK(float)
 PAROPT_TOPK(double)

@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "base/segmented.hpp"
 
 namespace paropt {
 
@@ -29,7 +30,7 @@ struct Hint {
 // max(2k, k + 16384) entries and 1 MB per thread, 16 bytes per 16384 entries of acc included; the
 // calling thread keeps it for its next call. T is float, double, Float16 or BFloat16.
 template <class T, class I>
-std::size_t topk(const T* gradient, T* residual, std::size_t n, std::size_t k, I* indices,
+std::size_t topk(Segmented<const T> gradient, T* residual, std::size_t n, std::size_t k, I* indices,
                  T* values, Hint* hint = nullptr);
 
 // Entries whose key reaches a bound, and those that are infinite or NaN.

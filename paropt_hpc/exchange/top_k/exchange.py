@@ -50,7 +50,7 @@ class TopKShare:
             layout = layouts[nodes.local_rank]
             self._mean = TopKMean(peers, Operations(), layout, nodes.local_rank, buffer=buffer)
 
-    def average(self, own: Array) -> int:
+    def average(self, own: Array | list[Array]) -> int:
         """Replace the share by the mean; a matrix with a NaN on one peer is NaN on all."""
         if self._mean is None:
             return 0
@@ -59,7 +59,7 @@ class TopKShare:
             _log.warning("exchange.bits: %s", self._schedule.announcement(self._steps))
         self._steps += 1
         step = self._schedule.step(self._steps)._replace(retained=self.clipping.take())
-        return self._mean.average([own], step)
+        return self._mean.average(own if isinstance(own, list) else [own], step)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""

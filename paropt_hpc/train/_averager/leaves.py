@@ -56,6 +56,14 @@ def viewed(leaf: Any, name: str) -> Any:
     return leaf
 
 
+def tensor_views(given: list[Any]) -> list[Any]:
+    """Return what `viewed` does for dense tensors on the CPU, but faster; otherwise no views."""
+    try:
+        return [(one.detach() if one.requires_grad else one).numpy() for one in given]
+    except (AttributeError, RuntimeError, TypeError):
+        return []
+
+
 def _remedy(leaf: Any) -> str:
     if leaf is None:
         return "pass zeros for a missing gradient, as zero_grad(set_to_none=False) does"
@@ -125,13 +133,15 @@ def like(part: Array, leaf: Any) -> Any:
     """Return a part of a new vector as an array of the library, dtype and device of `leaf`."""
     if isinstance(leaf, np.ndarray):
         return part.astype(leaf.dtype, copy=False).view(type(leaf))
+    if is_tensor(leaf) and isinstance(part, np.ndarray):
+        tensor = sys.modules["torch"].from_numpy(part)
+        is_ready = leaf.is_cpu and tensor.dtype is leaf.dtype
+        return tensor if is_ready else tensor.to(leaf.device, leaf.dtype)
     if isinstance(leaf, (np.generic, float)):
         return type(leaf)(part)
     if _is_jax(leaf):
         place = leaf.sharding if leaf.committed else None  # or jit would compile again
         return sys.modules["jax"].device_put(part.astype(leaf.dtype, copy=False), place)
-    if is_tensor(leaf) and isinstance(part, np.ndarray):
-        return sys.modules["torch"].from_numpy(part).to(leaf.device, leaf.dtype)
     view = device.view(leaf)
     write(part, made := device.empty(view.size, view.dtype, leaf))
     return made if len(view.shape) == 1 else made.reshape(view.shape)

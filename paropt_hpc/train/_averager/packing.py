@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property, partial
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -16,10 +17,15 @@ from paropt_hpc.train._averager import leaves
 from paropt_hpc.train._averager.structure import SAME_AS_FIRST, Structure
 
 Unpack = Callable[[], Any]
+# An array, or a list of its consecutive pieces: contiguous NumPy vectors, none of them empty.
+Vector = Any
+
+# Arrays that are shorter on average are copied faster than they are handled one by one.
+_MIN_ENTRIES = 8192
 
 
 class Packing:
-    """Learns the structure, shapes and dtypes of `arrays`; call `allocate` before `pack`.
+    """Learns the structure, shapes and dtypes of `arrays`.
 
     Attributes
     ----------
@@ -50,9 +56,14 @@ class Packing:
         if uniform and not on_host and all(map(leaves.is_packed_on_gpu, views)):
             with suppress(ConfigError):  # without CuPy they pass through the host
                 self.xp = device.cupy()
-        native = native_module() if uniform else None
+        native = native_module() if uniform and self.xp is np else None
         self._are_like = native.are_like if native else lambda *_: False
         self._try_copy = native.try_copy_arrays if native else lambda *_: False
+        self._are_apart = native.are_apart if native else lambda *_: False
+        # The shapes and the dtype of the vector's parts, without its memory.
+        self._models = [np.broadcast_to(self.dtype.type(0), shape) for shape, _ in self.forms]
+        self._has_plain_tensors = self.has_tensors and self._are_like(views, self._models, False)
+        self._are_large = len(given) > 1 and self.size >= _MIN_ENTRIES * len(given)
 
     def lines(self) -> list[str]:
         """Describe the arrays, for comparisons with other ranks and with a saved state."""
@@ -60,44 +71,98 @@ class Packing:
         return [f"arrays{path} of shape {shape} and {dtype}" for path, (shape, dtype) in pairs]
 
     def allocate(self, empty: Callable[[int, Any], Array]) -> None:
-        """Make the vector."""
+        """Make the vector now, in other memory than it would get at its first use."""
         self._vector = empty(self.size, self.dtype)
-        self._parts = self._cut(self._vector)
 
-    def pack(self, arrays: Any, out: Any) -> tuple[Array, Array, Unpack | None]:
+    @cached_property
+    def _vector(self) -> Array:
+        return self.xp.empty(self.size, self.dtype)
+
+    @cached_property
+    def _parts(self) -> list[Array]:
+        return self._cut(self._vector)
+
+    def pack(
+        self, arrays: Any, out: Any, lists: bool = False
+    ) -> tuple[Vector, Vector, Unpack | None]:
         """Check both, and return a vector with the values of `arrays` and one for the result.
 
         The first must not be changed unless it is the second. The function then returns the result
         as the user gets it; it is None if that is `out` as it stands.
+
+        With `lists`, both may be lists of views of the user's arrays; that can differ between ranks
+        and calls. A piece of the result overlaps nothing, except that it may be its own source.
         """
-        if self._structure.is_leaf and self._are_like([arrays, out], 2 * self._parts, True):
+        if self._structure.is_leaf and self._are_like([arrays, out], 2 * self._models, True):
             source = arrays.ravel()
             if out is arrays or not np.may_share_memory(arrays, out):
                 return source, source if out is arrays else out.ravel(), None
         given = self._structure.leaves(arrays, "arrays")
         sources, plain = self._views(given, "arrays", writable=out is arrays)
-        single = len(given) == 1
-        source = sources[0].ravel() if single and plain else self._gathered(sources)
+        lists = lists and plain and self._are_large
         if out is None:
-            fresh = self.xp.empty(self.size, self.dtype)
-            return source, fresh, lambda: self._rebuilt(fresh, arrays, given, sources is given)
-        targets = sources
+            parts = self._cut(fresh := self.xp.empty(self.size, self.dtype))
+            made = iter(parts) if sources is given else map(leaves.like, parts, given)
+            unpack = partial(self._structure.rebuilt, arrays, made)
+            if lists:
+                return _pieces(sources), _pieces(parts), unpack
+            return self._gathered(sources, plain), fresh, unpack
+        targets, plain_out = sources, plain
         if out is not arrays:
-            targets, plain = self._views(self._structure.leaves(out, "out"), "out", writable=True)
-        if single and plain:
+            targets, plain_out = self._views(
+                self._structure.leaves(out, "out"), "out", writable=True
+            )
+        if lists and plain_out:
+            read = _pieces(sources)
+            written = read if out is arrays else _pieces(targets)
+            if self._are_apart(read, written):
+                return read, written, None
+        source = self._gathered(sources, plain)
+        if len(given) == 1 and plain_out:
             if targets[0] is sources[0]:
                 return source, source, None
             if not np.may_share_memory(source, targets[0]):
                 return source, targets[0].ravel(), None
         return source, self._vector, lambda: self._scattered(targets, out)
 
+    def needs_no_copy(self, arrays: Any) -> bool:
+        """Return whether their layout lets `pack` give lists."""
+        views, plain = self._views(
+            self._structure.leaves(arrays, "arrays"), "arrays", writable=False
+        )
+        return plain and self._are_large and self._are_apart(pieces := _pieces(views), pieces)
+
+    def joined(self, arrays: Any) -> Array:
+        """Return their values as one array to read, without keeping a vector that no step needs."""
+        source = self.pack(arrays, None, lists=True)[0]
+        return np.concatenate(source) if isinstance(source, list) else source
+
+    def pieces_of(self, vector: Array) -> list[Array]:
+        """Return the list that `pack` would give in place of a vector."""
+        return [vector[at] for at in self._places if at.start < at.stop]
+
+    def through_vector(
+        self, step: Callable[[Array, Array], None], source: Vector, target: Vector
+    ) -> None:
+        """Call a function that takes no lists with the results of `pack`."""
+        if not isinstance(source, list):
+            step(source, target)
+            return
+        self._try_copy(source, pieces := self.pieces_of(self._vector))
+        step(self._vector, self._vector)
+        self._try_copy(pieces, target)
+
     def _views(self, given: list[Any], name: str, *, writable: bool) -> tuple[list[Any], bool]:
         """Return checked views, and whether all are laid out like the parts of the vector."""
-        if self._are_like(given, self._parts, writable):
+        if self._are_like(given, self._models, writable):
             return given, True
+        if self._has_plain_tensors:
+            views = leaves.tensor_views(given)
+            if self._are_like(views, self._models, writable):
+                return views, True
         names = [name + path for path in self._structure.paths]
         views = list(map(leaves.viewed, given, names))
-        plain = self._are_like(views, self._parts, writable)
+        plain = self._are_like(views, self._models, writable)
         for leaf, view, path, expected in zip(given, views, names, self.forms, strict=True):
             if not plain and (found := leaves.form_of(view, path)) != expected:
                 raise ConfigError(
@@ -116,7 +181,9 @@ class Packing:
             vector[at] if len(shape) == 1 else vector[at].reshape(shape) for at, (shape, _) in pairs
         ]
 
-    def _gathered(self, views: list[Any]) -> Array:
+    def _gathered(self, views: list[Any], plain: bool) -> Array:
+        if plain and len(views) == 1:
+            return views[0].ravel()
         if not self._try_copy(views, self._parts):
             for view, part in zip(views, self._parts, strict=True):
                 leaves.read(view, part)
@@ -128,7 +195,6 @@ class Packing:
                 leaves.write(part, view)
         return out
 
-    def _rebuilt(self, fresh: Array, arrays: Any, given: list[Any], all_numpy: bool) -> Any:
-        parts = self._cut(fresh)
-        made = iter(parts) if all_numpy else map(leaves.like, parts, given)
-        return self._structure.rebuilt(arrays, made)
+
+def _pieces(views: list[Array]) -> list[Array]:
+    return [one.ravel() for one in views if one.size]

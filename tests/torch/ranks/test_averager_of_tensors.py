@@ -75,3 +75,13 @@ def test_the_sparse_sum_takes_the_result_of_topk(mpi):
     sparse_allreduce(mpi, message.encode(indices, values, 50), total := torch.empty(5, 10))
     own = torch.zeros(50).scatter(0, indices, values.detach())
     torch.testing.assert_close(total.view(-1), mpi.allreduce(own))
+
+
+@pytest.mark.parametrize("options", [{}, {"density": 0.01}, {"bits": 4}], ids=str)
+def test_large_tensors_are_used_where_they_are(mpi, options):
+    average, flat = Averager(mpi, **options), Averager(mpi, **options)
+    own = [nn.Parameter(torch.randn(70001)), torch.randn(7), torch.randn(50000)]
+    for out in None, [torch.empty_like(one) for one in own], own:
+        expected = flat(torch.cat(own))
+        assert torch.equal(torch.cat(average(own, out=out)), expected)
+    assert "_vector" not in vars(average._packing)
