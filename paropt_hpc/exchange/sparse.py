@@ -23,8 +23,9 @@ from paropt_hpc.compress import (
 )
 from paropt_hpc.errors import ConfigError, MessageError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
+from paropt_hpc.exchange._link_hint import log_hint, needs_hint
 from paropt_hpc.exchange._node_peers import leaders_of
-from paropt_hpc.exchange._node_sparse import NodeMean
+from paropt_hpc.exchange._node_sparse import NodeMean, link_bytes
 from paropt_hpc.exchange._node_top_k import NodeTopK, without_shares
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
@@ -64,7 +65,9 @@ class Sparse(Exchange):
        times that of the sum over P ranks, which is :math:`P^{1/2}` times that of the mean.
     """
 
-    def __init__(
+    _hints = False  # whether `start` says what the setting `hierarchical` would save
+
+    def __init__
         self,
         comm: AnyCommunicator,
         compressor: Compressor,
@@ -93,6 +96,8 @@ class Sparse(Exchange):
         self.density = 1.0 if self.sent_whole else self.compressor.density
         self._used.start(n, dtype, xp)
         self._memory = SumMemory()
+        if self._hints and not self.sent_whole:
+            log_hint(self.comm, "Top-k", *link_bytes(self.comm, n, dtype, self.density))
 
     def _why_whole(self, n: int) -> str:
         return why_whole(n, self.comm.size)
@@ -131,6 +136,14 @@ class Sparse(Exchange):
             self._sum_messages(gradient, out)
         else:
             super()._average_into(gradient, out)
+
+    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        plain = self.clip_norm is None and self.scheme == "auto"
+        if not (plain and type(self._used) is TopK and _sparse_native.is_available(self.comm)):
+            return False
+        if (message := self._used._try_compress(gradient)) is not None:
+            _sparse_native.mean_into_pieces(self.comm, message, out, self._memory)
+        return message is not None
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         with self.span("compress"):
@@ -235,7 +248,9 @@ class SparseConfig(ExchangeConfig):
         if self.hierarchical:
             assert isinstance(compressor, TopK)
             return _SparseByNodes(comm, compressor, self.scheme, clip_norm)
-        return Sparse(comm, compressor, self.scheme, clip_norm=clip_norm)
+        exchange = Sparse(comm, compressor, self.scheme, clip_norm=clip_norm)
+        exchange._hints = type(compressor) is TopK and needs_hint(comm, self.hierarchical)
+        return exchange
 
 
 def sparse_allreduce(

@@ -317,10 +317,6 @@ def check_identity(saved: dict[str, Any], config: Config) -> None:
     strategy = saved.get("strategy", {})
     if strategy.get("name") == "gossip" and config.run.dir:  # checkpoints of 0.6.0 lack the key
         saved = saved | {"strategy": {"overlap": _stored_overlap(Path(config.run.dir))} | strategy}
-    if (exchange := saved.get("exchange", {})).get("name") == "sparse":  # residuals move over
-        saved = saved | {
-            "exchange": exchange | {"hierarchical": config.exchange.get("hierarchical")}
-        }
     found = changed_setting(saved, config)
     if found is not None:
         key, before, now = found

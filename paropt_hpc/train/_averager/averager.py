@@ -201,7 +201,7 @@ class Averager:
             arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
         packing = self._packing or self._start(arrays)
         try:
-            source, target, unpack = packing.pack(arrays, out)
+            source, target, unpack = packing.pack(arrays, out, self._method.takes_lists)
         except Exception as error:
             refuse(self.comm, error)
             raise

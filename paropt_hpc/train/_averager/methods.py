@@ -17,6 +17,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange, FewBits
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.train._averager.exact_mean import ExactMean
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train.strategies._mixing_weights import default_momentum
 from paropt_hpc.train.strategies._node_gossip import named_graph
@@ -40,11 +41,13 @@ class ByExchange:
         self.options = "no compression"
         self._top_k: Compressor | None = None
         if density is not None:
-            sparse = SparseConfig(hierarchical=bool(hierarchical)).build(comm, TopK(float(density)))
+            sparse = SparseConfig(hierarchical=hierarchical).build(comm, TopK(float(density)))
             self.part, self._top_k = sparse, sparse.compressor
             self.options = f"density={self._top_k.density}"
         elif bits is not None:
             self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
+            if hierarchical and comm.shape.nodes == 1:
+                self.part = Dense(comm, overlap=False)
         self.saved_options = self.options
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
@@ -53,8 +56,10 @@ class ByExchange:
         self.part.shapes = [shape or (1,) for shape, _ in packing.forms if 0 not in shape]
         self.part.start(packing.size, packing.dtype, packing.xp)
         self._dense = isinstance(self.part, Dense) or bool(self.part.sent_whole)
-        zero_copy = self._dense and packing.xp is np and len(packing.forms) > 1
-        packing.allocate(self._comm.empty if zero_copy else packing.xp.empty)
+        self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
+        self.takes_lists = self._exact.per_array or not self._dense
+        if not self.takes_lists and packing.xp is np and len(packing.forms) > 1:
+            packing.allocate(self._comm.empty)  # for a zero-copy all-reduce
         self._index = self._counts.add(self._comm._transport)
         if not self._dense and self._comm.rank == 0 and any(not s for s, _ in packing.forms):
             logging.getLogger(__name__).warning(
@@ -70,9 +75,10 @@ class ByExchange:
         """Average, with compression."""
         self._counts.begun[self._index] += 1
         if self._dense and self.part.residual is None:  # a state of several nodes brings one
-            self._comm.allreduce(source, "mean", out=target)
+            self._exact.average(source, target)
             return
-        self.part._average_into(source, target)
+        if not (isinstance(source, list) and self.part._try_average_pieces(source, target)):
+            self._packing.through_vector(self.part._average_into, source, target)
         if self._top_k is not None and self._top_k.nonfinite:
             # This result shows them on all ranks. The others would spoil many later steps.
             residual = self._top_k.residual
@@ -81,7 +87,7 @@ class ByExchange:
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
         self._counts.compare(self._index)
-        self._comm.allreduce(source, "mean", out=target)
+        self._exact.average(source, target)
 
 
 class ByGossip:
@@ -111,8 +117,9 @@ class ByGossip:
 
     def start(self, packing: Packing, arrays: Any) -> None:
         """Allocate the state and the vector of `packing`; collective."""
-        packing.allocate(np.empty)
-        self.part._start_apart(packing.pack(arrays, None)[0])
+        self.part._start_apart(vector := packing.joined(arrays))
+        self._packing = packing
+        self.takes_lists = len(packing.forms) > 1 and self.part._prepare_for_lists(vector)
 
     def stop(self) -> None:
         """Prepare another `start`."""
@@ -121,16 +128,21 @@ class ByGossip:
 
     def step(self, source: Array, target: Array) -> None:
         """Mix with the neighbors."""
-        self.part.step(_filled(target, source), None)
+        self.part._step_without_optimizer(source if target is source else _filled(target, source))
 
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
+        self._packing.through_vector(self._finish, source, target)
+
+    def _finish(self, source: Array, target: Array) -> None:
         self.part.finish(_filled(target, source))
 
 
 def _filled(target: Array, source: Array) -> Array:
     if target is not source:
-        target[:] = source
+        pairs = zip(target, source, strict=True) if isinstance(source, list) else [(target, source)]
+        for piece, values in pairs:
+            piece[:] = values
     return target
 
 

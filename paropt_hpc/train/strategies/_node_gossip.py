@@ -153,7 +153,7 @@ class NodeGossip:
         }
         texts, mean = self._comm.gather_texts(json.dumps(forms)), dict(state)
         of_node = [json.loads(texts[rank]) for rank in self._comm.node_ranks]
-        for name in sorted(set().union(*of_node)):
+        for name in sorted({name for one in of_node for name in one}):
             mean[name] = form = max(one[name] for one in of_node if name in one)
             if isinstance(form, list):
                 values = to_host(state[name]).copy() if name in state else np.zeros(*form)

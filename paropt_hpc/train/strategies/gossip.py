@@ -43,7 +43,7 @@ from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
-from paropt_hpc.train.strategies._exact_mixing import ExactMixing
+from paropt_hpc.train.strategies._exact_mixing import ExactMixing, PlainMixing
 from paropt_hpc.train.strategies._mixing_weights import (
     default_momentum,
     keeps_mean,
@@ -239,7 +239,7 @@ class MixingConfig(StrategyConfig):
 @added_attributes(
     bits=None, overlap=False, mixing_momentum=0.0, _copies=None, _exact=None, _velocity=None
 )
-@added_attributes(hierarchical=None, _node=None, _regrouped=False)
+@added_attributes(hierarchical=None, _node=None, _plain=None, _regrouped=False)
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -332,6 +332,7 @@ class Gossip(Mixing):
         self._velocity: Array | None = None  # on the host; its sum over the ranks stays zero
         self._exact: ExactMixing | None = None
         self._copies: PublicCopies | None = None
+        self._plain: PlainMixing | None = None
         self._node: NodeGossip | None = None
         self._regrouped = False  # the loaded state is of another layout of the ranks
         self.order = order
@@ -384,6 +385,20 @@ class Gossip(Mixing):
         else:
             self._exact = ExactMixing(self.comm, graph, rule, params)
 
+    def _prepare_for_lists(self, params: Array) -> bool:
+        """Return whether a step can take a list of vectors; all ranks call it, or none."""
+        if self._node is not None or self.comm.size == 1 or not is_periodic(self.topology):
+            return False
+        if self._copies is None and self._exact is None:
+            self._plain = PlainMixing(self.comm, self.topology, params)
+        return True
+
+    def _step_without_optimizer(self, params: Array) -> None:
+        """Do what `step` does for an `Averager`, whose short steps would notice the rest."""
+        self._count_step()
+        self._mix_share(params) if self._node is None else self._mix(params)
+        self._step, self._regrouped = self._step + 1, False
+
     @in_step
     def _mix(self, buffer: Array) -> None:
         if self._node is None:
@@ -396,6 +411,8 @@ class Gossip(Mixing):
             self._copies.mix(buffer, self._velocity, self._step)
         elif self._exact is not None and self._velocity is not None:
             self._exact.mix(buffer, self._velocity)
+        elif self._plain is not None:
+            self._plain.mix(buffer, self._step)
         elif self._node is not None:
             mix_share(self.comm._transport, buffer, self._node.graph, self._step)
         else:
