@@ -57,6 +57,7 @@ from paropt_hpc.train.ragged import BucketSampler
 from paropt_hpc.train.samplers import Shard
 from paropt_hpc.train.step import TrainingStep, check_finite
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
+from paropt_hpc.train.strategies.gossip import Mixing
 from paropt_hpc.train.trace import Trace
 from paropt_hpc.train.trained import MODEL_FILE, save_model
 
@@ -238,9 +239,11 @@ class Trainer:
         StoppedError
             On every rank, after SIGTERM, SIGUSR1 or Ctrl-C to any of them and a checkpoint.
         """
+        self.step._in_background = isinstance(self.strategy, Mixing) and self.comm.size > 1
         try:
             return self._run(observer)
         finally:
+            self.step._in_background = False
             self.step.gradient = self._xp.empty(0)  # frees the memory that ranks share
             if self.folder is not None:
                 self.folder.close()

@@ -5,12 +5,13 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import accepts, old_members, warn
+from paropt_hpc.comm import Request
 from paropt_hpc.errors import DivergenceError, on_every_rank
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train.models import Batch, Model, Source
@@ -21,7 +22,18 @@ __all__ = ["LOSS_SYNC_INTERVAL", "Spans", "TrainingStep", "check_finite"]
 
 LOSS_SYNC_INTERVAL = 8
 """Largest number of steps between two exchanges of losses. A diverging run ends, and a signal leads
-to a checkpoint, at most this many steps late."""
+to a checkpoint, at most this many steps late; in a run with gossip, twice as many."""
+
+
+class _LossExchange(NamedTuple):
+    """A sum of losses that began in the step `number`."""
+
+    own: list[float]
+    request: int
+    number: int
+    epoch: int
+    sums: NDArray[np.float64]
+    reduction: Request | None  # None if `sums` is complete
 
 
 class Spans:
@@ -92,6 +104,10 @@ class TrainingStep:
     """
 
     gradient: Array
+    # In the background, an exchange of losses has time until the next one begins. All ranks then
+    # learn its result in the same step, and none waits for a distant one.
+    _in_background = False
+    _pending: _LossExchange | None = None
 
     def __init__(
         self,
@@ -147,11 +163,13 @@ class TrainingStep:
             The highest of any rank; 0 without an exchange.
         """
         strategy = self.strategy
-        synchronize |= strategy.synchronizes or len(self._losses) + 1 == LOSS_SYNC_INTERVAL
+        synchronize |= strategy.synchronizes
+        due = synchronize or len(self._losses) + 1 == LOSS_SYNC_INTERVAL
         loss = self.compute_gradient(shard, batch)
         samples = len(shard.indices), shard.batch
         self._losses.append(loss * samples[0] / shard.batch)
-        known = self._exchange_losses(request, number, epoch) if synchronize else ([], 0)
+        wait = synchronize or not self._in_background
+        known = self._share_losses(request, number, epoch, wait=wait) if due else ([], 0)
         strategy.step(self.params, self.gradient, samples)
         return known
 
@@ -180,22 +198,45 @@ class TrainingStep:
         xp = namespace(self.params)
         return Batch(xp.asarray(batch.x), xp.asarray(batch.y))
 
-    def _exchange_losses(self, request: int, number: int, epoch: int) -> tuple[list[float], int]:
-        """Sum the losses that ranks have not exchanged yet; collective."""
-        comm = self.strategy.comm
+    def _share_losses(
+        self, request: int, number: int, epoch: int, *, wait: bool
+    ) -> tuple[list[float], int]:
+        """Finish the last exchange and begin the next; return what has become known."""
+        losses, highest = self._finish_exchange()
+        self._pending = self._exchange_losses(request, number, epoch)
+        if not (wait or highest):  # a request leads to a checkpoint, which holds all losses
+            return losses, 0
+        newer, request = self._finish_exchange()
+        return losses + newer, max(highest, request)
+
+    def _exchange_losses(self, request: int, number: int, epoch: int) -> _LossExchange:
+        """Begin to sum the losses that ranks have not exchanged yet; collective."""
+        comm, own, self._losses = self.strategy.comm, self._losses, []
         # As a power of a base above the number of ranks, the highest request shows in a sum.
         bits = comm.size.bit_length()
         power = 2.0 ** (bits * request) if bits * request < sys.float_info.max_exp else math.inf
-        comm.allreduce(sums := np.array([*self._losses, power], np.float64))
-        *losses, powers = sums.tolist()
+        sums, reduction = np.array([*own, power], np.float64), None
+        if self._in_background:  # also before a checkpoint, which must not change the rounding
+            reduction = comm.iallreduce(sums)
+        else:
+            comm.allreduce(sums)
+        return _LossExchange(own, request, number, epoch, sums, reduction)
+
+    def _finish_exchange(self) -> tuple[list[float], int]:
+        """Return the losses and the highest request of the open exchange, if any; collective."""
+        comm, exchange, self._pending = self.strategy.comm, self._pending, None
+        if exchange is None:
+            return [], 0
+        if exchange.reduction is not None:
+            exchange.reduction.wait()
+        *losses, powers = exchange.sums.tolist()
         if not (math.isfinite(sum(losses)) or self.strategy.skip_nonfinite):
-            rows = comm.gather_vectors(self._losses)  # to name the rank
-            for step, shares in enumerate(rows.T, number + 2 - len(self._losses)):
-                check_finite(shares, f"at step {step} (epoch {epoch + 1})")
-        self._losses.clear()
+            rows = comm.gather_vectors(exchange.own)  # to name the rank
+            for step, shares in enumerate(rows.T, exchange.number + 2 - len(losses)):
+                check_finite(shares, f"at step {step} (epoch {exchange.epoch + 1})")
         if math.isfinite(powers):
-            return losses, (math.frexp(powers)[1] - 1) // bits
-        comm.allreduce(highest := np.array([request], np.float64), "max")
+            return losses, (math.frexp(powers)[1] - 1) // comm.size.bit_length()
+        comm.allreduce(highest := np.array([exchange.request], np.float64), "max")
         return losses, int(highest[0])
 
 
