@@ -15,6 +15,7 @@ Top-k               as measured on the started ranks; with ``--network``: select
 few bits            ``exchange.few_bits_cost``'s model without overlap: the better of 4 and 8 bits,
                     and the best of fewer, with the start of those below 2
 gossip              ``2 a + 2 n / b`` on a ring, half of it with one peer
+by nodes            Top-k or gossip with one message per node, after an all-reduce inside each
 parameter server    the server's link, in each direction: ``(P - 1) (a + n / b)`` for P - 1
                     gradients, but no less than a worker's computing and ``2 (a + n / b)``: it
                     sends a gradient, then waits for parameters
@@ -39,13 +40,16 @@ stages              ``(M + S - 1) / M`` times the computing on S stages with M m
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import NamedTuple
 
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
+from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.experiments._link_load import ENTRY_BYTES, link_load
 
 __all__ = [
     "Advice",
@@ -63,15 +67,16 @@ HIGH = 0.30  # share of communication above which it is worth changing something
 WORTH_TUNING = 1.1
 DENSITY = 0.01
 _TOP_K = f"Top-k {DENSITY:.0%}"
+_TOP_K_BY_NODES = f"{_TOP_K} by nodes"
 _SERVER = "parameter server"
 _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
+_STEPS[_TOP_K_BY_NODES] = _STEPS[_TOP_K]
 _STEPS[_SERVER] = 1.1  # if it speculates
 ACCUMULATE = 4
 PERIOD = 8  # steps of local SGD between two averages
 _LOSS = 16  # bytes of loss and stop flag, which a rank sends to the others in every step
-# Bytes of a message per entry that is sent: four of the value, an entropy-coded index.
-_ENTRY_BYTES = 4 + 8.1 / 8
+_MAX_GRAPH_RANKS = 1 << 18  # a larger graph takes too long to build
 
 
 @dataclass(frozen=True)
@@ -192,7 +197,7 @@ def advise(work: Workload, machine: Machine) -> Advice:
     found, laid_out = ways(work, machine), layouts(work, machine)
     dense, chosen, layout = found[0], _best(found, machine), _best(laid_out, machine)
     answers = [_fits(work, machine, dense), _share(dense), _data(work, machine)]
-    answers += _tuning(work, machine)
+    answers += _tuning(work, machine) + _links(work, machine)
     if layout.memory > machine.memory:
         chosen, why = layout, "nothing fits; this needs the least memory"
     elif dense.memory > machine.memory:
@@ -230,6 +235,7 @@ def ways(work: Workload, machine: Machine) -> list[Way]:
         *_dense(work, machine, plain),
         *([] if whole else [*_few_bits(work, machine, plain), _sparse(work, machine, plain)]),
         *_drifting(work, machine, plain),
+        *(_by_nodes(work, machine, plain) if machine.shape.has_levels else []),
         _server(work, machine, plain.memory),
     ]
 
@@ -349,8 +355,9 @@ def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:
     p, entries = machine.ranks, max(1, round(DENSITY * work.parameters))
     if machine.sparse_seconds is None:
         latency = machine.message(0)
-        each = machine.message(entries * _ENTRY_BYTES) - latency
-        talk = 2 * math.ceil(math.log2(p)) * latency + (p - 1) * each
+        each = machine.message(entries * ENTRY_BYTES) - latency
+        peers = machine.shape.nodes if machine.shape.has_levels else p  # a link carries each once
+        talk = 2 * math.ceil(math.log2(peers)) * latency + (peers - 1) * each
     else:
         talk = max(0.0, machine.sparse_seconds - work.select_seconds)
     busy = _Plain(plain.seconds + work.select_seconds, plain.losses, work.memory(p, extra=1))
@@ -374,13 +381,43 @@ def _drifting(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     )
     peers = min(2, machine.ranks - 1)
     on_a_ring = "; with tuned Adam, 1.02 times the steps on 4 ranks and 1.45 on 16"
-    kinds = (("one peer", "one-peer-exponential", 1), ("ring", "ring", peers))
-    for name, topology, messages in kinds:
+    # Only the two ends of a node's part of the ring use its link.
+    ends = machine.of(machine.shape.nodes, 1) if machine.shape.has_levels else machine
+    kinds = (
+        ("one peer", "one-peer-exponential", machine.message(n)),
+        ("ring", "ring", peers * ends.message(n)),
+    )
+    for name, topology, talk in kinds:
         yield plain.way(
             f"gossip, {name}",
-            messages * machine.message(n),
+            talk,
             f'strategy.name = "gossip"\nstrategy.topology = "{topology}"',
             "parameters agree only in the mean" + (on_a_ring if topology == "ring" else ""),
+            converges=False,
+        )
+
+
+def _by_nodes(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
+    """Predict hierarchical Top-k and gossip, whose work and state the ranks of a node share."""
+    n, nodes, shares = work.gradient_bytes, machine.shape.nodes, machine.shape.node_size
+    in_node = machine.of(1, shares).allreduce(n)
+    links = replace(machine.of(nodes, 1), sparse_seconds=None)
+    if not why_whole(work.parameters, machine.ranks):
+        shared = replace(work, select_seconds=work.select_seconds / shares)
+        way = _sparse(shared, links, plain._replace(losses=plain.losses + in_node))
+        yield way._replace(
+            name=_TOP_K_BY_NODES,
+            memory=plain.memory + n / shares,
+            settings=f"{way.settings}\nexchange.hierarchical = true",
+            remark="selects from the sum of a node, with exchange.hierarchical = true",
+        )
+    for name in ("ring", "mesh"):
+        peers = len(make(name, min(nodes, _MAX_GRAPH_RANKS)).neighbors(0).targets)
+        yield plain.synchronising(PERIOD).way(
+            f"gossip, {name} of nodes",
+            2 * in_node + peers * links.message(n),
+            f'strategy.name = "gossip"\nstrategy.topology = "{name}"\nstrategy.hierarchical = true',
+            f"mixes like a {name} of {nodes} ranks, with strategy.hierarchical = true",
             converges=False,
         )
 
@@ -434,6 +471,15 @@ def _tuning(work: Workload, machine: Machine) -> list[str]:
     if gain < WORTH_TUNING:
         return []
     return [f"paropt tune-comm would choose an all-reduce {gain:.1f} times as fast: {name}"]
+
+
+def _links(work: Workload, machine: Machine) -> list[str]:
+    """Say what `hierarchical` saves, for ranks that fill one node after the other."""
+    shape = machine.shape
+    if not shape.has_levels or shape.ranks > _MAX_GRAPH_RANKS:
+        return []
+    ends = [node * shape.ranks // shape.nodes for node in range(shape.nodes + 1)]
+    return [link_load([range(*pair) for pair in pairwise(ends)], DENSITY, work.itemsize)]
 
 
 def written_size(nbytes: float) -> str:

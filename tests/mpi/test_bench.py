@@ -3,7 +3,7 @@
 import fake_gpu
 import pytest
 
-from paropt_hpc.comm import world
+from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
 from paropt_hpc.experiments.bench.collectives import Sweeps
@@ -83,6 +83,27 @@ def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):
 def test_the_shown_bandwidth_counts_compressed_bytes(name, least, most):
     own = swept(name)[0][0]
     assert least < 1e9 * own.bus_rate / own.bus_bandwidth < most
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("name", ["gossip", "gossip_4bit"])
+@pytest.mark.parametrize("factor", [1, 0.5])
+def test_gossip_must_mix_and_keep_the_mean(monkeypatch, name, factor):
+    monkeypatch.setattr("paropt_hpc.train.Averager.__call__", lambda _, x, out: x.__imul__(factor))
+    with pytest.raises(ParoptError, match="the result is wrong"):
+        swept(name)
+
+
+@pytest.mark.mpi(min_size=3)
+def test_on_nodes_of_several_ranks_gossip_is_also_timed_between_nodes():
+    from mpi4py import MPI
+
+    with Communicator(MPI.COMM_WORLD, node_size=2) as comm:
+        measured = run_bench(comm, 1e-9, ["gossip", "gossip_4bit"], (2, 20_000), kernels=False)
+    by_nodes, by_ranks, _ = measured.rows[-3:]
+    assert (by_nodes.candidate, by_ranks.candidate) == ("hierarchical", "Averager")
+    assert 0 < by_nodes.sent_bytes < by_ranks.sent_bytes
+    assert any("strategy.hierarchical = true" in note for note in measured.notes)
 
 
 @pytest.mark.mpi(min_size=2)

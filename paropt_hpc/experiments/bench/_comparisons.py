@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,7 @@ class Comparison(NamedTuple):
     collectives_per_call: int = 1
     baseline_bytes: float | None = None  # what the baseline sends, if we compress
     is_exact: bool = True
+    mixing: tuple[str, ...] = ()  # those of ours that gossip with other weights than the baseline
 
 
 def plain_calls(
@@ -110,7 +111,7 @@ def _ring_hops(comm: Communicator, x: Vector) -> list[tuple[int, int, Vector]]:
     ]
 
 
-def _gossip(comm: Communicator, x: Vector) -> Comparison:
+def _neighbor_mean(comm: Communicator, x: Vector) -> Comparison:
     from mpi4py import MPI
 
     hops = _ring_hops(comm, x)
@@ -127,22 +128,37 @@ def _gossip(comm: Communicator, x: Vector) -> Comparison:
     return Comparison({"neighbor_exchange": ours}, theirs, (x,), len(hops))
 
 
+def _averagers(comm: Communicator, x: Vector, bits: int | None) -> dict[str, Call]:
+    """Return the default gossip on a ring, after that between nodes if they have several ranks."""
+    kinds = ({"hierarchical": True} if comm.shape.has_levels else {}) | {"Averager": False}
+    return {
+        name: partial(Averager(comm, topology="ring", bits=bits, hierarchical=by_nodes), x, out=x)
+        for name, by_nodes in kinds.items()
+    }
+
+
+def _gossip(comm: Communicator, x: Vector) -> Comparison:
+    plain, ours = _neighbor_mean(comm, x), _averagers(comm, x, None)
+    return plain._replace(ours={**plain.ours, **ours}, mixing=tuple(ours))
+
+
 def _quantized_mean(comm: Communicator, x: Vector) -> Comparison:
     dense, weight = _allreduce(comm, x), np.float32(1 / comm.size)
     mean = dense._replace(baseline=lambda: (dense.baseline(), np.multiply(x, weight, x)))
-    return _quantized(mean, comm)
+    ours, whole = (partial(Averager(comm, bits=bits), x, out=x) for bits in (4, None))
+    return _quantized(mean, {"Averager": ours}, whole)
 
 
 def _quantized_gossip(comm: Communicator, x: Vector) -> Comparison:
-    return _quantized(_gossip(comm, x), comm, topology="ring", mixing_momentum=0)
+    dense = _gossip(comm, x)
+    return _quantized(dense, _averagers(comm, x, 4), dense.ours["Averager"])
 
 
-def _quantized(dense: Comparison, comm: Communicator, **options: Any) -> Comparison:
+def _quantized(dense: Comparison, ours: Mapping[str, Call], whole: Call) -> Comparison:
     """Put an `Averager` with 4 bits beside the baseline of an uncompressed collective."""
     (x,) = dense.buffers
-    ours, whole = (partial(Averager(comm, bits=bits, **options), x, out=x) for bits in (4, None))
     return dense._replace(
-        ours={"Averager": ours},
+        ours=ours,
         settings={"bits=None": whole},
         baseline_bytes=dense.bus_share * x.nbytes,
         is_exact=False,

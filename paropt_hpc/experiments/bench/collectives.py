@@ -59,8 +59,8 @@ class Sweeps(Placement):
         )
         for row in rows.values():
             row.bus_bandwidth = calls.bus_share * row.bytes / row.median_s
-            if calls.baseline_bytes is not None:
-                row.sent_bytes = calls.baseline_bytes if row.baseline else sent
+            if calls.baseline_bytes is not None or row.candidate == "hierarchical":
+                row.sent_bytes = calls.baseline_bytes if row.baseline else sent[row.candidate]
         limit = _advice.MARGIN * rows[label].median_s
         # The baseline works on the host, so it cannot replace a call on a GPU.
         if not self._gpu and (slow := [row for row in rows.values() if row.median_s > limit]):
@@ -68,17 +68,24 @@ class Sweeps(Placement):
 
     def _check(
         self, case: str, calls: Comparison, own: Vector, rewrite: Callable[[float], None]
-    ) -> float:
+    ) -> dict[str, float]:
         """Raise unless we agree with the baseline; return the most bytes that a rank has sent."""
         rewrite(1)
         expected = _result(calls.baseline(), calls.buffers)
-        for call in calls.ours.values():
+        most = {}
+        for name, call in calls.ours.items():
             if not calls.is_exact:  # the first message of gossip is not quantized
                 rewrite(0.5)
                 call()
             rewrite(1)
+            start = self._spread(own) if name in calls.mixing else None
             before, returned = self._comm.traffic.bytes_sent, call()
             sent = self._comm.traffic.bytes_sent - before
+            most[name] = float(self._comm.gather_scalars(sent).max())
+            if start is not None:  # any gossip keeps the mean, and brings the ranks closer to it
+                mean, squares = self._spread(own)
+                self._expect(case, abs(mean - start[0]).max() <= 1e-4 and squares < 0.9 * start[1])
+                continue
             error = _result(returned, (self._on_host(own), *calls.buffers[1:]))
             self._expect(case, error.shape == expected.shape)
             np.abs(np.subtract(error, expected, error), error)
@@ -86,7 +93,12 @@ class Sweeps(Placement):
                 self._expect(case, error.max(initial=0) <= 1e-5 * self._comm.size)
             else:
                 self._expect(case, error.mean() <= _QUANTIZATION_ERROR * abs(expected).mean())
-        return float(self._comm.gather_scalars(sent).max())
+        return most
+
+    def _spread(self, own: Vector) -> tuple[Vector, float]:
+        """Return the mean over the ranks, and the sum of their squared distances from it."""
+        self._comm.allreduce(mean := own.copy(), "mean")
+        return mean, float(self._comm.gather_scalars(float(np.linalg.norm(own - mean)) ** 2).sum())
 
     def _looped(self, calls: Comparison) -> Comparison:
         """Let each call time a loop, and return the seconds of one collective."""

@@ -12,11 +12,13 @@ from pathlib import Path
 
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import local_device
+from paropt_hpc.experiments._link_load import link_load
 from paropt_hpc.experiments.bench._advice import Loss
 from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
-from paropt_hpc.experiments.bench.cases import Cases, using_threads
+from paropt_hpc.experiments.bench.cases import DENSITY, Cases, using_threads
 from paropt_hpc.experiments.bench.collectives import Sweeps
 from paropt_hpc.experiments.bench.machine import machine
 from paropt_hpc.experiments.bench.timing import Row, Timer
@@ -174,6 +176,8 @@ def _notes(comm: Communicator, *, kernels: bool) -> list[str]:
     ]
     if comm.size == 1:
         notes.append("All-reduce needs several ranks: mpiexec -n 2 paropt bench.")
+    if comm.shape.has_levels:
+        notes.append(f"Calculated {link_load(nodes_of(comm), DENSITY)}.")
     cores = os.cpu_count() or 1
     if os.getloadavg()[0] > cores + 1:
         notes.append("The node is busy, so the times say little; measure on a quiet one.")

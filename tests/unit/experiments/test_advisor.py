@@ -43,6 +43,24 @@ def test_few_bits_take_the_time_of_one_message_per_node(name):
     assert eight == pytest.approx(one, rel=0.05)
 
 
+@pytest.mark.parametrize(
+    ("name", "by_nodes", "gain"),
+    [("Top-k 1%", "Top-k 1% by nodes", 8), ("gossip, ring", "gossip, ring of nodes", 1)],
+)
+def test_by_nodes_a_link_carries_the_messages_of_one_rank(name, by_nodes, gain):
+    single, full = (ways(WORK, machine(1e5).of(4, each)) for each in (1, 8))
+    seconds = named(full, by_nodes).seconds
+    assert seconds == pytest.approx(named(single, name).seconds, rel=0.05)
+    assert named(full, name).seconds == pytest.approx(gain * seconds, rel=0.05)
+    assert "hierarchical = true" in named(full, by_nodes).settings
+    assert not any("hierarchical" in way.settings for way in single)
+
+
+def test_the_advice_says_what_a_link_carries():
+    answer = advise(WORK, machine(1e8).of(2, 4)).answers[-1]
+    assert "ring 2 and 1, on a mesh 4 and 1, Top-k 1% up to 0.0501 and 0.0125" in answer
+
+
 def test_a_dense_step_is_computing_and_the_ring():
     way = named(ways(WORK, machine(125e6)), "all-reduce")
     ring = 2 * 3 * (1e-5 + 40e6 / (4 * 125e6))
