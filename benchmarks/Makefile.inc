@@ -11,10 +11,11 @@ RIVALS    := --baselines $(BASELINES)/bin/python
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := ring collectives sparse sizes topk codecs search gossip server race
+README_PARTS := ring collectives sparse averager sizes topk codecs search gossip server race
 measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
 measure.collectives  = $(call measure,collectives/bench_collectives,collectives) $(BOTH_MPIS) --mpi $(BASELINES)/intel
 measure.sparse       = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
+measure.averager     = $(call measure,collectives/bench_averager,averager)
 measure.sizes        = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
 measure.topk         = $(call measure,kernels/bench_topk,topk) --repeats 11
 measure.codecs       = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
@@ -26,7 +27,7 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts
+MANUAL_PARTS := quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
 measure.torch         = $(ON_TWO) $(call measure,training/bench_torch,torch) --repeats 11
@@ -37,6 +38,7 @@ measure.search-ranks  = $(call measure,search/bench_search_ranks,search_ranks)
 measure.advice        = $(call measure,cluster/bench_advice,advice)
 measure.link          = $(call measure,slow_links/bench_emulated_link,emulated_link)
 measure.hosts         = $(call measure,slow_links/bench_race_times,race_times) --again --parts hosts
+measure.nodes         = $(call measure,slow_links/bench_nodes,nodes) --again
 
 # One after another, also under make -j. A part that fails does not stop the others.
 measure_parts = failed=; $(foreach part,$(or $(PARTS),$(1)),echo "==== $(part)"; \

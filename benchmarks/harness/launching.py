@@ -8,7 +8,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from harness.network_namespaces import SlowNetwork, check_rights
 __all__ = ["bytes_sent", "launch", "mpiexec", "run_ranks", "seconds", "slowest"]
 
 Link = tuple[float, float]  # bits per second, and seconds of delay
+_YIELDING = {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}
 
 
 def mpiexec() -> Path:
@@ -34,13 +36,22 @@ def run_ranks(
     *,
     per_host: int = 1,
     emulated: bool = False,
+    package: Path | None = None,
 ) -> None:
-    """Run a command as ranks of one thread; an `emulated` link is that of PAROPT_LINK."""
-    folders = [str(Path(__file__).parents[1]), os.environ.get("PYTHONPATH")]
+    """Run a command as ranks of one thread; an `emulated` link is that of PAROPT_LINK.
+
+    `package` is a folder with another installed version, which the ranks then import.
+    """
+    folders = [
+        str(Path(__file__).parents[1]),
+        package and str(package),
+        os.environ.get("PYTHONPATH"),
+    ]
     variables = {"PYTHONPATH": os.pathsep.join(filter(None, folders)), "PYTHONSAFEPATH": "1"}
     variables |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
     if link and not emulated:
         check_rights()
+        variables |= _YIELDING if per_host > len(os.sched_getaffinity(0)) else {}
         with SlowNetwork(ranks // per_host, *link) as network:
             gloo = {"MASTER_ADDR": network.addresses[0], "MASTER_PORT": "29500"}
             gloo["GLOO_SOCKET_IFNAME"] = "eth0"
@@ -50,7 +61,7 @@ def run_ranks(
     if link:
         variables["PAROPT_LINK"] = f"{link[0] / 1e6:g}Mbit,{1e3 * link[1]:g}ms"
     if ranks > len(os.sched_getaffinity(0)):  # a rank that waits must not keep a core busy
-        variables |= {"MPIR_CVAR_POLLS_BEFORE_YIELD": "1", "MPIR_CVAR_ENABLE_HEAVY_YIELD": "1"}
+        variables |= _YIELDING
     subprocess.run([mpiexec(), "-n", str(ranks), *command], env=os.environ | variables, check=True)
 
 
@@ -60,15 +71,19 @@ def launch(
     link: Link | None = None,
     *,
     emulated: bool = False,
+    per_host: int = 1,
+    package: Path | None = None,
+    with_torch: bool = True,
     **arguments: Any,
 ) -> Any:
-    """Call a function on the ranks of a PyTorch group, and return its result on rank 0."""
+    """Call a function on all ranks, by default of a PyTorch group; return its result on rank 0."""
     source = Path(inspect.getfile(function))
     with tempfile.TemporaryDirectory() as folder:
         call = Path(folder, "call.json")
         module = f"{source.parent.name}.{source.stem}"
-        call.write_text(json.dumps([module, function.__name__, arguments]))
-        run_ranks([sys.executable, __file__, str(call)], ranks, link, emulated=emulated)
+        call.write_text(json.dumps([module, function.__name__, arguments, with_torch]))
+        command = [sys.executable, __file__, str(call)]
+        run_ranks(command, ranks, link, per_host=per_host, emulated=emulated, package=package)
         return json.loads(call.with_name("result.json").read_text())
 
 
@@ -95,18 +110,26 @@ def seconds(call: Callable[[], object], *, together: bool = True) -> float:
     return slowest(time.perf_counter() - began)
 
 
-def _serve(call: Path) -> None:
+@contextmanager
+def _torch_group() -> Iterator[None]:
     import torch
     import torch.distributed as dist
 
-    module, name, arguments = json.loads(call.read_text())
     dist.init_process_group("paropt")
     torch.set_num_threads(1)
-    result = getattr(importlib.import_module(module), name)(**arguments)
-    if dist.get_rank() == 0:
-        call.with_name("result.json").write_text(json.dumps(result))
+    yield
     dist.barrier()
     dist.destroy_process_group()
+
+
+def _serve(call: Path) -> None:
+    module, name, arguments, with_torch = json.loads(call.read_text())
+    with _torch_group() if with_torch else nullcontext():
+        result = getattr(importlib.import_module(module), name)(**arguments)
+        from mpi4py import MPI
+
+        if MPI.COMM_WORLD.rank == 0:
+            call.with_name("result.json").write_text(json.dumps(result))
 
 
 if __name__ == "__main__":

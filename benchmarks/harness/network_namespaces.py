@@ -37,13 +37,13 @@ class SlowNetwork:
     """A switch with `hosts` hosts, each on a link of `rate` bits per second in either direction.
 
     A context manager: on exit it removes the hosts and kills all processes in them, also after
-    Ctrl-C or SIGTERM. Packets from and to the first host take `delay` seconds longer.
+    Ctrl-C or SIGTERM. Packets between any two hosts take `delay` seconds longer.
     """
 
     def __init__(self, hosts: int, rate: float, delay: float = 0.0) -> None:
         self.addresses = [f"{_NETWORK}.{host + 1}" for host in range(hosts)]
         self._rate, self._delay = rate, delay
-        self._filter: subprocess.Popen[bytes] | None = None
+        self._filters: list[subprocess.Popen[bytes]] = []
         self._prefix = f"paropt-{os.getpid()}-"
         self._names = [f"{self._prefix}{address}" for address in self.addresses]
         self._switch = f"{self._prefix}switch"
@@ -68,10 +68,16 @@ class SlowNetwork:
         self._remove()
 
     def mpiexec(
-        self, mpiexec: Path, ranks_per_host: int, command: Sequence[str], variables: dict[str, str]
+        self,
+        mpiexec: Path,
+        ranks_per_host: int | Sequence[int],
+        command: Sequence[str],
+        variables: dict[str, str],
     ) -> None:
         """Run a command by mpiexec on all hosts; ranks fill one host after the other."""
-        hosts = ",".join(f"{address}:{ranks_per_host}" for address in self.addresses)
+        if isinstance(ranks_per_host, int):
+            ranks_per_host = [ranks_per_host] * len(self.addresses)
+        hosts = ",".join(map("{}:{}".format, self.addresses, ranks_per_host))
         agent = str(self._launcher())
         if mpiexec.with_name("ompi_info").exists():
             launch = ["--prtemca", "plm_ssh_agent", agent]
@@ -85,7 +91,7 @@ class SlowNetwork:
             network = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "eth0"}
         # The hosts share the cores of this machine.
         network |= {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
-        launch += ["-n", str(ranks_per_host * len(self.addresses))]
+        launch += ["-n", str(sum(ranks_per_host))]
         subprocess.run(
             ["ip", "netns", "exec", self._names[0], mpiexec, *launch, *command],
             env=os.environ | network | variables,
@@ -109,25 +115,28 @@ class SlowNetwork:
             _ip("-n", name, "route", "replace", f"{_NETWORK}.0/24", "dev", "eth0", *_CUBIC)
             _shape(name, "eth0", self._rate)
             _shape(self._switch, port, self._rate)
-        if self._delay:
-            self._delay_port("port0")
+        if self._delay and len(self._names) == 2:
+            self._delay_port("port0", self._delay)
+        elif self._delay:  # a packet passes two ports
+            for host in range(len(self._names)):
+                self._delay_port(f"port{host}", self._delay / 2)
 
-    def _delay_port(self, port: str) -> None:
+    def _delay_port(self, port: str, delay: float) -> None:
         """Lead a port through VDE's filter between two taps, since not every kernel has netem."""
         if not (shutil.which("vde_switch") and shutil.which("wirefilter")):
             sys.exit("a delay needs VDE: apt-get install vde-switch vde-wirefilter")
-        _ip("-n", self._switch, "link", "add", "before", "up", "type", "bridge")
-        _ip("-n", self._switch, "link", "set", port, "master", "before")
-        for tap, bridge in (("near", "before"), ("far", "switch")):
+        before, near, far = (f"{port}-{name}" for name in ("before", "near", "far"))
+        _ip("-n", self._switch, "link", "add", before, "up", "type", "bridge")
+        _ip("-n", self._switch, "link", "set", port, "master", before)
+        for tap, bridge in ((near, before), (far, "switch")):
             _ip("-n", self._switch, "tuntap", "add", tap, "mode", "tap")
             _ip("-n", self._switch, "link", "set", tap, "master", bridge, "up")
-        inside, hub = ["ip", "netns", "exec", self._switch], f"{self._folder.name}/hub"
-        _run(*inside, "vde_switch", "--daemon", "--hub", "--tap", "near", "--sock", hub)
+        inside, hub = ["ip", "netns", "exec", self._switch], f"{self._folder.name}/{port}"
+        _run(*inside, "vde_switch", "--daemon", "--hub", "--tap", near, "--sock", hub)
         # It ends when its input does.
-        self._filter = subprocess.Popen(
-            [*inside, "wirefilter", "-v", f"{hub}:tap://far", "-d", f"{1000 * self._delay:g}"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.DEVNULL,
+        command = [*inside, "wirefilter", "-v", f"{hub}:tap://{far}", "-d", f"{1000 * delay:g}"]
+        self._filters.append(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
         )
 
     def _launcher(self) -> Path:
@@ -154,8 +163,8 @@ class SlowNetwork:
                 _kill(int(process))
             # This also deletes its interfaces and the other ends of their pairs.
             subprocess.run(["ip", "netns", "delete", name], stderr=subprocess.DEVNULL, check=False)
-        if self._filter is not None:
-            self._filter.communicate()
+        for running in self._filters:
+            running.communicate()
         self._folder.cleanup()
         if self._handler is not None:
             signal.signal(signal.SIGTERM, self._handler)  # type: ignore[arg-type]

@@ -5,7 +5,15 @@ from typing import NamedTuple
 
 from harness.layout import table
 from harness.results import Result, read
-from pages import collectives, gossip, microbenchmarks, performance, server, sparse_allreduce
+from pages import (
+    averager,
+    collectives,
+    gossip,
+    microbenchmarks,
+    performance,
+    server,
+    sparse_allreduce,
+)
 
 
 class Row(NamedTuple):
@@ -30,6 +38,8 @@ def of_collectives() -> Iterator[Row]:
     yield Row("Sparse all-reduce, 1%", "`Allgather` and NumPy", sums, [sparse, sweep])
     steps = sparse_allreduce.speedups("dense", "step")
     yield Row("Whole Top-k step", "dense `Allreduce`", steps, [sparse])
+    mixed = averager.speedups(case="gossip")
+    yield Row("`Averager`'s gossip step", "`Sendrecv` and NumPy", mixed, [read("averager")])
 
 
 def of_kernels() -> Iterator[Row]:

@@ -35,19 +35,20 @@ def before_tuning(task: str, graph: str, ranks: int, overlap: bool) -> list[Resu
     return [run for run in runs if task == "gpt" and run["seed"] < methods.SEEDS]
 
 
+def steps_cell(runs: list[Result], task: str = "gpt") -> str:
+    """Return the steps over DDP's, and in parentheses those of the worst seed."""
+    if not runs:
+        return ""
+    point = over_ddp(runs, task)
+    return f"{point.steps:.2f} ({point.spread[1]:.2f})"
+
+
 def steps_row(run: Result) -> tuple[str, ...]:
     """Return the row of a run's case."""
-
-    def cell(runs: list[Result]) -> str:
-        if not runs:
-            return ""
-        point = over_ddp(runs, run["task"])
-        return f"{point.steps:.2f} ({point.spread[1]:.2f})"
-
     case = {key: run[key] for key in ("task", "graph", "ranks", "overlap")}
     plain, momentum = (runs_of("gossip_steps", **case, rule=rule) for rule in ("plain", "momentum"))
     graph = f"{run['graph']} of {run['ranks']}" + ", overlap" * run["overlap"]
-    cells = cell(before_tuning(**case)), cell(plain), cell(momentum)
+    cells = (steps_cell(runs, run["task"]) for runs in (before_tuning(**case), plain, momentum))
     return TASKS[run["task"]], graph, f"{run['lr']:g}", *cells
 
 
@@ -57,6 +58,18 @@ def steps_table() -> str:
     cases.sort(key=lambda run: ([*TASKS].index(run["task"]), run["overlap"], run["ranks"]))
     heads = "task", "topology", "learning rate", "short warm-up", "plain", "mixing momentum"
     return table(heads, list(map(steps_row, cases)))
+
+
+def lstm_text() -> str:
+    """Return what overlap costs on the LSTM."""
+    cases = [runs_of("gossip_steps", task="lstm", ranks=4, overlap=one) for one in (True, False)]
+    if not all(cases):
+        return ""
+    late, plain = (over_ddp(runs, "lstm").steps for runs in cases)
+    return wrapped(
+        "Compare the loss with and without overlap. A small LSTM with SGD at a high rate needs "
+        f"about {late:.1f} times the steps of all-reduce with it, and {plain:.1f} times without."
+    )
 
 
 def measured(ranks: int) -> dict[str, tuple[float, float, float]]:
@@ -88,4 +101,4 @@ def texts() -> dict[str, str]:
         "gossip": wrapped(text),
         "gossip table": table(heads, rows),
         "gossip steps table": steps_table(),
-    }
+    } | ({"gossip on an lstm": lstm} if (lstm := lstm_text()) else {})

@@ -28,7 +28,8 @@ def texts() -> dict[str, str]:
     ring, gossip, sparse = (span(by_size(name).values(), ".2f") for name in names)
     swept = (
         f"On {hardware(sizes)} with {sizes['mpi']}, the speedup over mpi4py is {ring} for the ring "
-        f"and {gossip} for gossip. For the sparse sum, here with its encoding, it is {sparse}."
+        f"and {gossip} for `neighbor_exchange`. For the sparse sum, here with its encoding, it "
+        f"is {sparse}."
     )
     threads = (
         f"Each kernel works on 30 million floats, on {hardware(read('threads'))}. The first two "

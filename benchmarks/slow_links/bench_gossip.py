@@ -5,8 +5,8 @@
 losses: it trains the GPT of bench_methods.py on a ring of 4 and a mesh of 16 ranks, at the learning
 rates that were best for plain gossip there. times: as in bench_uneven.py, ranks sleep until a
 gradient has taken 60 ms, here on an emulated link of 100 Mbit/s and 50 ms. The methods take turns,
-in a loop of the user's own; gossip is also timed with the exchange of losses of ``paropt train``.
-Gossip in 4 bits is timed with mixing momentum, whose losses are those of bench_gossip_steps.py.
+in a loop of the user's own. Gossip in 4 bits is that of `Averager`, and is also timed in the loop
+of ``paropt train``. Both have mixing momentum, whose losses are those of bench_gossip_steps.py.
 """
 
 import sys
@@ -26,17 +26,16 @@ from slow_links.bench_methods import trained
 from slow_links.bench_uneven import GRADIENT_S, everybody
 from slow_links.curves import best_rate
 from slow_links.language_model import GPT, Text
+from slow_links.loops import in_engine, in_own_loop
 from slow_links.methods import SIZES
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.torch import PeriodicSync
 from paropt_hpc.train import SGD
-from paropt_hpc.train.step import LOSS_SYNC_INTERVAL
-from paropt_hpc.train.strategies._mixing_weights import default_momentum
 
 PLAIN = {4: "gossip on a ring", 16: "gossip on a mesh"}
-LINK, TURNS, STEPS = (1e8, 0.05), 3, 2 * LOSS_SYNC_INTERVAL
+LINK, TURNS, STEPS = (1e8, 0.05), 3, 16
 IN_ENGINE = ", in paropt train"
 
 
@@ -50,9 +49,7 @@ def stepper(method: str, comm: Communicator) -> Callable[[], object]:
         sync = PeriodicSync(model, optimizer := torch.optim.SGD(model.parameters()))
         return lambda: (optimizer.step(), sync.step())
     params, noise = torch.randn(2, sum(map(torch.numel, model.parameters()))).numpy()
-    strategy = engine.strategy_of(method.removesuffix(IN_ENGINE), comm, SGD(1e-3), SIZES["steps"])
-    if engine.OVERLAPPED in method:
-        strategy.mixing_momentum = default_momentum(strategy.topology, 4, overlap=True)
+    strategy = engine.strategy_of(method, comm, SGD(1e-3), SIZES["steps"])
     strategy.start(params)
     return lambda: strategy.step(params, noise.copy())
 
@@ -61,10 +58,8 @@ def time_steps() -> Result:
     """Return the seconds of a step of each method: the median of some turns."""
 
     def loop(method: str, count: int) -> None:
-        for number in range(1, count + 1):
+        for _ in range(count):
             sleep_until(time.perf_counter() + GRADIENT_S)
-            if method.endswith(IN_ENGINE) and number % LOSS_SYNC_INTERVAL == 0:
-                comm.gather_scalars(0.0)
             steps[method]()
 
     def timed(method: str) -> float:
@@ -73,10 +68,14 @@ def time_steps() -> Result:
 
     with everybody() as comm:
         ours = PLAIN[comm.size] + engine.OVERLAPPED
-        names = "PeriodicSync", "4 bits", PLAIN[comm.size], ours, ours + IN_ENGINE
+        names = "PeriodicSync", "4 bits", PLAIN[comm.size]
         steps = {name: stepper(name, comm) for name in names}
-        turns = [{name: timed(name) for name in names} for _ in range(TURNS)]
-    return {"step_s": {name: median(turn[name] for turn in turns) for name in names}}
+        options = {"topology": engine.GRAPHS[PLAIN[comm.size]], "bits": 4, "overlap": True}
+        loops = {name: partial(timed, name) for name in names}
+        loops[ours] = partial(in_own_loop, comm, **options)
+        loops[ours + IN_ENGINE] = partial(in_engine, comm, strategy={"name": "gossip", **options})
+        turns = [{name: one() for name, one in loops.items()} for _ in range(TURNS)]
+    return {"step_s": {name: median(turn[name] for turn in turns) for name in loops}}
 
 
 def main() -> None:

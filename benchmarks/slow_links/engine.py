@@ -9,7 +9,7 @@ from slow_links.flat_model import CLIP_NORM, FlatModel, adamw
 from slow_links.language_model import GPT, Text
 from slow_links.methods import WARMUP
 
-from paropt_hpc.comm import Communicator, topology
+from paropt_hpc.comm import Communicator, Request, topology
 from paropt_hpc.comm.network.emulated_link import sleep_until
 from paropt_hpc.exchange import FewBits
 from paropt_hpc.train.optimizers import Optimizer
@@ -62,7 +62,7 @@ def run(
     strategy: Strategy, params: np.ndarray, steps: int, gradient: Gradient, pace: Pace
 ) -> float:
     """Take the steps as the engine does, and return their seconds; collective."""
-    comm = strategy.comm
+    comm, losses = strategy.comm, Request()
     strategy.start(params)
     comm.barrier()
     comm.traffic.reset()
@@ -75,7 +75,9 @@ def run(
         sleep_until(due)
         strategy.step(params, computed)
         if isinstance(strategy, Gossip) and number % LOSS_SYNC_INTERVAL == 0:
-            comm.gather_scalars(0.0)
+            losses.wait()
+            losses = comm.iallreduce(np.zeros(LOSS_SYNC_INTERVAL))
+    losses.wait()
     strategy.finish(params)
     return time.perf_counter() - began
 

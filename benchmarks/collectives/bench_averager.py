@@ -1,0 +1,116 @@
+"""The steps of `Averager` on two ranks, on one node and on two hosts at 10 Gbit/s; needs root.
+
+    sudo python benchmarks/collectives/bench_averager.py --json FILE [--other FOLDER]
+
+Its default gossip takes turns with Sendrecv and NumPy, and each method on 16 arrays with the same
+on one flat array. With --other, jobs that time 4-bit gossip alternate between the two versions.
+"""
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+sys.path.insert(0, str(Path(__file__).parents[1]))
+
+import numpy as np
+from harness.launching import launch, slowest
+from harness.results import Result, options_parser, write
+
+from paropt_hpc import Averager
+from paropt_hpc.comm import Communicator, world
+from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
+from paropt_hpc.experiments.bench.timing import Timer, in_a_row
+
+PLACES = {"one node": None, "two hosts": (1e10, 0.0)}
+METHODS = {
+    "dense": {},
+    "4 bits": {"bits": 4},
+    "Top-k": {"density": 0.01},
+    "gossip": {"topology": "ring"},
+}
+ARRAYS, MAX_TURNS, JOBS = 16, 2000, 3
+
+Step = tuple[Callable[[], object], list[np.ndarray]]  # a call, and the arrays that it overwrites
+
+
+def averaging(comm: Communicator, n: int, pieces: int = 1, **options: object) -> Step:
+    """Return a step in place, on arrays that are allocated one by one."""
+    arrays = [np.zeros(n // pieces, np.float32) for _ in range(pieces)]
+    given = arrays if pieces > 1 else arrays[0]
+    return partial(Averager(comm, **options), given, out=given), arrays
+
+
+def in_turns(comm: Communicator, n: int, seconds: float, **steps: Step) -> Result:
+    """Return the median seconds of each step, which gets new values in every call."""
+    rng = np.random.default_rng(comm.rank)
+    noise = rng.standard_normal(2 * n, np.float32)
+
+    def timed(call: Callable[[], object], arrays: list[np.ndarray]) -> object:
+        for at, array in enumerate(arrays):
+            array[:] = noise[at * array.size + rng.integers(n) :][: array.size]
+        comm.barrier()
+        return in_a_row(call, 1)()
+
+    timer = Timer("", MAX_TURNS, slowest=slowest, budget_s=seconds)
+    calls = {name: partial(timed, *step) for name, step in steps.items()}
+    for call in 2 * [*calls.values()]:  # the first steps allocate
+        call()
+    return {name: median(each) for name, each in timer.measure(calls, lambda: None).items()}
+
+
+def time_pairs(lengths: list[int], seconds: float) -> list[Result]:
+    """Time gossip beside mpi4py, and many arrays beside one."""
+    rows = []
+    with world() as comm:
+        for n in lengths:
+            pair, x = partial(in_turns, comm, n, seconds), np.zeros(n, np.float32)
+            by_hand = COLLECTIVES["gossip"].prepare(comm, x).baseline, [x]
+            times = pair(own_s=averaging(comm, n, topology="ring"), baseline_s=by_hand)
+            rows.append({"case": "gossip", "baseline": "Sendrecv and NumPy", "entries": n, **times})
+            for name, options in METHODS.items():
+                make, case = partial(averaging, comm, n, **options), f"{name}, {ARRAYS} arrays"
+                times = pair(own_s=make(ARRAYS), baseline_s=make(1))
+                rows.append({"case": case, "baseline": "one array", "entries": n, **times})
+    return rows
+
+
+def time_4_bits(lengths: list[int], seconds: float) -> list[float]:
+    """Return the seconds of quantized gossip at each length."""
+    with world() as comm:
+        make = partial(averaging, comm, topology="ring", bits=4)
+        return [in_turns(comm, n, seconds, own=make(n))["own"] for n in lengths]
+
+
+def main() -> None:
+    """Time all cases in each place."""
+    parser = options_parser(__doc__)
+    parser.add_argument("--places", nargs="+", choices=PLACES, default=list(PLACES))
+    parser.add_argument("--lengths", type=int, nargs="+", default=[10**n for n in range(4, 8)])
+    parser.add_argument("--seconds", type=float, default=0.8, help="of each case")
+    parser.add_argument("--other", type=Path, help="the PYTHONPATH of another installed version")
+    parser.add_argument("--other-name", default="the other version", help="for the table")
+    options, rows = parser.parse_args(), []
+    if options.other and not (options.other / "paropt_hpc").is_dir():
+        parser.error(f"--other must be a folder with paropt_hpc, got {options.other}")
+    for place in options.places:
+        job = partial(
+            launch, ranks=2, link=PLACES[place], with_torch=False, lengths=options.lengths
+        )
+        found = job(time_pairs, seconds=options.seconds)
+        if options.other:
+            quantized = partial(job, time_4_bits, seconds=options.seconds / JOBS)
+            turns = [[quantized(package=one) for one in (None, options.other)] for _ in range(JOBS)]
+            for n, own, other in zip(options.lengths, *np.median(turns, axis=0), strict=True):
+                case = {"case": "4-bit gossip", "baseline": options.other_name, "entries": n}
+                found.append(case | {"own_s": own, "baseline_s": other})
+        for row in found:
+            rows.append(row | {"place": place})
+            text = "{place}, {entries:,} entries, {case}: {0:.2f} times as fast as {baseline}"
+            print(text.format(row["baseline_s"] / row["own_s"], **rows[-1]))
+    write(options.json, {"rows": rows}, 2)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,31 @@
+"""The speed of `Averager`'s gossip, and of its steps on lists of arrays."""
+
+from harness.layout import hardware, table, wrapped
+from harness.results import read
+
+
+def speedups(**case: object) -> list[float]:
+    """Return those of the rows with these values."""
+    rows = (row for row in read("averager")["rows"] if case.items() <= row.items())
+    return [row["baseline_s"] / row["own_s"] for row in rows]
+
+
+def texts() -> dict[str, str]:
+    """Return the table, and what it was measured on."""
+
+    def cell(case: str, n: int) -> str:
+        return "; ".join(f"{one:.2f}" for one in speedups(case=case, entries=n))
+
+    result = read("averager")
+    lengths = sorted({row["entries"] for row in result["rows"]})
+    cases = {row["case"]: row["baseline"] for row in result["rows"]}
+    places = " and on ".join(dict.fromkeys(row["place"] for row in result["rows"]))
+    rows = [(case, other, *(cell(case, n) for n in lengths)) for case, other in cases.items()]
+    return {
+        "averager": wrapped(
+            f"Each cell gives the speedup of a step in place, on {places}, by the number of "
+            f"entries. Two ranks run on {hardware(result)}; the hosts have 10 Gbit/s. Our gossip "
+            "has its default mixing momentum, while NumPy only takes a mean."
+        ),
+        "averager table": table(("step", "baseline", *(f"{n:,}" for n in lengths)), rows),
+    }
