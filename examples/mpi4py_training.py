@@ -1,6 +1,6 @@
 """A network trained by mpi4py and NumPy; the marked lines compress its all-reduce.
 
-mpiexec -n 2 python -m mpi4py examples/mpi4py_training.py [BITS]
+mpiexec -n 2 python -m mpi4py examples/mpi4py_training.py [BITS | topk]
 """
 
 import sys
@@ -11,13 +11,16 @@ from sklearn.datasets import load_digits
 
 from paropt_hpc import Averager  # new
 
-comm, bits = MPI.COMM_WORLD, float(sys.argv[1]) if sys.argv[1:] else 4
+comm, method = MPI.COMM_WORLD, sys.argv[1] if sys.argv[1:] else "4"
 pixels, labels = load_digits(return_X_y=True)
 x, rng = pixels / 16, np.random.default_rng(comm.rank)
 train = np.flatnonzero(np.arange(len(x)) % 5)[comm.rank :: comm.size]  # every fifth is for tests
 w1, w2 = weights = comm.bcast([rng.normal(0, 0.1, shape) for shape in ((64, 256), (256, 10))])
 
-average = Averager(comm, bits=bits)  # new
+if method == "topk":  # of the sum of each node; a single node gets the exact mean
+    average = Averager(comm, density=0.05, hierarchical=True)  # new
+else:
+    average = Averager(comm, bits=float(method))  # new
 for batch in rng.choice(train, (600, 32)):
     hidden = np.maximum(x[batch] @ w1, 0)
     odds = np.exp(hidden @ w2)

@@ -35,6 +35,8 @@ def examples() -> dict[str, str]:
         _example(
             "gossip",
             "run.toml [--set KEY=VALUE ...]",
+            "With several ranks on each node, let nodes gossip, which sends less and mixes faster:",
+            "  --set strategy.hierarchical=true",
             "On a slow link, send quantized differences that travel during the next step:",
             "  --set strategy.bits=4 --set strategy.overlap=true",
             "With --set strategy.topology=torus the ranks form a mesh, whatever their number.",
