@@ -109,9 +109,10 @@ class DenseReducer:
             start(np.zeros(1), "sum", "recursive_doubling", None)._wait_in_background()
             arrived, request = time.perf_counter(), start(source, op, algorithm, target)
             request._wait_in_background()
-            sleep_until(
-                link.outgoing.occupy(self._choice.seconds(algorithm, source.nbytes), arrived)
-            )
+            # During the latencies, the link is free for other messages.
+            latencies, total = (self._choice.seconds(algorithm, n) for n in (1, source.nbytes))
+            busy = max(0.0, total - latencies)
+            sleep_until(link.outgoing.occupy(busy, arrived) + total - busy)
             return request
 
         self._paced = self._paced or _Thread()

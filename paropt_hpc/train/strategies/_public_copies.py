@@ -39,7 +39,7 @@ from paropt_hpc.train.strategies._native_step import (
 # the number of NaNs among them. Only these raise: infinities may be a mask or a bound.
 _COUNT_BYTES = 16
 # Steps in which a loop may undo a NaN itself. `paropt train` reports it sooner, with the loss.
-_NAN_STEPS = 10
+_NAN_STEPS = 16
 _MIN_HALF_BYTES = 32 * 1024  # below, further messages cost more than they save
 
 

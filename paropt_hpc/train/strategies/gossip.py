@@ -267,7 +267,7 @@ class Gossip(Mixing):
         SGD is then stable up to a rate of 1.1 / L in place of 2 / L, for the largest curvature L.
         With `bits` or `overlap`, a rank keeps a copy of its own parameters and of each neighbor's.
         Values can then leave the range of the neighbors' values, and so break bounds. A NaN does
-        not spread: the neighbors warn, and raise `DivergenceError` ten steps later or in `finish`.
+        not spread: the neighbors warn, and raise `DivergenceError` 16 steps later or in `finish`.
     mixing_momentum : float
         Nesterov's momentum on the move toward the neighbors [5]_, in [0, 1). It keeps the ranks
         closer, for one more vector and no more traffic. Take 0.9, or 0.8 with `overlap`, or 0.6
