@@ -285,7 +285,7 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
             ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib
 SANITIZED_MPI := $(COLLECTIVES) $(patsubst %,tests/mpi/test_%.py,communicator point_to_point requests failures \
-  mismatch folds layouts sparse_layouts averager gossip_nodes)
+  mismatch folds layouts sparse_layouts random_calls averager averager_lists gossip_native_step gossip_nodes top_k_nodes)
 sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer, UBSan and ThreadSanitizer
 	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
 	  PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \
@@ -295,6 +295,7 @@ sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives und
 	  -k "not reference- and not [reference]" tests/unit/kernels
 	@for check in $(CHECK); do PAROPT_CHECK=$$check $(MPIEXEC) -n 3 $(SANITIZED) $(BIN)/python -m mpi4py $(PYTEST) \
 	  --with-mpi --timeout-method=thread -p no:cacheprovider -m "not slow" $(SANITIZED_MPI) || exit; done
+	@$(BIN)/python $(PYTEST) tests/unit/comm/test_simulated_ranks.py -k "race or frozen"
 
 AARCH64  := aarch64-linux-gnu
 QEMU      = $(shell command -v qemu-aarch64-static || command -v qemu-aarch64)

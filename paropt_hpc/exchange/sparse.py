@@ -67,7 +67,7 @@ class Sparse(Exchange):
 
     _hints = False  # whether `start` says what the setting `hierarchical` would save
 
-    def __init__
+    def __init__(
         self,
         comm: AnyCommunicator,
         compressor: Compressor,

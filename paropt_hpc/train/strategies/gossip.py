@@ -396,6 +396,7 @@ class Gossip(Mixing):
     def _step_without_optimizer(self, params: Array) -> None:
         """Do what `step` does for an `Averager`, whose short steps would notice the rest."""
         self._count_step()
+        self.optimizer.steps += 1
         self._mix_share(params) if self._node is None else self._mix(params)
         self._step, self._regrouped = self._step + 1, False
 
