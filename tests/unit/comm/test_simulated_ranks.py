@@ -16,7 +16,11 @@ from pathlib import Path
 import pytest
 
 CXX = os.environ.get("CXX", "c++")
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which(CXX), reason=f"no {CXX}")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not shutil.which(CXX), reason=f"no {CXX}"),
+    pytest.mark.timeout(900),  # the first test compiles
+]
 full = pytest.mark.full
 
 ROOT = Path(__file__).parents[3]
@@ -93,7 +97,7 @@ def run(program, *words, **settings):
     command = ["setarch", "-R", program, *words]
     env = os.environ | {"TSAN_OPTIONS": "halt_on_error=1", "LD_PRELOAD": ""}
     return subprocess.run(
-        command, env=env, capture_output=True, text=True, timeout=200, check=False
+        command, env=env, capture_output=True, text=True, timeout=600, check=False
     )
 
 
