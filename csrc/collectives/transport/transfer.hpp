@@ -95,7 +95,7 @@ class Transfer {
 
   int count_of(MPI_Datatype type) const { return type == MPI_BYTE ? static_cast<int>(bytes_) : 1; }
 
-  void accept(const MPI_Status& status) {
+  void accept(MPI_Status& status) {
     int count = 0;
     MPI_CHECK(MPI_Get_count(&status, MPI_BYTE, &count));
     MPI_Count bytes = count;
