@@ -172,7 +172,7 @@ PyMethodDef entry_table[] = {
     entry<&CollectiveCall::gather, 3>("gather", "(buffer, out, root)"),
     entry<&CollectiveCall::scatter, 3>("scatter", "(buffer, out, root)"),
     entry<&CollectiveCall::barrier, 0>("barrier", "()"),
-    entry<&CollectiveCall::in_node, 3>("in_node", "(vector, shares, reduces)"),
+    entry<&CollectiveCall::in_node, 4>("in_node", "(arrays, shares, own, reduces)"),
     entry<&CollectiveCall::sparse_allreduce, 9>(
         "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
     entry<&GossipCall::step, 5>("gossip", "(plan, params, velocity, step, pending)"),
@@ -224,7 +224,7 @@ std::size_t memory(const Endpoint& endpoint) {
 
 void set_timeout(Endpoint& endpoint, double seconds, bool in_background) {
   endpoint.lane->waiting().timeout = endpoint.for_requests.timeout = seconds;
-  if (in_background) endpoint.background->waiting().timeout = seconds;
+  if (in_background) endpoint.background_timeout = endpoint.background->waiting().timeout = seconds;
 }
 
 void set_plans(Endpoint& endpoint, const std::vector<PlanRow>& blocking,

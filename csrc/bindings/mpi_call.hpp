@@ -37,6 +37,9 @@ class CollectiveJob final : public Job {
 
  private:
   void run() override {
+    if (const double usual = endpoint_.background_timeout; &lane_ == endpoint_.background.get()) {
+      lane_.waiting().timeout = usual > 0 && patience_ > 0 ? usual + patience_ : usual;
+    }
     endpoint_.run(lane_, name_, call_, [this] { work_(lane_); });
   }
 
@@ -45,6 +48,7 @@ class CollectiveJob final : public Job {
   const char* name_;
   Work work_;
   std::uint64_t call_ = endpoint_.board->calls();
+  double patience_ = endpoint_.for_requests.timeout - endpoint_.background_timeout;
 };
 
 class Call {

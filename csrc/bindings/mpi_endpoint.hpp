@@ -192,6 +192,7 @@ struct Endpoint {
   bool has_threads = allows_threads();
   std::function<void()> look_from_lane = [this] { look(missing(*lane, board->calls())); };
   Waiting for_requests;  // each of their waits takes a copy, since any thread may wait
+  std::atomic<double> background_timeout{0};  // without Communicator.patience
   Traffic traffic[kOperations] = {};
   LaneTransport frames{*lane};
   SparseWorkspace sparse_workspace = {};

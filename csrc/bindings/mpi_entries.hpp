@@ -127,26 +127,40 @@ class CollectiveCall : public Call {
     return result.scheme == Scheme::dense ? plan.dense_result : plan.allgather_result;
   }
 
-  // Either half of an all-reduce inside the node, in place, with a slice for each local rank.
+  // Either half of an all-reduce inside the node, between a list of arrays that stand for their
+  // concatenation and this rank's share of that; see paropt_hpc.comm._node.
   Result in_node() {
     SharedAllreduce& shared = lane_.shared();
-    const Array vector = array(0, true);
-    const auto dtype = vector.reduced_as(Op::sum);
-    const bool reduces = arguments_[2] == Py_True;
-    if (!vector || (reduces && !dtype)) return {};
+    const Array own = array(2, true);
+    const auto dtype = own.reduced_as(Op::sum);
+    const bool reduces = arguments_[3] == Py_True;
+    Ranges places;  // by their addresses
+    std::size_t lowest = SIZE_MAX;
+    for (const py::handle given : py::handle(arguments_[0])) {
+      const Array one(given, !reduces);
+      if (!one.is_like(own)) return {};
+      places.push_back({reinterpret_cast<std::size_t>(one.data), one.bytes});
+      lowest = std::min(lowest, places.back().begin);
+    }
+    const std::size_t bytes = total(places);
+    if (places.empty() || (reduces && !dtype)) return {};
+    if (places.size() > 1 && bytes <= SharedGroup::kCarried) return {};
     Shares shares;
     for (const py::slice& slice : py::handle(arguments_[1]).cast<std::vector<py::slice>>()) {
       std::size_t start, stop, step, n;
-      if (!slice.compute(vector.bytes / vector.item, &start, &stop, &step, &n)) {
-        throw py::error_already_set();
-      }
-      if (step == 1) shares.push_back({{start * vector.item, n * vector.item}});
+      if (!slice.compute(bytes / own.item, &start, &stop, &step, &n)) throw py::error_already_set();
+      Ranges& share = shares.emplace_back();
+      for_window(places, {start * own.item, n * own.item}, [&](Range piece, std::size_t) {
+        share.push_back({piece.begin - lowest, piece.bytes});
+      });
     }
-    if (static_cast<int>(shares.size()) != lane_.group()->size()) return {};
-    return run({Operation::allreduce, "the all-reduce"}, [&](Lane& lane) {
-      char* const data = vector.data;
-      if (!reduces) return shared_allgather(*lane.group(), shares, nullptr, data, vector.bytes);
-      shared.reduce_scatter(data, data, vector.bytes, {*dtype, Op::sum, 1}, shares, false);
+    SharedGroup& group = *lane_.group();
+    if (static_cast<int>(shares.size()) != group.size()) return {};
+    if (total(shares[group.rank()]) != own.bytes) return {};
+    return run({Operation::allreduce, "the all-reduce"}, [&](Lane&) {
+      char* const data = reinterpret_cast<char*>(lowest);
+      if (!reduces) return shared_allgather(group, shares, own.data, data, bytes);
+      shared.reduce_scatter(data, own.data, bytes, {*dtype, Op::sum, 1}, shares, true);
     });
   }
 

@@ -139,9 +139,10 @@ class MessageCall : public Call {
       try {
         complete(posted, waiting);
       } catch (const std::exception&) {
-        // If a message is lost here, the next receive would take its successor for it.
+        // If a message is lost here, the next receive would take its successor for it. A send
+        // cannot be taken back, and the program would not know when its buffer is free.
         Transfer& transfer = posted.only();
-        if (!message->sends && transfer.is_open() && !transfer.give_up()) lane_.failed = true;
+        if (transfer.is_open() && !transfer.give_up()) lane_.failed = true;
         throw;
       }
       message->peer = posted.only().peer();
@@ -217,7 +218,7 @@ class MessageCall : public Call {
     using Bytes = py::array_t<std::uint8_t, py::array::c_style>;
     if (!Bytes::check_(given)) return {};
     const auto* const array = py::detail::array_proxy(given.ptr());
-    if (array->nd != 1) return {};
+    if (array->nd != 1) return {};  // codespell:ignore nd
     return Span{array->data, static_cast<std::size_t>(array->dimensions[0])};
   }
 

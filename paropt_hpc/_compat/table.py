@@ -143,9 +143,6 @@ OLD: dict[str, str | tuple[str, str]] = {
     "comm.letterbox:Letterbox": "comm.inbox:Inbox",
     "comm.mailbox:Pulse": "comm.mailbox:AsyncAllgather",
     "comm.gossip.neighbor_exchange": ("_compat.comm", _METHOD),
-    # Pickles of a serial communicator have these caches, which it drops.
-    "comm.gossip.neighbor_exchange:_Workspace": ("comm.inbox:_Opened", "a new pickle"),
-    "comm.transfers.point_to_point:_UnderWay": ("comm.inbox:_Opened", "a new pickle"),
     "comm.sparse_allreduce": "exchange.sparse",
     "comm.sparse_ranges": "exchange.sparse_ranges",
     "comm.tuning": "comm.network.cost_model comm.measure",

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.communicator import Communicator
 
 _OPERATION = "swap"
+_MAX_CARRIED = 256 * 1024  # bytes that SharedGroup passes in one record, and so only as one vector
 
 
 def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
@@ -42,14 +43,35 @@ def gather_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[sl
 def _in_memory(
     comm: Communicator, vector: NDArray[Any], shares: Sequence[slice], *, reduces: bool
 ) -> bool:
-    transport = comm._transport
-    if transport.group is None:
+    if comm._transport.group is None:
         return len(shares) == 1
+    own = vector[shares[comm.node_ranks.index(comm.rank)]]
+    with_arrays(comm, [vector], shares, own, reduces=reduces)
+    return True
+
+
+def takes_arrays(comm: Communicator, nbytes: int) -> bool:
+    """Return whether `with_arrays` takes several, of so many bytes in all; local."""
+    return comm._transport.group is not None and nbytes > _MAX_CARRIED
+
+
+def with_arrays(
+    comm: Communicator,
+    arrays: Sequence[NDArray[Any]],
+    shares: Sequence[slice],
+    own: NDArray[Any],
+    *,
+    reduces: bool,
+) -> None:
+    """Sum this rank's share of the concatenated arrays into `own`, or else gather them from it.
+
+    Other ranks may call `reduce_in_node` or `gather_in_node` instead.
+    """
+    transport = comm._transport
     began = transport.begin()
     with transport.announce("allreduce"):
-        transport.entries.in_node(vector, shares, reduces)
+        transport.entries.in_node(arrays, shares, own, reduces)
     transport.finish(_OPERATION, began, 0, 0)
-    return True
 
 
 def _swap(comm: Communicator, *both: Sequence[NDArray[Any]]) -> None:

@@ -179,7 +179,7 @@ class Communicator(Collectives):
     def patience(self, seconds: float) -> Iterator[None]:
         """Raise the timeout to at least `seconds` inside the block, for work that takes long.
 
-        Local: use it on every rank. Reductions in the background keep their timeout.
+        Local: use it on every rank. It also holds for each `iallreduce` that the block starts.
         """
         before = self.timeout
         self._transport.set_timeout(before and max(before, seconds))

@@ -165,7 +165,9 @@ class Messages:
             As for :meth:`isend`.
         """
         if self._fast.send(buffer, dest, tag) is None:
-            self.isend(buffer, dest, tag).wait()
+            request = self.isend(buffer, dest, tag)
+            with self._transport.guard:  # nothing else would tell when the buffer is free
+                request.wait()
 
     @spelled
     def recv(self, buffer: NDArray[Any], source: int | None = None, tag: int = 0) -> int:

@@ -117,7 +117,15 @@ class ByNodes(Exchange):
             self._peers.average(vector, share.shares, share.average)
         else:
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")
-        if self._unsent_steps and all_finite(vector):
+        self._count_unsent(vector)
+
+    def _average_exactly(self, gradient: Array, out: Array) -> None:
+        """Average without compression, and add the next part of a residual from another layout."""
+        out[:] = gradient + like(self._unsent.astype(out.dtype), out)
+        self._count_unsent(self.comm.allreduce(out, "mean"))
+
+    def _count_unsent(self, mean: Array) -> None:
+        if self._unsent_steps and all_finite(mean):
             self._unsent_steps -= 1
             if not self._unsent_steps:
                 self._unsent = np.empty(0, np.float32)

@@ -14,13 +14,13 @@ def needs_hint(comm: Communicator, hierarchical: bool | None) -> bool:
     return hierarchical is None and comm.rank == 0 and 1 < comm.shape.nodes < comm.size
 
 
-def log_hint(comm: Communicator, method: str, by_ranks: float, by_nodes: float) -> None:
+def log_hint(comm: Communicator, method: str, table: str, by_ranks: float, by_nodes: float) -> None:
     """Log, once for each method, the bytes that leave a node in a step."""
     if method not in (given := comm._transport.cached(_Given)):
         given.add(method)
         logging.getLogger(__name__).warning(
             "paropt: %s treats each of %d ranks as a node, so the link of a node carries about "
-            "%.3g MB per step; with hierarchical=True it would carry %.3g MB; set the option to "
-            "True or False to silence this",
-            *(method, comm.size, by_ranks / 1e6, by_nodes / 1e6),
+            "%.3g MB per step; with hierarchical=True it would carry %.3g MB; set the option "
+            "(%s.hierarchical in paropt train) to true or false to silence this",
+            *(method, comm.size, by_ranks / 1e6, by_nodes / 1e6, table),
         )

@@ -6,11 +6,17 @@ from contextlib import AbstractContextManager, contextmanager
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import gather_in_node, nodes_of, reduce_in_node
+from paropt_hpc.comm._node import (
+    gather_in_node,
+    nodes_of,
+    reduce_in_node,
+    takes_arrays,
+    with_arrays,
+)
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.owners import ranges_of
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, Scratch
 from paropt_hpc.kernels.few_bits import ROW
 
 _NOTHING = np.empty(0, np.uint8)
@@ -28,12 +34,18 @@ def leaders_of(comm: Communicator) -> list[int]:
     return leaders
 
 
+def _are_even(shares: Sequence[slice]) -> bool:
+    lengths = [one.stop - one.start for one in shares]
+    return max(lengths) * len(lengths) <= 3 * sum(lengths)
+
+
 class NodePeers:
     """The ranks of a communicator that have the local rank of this one, as `owners.Peers`."""
 
     def __init__(self, comm: Communicator, nodes: Nodes) -> None:
         self._comm, self._nodes, self._ranks = comm, nodes, nodes.alike(nodes.local_ranks)
         self.rank, self.size = self._ranks.index(comm.rank), len(self._ranks)
+        self._room = Scratch()
 
     def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
         """Send bytes to each peer, and fill a buffer from each; collective over the peers."""
@@ -67,12 +79,34 @@ class NodePeers:
                 raise CollectiveTimeout(timeout) from error
             raise
 
+    def takes_lists(self, shares: Sequence[slice], nbytes: int) -> bool:
+        """Return whether `summed` and `spread` take a list of arrays for the vector; local."""
+        return _are_even(shares) and takes_arrays(self._comm, nbytes)
+
+    def summed(self, source: Array, shares: Sequence[slice]) -> Array:
+        """Return this rank's share of the node's sum: inside a vector, but apart from a list."""
+        share = shares[self._nodes.local_rank]
+        if not isinstance(source, list):
+            self._reduce(source, shares)
+            return source[share]
+        own = self._room.take(share.stop - share.start, source[0].dtype, np)
+        with_arrays(self._comm, source, shares, own, reduces=True)
+        return own
+
+    def spread(self, own: Array, target: Array, shares: Sequence[slice]) -> None:
+        """Fill the target with the shares of all ranks; a vector already has that of this one."""
+        if not isinstance(target, list):
+            self._gather(target, shares)
+            return
+        with self._outlasting(stages=2):
+            with_arrays(self._comm, target, shares, own, reduces=False)
+
     def _outlasting(self, stages: int) -> AbstractContextManager[None]:
         """Return a context whose waits end after those of so many earlier stages."""
         return self._comm.patience(self._comm.timeout + stages * _GRACE_SECONDS)
 
     def _reduce(self, vector: Array, shares: Sequence[slice]) -> None:
-        if max(one.stop - one.start for one in shares) * len(shares) <= 3 * len(vector):
+        if _are_even(shares):
             reduce_in_node(self._comm, vector, shares)
         else:  # a further copy costs less than leaving the sums to a few ranks
             even = ranges_of(len(vector), len(shares), ROW)

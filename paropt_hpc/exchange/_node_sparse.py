@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
@@ -22,7 +21,7 @@ from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import message as messages
-from paropt_hpc.kernels.arrays import copied, placed, to_host
+from paropt_hpc.kernels.arrays import Scratch, copied, placed, to_host
 from paropt_hpc.kernels.memory import check_array
 
 Reduce = Callable[[Communicator, tuple[Any, ...], SumMemory], SparseResult]
@@ -43,13 +42,20 @@ class NodeMean:
         self._comm, self._top_k, self._scheme, self._reduce = comm, top_k, scheme, reduce
         self._leaders, self._leads = NodeLeaders(comm, nodes), nodes.local_rank == 0
         self._layout = zlib.crc32(repr(nodes.leaders).encode())
+        self._from_leader, self._sum = nodes.shares_of(top_k.n, sender=0), Scratch()
         self._memory = SumMemory()
         self.loaded: dict[str, Any] = {}
 
-    def average(self, vector: NDArray[Any], span: Span) -> None:
-        """Replace a gradient by the mean of what the nodes send; collective."""
+    def takes_lists(self) -> bool:
+        """Return whether `average` takes lists of arrays for both vectors; local."""
+        top_k = self._top_k
+        return self._leaders.takes_lists(top_k.shares, top_k.n * top_k.residual.itemsize)
+
+    def average(self, source: Any, target: Any, span: Span) -> None:
+        """Write the mean of what the nodes send; collective. Only lists may differ."""
         top_k, transport = self._top_k, self._comm._transport
-        check_array("gradient", vector, (top_k.residual.dtype,), writable=True, length=top_k.n)
+        if not isinstance(source, list):
+            check_array("gradient", source, (top_k.residual.dtype,), writable=True, length=top_k.n)
         transport.begin()
         if transport.checks:
             with transport.collective("sparse_allreduce", f"hierarchical, {top_k.n} entries"):
@@ -57,13 +63,16 @@ class NodeMean:
         with self._leaders.sharing_timeouts():
             if self.loaded:
                 self._distribute()
-            self._leaders._reduce(vector, top_k.shares)
+            own = self._leaders.summed(source, top_k.shares)
             with span("compress"):
-                entries = top_k.take_from_node(vector[top_k.share], span)
-            self._between_nodes(entries, vector, span)
+                entries = top_k.take_from_node(own, span)
+            self._between_nodes(entries, target, span)
 
-    def _between_nodes(self, entries: Entries, out: NDArray[Any], span: Span) -> None:
+    def _between_nodes(self, entries: Entries, target: Any, span: Span) -> None:
         top_k, leaders = self._top_k, self._leaders
+        out = target
+        if isinstance(target, list):
+            out = self._sum.take(top_k.n * self._leads, top_k.residual.dtype, np)
         indices, lost = dropped = entries  # the other ranks need only their sizes and dtypes
         if self._leads:
             with leaders.communicator() as among:
@@ -72,7 +81,7 @@ class NodeMean:
                 arguments = message, out, self._scheme, "sum", None, 1 / self._comm.size
                 result = self._reduce(among, arguments, self._memory)
             dropped = result.dropped_indices, result.dropped_values
-        leaders.broadcast(out)
+        leaders.spread(out, target, self._from_leader)
         if top_k.quantizes:
             leaders.broadcast(lost)
             top_k.add_to_residual(indices, lost)

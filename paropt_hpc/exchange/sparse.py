@@ -97,7 +97,7 @@ class Sparse(Exchange):
         self._used.start(n, dtype, xp)
         self._memory = SumMemory()
         if self._hints and not self.sent_whole:
-            log_hint(self.comm, "Top-k", *link_bytes(self.comm, n, dtype, self.density))
+            log_hint(self.comm, "Top-k", "exchange", *link_bytes(self.comm, n, dtype, self.density))
 
     def _why_whole(self, n: int) -> str:
         return why_whole(n, self.comm.size)
@@ -204,8 +204,15 @@ class _SparseByNodes(Sparse):
         if self._mean is None:
             super()._sum_messages(gradient, out)
         else:  # `gradient` is `out`
-            self._mean.average(vector := to_host(gradient), self.span)
+            self._mean.average(vector := to_host(gradient), vector, self.span)
             copy_to_device(vector, out)
+
+    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        if self._mean is None:
+            return super()._try_average_pieces(gradient, out)
+        if takes := self.clip_norm is None and self._mean.takes_lists():
+            self._mean.average(gradient, out, self.span)
+        return takes
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of this rank, without copies; local."""

@@ -126,18 +126,22 @@ def _warn_of_small_groups(config: Config, workers: int) -> None:
         )
 
 
-def describe_compression(config: Config, parameters: int, ranks: int, steps: int) -> None:
+def describe_compression(
+    config: Config, parameters: int, ranks: int, steps: int, nodes: int = 0
+) -> None:
     """Log that a compressor is not used, is unstable, or lets entries wait too long; local.
 
     Parameters
     ----------
     config : Config
-    parameters, ranks : int
+    parameters, ranks, nodes : int
         Their numbers.
     steps : int
         Of the whole run.
     """
     method, reason = config.compress.method, why_whole(parameters, ranks)
+    if nodes == 1 and config.exchange.get("hierarchical"):
+        reason = reason or "the ranks of one node are averaged exactly"
     density = 1.0 if reason else config.compress.get("density", 1.0)
     least = least_density(config, steps)
     if reason and method != "none":

@@ -139,7 +139,7 @@ def train(config: Config, comm: AnyCommunicator, observer: Observer | None = Non
     if comm.rank == 0:
         trainer.defaults.announce()
         steps = trainer.config.train.epochs * trainer.sampler.steps_per_epoch
-        describe_compression(trainer.config, trainer.model.size, comm.size, steps)
+        describe_compression(trainer.config, trainer.model.size, comm.size, steps, comm.shape.nodes)
     summary = trainer.run(observer)
     if comm.rank == 0:
         warn_if_useless(vars(summary))

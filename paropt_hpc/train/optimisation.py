@@ -19,7 +19,8 @@ class TrainConfig(OptimizerConfig, ScheduleConfig):
     accumulate: Positive = 1  # steps whose mean gradient makes one update; `allreduce` only
     base_batch: Positive | None = None  # batch that `lr` is for; larger ones scale it linearly
     warmup_epochs: NotNegative = 0.0  # epochs in which the rate rises to `lr`
-    clip_norm: PositiveFloat | None = None  # largest norm of the mean gradient; in gossip, a rank's
+    # largest norm of the mean gradient; in gossip, of a rank's or a node's
+    clip_norm: PositiveFloat | None = None
     # skip updates with NaN or infinity; by default only with float16; `allreduce` only
     skip_nonfinite: bool | None = None
 

@@ -167,3 +167,43 @@ def test_an_unset_option_logs_once_what_a_link_would_carry(world, caplog, hierar
     assert [text in line for line in caplog.messages] == [True] * (
         hierarchical is None and not RANK
     )
+
+
+@every_layout
+@pytest.mark.parametrize("options", [*OPTIONS[:4], {"density": 0.01}], ids=str)
+def test_lists_are_used_where_they_are(layout, options):
+    """Rank 1 has a strided array, and so takes a packed copy."""
+    flat = rows(n=150_000)[RANK]
+    arrays = [part.copy() for part in np.split(flat, [70_001, 70_004])]
+    arrays[1] = np.repeat(arrays[1], 2)[::2] if RANK == 1 else arrays[1]
+    with on(layout) as comm:
+        of_flat, of_list = (Averager(comm, hierarchical=True, **options) for _ in range(2))
+        for _ in range(2):
+            of_flat(flat, out=flat), of_list(arrays, out=arrays)
+        assert np.concatenate(of_list(arrays)).tobytes() == of_flat(flat).tobytes()
+    has_copy = vars(of_list._packing).get("_vector") is not None
+    assert has_copy == (RANK == 1) or layout != "pairs" or SIZE == 2
+
+
+@pytest.mark.parametrize("first", [None, True])
+def test_a_resumed_run_may_change_the_option(first):
+    with on("pairs") as comm:
+        before, after = (
+            Averager(comm, topology="ring", bits=4, hierarchical=one) for one in (first, not first)
+        )
+        x = before(before(rows()[RANK]))
+        after.load_state_dict(before.state_dict())
+        np.testing.assert_allclose(gathered(after(after(x))).mean(0), rows().mean(0), atol=1e-12)
+
+
+@pytest.mark.mpi(min_size=3)
+def test_few_bits_are_exact_on_one_node_and_keep_an_earlier_residual():
+    x = rows()[RANK].astype("f4")
+    with on("pairs") as comm:
+        (average := Averager(comm, bits=2, hierarchical=True))(x)  # the first leaves no residual
+        second, state = average(x), average.state_dict()
+    with on("one node") as comm:
+        (average := Averager(comm, bits=2, hierarchical=True)).load_state_dict(state)
+        late = average(0 * x)
+        np.testing.assert_allclose(average(x), rows().mean(0), atol=1e-6)
+    assert np.std(second + late - rows().mean(0)) < 0.5 * np.std(second - rows().mean(0))

@@ -4,6 +4,7 @@ import gc
 import signal
 import sys
 import threading
+import time
 import weakref
 from contextlib import contextmanager
 
@@ -148,6 +149,7 @@ CALLS = {
     "bytes": lambda comm, x: comm.allgather_bytes(x.view("u1")),
     "scalars": lambda comm, x: comm.gather_scalars(x[0]),
     "swap": lambda comm, x: comm.swap([x] * SIZE, list(np.zeros((SIZE, 4)))),
+    "send": lambda comm, x: comm.send(np.tile(x, 100_000), 1, tag=1),
 }
 
 
@@ -255,3 +257,12 @@ def test_messages_reuse_their_memory(world):
         kept = [comm.allgather_bytes(np.full(1000, turn, "u1"))[0] for turn in range(9)]
     assert len(places) == 1
     assert [message[0] for message in kept] == list(range(9))
+
+
+def test_patience_holds_for_an_iallreduce(world):
+    with Communicator(world, check=False, timeout=0.02) as comm:
+        with comm.patience(60):
+            time.sleep(0.1 * (comm.rank == 1))
+            comm.iallreduce(ones := np.ones(1)).wait()
+        comm.timeout = 60
+    assert ones == SIZE

@@ -37,6 +37,13 @@ Queue::Queue(Waiting& of_lane, const Manner& of_thread) : of_lane_(of_lane), of_
   };
 }
 
+Queue::~Queue() {
+  stop(false);
+  if (getpid() == process_) return;
+  // In a forked child, their destructors would wait for a thread that only the parent has.
+  new (&thread_) std::thread, new (&changed_) std::condition_variable;
+}
+
 void Queue::start(std::shared_ptr<Job> job) {
   job->queue_ = this;
   std::unique_lock lock(mutex_);
@@ -131,6 +138,7 @@ bool Queue::await_unattended_job() {
 }
 
 void Queue::stop(bool cancel) {
+  if (getpid() != process_) return;
   if (cancel) cancelled_ = true;
   std::unique_lock lock(mutex_);
   stopping_ = true;
@@ -140,6 +148,8 @@ void Queue::stop(bool cancel) {
   wake_thread();
   if (thread.joinable()) thread.join();
   if (last) wait(*last, of_thread_);
+  lock.lock();
+  cancelled_ = stopping_ = thread_sleeps_ = false;  // an exit handler may start another job
 }
 
 }  // namespace paropt

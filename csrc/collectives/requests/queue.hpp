@@ -6,6 +6,8 @@
 // from the thread, and gives it back if a signal handler raises.
 #pragma once
 
+#include <unistd.h>
+
 #include <condition_variable>
 #include <deque>
 #include <memory>
@@ -42,7 +44,7 @@ class Queue {
  public:
   // The jobs wait by `of_lane`. On the thread they do so in the given manner.
   Queue(Waiting& of_lane, const Manner& of_thread);
-  ~Queue() { stop(false); }
+  ~Queue();
 
   // Waits for nothing. The first call starts the thread.
   void start(std::shared_ptr<Job> job);
@@ -82,6 +84,7 @@ class Queue {
   bool thread_sleeps_ = false;
   bool stopping_ = false;
   std::thread thread_;
+  pid_t process_ = getpid();
 };
 
 }  // namespace paropt

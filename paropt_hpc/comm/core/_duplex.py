@@ -35,8 +35,8 @@ def duplex_bytes(comm: MPI.Intracomm) -> int:
         host = comm.Split_type(MPI.COMM_TYPE_SHARED)
         own = UNLIMITED if host.Get_size() == comm.Get_size() else _limit_between_hosts()
         host.Free()
-        comm.Allreduce(np.array(own), least := np.array(own), MPI.MIN)
-        comm.Set_attr(_key(), int(least))
+        comm.Allgather(np.array(own), limits := np.full(comm.Get_size(), own))
+        comm.Set_attr(_key(), int(limits.min()))
     return int(comm.Get_attr(_key()) or UNLIMITED)
 
 

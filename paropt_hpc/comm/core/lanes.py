@@ -133,7 +133,8 @@ class Lane:
             shared = share()
         except MemoryError as error:
             fault = str(error)
-        self._comm.Allreduce(np.array(len(fault)), failed := np.array(0))
+        self._comm.Allgather(np.array(fault != ""), flags := np.empty(self._comm.Get_size(), bool))
+        failed = flags.any()
         if failed and (faults := self._comm.gather(fault)):
             warn_of_private_memory(max(faults))
         return None if failed else shared

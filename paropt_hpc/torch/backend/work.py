@@ -197,7 +197,7 @@ class _Posted(Work):
         """Return a future with the same result or error."""
         future = (ended := Future()).then(lambda _: self.wait() and self._result)
         self._futures.append(ended)
-        _complete(self._futures) if self._request.done() else self._sequence.follow()
+        _complete(self._futures) if self.is_completed() else self._sequence.follow()
         return future
 
 
@@ -234,6 +234,7 @@ class Sequence:
         # it has any.
         self._posted: deque[tuple[Any, list[Future]]] = deque()
         self._transport: Any = None  # of these
+        self._in_callback = False  # of their futures
 
     def run(self, call: Callable[..., None], *arguments: Any) -> None:
         """Run a collective, after all that were started before it."""
@@ -303,15 +304,24 @@ class Sequence:
         atexit.unregister(self.stop)
 
     def _finish_posted(self) -> None:
+        if self._in_callback:  # the callbacks of later requests must not overtake this one
+            for request, _ in self._posted:
+                self._await(request)
+            return
         while self._posted:
             request, futures = self._posted.popleft()
-            try:
-                request.wait()
-            except BaseException as error:  # its own error is for its work to raise
-                if not (isinstance(error, RankFailed) or request.done()):
-                    self._transport.give_up(error)  # this rank is about to skip a collective
-                    raise
+            self._await(request)
+            self._in_callback = bool(futures)
             _complete(futures)
+            self._in_callback = False
+
+    def _await(self, request: Any) -> None:
+        try:
+            request.wait()
+        except BaseException as error:  # its own error is for its work to raise
+            if not (isinstance(error, RankFailed) or request.done()):
+                self._transport.give_up(error)  # this rank is about to skip a collective
+                raise
 
     def _on_thread(self) -> bool:
         return threading.current_thread() is self._thread

@@ -46,8 +46,7 @@ class ByExchange:
             self.options = f"density={self._top_k.density}"
         elif bits is not None:
             self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
-            if hierarchical and comm.shape.nodes == 1:
-                self.part = Dense(comm, overlap=False)
+        self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
         self.saved_options = self.options
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
@@ -55,7 +54,7 @@ class ByExchange:
         """Allocate the state and the vector of `packing`; collective."""
         self.part.shapes = [shape or (1,) for shape, _ in packing.forms if 0 not in shape]
         self.part.start(packing.size, packing.dtype, packing.xp)
-        self._dense = isinstance(self.part, Dense) or bool(self.part.sent_whole)
+        self._dense = self._is_exact or isinstance(self.part, Dense) or bool(self.part.sent_whole)
         self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
         self.takes_lists = self._exact.per_array or not self._dense
         if not self.takes_lists and packing.xp is np and len(packing.forms) > 1:
@@ -74,7 +73,14 @@ class ByExchange:
     def step(self, source: Array, target: Array) -> None:
         """Average, with compression."""
         self._counts.begun[self._index] += 1
-        if self._dense and self.part.residual is None:  # a state of several nodes brings one
+        # On a single node, a state of several nodes may have brought a residual.
+        if self._is_exact and isinstance(part := self.part, FewBits):
+            if not part.sent_whole and part._unsent_steps:
+                self._packing.through_vector(part._average_exactly, source, target)
+            else:
+                self._exact.average(source, target)
+            return
+        if self._dense and self.part.residual is None:
             self._exact.average(source, target)
             return
         if not (isinstance(source, list) and self.part._try_average_pieces(source, target)):
@@ -118,8 +124,12 @@ class ByGossip:
     def start(self, packing: Packing, arrays: Any) -> None:
         """Allocate the state and the vector of `packing`; collective."""
         self.part._start_apart(vector := packing.joined(arrays))
-        self._packing = packing
-        self.takes_lists = len(packing.forms) > 1 and self.part._prepare_for_lists(vector)
+        self._packing, self._exact = packing, None
+        if self.part.hierarchical and self.part.comm.shape.nodes == 1:
+            self._exact = ExactMean(self.part.comm, packing, arrays)
+            self.takes_lists = self._exact.per_array
+        else:
+            self.takes_lists = len(packing.forms) > 1 and self.part._prepare_for_lists(vector)
 
     def stop(self) -> None:
         """Prepare another `start`."""
@@ -128,6 +138,10 @@ class ByGossip:
 
     def step(self, source: Array, target: Array) -> None:
         """Mix with the neighbors."""
+        if self._exact is not None:
+            self.part._count_step()
+            self._exact.average(source, target)
+            return
         self.part._step_without_optimizer(source if target is source else _filled(target, source))
 
     def finish(self, source: Array, target: Array) -> None:

@@ -43,7 +43,7 @@ def check(state: Any, own: Mapping[str, Any]) -> None:
             f"the keys {list(state)[:8]}" if isinstance(state, Mapping) else type(state).__name__
         )
         raise ConfigError(f"expected the state_dict() of an Averager, got {found}")
-    if state["options"] != own["options"]:
+    if not _fit(state["options"], own["options"]):
         raise ConfigError(
             f"the state was saved with {state['options']}, but this Averager has "
             f"{own['options']}; pass the same options, or start without the state"
@@ -54,6 +54,13 @@ def check(state: Any, own: Mapping[str, Any]) -> None:
             f"{own['rank']} of {own['size']}; save and load one on every rank, or start without it"
         )
     check_arrays(state["arrays"], own["arrays"])
+
+
+def _fit(saved: str, own: str) -> bool:
+    """Compare only bits and overlap for a graph of nodes, which changes with the layout."""
+    if "hierarchical" in saved + own:
+        return saved.split(", ")[1:3] == own.split(", ")[1:3]
+    return saved == own
 
 
 def check_arrays(saved: Sequence[str], own: Sequence[str]) -> None:

@@ -8,14 +8,16 @@ import json
 import logging
 import zlib
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm._node import gather_in_node, nodes_of, reduce_in_node
+from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
+from paropt_hpc.exchange._node_peers import NodePeers, leaders_of
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
@@ -97,40 +99,32 @@ class NodeGossip:
     """
 
     def __init__(self, comm: Communicator, graph: Topology | PushTopology, n: int) -> None:
-        self._comm, members = comm, nodes_of(comm)
-        leaders = np.empty(comm.size, "<i4")
-        for node in members:
-            leaders[list(node)] = node[0]
-        nodes = Nodes(leaders.tolist(), comm.rank)
-        self.graph: Any = ShareGraph(graph, members)
-        self._local_rank, self._local_size = nodes.local_rank, nodes.local_size
+        nodes = Nodes(leaders_of(comm) if comm.shape.nodes > 1 else [0] * comm.size, comm.rank)
+        self._comm, self._peers, self._local_size = comm, NodePeers(comm, nodes), nodes.local_size
+        self.graph: Any = ShareGraph(graph, nodes_of(comm))
         self._shares, self.share = nodes.shares_of(n), nodes.share_of(n)
-        # A further copy costs less than leaving the sums to a few ranks.
-        self._has_few_shares = nodes.local_size > 3 * nodes.shares
-        self.layout = zlib.crc32(leaders.tobytes())
+        self.layout = zlib.crc32(repr(nodes.leaders).encode())
         self.key = f"share {nodes.local_rank}"
+
+    def takes_lists(self, nbytes: int) -> bool:
+        """Return whether `mix` takes a list of arrays for the vector; local."""
+        return self._local_size < self._comm.size and self._peers.takes_lists(self._shares, nbytes)
 
     def mix(self, vector: Array, between_nodes: Callable[[Array], None]) -> None:
         """Replace a vector by the mean of the node, mixed with those of its neighbors."""
         if self._local_size == self._comm.size:
             self._comm.allreduce(vector, "mean")
             return
-        host = to_host(vector)
-        if self._has_few_shares:
-            self.average(host)
-        else:
-            self._reduce(host, self._shares, self._local_size)
-        if (own := host[self.share]).size:
-            between_nodes(own)
-        self._gather(host, self._shares)
-        copy_to_device(host, vector)
+        with self._share_of_sum(vector, self._shares, self._local_size) as own:
+            if own.size:
+                with self._peers._outlasting(stages=1):
+                    between_nodes(own)
 
     def average(self, vector: Array, divisor: float | None = None) -> None:
         """Replace a vector by its sum over the node, divided by default by the number of ranks."""
-        host, shares = to_host(vector), ranges_of(vector.size, self._local_size, ROW)
-        self._reduce(host, shares, divisor or self._local_size)
-        self._gather(host, shares)
-        copy_to_device(host, vector)
+        shares = ranges_of(vector.size, self._local_size, ROW)
+        with self._share_of_sum(vector, shares, divisor or self._local_size):
+            pass
 
     def average_gradients(self, gradient: Array, samples: int) -> int:
         """Replace a gradient by the mean over the samples of the node; return their number."""
@@ -149,7 +143,7 @@ class NodeGossip:
         forms = {
             name: [one.shape, one.dtype.str] if hasattr(one, "shape") else one
             for name, one in state.items()
-            if type(one) in (int, float) or (getattr(one, "ndim", 0) and one.dtype.kind == "f")
+            if type(one) in (int, float) or (getattr(one, "ndim", 0) > 0 and one.dtype.kind == "f")
         }
         texts, mean = self._comm.gather_texts(json.dumps(forms)), dict(state)
         of_node = [json.loads(texts[rank]) for rank in self._comm.node_ranks]
@@ -161,12 +155,15 @@ class NodeGossip:
                 mean[name] = like(values, params)
         return mean
 
-    def _reduce(self, host: Array, shares: list[slice], divisor: float) -> None:
-        if self._local_size > 1:
-            reduce_in_node(self._comm, host, shares)
+    @contextmanager
+    def _share_of_sum(self, vector: Array, shares: list[slice], divisor: float) -> Iterator[Array]:
+        """Yield this rank's share of the divided sum, and then gather all shares in the vector."""
+        host = vector if isinstance(vector, list) else to_host(vector)
+        with self._peers.sharing_timeouts():
+            own = self._peers.summed(host, shares)
             with np.errstate(all="ignore"):
-                host[shares[self._local_rank]] /= divisor
-
-    def _gather(self, host: Array, shares: list[slice]) -> None:
-        if self._local_size > 1:
-            gather_in_node(self._comm, host, shares)
+                own /= divisor
+            yield own
+            self._peers.spread(own, host, shares)
+        if host is not vector:
+            copy_to_device(host, vector)

@@ -245,5 +245,5 @@ def _buffers(count: int, nbytes: int) -> list[Array]:
 def _divergence(rank: int, other: int, count: int) -> str:
     return (
         f"rank {rank} has NaN or infinity in {count} parameters that are finite on rank {other}; "
-        "lower the learning rate, or check that rank's data"
+        "lower the learning rate, or check that rank's data (with hierarchical, its node's)"
     )

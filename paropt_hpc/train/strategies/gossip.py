@@ -317,7 +317,9 @@ class Gossip(Mixing):
         if bits is not None:
             if bits not in BITS:
                 raise ConfigError(f"bits must be 2, 3, 4, 8 or None, got {bits!r}")
-            _check_fixed(topology)
+            # On one or two nodes this one is fixed too, but the job may resume on more.
+            grows = hierarchical and topology.name == "one-peer-exponential"
+            _check_fixed(make(topology.name, 4) if grows else topology)
         if tracking and (bits or overlap):
             raise ConfigError(_NO_TRACKING)
         self.topology = _balanced(topology, comm.rank) or topology
@@ -368,9 +370,9 @@ class Gossip(Mixing):
         if needs_hint(self.comm, self.hierarchical) and is_periodic(self.topology):
             size = nbytes(params.size, bits) if bits else params.nbytes * (1 + self.tracking)
             by_ranks, by_nodes = messages_per_link(self.topology, nodes_of(self.comm))
-            log_hint(self.comm, "gossip", by_ranks * size, by_nodes * size)
+            log_hint(self.comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
         graph = self.topology
-        if self.hierarchical and self.comm.size > 1:
+        if self.hierarchical and self.comm.size > self.topology.size:
             self._node = NodeGossip(self.comm, self.topology, params.size)
             graph, params = self._node.graph, params[self._node.share]
         if self.topology.size == 1 or not (bits or self.overlap or self.mixing_momentum):
@@ -387,7 +389,9 @@ class Gossip(Mixing):
 
     def _prepare_for_lists(self, params: Array) -> bool:
         """Return whether a step can take a list of vectors; all ranks call it, or none."""
-        if self._node is not None or self.comm.size == 1 or not is_periodic(self.topology):
+        if self._node is not None:
+            return self._node.takes_lists(params.nbytes)
+        if self.comm.size == 1 or not is_periodic(self.topology):
             return False
         if self._copies is None and self._exact is None:
             self._plain = PlainMixing(self.comm, self.topology, params)

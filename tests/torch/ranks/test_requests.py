@@ -79,3 +79,17 @@ def test_sparse_tensors_without_entries(rank, shape, filled):
     own = (torch.ones(shape) * (rank in filled)).to_sparse(1)
     dist.all_reduce(own)
     assert torch.equal(own.to_dense(), torch.ones(shape) * len(filled))
+
+
+def test_the_callbacks_of_two_open_requests_run_in_order(group, rank, monkeypatch):
+    monkeypatch.setattr(work, "_YIELD", 0.001)
+    values = torch.tensor([[1.0], [100.0]])
+    time.sleep(0.1 * (rank == 1))
+    started = [dist.all_reduce(torch.ones(3), group=group, async_op=True) for _ in values]
+    time.sleep(0.02 * (rank == 1))
+    futures = [
+        one.get_future().then(lambda _, value=value: dist.all_reduce(value, group=group))
+        for one, value in zip(started, values, strict=True)
+    ]
+    torch.futures.wait_all(futures)
+    assert values.flatten().tolist() == [SIZE, 100 * SIZE]

@@ -105,11 +105,14 @@ assert (comm.allreduce(x, algorithm="mpi") == 8).all()
 )
 def test_a_rank_that_freezes_amid_creation_ends_the_job(run_ranks, call, text):
     source = """
-class Freezing(MPI.Intracomm):
-    def Split_type(self, *arguments):
+def freezing(method):
+    def call(*arguments):
         if world.rank == 1 and "comm" in globals():
             os.kill(os.getpid(), signal.SIGSTOP)
-        return super().Split_type(*arguments)
+        return method(*arguments)
+    return call
+class Freezing(MPI.Intracomm):
+    Split, Split_type = freezing(MPI.Intracomm.Split), freezing(MPI.Intracomm.Split_type)
 comm = Communicator(parent := Freezing(world), timeout=1)
 """
     done = run_ranks(2, HEAD + source + call)

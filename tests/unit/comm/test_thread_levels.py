@@ -90,3 +90,27 @@ with Communicator(world, timeout=10) as comm:
     in_fragments = {"MPIR_CVAR_CH4_CMA_ENABLE": "0", "OMPI_MCA_smsc": "^cma"}
     done = run_ranks(2, source, MPI4PY_RC_THREAD_LEVEL=level, **in_fragments)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.slow
+def test_the_progress_thread_holds_up_no_child_and_serves_an_exit_handler(run_ranks):
+    source = """
+import atexit, os, time
+def last():
+    time.sleep(0.2 * comm.rank)
+    comm.iallreduce(ones).wait()
+    print(f"sum {ones[0]}")
+atexit.register(last)
+import gc
+import numpy as np
+from paropt_hpc.comm import world
+comm, ones = world(), np.ones(1)
+comm.iallreduce(ones).wait()
+if os.fork() == 0:
+    del comm
+    gc.collect()
+    os._exit(0)
+assert os.wait()[1] == 0
+"""
+    done = run_ranks(2, source)
+    assert done.stdout.count("sum 4.0") == 2, done.stderr
