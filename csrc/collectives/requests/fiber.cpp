@@ -1,10 +1,14 @@
 // The contract is in fiber.hpp.
 #include "fiber.hpp"
 
+#include <signal.h>
 #include <sys/mman.h>
 
 #include <cstdint>
 #include <new>
+
+// By another name, since with _FORTIFY_SOURCE the usual one refuses a jump to another stack.
+extern "C" [[noreturn]] void jump_to(jmp_buf, int) asm("_longjmp");
 
 // Null unless a sanitizer is loaded.
 extern "C" {
@@ -56,6 +60,14 @@ void Fiber::begin(unsigned high, unsigned low) {
 }
 
 void Fiber::switch_to(Context& to, Context& from) {
+  // swapcontext makes a system call for the signal mask, which takes as long as a short collective.
+  if (!__sanitizer_start_switch_fiber && !__tsan_switch_to_fiber) {
+    from.has_paused = true;
+    if (_setjmp(from.resumption) != 0) return;
+    if (to.has_paused) jump_to(to.resumption, 1);
+    pthread_sigmask(SIG_BLOCK, nullptr, &to.registers.uc_sigmask);  // the thread keeps its own
+    setcontext(&to.registers);
+  }
   void* saved = nullptr;
   if (__sanitizer_start_switch_fiber) {
     __sanitizer_start_switch_fiber(&saved, to.stack, to.stack_bytes);

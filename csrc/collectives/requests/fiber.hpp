@@ -4,6 +4,7 @@
 // handles an exception.
 #pragma once
 
+#include <setjmp.h>
 #include <ucontext.h>
 
 #include <cstddef>
@@ -26,6 +27,8 @@ class Fiber {
  private:
   struct Context {
     ucontext_t registers = {};
+    jmp_buf resumption;
+    bool has_paused = false;
     // The sanitizers must be told about each change of the stack.
     const void* stack = nullptr;
     std::size_t stack_bytes = 0;
