@@ -14,6 +14,7 @@ constexpr std::size_t kLine = 64;
 // A message, or a turn on a shared core, costs more than the misses of the L2 cache.
 constexpr std::size_t kCachedSegment = 64 * 1024, kLongSegment = 480 * 1024;
 constexpr std::size_t kMaxSlots = 4, kMaxInFlight = 32 * 1024 * 1024;
+constexpr double kLate = 4e-3;  // seconds
 static_assert(kLine + 2 * (kLongSegment + kLine) <= SharedGroup::kScratch);
 
 // What both ways to the neighbors know.
@@ -122,8 +123,17 @@ class ByMessages : Route {
 
   bool is_used() const { return window_ > 0; }
 
-  // Whether the oldest segment is still on its way, and there is room for another.
-  bool wants_more() { return open_.size() < window_ && !open_.front().messages.test(); }
+  // Whether the oldest segment is late, and there is room for another. A long link needs many in
+  // flight. On a fast one they would only leave the cache, and delay each other's handshakes.
+  bool wants_more() {
+    if (open_.size() >= window_) return false;
+    Messages& oldest = open_.front().messages;
+    if (!std::exchange(open_.front().was_awaited, true)) {
+      const Clock::time_point start = Clock::now();
+      wait_for(lane.waiting(), [&] { return oldest.test() || seconds_since(start) > kLate; }, 0);
+    }
+    return !oldest.test();
+  }
 
   void post(std::size_t t) {
     if (!is_used()) return;
@@ -158,6 +168,7 @@ class ByMessages : Route {
     Open(Batch batch, const Board& board, char* row)
         : messages(std::move(batch.transfers), board), row(row) {}
     Messages messages;
+    bool was_awaited = false;
     char* row;  // a slot to join an outgoing segment of several arrays, and one for each source
   };
 
