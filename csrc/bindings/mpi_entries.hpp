@@ -15,6 +15,23 @@ class CollectiveCall : public Call {
   Result allreduce() { return reduction(Operation::allreduce, lane_); }
   Result iallreduce() { return reduction(Operation::iallreduce, *endpoint_.background); }
 
+  // An all-reduce between two lists of arrays that stand for their concatenations.
+  Result average_pieces() {
+    const py::tuple sources(py::reinterpret_borrow<py::object>(arguments_[0]));
+    const py::tuple targets(py::reinterpret_borrow<py::object>(arguments_[1]));
+    const Array first(sources[0], false);
+    Pieces in, out;
+    for (std::size_t i = 0; i < sources.size(); ++i) {
+      const Array source(sources[i], false), target(targets[i], true);
+      if (!source.is_like(first) || !target.fits(source)) return {};
+      in.append(source.data, source.bytes), out.append(target.data, target.bytes);
+    }
+    const auto dtype = first.reduced_as(Op::mean);
+    if (!dtype || !lane_.takes_pieces(in.bytes(), *dtype)) return {};
+    return run({Operation::allreduce, "the all-reduce"},
+               [&](Lane& lane) { lane.average_pieces(in, out, *dtype); });
+  }
+
   Result reduce_scatter() {
     const Array in = array(0, false), out = array(1, true);
     const auto op = op_at(2, in);

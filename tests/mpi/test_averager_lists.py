@@ -57,6 +57,19 @@ def test_results_and_states_are_those_of_a_packed_copy(comm, options, dtype):
     assert same(average.finish(given), packed.finish(strided(given)))
 
 
+@pytest.mark.parametrize("dtype", ["f4", "f8"])
+@pytest.mark.parametrize("segment_bytes", [5000, 300_000])
+def test_the_ring_between_nodes_needs_no_packed_copy(world, segment_bytes, dtype):
+    with Communicator(world, node_size=1, segment_bytes=segment_bytes, check=False) as comm:
+        average, given = Averager(comm), drawn(comm.rank, 0, dtype)
+        expected = Averager(comm)(strided(given))
+        assert same(average(given), expected)
+        assert same(given, drawn(comm.rank, 0, dtype))
+        assert same(average(given, out=given), expected)
+        chosen = comm.choice.choose("auto", sum(one.nbytes for one in given))
+        assert not has_vector(average) or (comm.size > 3 and chosen != "ring")
+
+
 def tied(arrays):
     arrays[4] = arrays[1]
     return arrays, arrays
@@ -76,7 +89,7 @@ def into_strided(arrays):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("node_size", [None, 2])
+@pytest.mark.parametrize("node_size", [None, 1, 2])
 @pytest.mark.parametrize("options", METHODS, ids=str)
 def test_one_rank_may_need_the_copy(world, options, node_size):
     with Communicator(world, node_size=node_size) as comm:

@@ -133,4 +133,41 @@ void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char*
   if (deliver) deliver(ring.team.after(1));
 }
 
+void ring_allreduce(Channel& channel, const Team& team, const Fold& fold, const Pieces& in,
+                    const Pieces& out) {
+  const Stripes stripes{{team, chunks_of({0, in.bytes()}, team.size(), fold.item())}};
+  const Ring ring(stripes, channel.segment(fold.item(), longest_chunk(stripes)));
+  const Pipeline pipeline{ring.items, ring.window, ring.per_step, false};
+  const std::size_t joined = pipeline.open_sends() + 1;
+  char* const scratch = channel.scratch((ring.window + joined) * ring.length);
+  const auto slot = [&](std::size_t t) { return scratch + t % ring.window * ring.length; };
+  const auto outgoing = [&](std::size_t t, const Pieces& from, int lag) {
+    const auto [begin, bytes] = ring.piece(t, lag);
+    char* data = from.contiguous(begin, bytes);
+    if (!data) from.read(begin, bytes, data = scratch + (ring.window + t % joined) * ring.length);
+    return Outgoing{ring.right(t), data, bytes};
+  };
+  pipeline.run(
+      channel, [&](std::size_t t) { return outgoing(t, t < ring.per_step ? in : out, 1); },
+      [&](std::size_t t) { return Incoming{ring.left(t), slot(t), ring.piece(t, 2).bytes}; },
+      [&](std::size_t t) {
+        const Range piece = ring.piece(t, 2);
+        const Fold step = ring.chunk(t, 2) == team.own ? fold : fold.partial();
+        in.for_each(piece.begin, piece.bytes, [&](char* own, std::size_t at, std::size_t bytes) {
+          step(own, slot(t) + at, out.find(piece.begin + at).first, bytes);
+        });
+      });
+  pipeline.run(
+      channel, [&](std::size_t t) { return outgoing(t, out, 0); },
+      [&](std::size_t t) {
+        const auto [begin, bytes] = ring.piece(t, 1);
+        char* const place = out.contiguous(begin, bytes);
+        return Incoming{ring.left(t), place ? place : slot(t), bytes};
+      },
+      [&](std::size_t t) {
+        const auto [begin, bytes] = ring.piece(t, 1);
+        if (!out.contiguous(begin, bytes)) out.write(begin, bytes, slot(t));
+      });
+}
+
 }  // namespace paropt

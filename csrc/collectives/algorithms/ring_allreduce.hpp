@@ -25,6 +25,7 @@
 
 #include <functional>
 
+#include "base/pieces.hpp"
 #include "collectives/transport/channel.hpp"
 #include "fold.hpp"
 #include "team.hpp"
@@ -57,5 +58,10 @@ void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& f
 // Segments consist of whole items of `dtype`. deliver(c) is called once chunk c is there.
 void ring_allgather(Channel& channel, const Stripes& stripes, Dtype dtype, char* data,
                     const ForChunk& deliver = {});
+
+// Both phases on vectors that lie in several arrays, without 16-bit floats. The messages are the
+// same, so other ranks may have one array. Only a segment that spans arrays is copied.
+void ring_allreduce(Channel& channel, const Team& team, const Fold& fold, const Pieces& in,
+                    const Pieces& out);
 
 }  // namespace paropt

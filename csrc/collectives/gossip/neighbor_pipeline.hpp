@@ -9,9 +9,9 @@
 #include <string>
 #include <vector>
 
+#include "base/pieces.hpp"
 #include "collectives/lane/lane.hpp"
 #include "collectives/shared/board.hpp"
-#include "kernels/gossip/pieces.hpp"
 
 namespace paropt::gossip {
 

@@ -10,6 +10,7 @@
 #include <memory>
 #include <vector>
 
+#include "base/pieces.hpp"
 #include "collectives/algorithms/fold.hpp"
 #include "collectives/algorithms/neighbor_exchange.hpp"
 #include "collectives/algorithms/nodes.hpp"
@@ -63,6 +64,9 @@ class Lane {
 
   void allreduce(Algorithm algorithm, const char* in, char* out, std::size_t bytes, Dtype dtype,
                  Op op);
+  // The mean that allreduce() gives by the chosen algorithm, for arrays of pairwise equal lengths.
+  bool takes_pieces(std::size_t bytes, Dtype dtype) const;
+  void average_pieces(const Pieces& in, const Pieces& out, Dtype dtype);
   // `out` gets this rank's part of what allreduce() gives; `bytes` are those of `in`.
   void reduce_scatter(Algorithm algorithm, const char* in, char* out, std::size_t bytes,
                       Dtype dtype, Op op);

@@ -110,6 +110,15 @@ void Lane::allreduce(Algorithm algorithm, const char* in, char* out, std::size_t
   reduce(algorithm, in, out, bytes, {dtype, op, op == Op::mean ? size() : 1});
 }
 
+bool Lane::takes_pieces(std::size_t bytes, Dtype dtype) const {
+  return size() > 1 && bytes > kShort && is_wide_float(dtype) &&
+         choose(bytes, dtype) == Algorithm::ring;
+}
+
+void Lane::average_pieces(const Pieces& in, const Pieces& out, Dtype dtype) {
+  ring_allreduce(channel_, all_, {dtype, Op::mean, size()}, in, out);
+}
+
 void Lane::scatter_by_levels(const char* in, char* out, std::size_t bytes, const Fold& fold) {
   Striping striping = nodes_.by_parts(chunks_of({0, bytes}, size(), fold.item()));
   char* const sums = sums_.take(total(striping.shares[group_->rank()]));

@@ -109,19 +109,20 @@ struct Pipeline {
   std::size_t lead;    // item t may send what arrived(t - lead) has written
   bool overwrites;     // whether arrived(t) writes to what item t sends
 
+  // A send ends later than its data arrives, but must not fall behind without a limit.
+  std::size_t open_sends() const { return std::min(2 * window, kMaxWindow); }
+
   // outgoing(t) and incoming(t) describe the segments. meanwhile(t) is called while item t
   // travels, and then arrived(t).
   template <class Out, class In, class Arrived, class Meanwhile = Nothing>
   void run(Channel& channel, Out outgoing, In incoming, Arrived arrived,
            Meanwhile meanwhile = {}) const {
     Transfer receives[kMaxWindow], sends[kMaxWindow];
-    // A send ends later than its data arrives, but must not fall behind without a limit.
-    const std::size_t open_sends = std::min(2 * window, kMaxWindow);
     for (std::size_t t = 0, sent = 0, expected = 0; t < items; ++t) {
       // Sends come first: their handshake would otherwise queue behind the other rank's data.
       for (; sent < std::min(items, t + std::min(window, lead)); ++sent) {
         const Outgoing out = outgoing(sent);
-        Transfer& send = sends[sent % open_sends];
+        Transfer& send = sends[sent % open_sends()];
         send.wait(channel.waiting);
         if (out.bytes)
           send.send(channel.comm, out.rank, channel.tags.collective, out.data, out.bytes);
@@ -134,7 +135,7 @@ struct Pipeline {
       }
       meanwhile(t);
       receives[t % kMaxWindow].wait(channel.waiting);
-      if (overwrites) sends[t % open_sends].wait(channel.waiting);
+      if (overwrites) sends[t % open_sends()].wait(channel.waiting);
       arrived(t);
     }
     for (Transfer& send : sends) send.wait(channel.waiting);

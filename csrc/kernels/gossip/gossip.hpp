@@ -8,7 +8,7 @@
 #include <tuple>
 #include <vector>
 
-#include "pieces.hpp"
+#include "base/pieces.hpp"
 
 namespace paropt::gossip {
 

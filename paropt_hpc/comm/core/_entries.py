@@ -25,6 +25,7 @@ class Entries:
     gather: Entry = _decline
     scatter: Entry = _decline
     barrier: Entry = _decline
+    average_pieces: Entry = _decline
     in_node: Entry = _decline
     sparse_allreduce: Entry = _decline
     gossip: Entry = _decline

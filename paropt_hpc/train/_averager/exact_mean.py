@@ -13,12 +13,14 @@ class ExactMean:
     """One all-reduce for each array if that pays, and otherwise one for all; collective.
 
     Only shared memory qualifies. Between nodes, each call would add latency, and the order of the
-    additions would depend on the lengths of the arrays.
+    additions would depend on the lengths of the arrays. There the ring takes the whole list.
 
     Attributes
     ----------
     per_array : bool
         The same on all ranks, and in all calls.
+    takes_lists : bool
+        Whether lists spare a copy.
     """
 
     def __init__(self, comm: Communicator, packing: Packing, arrays: Any) -> None:
@@ -30,15 +32,19 @@ class ExactMean:
             and packing.size >= _MIN_ENTRIES * comm.size * count
             and bool(comm.gather_scalars(packing.needs_no_copy(arrays)).all())
         )
+        self.takes_lists = self.per_array or self._algorithm == "ring"
 
     def average(self, source: Vector, target: Vector) -> None:
         """Write the mean over all ranks; some may pass lists while others do not."""
         if self.per_array:
             if not isinstance(source, list):
                 source, target = self._packing.pieces_of(source), self._packing.pieces_of(target)
+            native, algorithm = self._comm._fast.allreduce, self._algorithm
             for piece, out in zip(source, target, strict=True):
-                self._comm.allreduce(piece, "mean", self._algorithm, out)
+                if not native(piece, "mean", algorithm, None if out is piece else out):
+                    self._comm.allreduce(piece, "mean", algorithm, out)
         elif isinstance(source, list):
-            self._packing.through_vector(self.average, source, target)
+            if not self._comm._fast.average_pieces(source, target):
+                self._packing.through_vector(self.average, source, target)
         else:
             self._comm.allreduce(source, "mean", out=target)

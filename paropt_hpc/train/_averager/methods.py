@@ -56,7 +56,7 @@ class ByExchange:
         self.part.start(packing.size, packing.dtype, packing.xp)
         self._dense = self._is_exact or isinstance(self.part, Dense) or bool(self.part.sent_whole)
         self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
-        self.takes_lists = self._exact.per_array or not self._dense
+        self.takes_lists = self._exact.takes_lists or not self._dense
         if not self.takes_lists and packing.xp is np and len(packing.forms) > 1:
             packing.allocate(self._comm.empty)  # for a zero-copy all-reduce
         self._index = self._counts.add(self._comm._transport)
@@ -127,7 +127,7 @@ class ByGossip:
         self._packing, self._exact = packing, None
         if self.part.hierarchical and self.part.comm.shape.nodes == 1:
             self._exact = ExactMean(self.part.comm, packing, arrays)
-            self.takes_lists = self._exact.per_array
+            self.takes_lists = self._exact.takes_lists
         else:
             self.takes_lists = len(packing.forms) > 1 and self.part._prepare_for_lists(vector)
 

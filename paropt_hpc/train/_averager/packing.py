@@ -63,6 +63,7 @@ class Packing:
         # The shapes and the dtype of the vector's parts, without its memory.
         self._models = [np.broadcast_to(self.dtype.type(0), shape) for shape, _ in self.forms]
         self._has_plain_tensors = self.has_tensors and self._are_like(views, self._models, False)
+        self._is_vector = self._structure.is_leaf and len(self.forms[0][0]) == 1
         self._are_large = len(given) > 1 and self.size >= _MIN_ENTRIES * len(given)
 
     def lines(self) -> list[str]:
@@ -93,6 +94,8 @@ class Packing:
         With `lists`, both may be lists of views of the user's arrays; that can differ between ranks
         and calls. A piece of the result overlaps nothing, except that it may be its own source.
         """
+        if out is arrays and self._is_vector and self._are_like([out], self._models, True):
+            return out, out, None
         if self._structure.is_leaf and self._are_like([arrays, out], 2 * self._models, True):
             source = arrays.ravel()
             if out is arrays or not np.may_share_memory(arrays, out):

@@ -7,7 +7,7 @@
 #include <utility>
 #include <vector>
 
-namespace paropt::gossip {
+namespace paropt {
 
 class Pieces {
  public:
@@ -26,6 +26,13 @@ class Pieces {
     const Piece& piece = *std::partition_point(pieces_.begin(), pieces_.end(),
                                                [at](const Piece& one) { return one.end <= at; });
     return {piece.data + (at - piece.begin), piece.end - at};
+  }
+
+  // The address of a range, or null if it is empty or spans arrays.
+  char* contiguous(std::size_t at, std::size_t bytes) const {
+    if (bytes == 0) return nullptr;
+    const auto [data, left] = find(at);
+    return left < bytes ? nullptr : data;
   }
 
   // Call visit(data, offset in the range, bytes) for each contiguous part of a range.
@@ -59,4 +66,4 @@ class Pieces {
   std::size_t bytes_ = 0;
 };
 
-}  // namespace paropt::gossip
+}  // namespace paropt
