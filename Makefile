@@ -142,7 +142,7 @@ test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as
 # a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
 # With OUTCOMES=FOLDER tests/total.py gives the summary, and only the gate lists the longest tests.
 DURATIONS := --durations=10 --durations-min=1
-REPORT = $(if $(OUTCOMES),-q -rN --outcomes=$(OUTCOMES)/$${n:+NP=$$n$${check:+,CHECK=$$check}} $(if $(STRICT),$(DURATIONS)),$(DURATIONS))
+REPORT = $(if $(OUTCOMES),-q -rN --outcomes=$(OUTCOMES)/$${n:+NP=$$n$${check:+-CHECK=$$check}} $(if $(STRICT),$(DURATIONS)),$(DURATIONS))
 PYTEST = -m pytest -q --no-header $(REPORT) $(SHARE:%=--share=%) $(if $(K),-k "$(K)") \
   $(SAMPLES:%=--samples=%) $(if $(STRICT),--strict-skips)
 # Test processes: one per core, since most tests wait for the ranks that they start.
