@@ -158,7 +158,7 @@ class NodeGossip:
     @contextmanager
     def _share_of_sum(self, vector: Array, shares: list[slice], divisor: float) -> Iterator[Array]:
         """Yield this rank's share of the divided sum, and then gather all shares in the vector."""
-        host = vector if isinstance(vector, list) else to_host(vector)
+        host: Array = vector if isinstance(vector, list) else to_host(vector)
         with self._peers.sharing_timeouts():
             own = self._peers.summed(host, shares)
             with np.errstate(all="ignore"):
