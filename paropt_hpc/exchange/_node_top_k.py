@@ -135,7 +135,10 @@ def without_shares(state: dict[str, Any]) -> dict[str, Any]:
 def for_resharding(states: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Return the arguments of `Strategy.reshard` with vectors that can be added up."""
 
-    def widened(strategy: dict[str, Any]) -> dict[str, Any]:
-        return strategy | {"exchange": without_shares(strategy.get("exchange", {}))}
+    def widened(state: dict[str, Any]) -> dict[str, Any]:
+        strategy = state.get("strategy", {})  # a checkpoint leaves out what is empty
+        if "exchange" not in strategy:
+            return state
+        return state | {"strategy": strategy | {"exchange": without_shares(strategy["exchange"])}}
 
-    return [state | {"strategy": widened(state["strategy"])} for state in states]
+    return list(map(widened, states))
