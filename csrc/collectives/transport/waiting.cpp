@@ -23,6 +23,11 @@ constexpr double kSecondsPerByte = 1e-9;  // of a message in fragments, at most
 constexpr double kMaxInAdvance = 0.04;
 // A longer gap between two polls means that the job was suspended, and counts as this much.
 constexpr double kMaxInterval = 0.1;
+// Ranks that share cores and yield them to each other starve the threads of the network. So for a
+// while after a long wait, which tells of a slow link, they sleep early unless a message is long.
+constexpr double kCrowdedAwake = 5e-4, kCrowdedSleepShare = 0.5;
+constexpr std::chrono::milliseconds kCrowdedFor{500};
+constexpr std::size_t kCrowdedBytes = 64 * 1024;
 
 void pause_core() {
 #if PAROPT_X86
@@ -87,6 +92,8 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t byt
   const double in_advance =
       waiting.awake < kAwake ? 0 : std::min(kSecondsPerByte * bytes, kMaxInAdvance);
   double awake = waiting.awake + in_advance, before = 0, looked = 0, moved = 0, running = 0;
+  const bool sleeps_early =
+      waiting.crowded && bytes <= kCrowdedBytes && start < waiting.last_long_wait + kCrowdedFor;
   // This poll is not timed: after a sleep the caches are cold.
   for (bool done = false; !poll();) {
     const bool tired = awake < waiting.awake / 2;
@@ -106,16 +113,18 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t byt
     }
     if (waited > looked + kLookSeconds || (waiting.look_at_once && *waiting.look_at_once)) {
       looked = waited;
+      if (waited > kAwake) waiting.last_long_wait = Clock::now();
       const double allowed = waiting.awake;
       if (waiting.heartbeat) waiting.heartbeat->beat(waiting.peer);
       if (waiting.look) (*waiting.look)();
       if (waiting.awake > allowed) awake = waiting.awake;  // a caller has taken over the wait
     }
-    if (awake > 0) {
+    if (awake > 0 && !(sleeps_early && waited - moved > kCrowdedAwake)) {
       sched_yield();
       waiting.alone = seconds_since(start) - waited < kQuickYield;
     } else {
-      const double pause = std::min(kSleepShare * (waited - moved), kMaxSleep);
+      const double share = sleeps_early ? kCrowdedSleepShare : kSleepShare;
+      const double pause = std::min(share * (waited - moved), kMaxSleep);
       std::this_thread::sleep_for(std::chrono::duration<double>(pause));
     }
   }

@@ -63,10 +63,12 @@ struct Manner {
 
 // The limits of a wait, and the time of all waits so far. One thread uses it at a time.
 struct Waiting : Manner {
-  double timeout = 0;  // seconds, without those in which the process was stopped; 0: none
-  double seconds = 0;  // waited so far
-  int peer = -1;       // the rank that the current or last wait is for; negative for any
-  bool alone = true;   // no other thread ran when the core was last yielded
+  double timeout = 0;    // seconds, without those in which the process was stopped; 0: none
+  double seconds = 0;    // waited so far
+  int peer = -1;         // the rank that the current or last wait is for; negative for any
+  bool alone = true;     // no other thread ran when the core was last yielded
+  bool crowded = false;  // the ranks of this node share cores, and there are other nodes
+  Clock::time_point last_long_wait;
 };
 
 // All return false on the deadline. `bytes` are those of the message, which `test` asks MPI about.

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm._node import nodes_of
+from paropt_hpc.comm._node import gather_in_node, nodes_of
 from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
 from paropt_hpc.exchange._node_peers import NodePeers, leaders_of
 from paropt_hpc.exchange._nodes import Nodes
@@ -103,6 +103,7 @@ class NodeGossip:
         self._comm, self._peers, self._local_size = comm, NodePeers(comm, nodes), nodes.local_size
         self.graph: Any = ShareGraph(graph, nodes_of(comm))
         self._shares, self.share = nodes.shares_of(n), nodes.share_of(n)
+        self._one_each = [slice(local, local + 1) for local in range(nodes.local_size)]
         self.layout = zlib.crc32(repr(nodes.leaders).encode())
         self.key = f"share {nodes.local_rank}"
 
@@ -128,9 +129,11 @@ class NodeGossip:
 
     def average_gradients(self, gradient: Array, samples: int) -> int:
         """Replace a gradient by the mean over the samples of the node; return their number."""
-        self.average(sums := np.array([samples, samples**2], np.float64), 1)
-        total, squares = map(int, sums)
-        if squares * self._local_size == total**2:  # all ranks have equally many
+        counts = np.full(self._local_size, samples, np.float64)
+        with self._peers.sharing_timeouts():
+            gather_in_node(self._comm, counts, self._one_each)
+        total = int(counts.sum())
+        if (counts == samples).all():
             self.average(gradient)
         else:
             gradient[:] = samples and gradient * samples  # without samples it may be NaN
