@@ -169,7 +169,7 @@ class TrainingStep:
         samples = len(shard.indices), shard.batch
         self._losses.append(loss * samples[0] / shard.batch)
         wait = synchronize or not self._in_background
-        known = self._share_losses(request, number, epoch, wait=wait) if due else ([], 0)
+        known = self._exchange_losses(request, number, epoch, wait) if due else ([], 0)
         strategy.step(self.params, self.gradient, samples)
         return known
 
@@ -198,18 +198,18 @@ class TrainingStep:
         xp = namespace(self.params)
         return Batch(xp.asarray(batch.x), xp.asarray(batch.y))
 
-    def _share_losses(
-        self, request: int, number: int, epoch: int, *, wait: bool
+    def _exchange_losses(
+        self, request: int, number: int, epoch: int, wait: bool = True
     ) -> tuple[list[float], int]:
         """Finish the last exchange and begin the next; return what has become known."""
         losses, highest = self._finish_exchange()
-        self._pending = self._exchange_losses(request, number, epoch)
+        self._pending = self._begin_exchange(request, number, epoch)
         if not (wait or highest):  # a request leads to a checkpoint, which holds all losses
             return losses, 0
         newer, request = self._finish_exchange()
         return losses + newer, max(highest, request)
 
-    def _exchange_losses(self, request: int, number: int, epoch: int) -> _LossExchange:
+    def _begin_exchange(self, request: int, number: int, epoch: int) -> _LossExchange:
         """Begin to sum the losses that ranks have not exchanged yet; collective."""
         comm, own, self._losses = self.strategy.comm, self._losses, []
         # As a power of a base above the number of ranks, the highest request shows in a sum.
