@@ -129,6 +129,7 @@ class TrainingStep:
         strategy.span = self.spans.span
         self._slowness = slowness
         self._losses: list[float] = []  # this rank's shares, not exchanged yet
+        self._defers = False  # whether this step leaves its exchange of losses open
 
     def take(
         self,
@@ -168,8 +169,8 @@ class TrainingStep:
         loss = self.compute_gradient(shard, batch)
         samples = len(shard.indices), shard.batch
         self._losses.append(loss * samples[0] / shard.batch)
-        wait = synchronize or not self._in_background
-        known = self._exchange_losses(request, number, epoch, wait) if due else ([], 0)
+        self._defers = self._in_background and not synchronize
+        known = self._exchange_losses(request, number, epoch) if due else ([], 0)
         strategy.step(self.params, self.gradient, samples)
         return known
 
@@ -198,13 +199,11 @@ class TrainingStep:
         xp = namespace(self.params)
         return Batch(xp.asarray(batch.x), xp.asarray(batch.y))
 
-    def _exchange_losses(
-        self, request: int, number: int, epoch: int, wait: bool = True
-    ) -> tuple[list[float], int]:
+    def _exchange_losses(self, request: int, number: int, epoch: int) -> tuple[list[float], int]:
         """Finish the last exchange and begin the next; return what has become known."""
         losses, highest = self._finish_exchange()
         self._pending = self._begin_exchange(request, number, epoch)
-        if not (wait or highest):  # a request leads to a checkpoint, which holds all losses
+        if self._defers and not highest:  # a request leads to a checkpoint, with all losses
             return losses, 0
         newer, request = self._finish_exchange()
         return losses + newer, max(highest, request)
