@@ -11,6 +11,7 @@ from paropt_hpc.cli import console
 from paropt_hpc.cluster import in_job, preflight
 from paropt_hpc.comm import Communicator, world
 from paropt_hpc.errors import ConfigError, StoppedError, is_on_every_rank
+from paropt_hpc.experiments._generations import record_sweep
 from paropt_hpc.experiments.sweep import config_of
 from paropt_hpc.train import train
 
@@ -86,6 +87,8 @@ def _run_one(
             raise ConfigError(
                 f"run {number} needs {chosen.ranks} ranks, but {comm.size} were started"
             )
+        if comm.rank == 0:
+            record_sweep(folder)
         config = config_of(sweep, path, chosen, folder)
         config = config.model_copy(update={"run": config.run.model_copy(update={"resume": True})})
     if in_job():

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast
 
@@ -11,21 +10,17 @@ from pydantic import Field
 from paropt_hpc._deprecation import compat, old_members
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.experiments import _generations
 from paropt_hpc.metaheuristics import Moment, Random, Space, Trial
 from paropt_hpc.metaheuristics.config import SearchConfig, VariableConfig, build_space
 from paropt_hpc.metaheuristics.minimise import minimise, sample
 from paropt_hpc.runs import Section, check_agreement, load
 from paropt_hpc.settings import Positive, validate
-from paropt_hpc.train import Config, Trainer, load_config
-from paropt_hpc.train.config import identity, load_accepted
+from paropt_hpc.train import Config, Trainer
+from paropt_hpc.train.config import identity
 from paropt_hpc.train.data import load_together
-from paropt_hpc.train.defaults import with_fixed_defaults
 
 __all__ = ["TuneConfig", "load_tuning", "optimise"]
-
-_FITTED = "defaults follow the data"  # a fact that searches of earlier releases lack
-# Keys of a strategy that release 0.6.0 did not store, and the setting whose default came with each.
-_NEWER_DEFAULTS = {"mixing_momentum": "mixing_momentum", "synchronous_steps": "staleness_policy"}
 
 
 @old_members("objective", "schedule")
@@ -113,46 +108,42 @@ def optimise(
     if config.objective.train is None:
         return minimise(config, comm, observer)
     check_agreement(comm, config.model_dump(mode="json"))
-    # A search that began with fixed defaults keeps them: its values must stay comparable.
-    fitted = _records(comm, config, _FITTED)
-    unknown = [key for key in _NEWER_DEFAULTS if not _records(comm, config, f"strategy.{key}")]
+    stored = _stored_facts(comm, config)
     with comm.raise_on_all_ranks():
+        generation = _generations.of_tuning(stored, f"{config.folder}/objective.json")
         base = Path(config.objective.train)
-        training = _trial_config(base, {}, fitted)
-        _check_space(build_space(config.space), base, fitted)
+        training = _trial_config(base, {}, generation)
+        _check_space(build_space(config.space), base, generation)
     _check_same_training(comm, training)
 
     def objective(trial: Trial) -> float:
-        own = _without_newer_defaults(_trial_config(base, trial.params, fitted), unknown)
-        return _value(own, trial, config.objective.figure)
+        return _value(_trial_config(base, trial.params, generation), trial, config.objective.figure)
 
-    facts = {"train.epochs": training.train.epochs} | ({_FITTED: True} if fitted else {})
+    return sample(config, comm, observer, training=objective, facts=_facts(training, stored))
+
+
+def _stored_facts(comm: Communicator, config: SearchConfig) -> dict[str, Any]:
+    """Return the facts of the search that is resumed, if any; collective."""
+    text = ""
+    if comm.rank == 0 and config.run.resume and config.folder is not None:
+        text = json.dumps(_generations.read_json(config.folder / "objective.json"))
+    return dict(json.loads(comm.gather_texts(text)[0] or "{}"))
+
+
+def _facts(training: Config, stored: dict[str, Any]) -> dict[str, Any]:
+    """Return what must stay the same, without the keys that came after a stored search."""
+    own = {_generations.FITTED: True, _generations.RECORD: _generations.CURRENT}
+    facts = {name: stored[name] for name in own if name in stored} if stored else own
+    facts["train.epochs"] = training.train.epochs
     for section, values in identity(training).items():
         named = values if isinstance(values, dict) else {"": values}
-        facts |= {f"{section}.{key}".rstrip("."): value for key, value in named.items()}
-    if not _records(comm, config, "strategy.overlap") or training.strategy.get("tracking"):
+        for key, value in named.items():
+            name = f"{section}.{key}".rstrip(".")
+            if value or name in stored or stored.get("strategy.name") != training.strategy.name:
+                facts[name] = value
+    if (stored and "strategy.overlap" not in stored) or training.strategy.get("tracking"):
         facts.pop("strategy.overlap", None)
-    for key in unknown:
-        if not training.strategy.get(key):
-            facts.pop(f"strategy.{key}", None)
-    return sample(config, comm, observer, training=objective, facts=facts)
-
-
-def _without_newer_defaults(config: Config, unknown: list[str]) -> Config:
-    """Mark settings as given, so that the trials of an older search all train by one rule."""
-    strategy = config.strategy
-    kept = [_NEWER_DEFAULTS[key] for key in unknown if key in dict(strategy)]
-    strategy = strategy.model_copy(update={key: strategy.get(key) for key in kept})
-    return config.model_copy(update={"strategy": strategy})
-
-
-def _records(comm: Communicator, config: SearchConfig, fact: str) -> bool:
-    """Return False if the search was begun by a release that did not store a fact; collective."""
-    found = True
-    if comm.rank == 0 and config.run.resume and config.folder is not None:
-        with suppress(OSError, ValueError, TypeError):  # the search reports a damaged file
-            found = fact in json.loads((config.folder / "objective.json").read_bytes())
-    return bool(comm.gather_scalars(found)[0])
+    return facts
 
 
 def _check_same_training(comm: Communicator, config: Config) -> None:
@@ -162,7 +153,7 @@ def _check_same_training(comm: Communicator, config: Config) -> None:
     check_agreement(comm, {"data": data.facts()})
 
 
-def _check_space(space: Space, base: Path, fitted: bool = False) -> None:
+def _check_space(space: Space, base: Path, generation: int = _generations.FIXED) -> None:
     """Raise unless all variables are settings of a training, and accept values of the space."""
     for name in space.variables:
         section, _, key = name.partition(".")
@@ -171,22 +162,21 @@ def _check_space(space: Space, base: Path, fitted: bool = False) -> None:
     faults = []
     for number in range(20):  # some combinations may be invalid, but not all
         try:
-            _trial_config(base, space.decode(Random(space).suggest(number)), fitted)
+            _trial_config(base, space.decode(Random(space).suggest(number)), generation)
             return
         except ConfigError as error:
             faults.append(error)
     raise faults[0]
 
 
-def _trial_config(path: Path, params: dict[str, Any], fitted: bool = False) -> Config:
+def _trial_config(
+    path: Path, params: dict[str, Any], generation: int = _generations.FIXED
+) -> Config:
     """Return the settings of a training, which writes no files."""
     # Names last: they remove settings without effect, for example Adam removes the momentum.
     ordered = sorted(params.items(), key=lambda item: isinstance(item[1], str))
     assignments = [f"{name}={_toml(value)}" for name, value in ordered]
-    if fitted:
-        config = load_config(path, assignments)
-    else:
-        config = with_fixed_defaults(load_accepted(path, assignments))
+    config = _generations.load_in_generation(path, assignments, generation)
     return config.model_copy(
         update={"run": config.run.model_copy(update={"dir": None, "resume": False})}
     )

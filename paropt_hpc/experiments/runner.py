@@ -8,10 +8,17 @@ from pathlib import Path
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.launcher import mpiexec
 from paropt_hpc.errors import ConfigError, StoppedError
+from paropt_hpc.experiments import _generations
 from paropt_hpc.experiments.sweep import Run, Sweep, config_of, has_fixed_defaults
 from paropt_hpc.runs import read_summary
-from paropt_hpc.settings import to_toml
-from paropt_hpc.train.config import changed_setting, identity, stored_config, with_defaults_of_then
+from paropt_hpc.settings import to_toml, toml_value
+from paropt_hpc.train.config import (
+    changed_setting,
+    identity,
+    load_config,
+    stored_config,
+    with_defaults_of_then,
+)
 from paropt_hpc.train.defaults import as_started
 from paropt_hpc.train.evaluation import check_metric
 
@@ -123,10 +130,14 @@ def _arguments(sweep: Sweep, path: Path, run: Run, folder: Path) -> list[str]:
         config = with_defaults_of_then(config_of(sweep, path, run, folder))
         file.write_text(to_toml(config), encoding="utf-8")
         return [str(file)]
-    return [str(path.parent / sweep.base), *(f"--set={one}" for one in run.assignments(folder))]
+    base, assignments = path.parent / sweep.base, run.assignments(folder)
+    pinned = _generations.pinned(load_config(base, assignments), _generations.of_sweep(folder))
+    assignments += [f"{name}={toml_value(value)}" for name, value in pinned.items()]
+    return [str(base), *(f"--set={one}" for one in assignments)]
 
 
 def _run(sweep: Sweep, path: Path, run: Run, folder: Path) -> None:
+    _generations.record_sweep(folder)
     place = folder / run.name
     place.mkdir(parents=True, exist_ok=True)
     (place / FAILURE).unlink(missing_ok=True)

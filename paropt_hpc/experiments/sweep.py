@@ -1,6 +1,5 @@
 """The sweep of an experiment: every combination of its axes, several times each."""
 
-import functools
 import itertools
 import math
 import re
@@ -12,9 +11,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
+from paropt_hpc.experiments import _generations
 from paropt_hpc.settings import Section, load, toml_value
-from paropt_hpc.train.config import Config, load_accepted, load_config, predates_defaults
-from paropt_hpc.train.defaults import with_fixed_defaults
+from paropt_hpc.train.config import Config
 from paropt_hpc.train.evaluation import MINIMIZED, check_metric
 
 __all__ = ["RANKS", "Run", "Sweep", "Target", "config_of", "load_sweep"]
@@ -155,19 +154,12 @@ def load_sweep(path: Path, folder: Path | None = None) -> Sweep:
 def config_of(sweep: Sweep, path: Path, run: Run, folder: Path) -> Config:
     """Return the configuration of one run."""
     base, assignments = path.parent / sweep.base, run.assignments(folder)
-    if has_fixed_defaults(folder):
-        return with_fixed_defaults(load_accepted(base, assignments))
-    return load_config(base, assignments)
+    return _generations.load_in_generation(base, assignments, _generations.of_sweep(folder))
 
 
 def has_fixed_defaults(folder: Path) -> bool:
     """Return whether an earlier release began the experiment, whose runs must stay comparable."""
-    return folder.is_dir() and _has_earlier_run(folder.resolve(), folder.stat().st_mtime_ns)
-
-
-@functools.lru_cache(maxsize=1)  # each run asks, and there may be thousands
-def _has_earlier_run(folder: Path, _modified: int) -> bool:
-    return any(map(predates_defaults, folder.glob("*seed-*")))
+    return _generations.of_sweep(folder) == _generations.FIXED
 
 
 def _settings(axes: Mapping[str, Any], combination: tuple[Any, ...]) -> Iterator[tuple[str, Any]]:
