@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from paropt_hpc import launchers
 from paropt_hpc.torch import _private
+from paropt_hpc.torch._notice import SWITCH, Notice
 from paropt_hpc.torch.backend import ending, launcher
 
 __all__ = ["register"]
@@ -26,27 +27,34 @@ __all__ = ["register"]
 def register() -> None:
     """Register the backend, and make ``env://`` work without ``MASTER_ADDR``; local.
 
-    Also sets the variables of `backend.launcher.ranks` that are not set yet. A
-    second call does nothing.
+    Also sets the variables of `backend.launcher.ranks` that are not set yet, unless
+    ``PAROPT_TORCH_ENV`` is 0. A second call does nothing.
     """
     if not dist.is_available() or _private.is_registered():
         return
-    ranks = launcher.ranks(os.environ)
-    sets_rank = ranks.get("WORLD_SIZE", "1") != "1" and "RANK" not in os.environ
-    if sets_rank:
+    ranks, notice = launcher.ranks(os.environ), Notice()
+    are_several = ranks.get("WORLD_SIZE", "1") != "1"
+    if are_several and "RANK" not in os.environ:
         atexit.register(ending.end_all_after_failed_start)
-    for name, value in ranks.items():
-        os.environ.setdefault(name, value)
+    is_off = os.environ.get(SWITCH, "").strip().lower() in ("0", "false", "no", "off")
+    missing = {} if is_off else {name: ranks[name] for name in ranks if name not in os.environ}
+    os.environ.update(missing)
+    sets_rank = are_several and "RANK" in missing
     _private.register(_create)
     handlers = _private.rendezvous_handlers()
     for scheme in ("env", "tcp", "file"):
-        handlers[scheme] = functools.partial(_rendezvous, handlers[scheme], sets_rank)
+        handlers[scheme] = functools.partial(
+            _rendezvous, handlers[scheme], sets_rank, notice=notice
+        )
+    if are_several and ranks["RANK"] == "0" and missing:
+        notice.of_variables(list(missing), ranks["WORLD_SIZE"])
 
 
 def _rendezvous(
     by_address: Callable[..., Iterator[tuple[dist.Store, int, int]]],
     sets_rank: bool,
     url: str,
+    notice: Notice | None = None,
     **options: Any,
 ) -> Iterator[tuple[dist.Store, int, int]]:
     """Let the ranks meet by torch's own handler, or over MPI if they have no address."""
@@ -64,10 +72,7 @@ def _rendezvous(
             os.environ.setdefault(name, value)
         over_mpi = False
     if not ours and (sets_rank or over_mpi) and size != "1" and rank == "0":
-        sys.stderr.write(
-            f"paropt-hpc joins the launcher's {size} processes in one torch.distributed group, by "
-            "RANK and WORLD_SIZE; to switch this off, set TORCH_DEVICE_BACKEND_AUTOLOAD=0\n"
-        )
+        (notice or Notice()).of_group(size, sets_rank)
     if not over_mpi:
         return by_address(url, **options)
     from paropt_hpc.torch.backend.rendezvous import by_launcher

@@ -73,3 +73,33 @@ def test_an_evaluation_is_no_rank(names):
     variables = {names.rank: "1"} | ({names.size: "2"} if names.size else {})
     variables |= launcher.ranks(variables) | {"LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
     assert without_launcher(variables | own) == own
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rest", "variables", "rank", "lines"),
+    [
+        ("os._exit(0)", {}, "0", 1),
+        ("os.fork()  # mentions paropt", {}, "0", 1),
+        ("from paropt_hpc import Averager", {}, "0", 0),
+        ("", {"PMI_RANK": "1"}, "1", 0),
+        ("", {"PMI_SIZE": "1"}, "0", 0),
+        ("", {"PAROPT_TORCH_ENV": "0"}, "None", 0),
+    ],
+)
+def test_rank_0_says_once_that_the_variables_were_set(start, rest, variables, rank, lines):
+    script = f"import os, torch\nprint(os.environ.get('RANK'), flush=True)\n{rest}"
+    done = start(script, environment={"PMI_RANK": "0", "PMI_SIZE": "2"} | variables)
+    assert (done.stdout.strip(), done.stderr.count("PAROPT_TORCH_ENV=0")) == (rank, lines)
+
+
+@pytest.mark.slow
+def test_the_backend_works_without_the_variables(start):
+    done = start("""
+import os, torch
+assert not {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"} & {*os.environ}
+torch.distributed.init_process_group("paropt")
+torch.distributed.all_reduce(total := torch.tensor(1 + int(os.environ["RANK"])))
+print(total.item())
+""", ranks=2, environment={"PAROPT_TORCH_ENV": "0"})  # fmt: skip
+    assert (done.stdout.split(), done.stderr) == (["3", "3"], "")

@@ -11,6 +11,8 @@ import traceback
 from collections.abc import Iterator
 from types import CodeType, TracebackType
 
+from paropt_hpc.torch.backend import launcher
+
 __all__ = ["end_all_after_exceptions"]
 
 
@@ -62,7 +64,8 @@ def _words(part: object) -> Iterator[str]:
 
 
 def _failure() -> str:
-    return f"rank {os.environ.get('RANK')} has failed, all ranks end"
+    rank = os.environ.get("RANK") or launcher.ranks(os.environ).get("RANK")
+    return f"rank {rank} has failed, all ranks end"
 
 
 def _end_all() -> None:
