@@ -276,10 +276,11 @@ def test_the_file_for_tunings(slurm, folder):
         assert [row.partition(",")[0] for row in rows] == [str(part)]
 
 
-def test_the_file_for_the_microbenchmarks(slurm, folder):
-    job = Job(slurm, folder, ROOT / "slurm/bench.sbatch", "--seconds=2", "--dir=out")
+@pytest.mark.parametrize(("options", "ranks"), [([], 4), (["--ntasks=2"], 2)])
+def test_the_file_for_the_microbenchmarks(slurm, folder, options, ranks):
+    job = Job(slurm, folder, *options, ROOT / "slurm/bench.sbatch", "--seconds=2", "--dir=out")
     assert job.end() == ("COMPLETED", 0), job.log()
-    assert json.loads((folder / "out/bench.json").read_text())["provenance"]["ranks"] == 4
+    assert json.loads((folder / "out/bench.json").read_text())["provenance"]["ranks"] == ranks
 
 
 @pytest.mark.parametrize(

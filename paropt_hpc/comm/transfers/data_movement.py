@@ -37,13 +37,13 @@ def allgather(transport: Transport, buffer: NDArray[Any], out: NDArray[Any]) -> 
 def broadcast(transport: Transport, buffer: NDArray[Any], root: int = 0) -> None:
     """Carry out :meth:`.Communicator.broadcast`."""
     began = transport.begin()
+    root = check_root(transport, root)
     buffer, store = host_array(buffer, "buffer"), None
     if transport.rank != root:
         buffer, _, store = in_c_order(buffer, None)
     elif buffer.flags.fnc:
         buffer = np.ascontiguousarray(buffer)
     flat = as_bytes(buffer, writable=transport.rank != root)
-    check_root(transport, root)
     with transport.collective("broadcast", f"{flat.size} bytes from {root}"):
         transport.entries.broadcast(flat, root)
     if store is not None:
@@ -57,7 +57,7 @@ def gather(
 ) -> None:
     """Carry out :meth:`.Communicator.gather`."""
     began = transport.begin()
-    check_root(transport, root)
+    root = check_root(transport, root)
     buffer = host_array(buffer, "buffer")
     own, result, sent, received = as_bytes(buffer, writable=False), None, buffer.nbytes, 0
     if transport.rank == root:
@@ -75,7 +75,7 @@ def scatter(
 ) -> None:
     """Carry out :meth:`.Communicator.scatter`."""
     began = transport.begin()
-    check_root(transport, root)
+    root = check_root(transport, root)
     out = host_array(out, "out")
     result, whole, sent, received = as_bytes(out, "out"), None, 0, out.nbytes
     if transport.rank == root:
@@ -151,10 +151,11 @@ def check_parts(
     return place
 
 
-def check_root(transport: Transport, root: int) -> None:
-    """Raise ValueError unless `root` is a rank."""
+def check_root(transport: Transport, root: int) -> int:
+    """Return `root` as an integer; raise ValueError unless it is a rank."""
     if not 0 <= root < transport.size:
         raise ValueError(f"root must be in [0, {transport.size}), got {root}")
+    return int(root)
 
 
 def _check_dtypes(first: tuple[str, NDArray[Any]], second: tuple[str, NDArray[Any]]) -> None:
