@@ -1,12 +1,16 @@
 """Keep the states of two strategies apart that were given the same exchange or compressor.
 
 Whether the first one is still in use is unknown when the second starts. So the object goes to the
-second, and the first continues with a copy.
+second, and the first continues with a copy. If its class is the user's, the copy is only for what
+the object computes itself: attributes that the program assigns reach all owners.
 """
 
 import copy
+import functools
+import numbers
 import weakref
-from typing import Any, Protocol
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar, cast
 
 from paropt_hpc.compress import Compressor
 from paropt_hpc.compress.values import ValueEncoder
@@ -14,17 +18,61 @@ from paropt_hpc.compress.whole import Whole
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.exchange.quantized import QuantizedMean
 
+_Method = TypeVar("_Method", bound=Callable[..., Any])
 
-class Owner(Protocol):
+
+class _Shared:
+    """An object of the user's, and what has been assigned to it since it was first copied."""
+
+    def __init__(self, original: Any) -> None:
+        self.original, self.seen = original, dict(vars(original))
+        self.assigned: dict[str, list[Any]] = {}  # a new list for each assignment
+        self.is_stateless = all(
+            getattr(type(original), name, None) is getattr(Exchange, name)
+            for name in ("start", "residual", "state_dict")
+        )
+
+    def look(self) -> None:
+        """Note what the program has assigned."""
+        for name, value in _changes(self.original, self.seen).items():
+            if name not in ("shapes", "span"):  # an owner sets these for itself
+                self.assigned[name], self.seen[name] = [value], value
+
+
+class _View:
+    """What one owner uses of a `_Shared`: the original, or a copy."""
+
+    def __init__(self, shared: _Shared, own: Any) -> None:
+        self.shared, self.own, self._applied = shared, own, dict(shared.assigned)
+        self._before = dict(vars(own))
+
+    def enter(self) -> None:
+        """Bring a copy up to date."""
+        self.shared.look()
+        for name, assignment in self.shared.assigned.items():
+            if self._applied.get(name) is not assignment:
+                self._applied[name], vars(self.own)[name] = assignment, assignment[0]
+        self._before = dict(vars(self.own))
+
+    def leave(self) -> None:
+        """Keep what the object has changed itself, except the counters of one without state."""
+        for name, value in _changes(self.own, self._before).items():
+            if self.shared.is_stateless and isinstance(value, numbers.Number):
+                vars(self.shared.original)[name] = value
+            elif self.own is self.shared.original:
+                self.shared.seen[name] = value
+
+
+class Owner:
     """An object that starts an exchange, and then uses it."""
 
     exchange: Exchange
+    _shapes: Any = ()  # at its start; the next owner sets its own before it claims the exchange
+    _views: Sequence[_View] = ()
 
 
 # By the id of an exchange or a compressor, since a user's may not be hashable.
 _owners: "weakref.WeakValueDictionary[int, Owner]" = weakref.WeakValueDictionary()
-# As they were at an owner's start; the next one sets its own before it claims the exchange.
-_shapes: "weakref.WeakKeyDictionary[Owner, Any]" = weakref.WeakKeyDictionary()
 
 
 def claim_exchange(owner: Owner) -> None:
@@ -32,10 +80,43 @@ def claim_exchange(owner: Owner) -> None:
     for part in _parts(owner):
         earlier = _owners.get(part, owner)
         if earlier is not owner and part in _parts(earlier):
-            earlier.exchange = _copied(earlier.exchange, {})
-            earlier.exchange.shapes = _shapes[earlier]
+            _hand_over(earlier, owner)
         _owners[part] = owner
-    _shapes[owner] = getattr(owner.exchange, "shapes", ())
+    owner._shapes = getattr(owner.exchange, "shapes", ())
+
+
+def uses_exchange(method: _Method) -> _Method:
+    """Mark a method of an `Owner` in which the exchange may change its own attributes."""
+
+    @functools.wraps(method)
+    def call(self: Owner, *arguments: Any, **options: Any) -> Any:
+        for view in self._views:
+            view.enter()
+        try:
+            return method(self, *arguments, **options)
+        finally:
+            for view in self._views:
+                view.leave()
+
+    return cast(_Method, call)
+
+
+def _hand_over(earlier: Owner, owner: Owner) -> None:
+    copies: dict[int, tuple[Any, Any]] = {}
+    earlier.exchange = _copied(earlier.exchange, copies)
+    earlier.exchange.shapes = earlier._shapes
+    views = {id(view.own): view for view in earlier._views}
+    for original, made in copies.values():
+        if not type(original).__module__.startswith("paropt_hpc."):
+            view = views.setdefault(id(original), _View(_Shared(original), original))
+            view.shared.look()
+            view.own = made
+            owner._views = [*owner._views, _View(view.shared, original)]
+    earlier._views = list(views.values())
+
+
+def _changes(part: Any, before: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in vars(part).items() if before.get(name, ...) is not value}
 
 
 def _parts(owner: Owner) -> list[int]:
@@ -43,11 +124,11 @@ def _parts(owner: Owner) -> list[int]:
     return [id(part) for part in parts if part is not None]
 
 
-def _copied(part: Any, copies: dict[int, Any]) -> Any:
+def _copied(part: Any, copies: dict[int, tuple[Any, Any]]) -> Any:
     """Return a copy that takes over the buffers: `start` gives the original new ones."""
     if id(part) not in copies:
-        made = copies[id(part)] = copy.copy(part)
+        _, made = copies[id(part)] = part, copy.copy(part)
         for name, value in vars(part).items():
             if isinstance(value, Exchange | Compressor | QuantizedMean | ValueEncoder | Whole):
                 setattr(made, name, _copied(value, copies))
-    return copies[id(part)]
+    return copies[id(part)][1]

@@ -16,7 +16,7 @@ from paropt_hpc.runs.checkpoint import merge, only
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, combine, optimizer_or_idle
-from paropt_hpc.train.strategies._ownership import claim_exchange
+from paropt_hpc.train.strategies._ownership import Owner, claim_exchange, uses_exchange
 
 __all__ = ["AllReduce", "AllReduceConfig"]
 
@@ -27,7 +27,7 @@ _MAX_SKIPPED = 100
 """Updates skipped in a row that end the run with a `DivergenceError`."""
 
 
-class AllReduce(Strategy):
+class AllReduce(Strategy, Owner):
     """Synchronous data-parallel SGD: every rank applies the mean gradient of all ranks.
 
     Parameters
@@ -106,6 +106,7 @@ class AllReduce(Strategy):
         """Whether the next step completes a group."""
         return self._group + 1 >= self.accumulate
 
+    @uses_exchange
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
@@ -193,6 +194,7 @@ class AllReduce(Strategy):
             gradient *= samples
             total += gradient
 
+    @uses_exchange
     def _send_bucket(self, params: Array, total: Array, bucket: slice, weight: float) -> None:
         entries = total[bucket]
         if weight != 1:
@@ -201,6 +203,7 @@ class AllReduce(Strategy):
             add_scaled(entries, params[bucket], self.weight_decay, self._scratch)
         self.exchange.send(total, bucket)
 
+    @uses_exchange
     def _update(self, params: Array, gradient: Array) -> None:
         """Wait for the mean gradient and apply it."""
         total = gradient if self._sum is None else self._sum
@@ -244,6 +247,7 @@ class AllReduce(Strategy):
             state["group"] = group
         return state
 
+    @uses_exchange
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         if "compressor" in state or "loss_scale" in state:

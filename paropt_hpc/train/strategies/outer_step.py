@@ -7,11 +7,12 @@ import numpy as np
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.exchange import Exchange
 from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, namespace
+from paropt_hpc.train.strategies._ownership import Owner, uses_exchange
 
 __all__ = ["OuterStep"]
 
 
-class OuterStep:
+class OuterStep(Owner):
     r"""Synchronise the parameters of ranks that have trained alone.
 
     The change of a rank is the last common parameters minus its own. With the mean change
@@ -53,6 +54,7 @@ class OuterStep:
         self.outer_lr = outer_lr
         self._scratch = Scratch()
 
+    @uses_exchange
     def start(self, params: Array) -> None:
         """Make the buffers, for parameters that are equal on all ranks; collective."""
         self.common = params.copy()
@@ -60,6 +62,7 @@ class OuterStep:
         self._momentum = namespace(params).zeros_like(params) if self.outer_momentum else None
         self.exchange.start(params.size, params.dtype, namespace(params))
 
+    @uses_exchange
     def synchronise(self, params: Array) -> None:
         """Overwrite the parameters of this rank with the common ones; collective.
 
@@ -108,6 +111,7 @@ class OuterStep:
         own = {"common": self.common, "anticipated": self.anticipated}
         return own | {"exchange": self.exchange.state_dict()} | momentum
 
+    @uses_exchange
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         self.common[:] = state["common"]
