@@ -1,6 +1,8 @@
 """Loops that would go wrong in silence get the right result, a warning or an error."""
 
+import dataclasses
 import threading
+import time
 from copy import deepcopy
 
 import numpy as np
@@ -10,7 +12,7 @@ from paropt_hpc.comm import Communicator, PushTopology, Topology, topology
 from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
 from paropt_hpc.compress import Quantize, TopK
 from paropt_hpc.errors import ConfigError, DivergenceError, RankFailed
-from paropt_hpc.exchange import Dense, FewBits, Sparse
+from paropt_hpc.exchange import Dense, Exchange, FewBits, Sparse
 from paropt_hpc.train import SGD, AllReduce, ChocoGossip, Gossip, LocalSGD, PushSum, Replica
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -112,6 +114,108 @@ def test_unequal_steps_are_named(doomed, way, steps):
     replica = Replica(strategy, [np.zeros(N)])
     with pytest.raises(RankFailed, match=r"equally many steps.*AsyncGossip"):
         take_and_finish(replica, steps[doomed.rank > 0])
+
+
+@pytest.mark.parametrize("way", [*EXACT, *COPIES, PushSum, ChocoGossip])
+def test_a_step_that_raised_before_it_sent_may_be_repeated(comm, way):
+    def train(fails):
+        more, options = [TopK(0.5)] * (way is ChocoGossip), way if isinstance(way, dict) else {}
+        kind = Gossip if isinstance(way, dict) else way
+        strategy = kind(comm, SGD(0.3), topology.ring(comm.size), *more, **options)
+        strategy.start(w := np.zeros(N, "f4"))
+        for step in range(4):
+            if fails and step == 2:
+                with pytest.raises(TypeError):
+                    strategy.step(w, np.ones(N))
+            strategy.step(w, w - comm.rank)
+        strategy.finish(w)
+        return w
+
+    np.testing.assert_allclose(train(comm.rank == 1), train(False), rtol=1e-5)
+
+
+def ring_and_pair(size):
+    ring = [(rank, (rank + by) % size) for rank in range(size) for by in (-1, 1)]
+    return Topology("changing", size, [ring, [(0, 1), (1, 0)] if size > 2 else []])
+
+
+def test_ranks_without_neighbors_may_leave_out_the_last_step(doomed, caplog):
+    comm = doomed
+    replica = Replica(Gossip(comm, None, ring_and_pair(comm.size)), [x := np.zeros(N)])
+    x += comm.rank
+    take(replica, 3)
+    if comm.rank < min(2, comm.size - 1):
+        time.sleep(0.3 * comm.rank)  # rank 0 waits, and hears that the last rank has finished
+        replica.step()
+    replica.finish()
+    np.testing.assert_allclose(x, (comm.size - 1) / 2)
+    assert comm.rank or "finished after 3 steps and rank 0 is at step 4" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{}, {"overlap": True}])
+def test_a_missing_step_with_neighbors_is_named_on_a_changing_topology(doomed, options):
+    replica = Replica(Gossip(doomed, None, ring_and_pair(doomed.size), **options), [np.zeros(N)])
+    with pytest.raises(RankFailed, match="equally many steps"):
+        take_and_finish(replica, 3 if doomed.rank == doomed.size - 1 else 5)
+
+
+class Weighted(Exchange):
+    share, calls = 0, 0
+
+    def finish(self, gradient, *, check=False):
+        gradient *= self.share
+        self.comm.allreduce(gradient)
+        self.calls += 1
+        return True
+
+
+class Delayed(Weighted):
+    last = 0
+
+    def finish(self, gradient, *, check=False):
+        gradient[:], self.last = self.last, gradient.copy()
+        return super().finish(gradient)
+
+
+class WeightedDense(Dense):
+    def send(self, gradient, bucket):
+        gradient[bucket] *= self.share
+        super().send(gradient, bucket)
+
+
+@pytest.mark.parametrize("kind", [AllReduce, LocalSGD])
+@pytest.mark.parametrize("make", [Weighted, Delayed, WeightedDense])
+def test_what_a_loop_assigns_to_its_exchange_reaches_all_models(comm, kind, make):
+    def train(*exchanges):
+        models, options = (
+            [np.zeros(n) for n in (8, 5, 6)],
+            {"period": 1} if kind is LocalSGD else {},
+        )
+        pairs = zip(exchanges, models, strict=True)
+        replicas = [Replica(kind(comm, SGD(0.1), one, **options), [x]) for one, x in pairs]
+        for step, which in enumerate([2, 0, 1, 0, 0, 2, 1]):
+            for one in exchanges:
+                one.share = (step // 2 + comm.rank) / 8
+            replicas[which].step([models[which] + which + 1])
+        return np.concatenate(models)
+
+    shared = make(comm)
+    assert np.array_equal(train(shared, shared, shared), train(*map(make, [comm] * 3)))
+    assert make is WeightedDense or shared.calls == 7
+
+
+def test_a_strategy_need_not_be_hashable(comm):
+    kind = dataclasses.dataclass(type("Compared", (AllReduce,), {}), init=False)
+    Replica(kind(comm), [np.zeros(2)]).step([gradient := np.full(2, 2.0 * comm.rank)])
+    assert gradient.tolist() == [comm.size - 1] * 2
+
+
+def test_a_root_may_be_a_float(comm):
+    own, whole = np.full(1, comm.rank), np.zeros(comm.size, int)
+    comm.gather(own, whole, root=comm.size / 2)
+    comm.scatter(whole + 1, own, root=comm.size / 2)
+    comm.broadcast(own, root=comm.size / 2)
+    assert own[0] == comm.size // 2 + 1
 
 
 @pytest.mark.medium

@@ -1,11 +1,16 @@
 """Find ranks that have taken unequal numbers of steps, in gossip or with an `Averager`.
 
 A collective cannot compare the numbers: a rank with a step too many waits for its neighbors, and
-never enters it. So each rank sends its number to the next one, which reads it wherever it waits.
+never enters it. So a rank that finishes sends its number to others, which read it wherever they
+wait. If every step connects all ranks, any difference leaves a message unmatched, and the next rank
+suffices. On a changing topology, a rank compares with each neighbor the steps that they share.
 """
 
+import logging
 import weakref
-from collections import deque
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -13,11 +18,21 @@ from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.errors import CollectiveMismatch, RankFailed
 
+_log = logging.getLogger(__name__)
 _OPERATION = "the comparison of steps"
+
+SharesMessages = Callable[[int, range], bool]
+"""A method that says whether this rank and another exchange messages in some of these steps."""
 
 
 class UnequalSteps(CollectiveMismatch, RankFailed):
     """A mismatch after which the communicator is given up, since messages are unfinished."""
+
+
+class _Peers(NamedTuple):
+    sources: Sequence[int]
+    targets: Sequence[int]
+    shares: Callable[[], SharesMessages | None]  # a weak reference
 
 
 class StepCounts:
@@ -27,52 +42,79 @@ class StepCounts:
 
     def __init__(self) -> None:
         self.begun: list[int] = []
-        self._arrived: deque[list[int]] = deque()  # a gossip's index, and the previous rank's steps
+        self._peers: list[_Peers] = []
+        # By source: the index of a gossip, and the steps of that rank.
+        self._arrived: defaultdict[int, deque[list[int]]] = defaultdict(deque)
+        self._awaited = 0
 
-    def add(self, transport: Transport) -> int:
-        """Return the index of a new gossip; all ranks add theirs in the same order."""
+    def add(
+        self,
+        transport: Transport,
+        neighbors: Sequence[int] = (),
+        shares: SharesMessages | None = None,
+    ) -> int:
+        """Return the index of a new gossip; all ranks add theirs in the same order.
+
+        `neighbors` are those of all steps and both directions, if they change.
+        """
         self._transport, transport.watch = weakref.proxy(transport), self.look
+        sources, targets = (neighbors or [(transport.rank + by) % transport.size] for by in (-1, 1))
+        reference = weakref.WeakMethod(shares) if shares else lambda: None
+        self._peers.append(_Peers(sources, targets, reference))
         self.begun.append(0)
         return len(self.begun) - 1
 
     def compare(self, index: int) -> None:
-        """Raise if the previous rank has taken other steps, and end the others; collective."""
+        """Raise if unequal steps leave a message unmatched, and end the others; collective."""
         transport = self._transport
         if transport.size == 1 or not transport.has_mpi:
             return
         transport.begin()
-        own = np.array([index, self.begun[index]], np.int64)
+        own = np.array([transport.rank, index, self.begun[index]], np.int64)
+        sources, targets, _ = self._peers[index]
         with transport.announce(_OPERATION):
-            sent = transport.mpi.Isend(own, (transport.rank + 1) % transport.size, Tag.STEP_COUNT)
-            transport.complete([self, sent], _OPERATION, self._previous)
-        index, steps = self._arrived.popleft()
-        if steps != self.begun[index]:
-            self._give_up(index, steps)
+            sent = [transport.mpi.Isend(own, target, Tag.STEP_COUNT) for target in targets]
+            for source in sources:
+                self._awaited = source
+                transport.complete([self, *sent], _OPERATION, source)
+        for source in sources:
+            which, steps = self._arrived[source].popleft()
+            self._check(source, which, steps)
+            if steps < self.begun[which]:
+                _log.warning(
+                    "paropt: %s; all messages have arrived, but further steps would not match",
+                    self._difference(source, which, steps),
+                )
 
     def look(self) -> None:
-        """Raise if this rank has begun a step that the previous one will never take."""
-        if self.Test():
-            index, steps = self._arrived[0]
-            if index < len(self.begun) and steps < self.begun[index]:
-                self._give_up(index, steps)
+        """Raise if this rank has begun a step that needs a rank which will never take it."""
+        self.Test()
+        for source, numbers in self._arrived.items():
+            if numbers:
+                index, steps = numbers[0]
+                if index < len(self.begun) and steps < self.begun[index]:
+                    self._check(source, index, steps)
 
     def Test(self) -> bool:
-        """Return whether a number has arrived, as a request does."""
-        if (message := self._transport.mpi.Improbe(self._previous, Tag.STEP_COUNT)) is not None:
-            message.Recv(numbers := np.empty(2, np.int64))
-            self._arrived.append(numbers.tolist())
-        return bool(self._arrived)
+        """Return whether the awaited number has arrived, as a request does."""
+        while (message := self._transport.mpi.Improbe(tag=Tag.STEP_COUNT)) is not None:
+            message.Recv(numbers := np.empty(3, np.int64))
+            self._arrived[int(numbers[0])].append(numbers[1:].tolist())
+        return bool(self._arrived[self._awaited])
 
-    @property
-    def _previous(self) -> int:
-        return (self._transport.rank - 1) % self._transport.size
+    def _check(self, source: int, index: int, steps: int) -> None:
+        unmatched, shares = range(*sorted((steps, self.begun[index]))), self._peers[index].shares()
+        if unmatched and (shares is None or shares(source, unmatched)):
+            reason = (
+                "all ranks must take equally many steps, but "
+                f"{self._difference(source, index, steps)}; give each rank the same number of "
+                "batches, or gossip by AsyncGossip"
+            )
+            self._transport.interrupt(reason)
+            raise UnequalSteps(reason)
 
-    def _give_up(self, index: int, steps: int) -> None:
-        reason = (
-            f"all ranks must take equally many steps, but rank {self._previous} has "
-            f"finished after {steps} steps and rank {self._transport.rank} is at step "
-            f"{self.begun[index]}; give each rank the same number of batches, or gossip by "
-            "AsyncGossip"
+    def _difference(self, source: int, index: int, steps: int) -> str:
+        return (
+            f"rank {source} has finished after {steps} steps and rank {self._transport.rank} is at "
+            f"step {self.begun[index]}"
         )
-        self._transport.interrupt(reason)
-        raise UnequalSteps(reason)
