@@ -4,8 +4,9 @@ T. Stuetzle and H. H. Hoos, "MAX-MIN ant system", Future Generation Computer Sys
 """
 
 import math
+from collections.abc import Callable
 from functools import cached_property
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -22,6 +23,10 @@ __all__ = ["AntColony"]
 
 _BEST_EVERY = 5  # generations between updates by the best tour so far, not the generation's best
 _P_BEST = 0.05  # probability that an ant of a converged colony builds the best tour
+_STREAM_STRIDE = 0x9E3779B97F4A7C15  # between the keys of two ants; see csrc/search/random.hpp
+_MIN_DIVIDED = 50_000  # looks at a neighbor in a generation; fewer take less than a collective
+
+_Divide = Callable[[Callable[[int, int], Array], int], Array]
 
 
 @register("mmas")
@@ -30,7 +35,7 @@ class AntColony(Algorithm):
 
     There is a trail for each pair of cities. An ant deposits 1 on each edge of its closed tour,
     whatever the value, so that values may have any sign and scale. With asymmetric distances it
-    does so only in the direction of travel.
+    does so only in the direction of travel. The ranks of a search divide the ants.
 
     Parameters
     ----------
@@ -39,7 +44,8 @@ class AntColony(Algorithm):
     population : int
         Ants per generation.
     distances : array_like, shape (n, n), optional
-        Between the cities: ants prefer near ones. Default: they follow the trails alone.
+        Between the cities: ants prefer near ones. Default: they follow the trails alone,
+        which finds far worse tours.
     local_search : bool, optional
         Improve each tour by native Lin-Kernighan moves before `ask` returns it. Needs symmetric
         distances; default: True with them. The objective must then be the tour length.
@@ -51,14 +57,19 @@ class AntColony(Algorithm):
         1 - rho, the share of a trail that evaporates per generation, in (0, 1); default: 0.2 with
         local search and 0.02 without.
     neighbours : int
-        Number of nearest cities that an ant considers first.
+        Number of nearest cities that an ant considers first; without distances it considers all.
     """
 
     _state: ClassVar[dict[str, str]] = {
         "pheromones": "_trail",
         "population": "_x",
         "values": "_f",
+        "all_near": "_all_near",
     }
+    _added_state: ClassVar[dict[str, Any]] = {"all_near": False}
+    _all_near = False  # whether no city is nearer than another
+    _divide: _Divide | None = None  # see `Island`
+    _ends_on_repeats = True  # a known tour takes as long to build as a new one
 
     def __init__(
         self,
@@ -101,7 +112,7 @@ class AntColony(Algorithm):
         self._evaporation = default if evaporation is None else evaporation
         if not 0 < self._evaporation < 1:
             raise ConfigError(f"evaporation must be in (0, 1), got {evaporation}")
-        self._alpha = alpha
+        self._alpha, self._all_near = alpha, distances is None
         self._near, self._visibility = _surroundings(self._distances, neighbours, beta)
         self._max_trail = 1 / self._evaporation
         root = _P_BEST ** (1 / n)
@@ -121,16 +132,34 @@ class AntColony(Algorithm):
     def _is_symmetric(self) -> bool:
         return bool((self._distances == self._distances.T).all())
 
+    @cached_property
+    def _all_cities(self) -> Array:
+        return _surroundings(self._distances, self.space.dimension, 1.0)[0]
+
+    @property
+    def _candidates(self) -> Array:
+        return self._all_cities if self._all_near else self._near
+
     def _ask(self) -> Rows:
+        is_costly = self._local_search or self._ants * self._candidates.size >= _MIN_DIVIDED
+        if self._divide is None or not is_costly:
+            return self._tours(0, self._ants).astype(np.float64)
+        return self._divide(self._tours, self._ants).astype(np.float64)
+
+    def _tours(self, begin: int, end: int) -> Array:
+        """Return the tours of a range of ants; each has its own random stream."""
+        tours = np.empty((end - begin, self.space.dimension), np.uint32)
+        if begin == end:
+            return tours
         kernel = implementation()
         key = kernel.generation_key(self._streams, self.generation)
-        tours = np.empty((self._ants, self.space.dimension), np.uint32)
-        attraction = self._trail**self._alpha * self._visibility
-        kernel.ant_tours(attraction, self._near, key, tours)
+        key = (int(key) + int(begin) * _STREAM_STRIDE) % 2**64
+        trail = self._trail if self._alpha == 1 else self._trail**self._alpha
+        kernel.ant_tours(trail * self._visibility, self._candidates, key, tours)
         if self._local_search:
             near = np.ascontiguousarray(self._near[:, :10])
             kernel.improve_tours(self._distances, near, self._kicks, key, tours)
-        return tours.astype(np.float64)
+        return tours
 
     def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         self.constraints.adapt(f, violation)

@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -10,6 +11,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
 from paropt_hpc.metaheuristics.islands.level import Level
@@ -27,6 +29,8 @@ __all__ = ["Budget", "Island", "Report"]
 
 _SAMPLE = 512  # rows from which diversity is estimated
 _MAX_IDLE = 5000  # known points in a row, after which an exact budget is left unspent
+_REPEATS_PER_POINT = 9  # known points that a new one makes up for
+_MIN_REPEATS = 2000  # beyond those, before an algorithm counts as converged
 _NUMBERS = 1 << 20  # matrix elements between two checks of the clock: some milliseconds
 
 
@@ -80,7 +84,16 @@ def unpacked_reports(numbers: Rows) -> list[Report]:
 
 
 class Island:
-    """An algorithm with its counters."""
+    """An algorithm with its counters.
+
+    An algorithm asks for more by having one of these members:
+
+    - `_divide` is set to `divided_rows` of the island's ranks during `ask`, and else None.
+    - `_fit_to_budget` is called before each generation.
+    - `_ends_on_repeats`, while true, bounds the known points, which an exact budget does not count.
+    """
+
+    _repeats = 0  # known points that no later new ones have made up for
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
         self.number = number
@@ -135,7 +148,8 @@ class Island:
         if self.cache is None:
             return False
         if self._exact:
-            return self.cache.is_full or self.cache.idle >= _MAX_IDLE
+            circles = self._repeats >= max(_MIN_REPEATS, self.share or 0)
+            return circles or self.cache.is_full or self.cache.idle >= _MAX_IDLE
         return self.share is None and budget.generations is None and self.cache.is_full
 
     def _affordable(self, x: Rows) -> Rows:
@@ -156,7 +170,8 @@ class Island:
         while algorithm.generation < until and not self.finished(budget):
             if self._advance_natively(evaluator, until - 1, budget, should_stop):
                 continue
-            x = algorithm.ask()
+            self._fit_to_budget(budget)
+            x = self._ask(evaluator.comm)
             results, fresh = self._results(self._affordable(x), evaluator, should_stop())
             skipped = bool((results.status == SKIPPED).any())
             if skipped and not self.tally.is_exhausted_by(fresh.status):
@@ -169,6 +184,9 @@ class Island:
             self._tell(x, results)
             self._level.add(x, results)
             self.tally.add(fresh)
+            if getattr(algorithm, "_ends_on_repeats", False):
+                excess = len(results.status) - (1 + _REPEATS_PER_POINT) * len(fresh.status)
+                self._repeats = max(0, self._repeats + excess)
             if self.tally.exhausted:
                 self._give_up(evaluator.comm)
             if results.stop:
@@ -176,6 +194,29 @@ class Island:
                 return
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
+
+    def _fit_to_budget(self, budget: Budget) -> None:
+        """Tell an algorithm with a schedule its share, and how many more rows it can expect."""
+        algorithm = self.algorithm
+        if self.share is None or not self._spent or not hasattr(algorithm, "_fit_to_budget"):
+            return
+        rows = (self.share - self._spent) * algorithm.evaluations // self._spent
+        if budget.generations is not None:
+            generations = budget.generations - algorithm.generation
+            rows = min(rows, generations * algorithm.population_size)
+        algorithm._fit_to_budget(self.share, rows)
+
+    def _ask(self, comm: Communicator) -> Rows:
+        """Return the next generation; collective."""
+        algorithm = self.algorithm
+        if comm.size == 1 or not hasattr(algorithm, "_divide"):
+            return algorithm.ask()
+        # A rank that has asked before must take part too.
+        algorithm._divide, algorithm._asked = partial(divided_rows, comm), None
+        try:
+            return algorithm.ask()
+        finally:
+            algorithm._divide = None
 
     def _leave(self, x: Rows, results: Results) -> None:
         """Record the best point of an interrupted generation, for the message to the user."""
@@ -298,6 +339,7 @@ class Island:
                 "median_f": self.median_f,
                 "diversity": self.diversity,
                 "level": self._level.value,
+                "repeats": self._repeats,
             },
         }
 
@@ -307,4 +349,5 @@ class Island:
         self.tally.load_state_dict(state["tally"])
         self.median_f = state["figures"]["median_f"]
         self.diversity = state["figures"]["diversity"]
+        self._repeats = state["figures"].get("repeats", 0)
         self._level.restore(state["figures"].get("level", np.inf))
