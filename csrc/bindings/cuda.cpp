@@ -17,9 +17,11 @@
 #include "base/common.hpp"
 #include "cuda/device.hpp"
 #include "cuda/few_bits.cuh"
+#include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/low_rank.cuh"
 #include "cuda/message.cuh"
+#include "cuda/pack.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
 #include "cuda/topk.cuh"
@@ -29,30 +31,13 @@ namespace py = pybind11;
 namespace {
 
 using Address = std::uintptr_t;
+using paropt::CurrentDevice;
+namespace gossip = paropt::cuda::gossip;
 
 template <class T>
 T* at(Address address) {
   return reinterpret_cast<T*>(address);
 }
-
-// While it exists, this device is the current one.
-class CurrentDevice {
- public:
-  explicit CurrentDevice(int device) : before_(paropt::current_device()) {
-    if (device != before_) paropt::set_device(device);
-  }
-  ~CurrentDevice() {
-    try {
-      paropt::set_device(before_);
-    } catch (const std::runtime_error&) {  // the next call reports it
-    }
-  }
-  CurrentDevice(const CurrentDevice&) = delete;
-  CurrentDevice& operator=(const CurrentDevice&) = delete;
-
- private:
-  int before_;
-};
 
 // While it exists, the device of some memory is the current one and the GIL is released.
 class OnDevice {
@@ -125,6 +110,84 @@ void few_bits_decode(Address messages, std::size_t count, Address square, int bi
                                   at<std::uint16_t>(square), bits, {rate, surge},
                                   at<Pointee<decltype(t)>>(gradient), n, at<CUstream_st>(stream));
   });
+}
+
+// An array: its type, address and number of entries.
+using ArrayAddress = std::tuple<char, Address, std::size_t>;
+
+template <bool kPacks>
+void move_arrays(const std::vector<ArrayAddress>& arrays, char type, Address vector,
+                 Address workspace, Address stream) {
+  const OnDevice device(workspace);
+  std::vector<paropt::cuda::Piece> pieces;
+  std::size_t begin = 0;
+  for (const auto& [letter, data, size] : arrays) {
+    if (size > 0) pieces.push_back({at<void>(data), begin, begin + size, letter});
+    begin += size;
+  }
+  with_value(type, [&](auto* t) {
+    using T = Pointee<decltype(t)>;
+    const auto move = kPacks ? paropt::cuda::pack<T> : paropt::cuda::unpack<T>;
+    move(pieces, at<T>(vector), at<void>(workspace), at<CUstream_st>(stream));
+  });
+}
+
+// The type and the fields of gossip::Vectors, and the fields of each gossip::Neighbor.
+using GossipVectors = std::tuple<char, Address, Address, Address, std::size_t>;
+using GossipNeighbors = std::vector<std::tuple<Address, Address, double>>;
+
+// Call f with the vectors and a zero of their type, on their device, unless they are empty.
+template <class F>
+void with_vectors(const GossipVectors& vectors, F f) {
+  with_value(std::get<char>(vectors), [&](auto* t) {
+    using T = Pointee<decltype(t)>;
+    const auto [type, params, own, velocity, n] = vectors;
+    if (n == 0) return;
+    const OnDevice device(params);
+    f(gossip::Vectors<T>{at<T>(params), at<T>(own), at<T>(velocity), n}, T{});
+  });
+}
+
+std::vector<gossip::Neighbor> neighbors_of(const GossipNeighbors& given) {
+  std::vector<gossip::Neighbor> neighbors;
+  for (const auto& [copy, message, weight] : given) {
+    neighbors.push_back({at<void>(copy), at<const std::uint8_t>(message), weight});
+  }
+  return neighbors;
+}
+
+void gossip_extrapolate(const GossipVectors& vectors, double momentum, Address stream) {
+  with_vectors(vectors, [&](auto v, auto zero) {
+    gossip::extrapolate<decltype(zero)>(v, momentum, at<CUstream_st>(stream));
+  });
+}
+
+void gossip_publish(const GossipVectors& vectors, double momentum, double share, int bits,
+                    Address message, Address counts, Address stream) {
+  with_vectors(vectors, [&](auto v, auto zero) {
+    gossip::publish<decltype(zero)>(v, momentum, share, bits, at<std::uint8_t>(message),
+                                    at<void>(counts), at<CUstream_st>(stream));
+  });
+}
+
+void gossip_pull(const GossipVectors& vectors, int bits, const GossipNeighbors& neighbors,
+                 Address workspace, Address stream) {
+  with_vectors(vectors, [&](auto v, auto) {
+    gossip::pull(v, bits, neighbors_of(neighbors), at<void>(workspace), at<CUstream_st>(stream));
+  });
+}
+
+void weighted_sum(const GossipVectors& vectors, double own_weight, const GossipNeighbors& neighbors,
+                  Address workspace, Address stream) {
+  with_vectors(vectors, [&](auto v, auto zero) {
+    gossip::weighted_sum<decltype(zero)>(v, own_weight, neighbors_of(neighbors),
+                                         at<void>(workspace), at<CUstream_st>(stream));
+  });
+}
+
+void keep_finite(const GossipVectors& vectors, Address stream) {
+  with_vectors(vectors,
+               [&](auto v, auto) { gossip::keep_finite(v.params, v.n, at<CUstream_st>(stream)); });
 }
 
 void low_rank_launch(const std::string& name, unsigned blocks, const std::string& argument,
@@ -307,9 +370,10 @@ void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size
   paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
+// With an address for the fault, this neither waits nor checks.
 void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t n, std::size_t k,
                         int codec, int value_type, Address values, double scale, Address dense,
-                        Address workspace, Address stream) {
+                        Address workspace, Address fault, Address stream) {
   const paropt::Codec c = codec_of(codec);
   const paropt::ValueType v = value_type_of(value_type);
   const OnDevice device(workspace);
@@ -320,6 +384,7 @@ void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t
                                      at<const std::uint8_t>(values), static_cast<T>(scale),
                                      at<T>(dense), at<void>(workspace), s);
   });
+  if (fault != 0) return paropt::cuda::copy_fault(at<void>(workspace), at<void>(fault), s);
   paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
@@ -401,6 +466,7 @@ class PinnedMemory {
       : bytes_(bytes), memory_(paropt::allocate_pinned(bytes > 0 ? bytes : 1)) {}
   ~PinnedMemory() {
     try {
+      const CurrentDevice on(device_);
       paropt::deallocate_pinned(memory_);
     } catch (const std::runtime_error&) {  // at exit the runtime may be gone already
     }
@@ -413,6 +479,7 @@ class PinnedMemory {
   }
 
  private:
+  int device_ = paropt::current_device();  // whose context owns the memory
   std::size_t bytes_;
   void* memory_;
 };
@@ -440,6 +507,7 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
         "Name, compute capability (major, minor), bytes of memory, UUID.");
   m.def("current_device", &paropt::current_device, unlocked);
   m.def("set_device", &paropt::set_device, unlocked, py::arg("device"));
+  m.def("restore_device", &paropt::restore_device, unlocked, py::arg("device"));
   m.def(
       "device_of", [](Address address) { return paropt::device_of(at<void>(address)); }, unlocked,
       py::arg("address"));
@@ -463,6 +531,10 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def(
       "synchronize", [](Address stream) { paropt::synchronize(at<void>(stream)); }, unlocked,
       py::arg("stream"));
+  m.def(
+      "order",
+      [](Address waiting, Address other) { paropt::order(at<void>(waiting), at<void>(other)); },
+      unlocked, py::arg("waiting"), py::arg("other"));
   m.def("copy_to_device", &copy_to_device, py::arg("to"), py::arg("array"), py::arg("stream"));
   m.def("copy_to_host", &copy_to_host, py::arg("array"), py::arg("address"), py::arg("stream"));
   m.def("copy", &copy, py::arg("to"), py::arg("address"), py::arg("bytes"), py::arg("stream"));
@@ -476,6 +548,15 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("few_bits_encode", &few_bits_encode);
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode);
+  m.attr("PIECE_WORKSPACE") = sizeof(paropt::cuda::Piece);
+  m.def("pack", &move_arrays<true>);
+  m.def("unpack", &move_arrays<false>);
+  m.attr("NEIGHBOR_WORKSPACE") = sizeof(gossip::Neighbor);
+  m.def("gossip_extrapolate", &gossip_extrapolate);
+  m.def("gossip_publish", &gossip_publish);
+  m.def("gossip_pull", &gossip_pull);
+  m.def("weighted_sum", &weighted_sum);
+  m.def("keep_finite", &keep_finite);
   m.def("low_rank_launch", &low_rank_launch, unlocked);
   m.attr("SCATTER_WORKSPACE") = paropt::cuda::kScatterWorkspace;
   m.def("scatter_add", &scatter_add);

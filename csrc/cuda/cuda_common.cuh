@@ -13,6 +13,7 @@
 #include <map>
 #include <stdexcept>
 #include <string>
+#include <vector>
 
 #include "base/common.hpp"
 #include "cuda/warp.cuh"
@@ -66,6 +67,16 @@ T fetch(const T* from, cudaStream_t stream) {
   CUDA_CHECK(cudaMemcpyAsync(&value, from, sizeof value, cudaMemcpyDeviceToHost, stream));
   CUDA_CHECK(cudaStreamSynchronize(stream));
   return value;
+}
+
+// Copy a short table to a workspace, in order on the stream. The runtime has read pageable memory
+// when the call returns, so the table need not outlive it.
+template <class T>
+const T* upload(const std::vector<T>& table, void* workspace, cudaStream_t stream) {
+  if (table.empty()) return nullptr;
+  const std::size_t bytes = table.size() * sizeof(T);
+  CUDA_CHECK(cudaMemcpyAsync(workspace, table.data(), bytes, cudaMemcpyHostToDevice, stream));
+  return static_cast<const T*>(workspace);
 }
 
 // Divides a workspace into arrays; without memory it only measures the size needed.

@@ -22,8 +22,23 @@ DeviceInfo device_info(int device);
 
 int current_device();
 void set_device(int device);
+// Return to the device that was current before. If that has no context, it was only the default of
+// the thread, which is then left without one: set_device would create it, for hundreds of MB.
+void restore_device(int device);
 // The device of some memory; throws std::invalid_argument for host memory.
 int device_of(const void* memory);
+
+// While it exists, this device is the current one.
+class CurrentDevice {
+ public:
+  explicit CurrentDevice(int device);
+  ~CurrentDevice();
+  CurrentDevice(const CurrentDevice&) = delete;
+  CurrentDevice& operator=(const CurrentDevice&) = delete;
+
+ private:
+  int before_, device_;
+};
 
 void* allocate(std::size_t bytes);
 void deallocate(void* memory);
@@ -36,11 +51,14 @@ void deallocate_pinned(void* memory);
 void* create_stream(int device);
 void destroy_stream(void* stream);
 void synchronize(void* stream);
+// Let later work on a stream of the current device wait for what is now on another; return at once.
+void order(void* waiting, void* other);
 
 // Copy between host and device, in order on the stream, and wait for it.
 void copy(void* to, const void* from, std::size_t bytes, void* stream);
 
-// Copy anything, in order on the stream, and return at once. Host memory must be pinned.
+// Copy anything, in order on the stream, and return at once. Host memory must be pinned, except for
+// a short source, which the runtime reads before it returns.
 void begin_copy(void* to, const void* from, std::size_t bytes, void* stream);
 
 // Copy and fill on a device, in order on the stream; they return at once.

@@ -95,9 +95,6 @@ __device__ __forceinline__ void mean_of(Messages messages, std::size_t row, std:
   });
 }
 
-__device__ __forceinline__ std::size_t first_row() { return grid_thread() / kWarp; }
-__device__ __forceinline__ std::size_t row_step() { return grid_threads() / kWarp; }
-
 template <int kBits, class T>
 __global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* residual,
                               const std::uint16_t* square, std::uint8_t* out) {

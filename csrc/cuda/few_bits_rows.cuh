@@ -13,6 +13,9 @@ using few_bits::widen;
 
 constexpr unsigned kEach = kRow / kWarp;  // entries of a lane
 
+__device__ __forceinline__ std::size_t first_row() { return grid_thread() / kWarp; }
+__device__ __forceinline__ std::size_t row_step() { return grid_threads() / kWarp; }
+
 __device__ __forceinline__ std::size_t entry_of(std::size_t row, unsigned k) {
   return row * kRow + k * kWarp + lane_number();
 }

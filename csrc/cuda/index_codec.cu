@@ -759,6 +759,11 @@ void check_decoded(const void* workspace, cudaStream_t stream) {
   if (state.fault != kNone) throw FormatError(fault_text(state.fault));
 }
 
+void copy_fault(const void* workspace, void* to, cudaStream_t stream) {
+  const Count* fault = &static_cast<const State*>(workspace)->fault;
+  CUDA_CHECK(cudaMemcpyAsync(to, fault, sizeof(Count), cudaMemcpyDeviceToDevice, stream));
+}
+
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                       Codec codec, void* workspace, cudaStream_t stream) {
   walk(data, size, n, k, codec, workspace, None{}, stream);

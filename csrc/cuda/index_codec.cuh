@@ -36,6 +36,8 @@ template <class I>
 void decode_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,
                     Codec codec, I* out, void* workspace, cudaStream_t stream);
 void check_decoded(const void* workspace, cudaStream_t stream);
+// In place of that, write 64 bits to the device: all ones unless check_decoded would throw.
+void copy_fault(const void* workspace, void* to, cudaStream_t stream);
 
 // Make the checks of decode_indices, but write no indices.
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,

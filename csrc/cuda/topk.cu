@@ -19,7 +19,6 @@ namespace paropt::cuda {
 namespace {
 
 constexpr unsigned kVectors = 4;             // loads in flight per thread
-constexpr std::size_t kLine = 16;            // neighbouring entries sampled together
 constexpr std::size_t kSampleBytes = 32768;  // keys of the sample; they fit into shared memory
 constexpr unsigned kDigitBits = 11;          // of a key, in one round of the selection
 constexpr unsigned kBins = 1u << kDigitBits;
@@ -47,9 +46,12 @@ struct Rank {
 struct State {
   Count nonfinite;  // first: topk_nonfinite reads it
   Count bound;      // key that candidates reach
-  Count pooled;     // entries that reach the bound, in the pool or not
-  Count ties;       // of these, entries whose key is the bound
+  Count strict;     // 1 if candidates must exceed it, because too many entries equal it; else 0
+  Count pooled;     // candidates, in the pool or not
+  Count ties;       // entries whose key is the bound
   Rank rounds[8];
+
+  __device__ Count above() const { return strict ? pooled : pooled - ties; }
 };
 
 struct Run {  // the candidates of a tile
@@ -135,19 +137,21 @@ __device__ bool belongs(KeyOf<T> key, unsigned round, Count upper) {
   return round == 0 || static_cast<Count>(key) >> shift == upper;
 }
 
-// Sample whole lines, one at a hashed place in each of equally long strata. The sampled key of rank
-// `rank` becomes the bound. Runs in one thread block.
+// The most sampled keys that may be candidates, if the one of this rank is the bound.
+PAROPT_HOST_DEVICE inline std::size_t with_ties(std::size_t rank) { return rank + rank / 2; }
+
+// Sample one entry at a hashed place in each of equally long strata. Neighbours would be cheaper to
+// read, but in a gradient they share a scale. The sampled key of rank `rank` becomes the bound.
+// Runs in one thread block.
 template <class T, class I>
-__global__ void __launch_bounds__(kThreads)
-    sample_kernel(Search<T, I> search, std::size_t lines, std::size_t rank) {
+__global__ void __launch_bounds__(kThreads) sample_kernel(Search<T, I> search, std::size_t rank) {
   __shared__ KeyOf<T> keys[kSample<T>];
   __shared__ std::uint32_t bins[kBins];
-  const std::size_t stratum = search.n / lines, size = lines * kLine;
+  const std::size_t size = kSample<T>, stratum = search.n / size;
 #pragma unroll 8
   for (std::size_t i = threadIdx.x; i < size; i += kThreads) {
-    const std::size_t line = i / kLine;
-    const std::uint64_t hash = (line + 1) * 0x9e3779b97f4a7c15;  // Fibonacci hashing
-    const std::size_t at = line * stratum + (hash >> 32) % (stratum - kLine + 1) + i % kLine;
+    const std::uint64_t hash = (i + 1) * 0x9e3779b97f4a7c15;  // Fibonacci hashing
+    const std::size_t at = i * search.n / size + ((hash >> 32) * stratum >> 32);
     const T x = search.gradient[at];
     keys[i] = key_of(search.residual == nullptr ? x : sum(search.residual[at], x));
   }
@@ -164,7 +168,9 @@ __global__ void __launch_bounds__(kThreads)
     const Rank bin = find_bin(bins, found.rank);
     found = {found.key << kDigitBits | bin.key, bin.rank};
   }
-  if (threadIdx.x == 0) search.state->bound = found.key;
+  if (threadIdx.x > 0) return;
+  search.state->bound = found.key;
+  search.state->strict = rank - found.rank + bins[found.key % kBins] > with_ties(rank);
 }
 
 // ---- the pass over the vector ------------------------------------------------------------------
@@ -214,7 +220,8 @@ __device__ bool reaches(T x, Count bound, std::size_t at, std::size_t n) {
 }
 
 template <class T>
-__device__ Tally tally(const Part<T>& part, std::size_t tile, std::size_t n, Count bound) {
+__device__ Tally tally(const Part<T>& part, std::size_t tile, std::size_t n, Count bound,
+                       Count least) {
   Tally result;
 #pragma unroll
   for (unsigned v = 0; v < kVectors; ++v) {
@@ -222,9 +229,9 @@ __device__ Tally tally(const Part<T>& part, std::size_t tile, std::size_t n, Cou
 #pragma unroll
     for (unsigned j = 0; j < kPerVector<T>; ++j) {
       const T x = part.vectors[v].at[j];
-      const bool hit = reaches(x, bound, first + j, n);
+      const bool hit = reaches(x, least, first + j, n);
       result.hits += static_cast<unsigned>(__popc(__ballot_sync(kAllLanes, hit)));
-      result.ties += hit && key_of(x) == bound;
+      result.ties += first + j < n && key_of(x) == bound;
       result.nonfinite += key_of(x) >= FloatBits<T>::kInfinity;  // beyond n there are zeros
     }
   }
@@ -273,21 +280,21 @@ __device__ Count reserve(unsigned hits, State* state, Run& run) {
 
 template <class T, class I>
 __global__ void __launch_bounds__(kThreads) collect_kernel(Search<T, I> search) {
-  const Count bound = search.state->bound;
+  const Count bound = search.state->bound, least = bound + search.state->strict;
   const bool aligned = vectors_fit(search.gradient) && vectors_fit(search.residual);
   unsigned nonfinite = 0, ties = 0;
   for (std::size_t tile = blockIdx.x; tile < search.tiles; tile += gridDim.x) {
     Part<T> part;
     part.load(search.gradient, tile, search.n, aligned);
     if (search.residual != nullptr) accumulate(part, search.residual, tile, search.n, aligned);
-    const Tally found = tally(part, tile, search.n, bound);
+    const Tally found = tally(part, tile, search.n, bound, least);
     nonfinite += found.nonfinite;
     ties += found.ties;
     Run run;
     const Count offset = reserve(found.hits, search.state, run);
     if (threadIdx.x == 0) search.runs[tile] = run;
     if (run.offset + run.count <= search.capacity && found.hits > 0) {
-      move_to_pool(part, tile, search.n, bound, offset, search.positions, search.values);
+      move_to_pool(part, tile, search.n, least, offset, search.positions, search.values);
     }
   }
   nonfinite = block_sum(nonfinite);
@@ -301,8 +308,8 @@ __global__ void __launch_bounds__(kThreads) collect_kernel(Search<T, I> search) 
 // Whether the cut is the bound, as with few distinct values. The search is then skipped.
 template <class T, class I>
 __device__ bool cut_is_bound(const Search<T, I>& search) {
-  const Count above = search.state->pooled - search.state->ties;
-  return above < search.k && search.k <= search.state->pooled;
+  const Count above = search.state->above();
+  return above < search.k && search.k <= above + search.state->ties;
 }
 
 // The result of the rounds before this one. Block 0 stores it for the next round.
@@ -320,7 +327,7 @@ __device__ Rank rank_before(const Search<T, I>& search, unsigned round) {
 template <class T, class I>
 __device__ Rank find_cut(const Search<T, I>& search) {
   const State& state = *search.state;
-  if (cut_is_bound(search)) return {state.bound, search.k - (state.pooled - state.ties)};
+  if (cut_is_bound(search)) return {state.bound, search.k - state.above()};
   return rank_before(search, kRounds<T>);
 }
 
@@ -470,6 +477,21 @@ bool pools(std::size_t n, std::size_t k) {
   return n >= 4 * kSample<T> && static_cast<double>(k) < kMaxShare * static_cast<double>(n);
 }
 
+// The rank in the sample of a key that almost certainly k entries reach.
+template <class T>
+std::size_t sample_rank(std::size_t n, std::size_t k) {
+  const double expected = static_cast<double>(k) / static_cast<double>(n) * kSample<T>;
+  return static_cast<std::size_t>(expected + 4.5 * std::sqrt(expected) + 4);
+}
+
+// Room for all entries that reach that key, with five standard deviations to spare. At a low
+// density they are many times k.
+template <class T>
+std::size_t pool_size(std::size_t n, std::size_t k) {
+  const auto rank = static_cast<double>(with_ties(sample_rank<T>(n, k)));
+  return static_cast<std::size_t>(rank + 5 * std::sqrt(rank)) * ceil_div(n, kSample<T>);
+}
+
 template <class T, class I>
 void carve(Arena& arena, Search<T, I>& search) {
   search.state = arena.take<State>(1);
@@ -489,7 +511,7 @@ Search<T, I> search_for(const T* gradient, T* residual, std::size_t n, std::size
   search.n = n;
   search.k = k;
   search.tiles = ceil_div(n, kTile<T>);
-  search.capacity = k > 0 && pools<T>(n, k) ? std::max(2 * k, k + kSample<T>) : 0;
+  search.capacity = k > 0 && pools<T>(n, k) ? pool_size<T>(n, k) : 0;
   return search;
 }
 
@@ -524,11 +546,8 @@ void take_winners(const Search<T, I>& search, I* indices, T* values, cudaStream_
 // Set the bound by a sample. If there is no pool, set it so high that no key reaches it.
 template <class T, class I>
 void find_bound(const Search<T, I>& search, cudaStream_t stream) {
-  const double share = static_cast<double>(search.k) / static_cast<double>(search.n);
-  const double expected = share * static_cast<double>(kSample<T>);
-  const auto rank = static_cast<std::size_t>(expected + 4.5 * std::sqrt(expected) + 4);
   if (search.capacity > 0) {
-    launch(sample_kernel<T, I>, 1, stream, search, kSample<T> / kLine, rank);
+    launch(sample_kernel<T, I>, 1, stream, search, sample_rank<T>(search.n, search.k));
   } else {
     CUDA_CHECK(cudaMemsetAsync(&search.state->bound, 0xff, sizeof(Count), stream));
   }

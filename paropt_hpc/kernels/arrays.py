@@ -4,9 +4,10 @@ They process a long vector in blocks that stay in the cache. The only extra memo
 """
 
 import functools
+import inspect
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -38,6 +39,30 @@ Array = Any
 BLOCK = 65536
 """Entries of a block: two or three operands of this size fit into the level-2 cache."""
 
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
+    """Decorate a function to run with the GPU of this argument as the current one.
+
+    CuPy allocates and computes on the current GPU, wherever the operands are.
+    """
+
+    def decorate(function: _Function) -> _Function:
+        position = list(inspect.signature(function).parameters).index(name)
+
+        @functools.wraps(function)
+        def call(*arguments: Any, **options: Any) -> Any:
+            array = arguments[position] if position < len(arguments) else options.get(name)
+            if type(array) is np.ndarray:
+                return function(*arguments, **options)
+            with device.on(device.gpu_of(array)):
+                return function(*arguments, **options)
+
+        return cast(_Function, call)
+
+    return decorate
+
 
 def _computes(array: Array) -> bool:
     """Return whether its library has NumPy's functions; an array of Numba is only memory."""
@@ -49,12 +74,14 @@ def to_host(array: Array, out: NDArray[Any] | None = None) -> NDArray[Any]:
     if isinstance(array, np.ndarray):
         return array
     if out is None and hasattr(array, "get"):
-        return array.get()
+        with device.on(device.gpu_of(array)):
+            return array.get()
     if out is None and not device.view(array).contiguous:
         raise ValueError("an array on a GPU must be contiguous, got a strided one; pass a copy")
     return device.as_host(array, out)
 
 
+@on_gpu_of("vector")
 def copied(vector: Array) -> Array:
     """Return a copy of a vector, in the same memory and of the same library."""
     if hasattr(vector, "copy"):
@@ -69,7 +96,7 @@ def pinned_like(vector: Array) -> NDArray[Any] | None:
     """Return a pinned host vector for copies of a vector on a GPU; None for a host vector."""
     if isinstance(vector, np.ndarray):
         return None
-    return device.pinned(vector.size, vector.dtype)
+    return device.pinned(vector.size, vector.dtype, device.view(vector))
 
 
 def copy_to_host(vector: Array, host: NDArray[Any]) -> None:
@@ -88,6 +115,7 @@ def copy_to_device(host: NDArray[Any], vector: Array) -> None:
         vector[:] = host
 
 
+@on_gpu_of("array")
 def like(host: NDArray[Any], array: Array) -> Array:
     """Return `host` itself, or a copy of it on the GPU if `array` is on one."""
     if isinstance(array, np.ndarray):
@@ -111,7 +139,7 @@ def placed(state: dict[str, Any], place: Callable[[Any], Any]) -> dict[str, Any]
 
 def blocks(array: Array) -> tuple[slice, ...]:
     """Return slices that cover a vector: blocks on the host, one slice on a GPU."""
-    on_host = type(array).__module__.partition(".")[0] == "numpy"
+    on_host = device.library_of(array) == "numpy"
     return _cut(array.size, BLOCK if on_host else max(1, array.size))
 
 
@@ -138,6 +166,7 @@ class Scratch:
         return kept[:n]
 
 
+@on_gpu_of("out")
 def add_scaled(out: Array, vector: Array, factor: float, scratch: Scratch) -> None:
     """Add ``factor * vector`` to `out` in place; the product is rounded before the sum."""
     multiply = namespace(out).multiply
@@ -148,6 +177,7 @@ def add_scaled(out: Array, vector: Array, factor: float, scratch: Scratch) -> No
         target += product
 
 
+@on_gpu_of("vector")
 def norm(vector: Array) -> float:
     """Return the Euclidean norm.
 
@@ -163,6 +193,7 @@ def norm(vector: Array) -> float:
     return largest * float(xp.linalg.norm(vector.astype("float64") / largest))
 
 
+@on_gpu_of("vector")
 def clip(vector: Array, longest: float) -> float:
     """Scale a vector in place to a Euclidean norm of at most `longest`; return the factor."""
     length = norm(vector)
@@ -172,6 +203,7 @@ def clip(vector: Array, longest: float) -> float:
     return 1.0
 
 
+@on_gpu_of("vector")
 def all_finite(vector: Array) -> bool:
     """Return whether a vector contains neither NaN nor infinity."""
     if not _computes(vector):

@@ -11,11 +11,22 @@ import numpy as np
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import device, reference
+from paropt_hpc.kernels._cuda_vectors import (
+    gossip_extrapolate,
+    gossip_publish,
+    gossip_pull,
+    keep_finite,
+    pack,
+    scale,
+    unpack,
+    weighted_sum,
+)
 from paropt_hpc.kernels.device import View, view
 from paropt_hpc.kernels.reference import few_bits as reference_few_bits
 
 __all__ = [
     "add",
+    "add_messages",
     "choose_codec",
     "decode_add_message",
     "decode_indices",
@@ -27,20 +38,31 @@ __all__ = [
     "few_bits_combine",
     "few_bits_decode",
     "few_bits_encode",
+    "gossip_extrapolate",
+    "gossip_publish",
+    "gossip_pull",
+    "keep_finite",
     "max_chosen_bytes",
     "max_encoded_bytes",
+    "pack",
     "quantize",
     "reach",
     "read_header",
+    "scale",
     "scatter_add",
     "scatter_sum",
     "topk",
+    "unpack",
     "validate_indices",
     "value_bytes",
+    "weighted_sum",
 ]
 
 _RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL, _PACKED = 1, 2, 3, 4, 5, 6
 _HEADER_BYTES, _CHECKSUM_AT = 40, 32
+# What the host needs to see of a message: its checksum, its last byte, the padding after its
+# indices, and the decoder's verdict, which is -1 for valid indices.
+_EVIDENCE = np.dtype([("checksum", "u4"), ("last", "u4"), ("padding", "u8"), ("fault", "i8")])
 
 # These compute with numbers only, no arrays.
 max_chosen_bytes = reference.max_chosen_bytes
@@ -216,11 +238,15 @@ def validate_indices(data: Any, n: int, k: int, codec: int) -> None:
 
 
 def _codec_workspace(n: int, k: int, codec: int, near: View, stream: int) -> int:
+    return device.workspace(_codec_room(n, k, codec), near, stream)
+
+
+def _codec_room(n: int, k: int, codec: int) -> int:
     if codec == _PACKED:
         raise MessageError(
             "codec packed has no GPU kernel; use rice or elias_fano, or arrays on the host"
         )
-    return device.workspace(device.required().codec_workspace(n, k, codec), near, stream)
+    return int(device.required().codec_workspace(n, k, codec))
 
 
 # ---- values ----------------------------------------------------------------------------------
@@ -276,7 +302,7 @@ def encode_full_message(values: Any, n: int, value_type: int, out: Any) -> int:
 def _seal(message: int, size: int, fields: tuple[int, int, int, int, int], stream: int) -> int:
     cuda = device.required()
     header = np.frombuffer(reference.pack_header(*fields), np.uint8)
-    cuda.copy_to_device(message, header, stream)
+    cuda.begin_copy(message, header.ctypes.data, header.size, stream)
     cuda.crc32(message, size, _CHECKSUM_AT, message + _CHECKSUM_AT, stream)
     return size
 
@@ -332,7 +358,50 @@ def decode_add_message(data: Any, dense: Any, scale: float) -> None:
         payload, encoded = _verified(d, header, stream)
         workspace = _codec_workspace(n, k, codec, out, stream)
         args = (payload, index_bytes, n, k, codec, value_type, encoded, scale, out.pointer)
-        cuda.decode_scatter_add(out.dtype.char, *args, workspace, stream)
+        cuda.decode_scatter_add(out.dtype.char, *args, workspace, 0, stream)
+
+
+def add_messages(messages: list[Any], headers: list[Any], dense: Any, scale: float) -> None:
+    """Add messages whose `read_header` is known, with one wait; an invalid one spoils `dense`."""
+    cuda, views, out = device.required(), list(map(view, messages)), view(dense)
+    found = np.empty(len(views), _EVIDENCE)
+    room = 0
+    for _, codec, value_type, n, k, _, _ in headers:
+        reference.check_message_fits(n, value_type, out.size, out.dtype)
+        room = max(room, _codec_room(n, k, codec))
+    with device.joined(out, *views) as stream:
+        workspace = device.workspace(room + found.nbytes, out, stream)
+        cuda.fill(workspace + room, 0, found.nbytes, stream)
+        for i, (d, header) in enumerate(zip(views, headers, strict=True)):
+            evidence = workspace + room + i * found.itemsize
+            _begin_add(d._replace(stream=stream), header, out, scale, workspace, evidence)
+        cuda.copy_to_host(found.view(np.uint8), workspace + room, stream)
+    for d, header, (checksum, last, padding, fault) in zip(
+        views, headers, found.tolist(), strict=True
+    ):
+        if checksum != header[-1] or last >> (8 - _spare_bits(header)) or padding or fault != -1:
+            decode_add_message(d, dense, scale)  # raises, and says what is wrong
+
+
+def _begin_add(
+    d: View, header: Any, out: View, scale: float, workspace: int, evidence: int
+) -> None:
+    """Enqueue the sum, and the copies that fill a record of `_EVIDENCE`."""
+    cuda, payload = device.required(), d.pointer + _HEADER_BYTES
+    _, codec, value_type, n, k, index_bytes, _ = header
+    checksum, last, padding, fault = (evidence + offset for offset in (0, 4, 8, 16))
+    values = payload + index_bytes + -index_bytes % 8
+    cuda.crc32(d.pointer, d.size, _CHECKSUM_AT, checksum, d.stream)
+    cuda.copy(padding, payload + index_bytes, -index_bytes % 8, d.stream)
+    if _spare_bits(header):
+        cuda.copy(last, values + value_bytes(value_type, k) - 1, 1, d.stream)
+    args = (payload, index_bytes, n, k, codec, value_type, values, scale, out.pointer)
+    cuda.decode_scatter_add(out.dtype.char, *args, workspace, fault, d.stream)
+
+
+def _spare_bits(header: tuple[int, ...]) -> int:
+    _, _, value_type, _, k, _, _ = header
+    return -k * reference._CODE_BITS[value_type] % 8
 
 
 def _optional(array: Any) -> View:

@@ -6,9 +6,11 @@ Any object with ``__cuda_array_interface__`` is such an array: those of CuPy, Py
 
 import contextlib
 import functools
+import math
 import sys
 import threading
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -50,6 +52,7 @@ __all__ = [
 ]
 
 _BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
+_LIBRARIES = ("numpy", "cupy", "numba", "torch")
 _LEGACY_STREAM = 1  # CuPy's handle of the default stream
 
 
@@ -126,8 +129,8 @@ def cupy() -> Any:
     except ImportError as error:
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(
-            f"CuPy cannot be imported ({reason}); {install_hint('cupy-cuda13x')}, "
-            "or cupy-cuda12x for CUDA 12"
+            f"CuPy cannot be imported ({reason}); {install_hint('cupy-cuda13x[ctk]')}, "
+            "or cupy-cuda12x[ctk] for CUDA 12"
         ) from None
 
 
@@ -145,7 +148,16 @@ def use(number: int) -> None:
 
 def array_module(array: Any) -> Any:
     """Return the module of an array's type, ``numpy`` or ``cupy``."""
-    return sys.modules[type(array).__module__.partition(".")[0]]  # an array's module is loaded
+    return sys.modules[library_of(array)]  # an array's module is loaded
+
+
+def library_of(array: Any) -> str:
+    """Return the name of an array's package; for a user's subclass, that of its base."""
+    own = type(array).__module__.partition(".")[0]
+    if own in _LIBRARIES:
+        return own
+    bases = (base.__module__.partition(".")[0] for base in type(array).__mro__)
+    return next((name for name in bases if name in _LIBRARIES), own)
 
 
 class View(NamedTuple):
@@ -165,14 +177,20 @@ class View(NamedTuple):
     @property
     def size(self) -> int:
         """Number of entries."""
-        return int(np.prod(self.shape, dtype=np.int64))
+        return math.prod(self.shape)
+
+
+class _Located(View):
+    """Of an array that names its GPU. That spares a query, and an empty array has no address."""
+
+    number: int
 
 
 def is_device(array: Any) -> bool:
     """Return whether an object has ``__cuda_array_interface__``; False for a NumPy array."""
     if isinstance(array, np.ndarray):
         return False
-    return hasattr(_detached(array), "__cuda_array_interface__")
+    return isinstance(array, View) or hasattr(_detached(array), "__cuda_array_interface__")
 
 
 def _is_tensor(array: Any) -> bool:
@@ -186,6 +204,8 @@ def _detached(array: Any) -> Any:
 
 def view(array: Any) -> View:
     """Return the attributes of an array on a GPU, from its ``__cuda_array_interface__``."""
+    if isinstance(array, View):
+        return array
     interface = _detached(array).__cuda_array_interface__
     shape = tuple(map(int, interface["shape"]))
     dtype = np.dtype(interface["typestr"])
@@ -197,15 +217,51 @@ def view(array: Any) -> View:
     stream = interface.get("stream")
     if stream is None and _is_tensor(array):  # PyTorch's interface has no stream
         stream = sys.modules["torch"].cuda.current_stream(array.device).cuda_stream
-    return View(int(pointer or 0), shape, dtype, packed, not read_only, int(stream or 0))
+    number = _named_number(array, pointer)
+    if number is not None and library_of(array) == "cupy":  # its interface has the current GPU's
+        stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
+    fields = int(pointer or 0), shape, dtype, packed, not read_only, int(stream or 0)
+    if number is None:
+        return View(*fields)
+    located = _Located(*fields)
+    located.number = number
+    return located
+
+
+def _named_number(array: Any, pointer: int | None) -> int | None:
+    if isinstance(array, DeviceArray):
+        return array._number
+    if library_of(array) == "cupy":
+        return getattr(array.device, "id", None)
+    return array.device.index if not pointer and _is_tensor(array) else None
+
+
+def number_of(near: View) -> int:
+    """Return the number of an array's GPU; the current one if an empty array does not tell."""
+    if isinstance(near, _Located):
+        return near.number
+    module = required()
+    return int(
+        module.device_of(near.pointer) if near.pointer and near.size else module.current_device()
+    )
+
+
+def gpu_of(array: Any) -> int | None:
+    """Return the number of the GPU of any object; None unless it is on one that we can use."""
+    return number_of(view(array)) if is_device(array) and count() else None
+
+
+def on(number: int | None) -> contextlib.AbstractContextManager[None]:
+    """Make a GPU the current one inside the block, also for CuPy and Numba; None changes nothing.
+
+    Unlike theirs, this guard creates no context on the GPU that was only the thread's default.
+    """
+    return contextlib.nullcontext() if number is None else _on(required(), number)
 
 
 @contextlib.contextmanager
-def selected(near: View) -> Iterator[None]:
-    """Make the GPU of an array the current one inside the block."""
-    module = required()
+def _on(module: ModuleType, number: int) -> Iterator[None]:
     before = module.current_device()
-    number = module.device_of(near.pointer) if near.pointer else before
     if number == before:
         yield
         return
@@ -213,13 +269,29 @@ def selected(near: View) -> Iterator[None]:
     try:
         yield
     finally:
-        module.set_device(before)
+        module.restore_device(before)
+
+
+def selected(near: View) -> contextlib.AbstractContextManager[None]:
+    """Make the GPU of an array the current one inside the block."""
+    return on(number_of(near))
 
 
 def synchronize(near: View) -> None:
     """Wait for the stream of an array, on its GPU: all default streams have the same handle."""
     with selected(near):
         required().synchronize(near.stream)
+
+
+def order(near: View, waiting: int, other: int) -> None:
+    """Let a stream of an array's GPU wait for the work that is now on another; the host goes on."""
+    if not _same(waiting, other):
+        with selected(near):
+            required().order(waiting, other)
+
+
+def _same(stream: int, other: int) -> bool:
+    return (stream or _LEGACY_STREAM) == (other or _LEGACY_STREAM)
 
 
 def _packed(shape: tuple[int, ...], itemsize: int) -> tuple[int, ...]:
@@ -248,12 +320,18 @@ class DeviceArray:
         self.size = size
         self._owner: Any = _Memory(size * self.dtype.itemsize, device)
         self._pointer = self._owner.pointer
+        self._number: int | None = self._owner.number
         self._stream = 0
 
     @property
     def shape(self) -> tuple[int]:
         """The shape: one dimension."""
         return (self.size,)
+
+    @property
+    def nbytes(self) -> int:
+        """Size in bytes."""
+        return self.size * self.dtype.itemsize
 
     @property
     def __cuda_array_interface__(self) -> dict[str, Any]:
@@ -269,7 +347,7 @@ class DeviceArray:
     @property
     def number(self) -> int:
         """Number of the GPU."""
-        return int(required().device_of(self._pointer))
+        return number_of(view(self))
 
     def __len__(self) -> int:
         return self.size
@@ -290,28 +368,32 @@ class DeviceArray:
         array = DeviceArray.__new__(DeviceArray)
         array.dtype, array.size, array._owner = dtype, size, self._owner
         array._pointer = self._pointer + start * self.dtype.itemsize
-        array._stream = self._stream
+        array._stream, array._number = self._stream, self._number
         return array
 
 
-def vector(array: Any) -> DeviceArray:
-    """Return a contiguous array on a GPU as a vector, a view of the same memory."""
+def vector(array: Any, stream: int | None = None) -> DeviceArray:
+    """Return a contiguous array on a GPU as a vector, a view of the same memory.
+
+    With a `stream`, kernels on the view run there in place of the array's own.
+    """
     v = view(array)
     shared = DeviceArray.__new__(DeviceArray)
     shared.dtype, shared.size, shared._owner, shared._pointer = v.dtype, v.size, array, v.pointer
-    shared._stream = v.stream
+    shared._stream = v.stream if stream is None else stream
+    shared._number = v.number if isinstance(v, _Located) else None
     return shared
 
 
 def divide(array: Any, number: float) -> None:
-    """Divide an array on a GPU in place, with the operator of its own library if it has one."""
+    """Divide an array on a GPU in place, and wait."""
     array = _detached(array)
     v = view(array)
     with selected(v):
-        if hasattr(type(array), "__itruediv__"):
-            array /= number
-        elif v.contiguous and v.dtype in (np.float32, np.float64):
+        if v.contiguous and v.dtype in (np.float32, np.float64):  # CuPy would flush subnormals
             required().divide(v.dtype.char, v.pointer, number, v.size, v.stream)
+        elif hasattr(type(array), "__itruediv__"):
+            array /= number
         else:
             array = cupy().asarray(array)
             array /= number
@@ -322,14 +404,15 @@ class _Memory:
     """Memory on a GPU that is freed with this object."""
 
     def __init__(self, size: int, device: int | None) -> None:
-        self._module, self.size = required(), size
-        device = self._module.current_device() if device is None else device
-        self.pointer: int = self._module.allocate(max(size, 1), device)
+        module, self.size = required(), size
+        self.number: int = module.current_device() if device is None else device
+        self.pointer: int = module.allocate(max(size, 1), self.number)
+        _release_with(self, module.deallocate, self.pointer)
 
-    def __del__(self) -> None:
-        pointer = getattr(self, "pointer", 0)
-        if pointer:
-            self._module.deallocate(pointer)
+
+def _release_with(owner: object, release: Callable[..., None], *arguments: Any) -> None:
+    """At exit nothing is called: modules and the runtime may be gone, and the driver frees all."""
+    weakref.finalize(owner, release, *arguments).atexit = False
 
 
 def as_device(array: NDArray[Any], stream: int = 0) -> DeviceArray:
@@ -363,9 +446,18 @@ def put(array: NDArray[Any], target: Any) -> None:
 
 def copy(source: View, target: View) -> None:
     """Copy a contiguous array to another one on the same GPU, and wait."""
-    nbytes = source.size * source.dtype.itemsize
-    required().copy(target.pointer, source.pointer, nbytes, stream_of(source, target))
+    _copy(source, target, stream_of(source, target))
     synchronize(source)
+
+
+def begin_copy(source: Any, target: Any) -> None:
+    """As `copy`, but only in order on the streams of both arrays."""
+    with joined(source := view(source), target := view(target)) as stream:
+        _copy(source, target, stream)
+
+
+def _copy(source: View, target: View, stream: int) -> None:
+    required().copy(target.pointer, source.pointer, source.size * source.dtype.itemsize, stream)
 
 
 def clear(array: Any) -> None:
@@ -374,16 +466,20 @@ def clear(array: Any) -> None:
     required().fill(v.pointer, 0, v.size * v.dtype.itemsize, v.stream)
 
 
-def pinned(size: int, dtype: Any) -> NDArray[Any]:
-    """Return a new vector in pinned memory of the host, for fast copies to and from a GPU."""
+def pinned(size: int, dtype: Any, near: View | None = None) -> NDArray[Any]:
+    """Return a new vector in pinned memory of the host, for fast copies to and from a GPU.
+
+    It needs a context: that of the GPU of `near`, by default of the current one.
+    """
     dtype = np.dtype(dtype)
-    memory = required().PinnedMemory(size * dtype.itemsize)
+    with on(None if near is None else number_of(near)):
+        memory = required().PinnedMemory(size * dtype.itemsize)
     return np.frombuffer(memory, np.uint8).view(dtype)
 
 
 def empty(size: int, dtype: Any, like: Any) -> Any:
     """Return an uninitialised vector on the GPU of `like`, as an array of the same library."""
-    library = type(like).__module__.partition(".")[0]
+    library = library_of(like)
     dtype = np.dtype(dtype)
     if library == "cupy":
         with selected(view(like)):
@@ -392,36 +488,39 @@ def empty(size: int, dtype: Any, like: Any) -> Any:
         torch = import_module("torch")
         return torch.empty(size, dtype=getattr(torch, dtype.name), device=like.device)
     if library == "numba":
-        return import_module("numba.cuda").device_array(size, dtype)
-    pointer = view(like).pointer
-    return DeviceArray(size, dtype, required().device_of(pointer) if pointer else None)
+        with selected(view(like)):
+            return import_module("numba.cuda").device_array(size, dtype)
+    return DeviceArray(size, dtype, number_of(view(like)))
 
 
 class Stream:
     """A CUDA stream that does not wait for others, for copies that overlap with kernels."""
 
     def __init__(self, number: int) -> None:
-        self._module = required()
-        self._handle: int = self._module.create_stream(number)
+        self._module, self._number = required(), number
+        self.handle: int = self._module.create_stream(number)
+        _release_with(self, _destroy_stream, self._module, number, self.handle)
 
     def copy(self, to: int, address: int, nbytes: int) -> None:
         """Enqueue a copy from or to pinned memory."""
-        self._module.begin_copy(to, address, nbytes, self._handle)
+        with _on(self._module, self._number):
+            self._module.begin_copy(to, address, nbytes, self.handle)
 
     def wait(self) -> None:
         """Wait for all copies."""
-        self._module.synchronize(self._handle)
+        with _on(self._module, self._number):
+            self._module.synchronize(self.handle)
 
-    def __del__(self) -> None:
-        handle = getattr(self, "_handle", None)
-        if handle is not None:
-            self._module.destroy_stream(handle)
+
+def _destroy_stream(module: ModuleType, number: int, handle: int) -> None:
+    with _on(module, number):
+        module.destroy_stream(handle)
 
 
 def stream_of(*views: View) -> int:
     """Return the stream of the first array, after waiting for the streams of the others."""
     stream = next((v.stream for v in views if v.pointer), 0)
-    for other in {v.stream: v for v in views if v.pointer and v.stream != stream}.values():
+    for other in {v.stream: v for v in views if v.pointer and not _same(v.stream, stream)}.values():
         synchronize(other)
     return stream
 
@@ -435,10 +534,28 @@ def ordered(*views: View) -> Iterator[int]:
     """
     used = [v for v in views if v.pointer]
     try:
-        yield stream_of(*used)
+        with selected(max(views, key=_has_entries)):
+            yield stream_of(*used)
     finally:
         if len({v.stream or _LEGACY_STREAM for v in used}) > 1:
             synchronize(used[0])
+
+
+@contextlib.contextmanager
+def joined(*views: View) -> Iterator[int]:
+    """As `ordered`, but by events, so that the host does not wait."""
+    first = max(views, key=_has_entries)
+    others = {v.stream for v in views if v.pointer}
+    with selected(first):
+        for other in others:
+            order(first, first.stream, other)
+        yield first.stream
+        for other in others:
+            order(first, other, first.stream)
+
+
+def _has_entries(near: View) -> bool:
+    return 0 not in near.shape
 
 
 class _Workspaces(threading.local):
@@ -454,10 +571,10 @@ def workspace(size: int, near: View, stream: int) -> int:
 
     All calls of one thread for the same GPU and stream share this memory.
     """
-    module = required()
-    key = (module.device_of(near.pointer) if near.pointer else module.current_device(), stream)
+    key = (number_of(near), stream)
     memory = _workspaces.kept.get(key)
     if memory is None or memory.size < size:
-        synchronize(near._replace(stream=stream))  # earlier kernels may still use the old memory
+        with selected(near):
+            required().synchronize(stream)  # earlier kernels may still use the old memory
         memory = _workspaces.kept[key] = _Memory(size, key[0])
     return memory.pointer

@@ -263,7 +263,7 @@ class _Device:
         if device.is_device(data):
             self.check_array(name, data, (np.dtype(np.uint8),))
             return data
-        return device.as_device(to_bytes(name, data))
+        return self.from_host(to_bytes(name, data))
 
     def bytes_of(self, array: Any) -> Any:
         return array
@@ -283,7 +283,10 @@ class _Device:
         device.clear(array)
 
     def from_host(self, array: Any) -> Any:
-        return array if device.is_device(array) else device.as_device(array)
+        if device.is_device(array):
+            return array
+        with device.selected(device.view(self._like)):
+            return device.as_device(array)
 
     def kernels(self) -> ModuleType:
         from paropt_hpc.kernels import cuda

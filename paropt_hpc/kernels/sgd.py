@@ -7,10 +7,13 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.kernels import reference
+from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, check_array, check_separate
 
 __all__ = ["Descent", "step"]
+
+_on_gpu = on_gpu_of("params")(reference.sgd_step)
 
 
 def step(
@@ -53,7 +56,7 @@ def step(
         written then.
     """
     if not isinstance(params, np.ndarray):
-        reference.sgd_step(params, gradient, velocity, rate, momentum, decay, nesterov)
+        _on_gpu(params, gradient, velocity, rate, momentum, decay, nesterov)
         return
     _check(params, gradient, velocity)
     implementation().sgd_step(params, gradient, velocity, rate, momentum, decay, nesterov)
@@ -87,7 +90,7 @@ class Descent:
 
     def _check_new(self, params: Any, gradient: Any, velocity: Any | None) -> None:
         if not isinstance(params, np.ndarray):
-            self._kernel = reference.sgd_step
+            self._kernel = _on_gpu
             return
         _check(params, gradient, velocity)
         self._kernel = implementation().sgd_step

@@ -11,8 +11,10 @@
 
 #include "cuda/cuda_common.cuh"
 #include "cuda/few_bits.cuh"
+#include "cuda/gossip.cuh"
 #include "cuda/index_codec.cuh"
 #include "cuda/message.cuh"
+#include "cuda/pack.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
 #include "cuda/topk.cuh"
@@ -152,15 +154,37 @@ void run_few_bits(std::size_t n, int bits) {
   cuda::few_bits_decode({combined, 1}, square, bits, {0.5f, 1.5f}, gradient, n, nullptr);
 }
 
+void run_gossip(std::size_t n, int bits) {
+  namespace gossip = cuda::gossip;
+  const gossip::Vectors<float> vectors = {upload(normal(n)), upload(normal(n)), upload(normal(n)),
+                                          n};
+  auto* message = allocate<std::uint8_t>(2 * n);
+  auto* workspace = allocate<gossip::Neighbor>(1);
+  const std::vector<gossip::Neighbor> neighbors = {{upload(normal(n)), message, 0.5}};
+  gossip::publish(vectors, 0.9f, 1.0f, bits, message, allocate<Count>(2), nullptr);
+  gossip::pull(vectors, bits, neighbors, workspace, nullptr);
+  gossip::weighted_sum(vectors, 0.5f, neighbors, workspace, nullptr);
+}
+
+void run_pack(std::size_t n) {
+  float *tied = upload(normal(n)), *vector = allocate<float>(3 * n);
+  const std::vector<cuda::Piece> pieces = {
+      {tied, 0, n, 'f'}, {upload(normal(n)), n, 2 * n, 'E'}, {tied, 2 * n, 3 * n, 'f'}};
+  cuda::pack(pieces, vector, allocate<cuda::Piece>(3), nullptr);
+  cuda::unpack(pieces, vector, allocate<cuda::Piece>(3), nullptr);
+}
+
 void run_all() {
   for (const char* multiprocessors : {"1", "3"}) {
     setenv("EMULATED_MULTIPROCESSORS", multiprocessors, 1);
-    run_topk(20'000, 100);  // candidates in a pool
+    run_topk(33'000, 100);  // candidates in a pool
     run_topk(5'000, 3'000);
     for (const Codec codec : {Codec::rice, Codec::elias_fano, Codec::bitmap, Codec::raw}) {
       run_codec(9'000, 2'100, codec);
     }
     run_values(3'001);
+    run_pack(1'001);
+    for (const int bits : {0, 3}) run_gossip(1'500, bits);
     for (const int bits : {2, 3, 4, 8}) run_few_bits(1'500, bits);
   }
 }

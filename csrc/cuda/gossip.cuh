@@ -1,0 +1,49 @@
+// kernels/gossip/gossip.hpp for arrays on the GPU: the same results, bit for bit, in order on
+// `stream`. T is float or double, and messages are aligned to 4 bytes.
+#pragma once
+
+#include <cuda_runtime.h>
+
+#include <cstddef>
+#include <cstdint>
+#include <vector>
+
+namespace paropt::cuda::gossip {
+
+// A workspace has room for a copy of the list of neighbors.
+struct Neighbor {
+  void* copy;
+  const std::uint8_t* message;  // unless there are 0 bits
+  double weight;
+};
+
+// A rank's vectors of n entries. The velocity may be null. `own` may be `params` in a weighted sum,
+// and in a pull with a velocity.
+template <class T>
+struct Vectors {
+  T *params, *own, *velocity;
+  std::size_t n;
+};
+
+template <class T>
+void extrapolate(Vectors<T> vectors, T momentum, cudaStream_t stream);
+
+// `counts` gets two 64-bit numbers: the parameters that are not finite, and the NaNs among them.
+template <class T>
+void publish(Vectors<T> vectors, T momentum, T share, int bits, std::uint8_t* message, void* counts,
+             cudaStream_t stream);
+
+template <class T>
+void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, void* workspace,
+          cudaStream_t stream);
+
+// params = own_weight * own + the weighted copies of the neighbors, added in their order.
+template <class T>
+void weighted_sum(Vectors<T> vectors, T own_weight, const std::vector<Neighbor>& neighbors,
+                  void* workspace, cudaStream_t stream);
+
+// Set infinities and NaNs to 0.
+template <class T>
+void keep_finite(T* values, std::size_t n, cudaStream_t stream);
+
+}  // namespace paropt::cuda::gossip

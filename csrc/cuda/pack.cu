@@ -1,0 +1,134 @@
+// A block takes a tile of the vector at a time, and looks up its pieces by bisection. So all blocks
+// have equal work, however much the sizes of the arrays differ.
+
+#include <type_traits>
+
+#include "cuda_common.cuh"
+#include "pack.cuh"
+
+namespace paropt::cuda {
+namespace {
+
+constexpr unsigned kLoads = 8;  // in flight per thread
+constexpr std::size_t kTile = kThreads * kLoads;
+
+// After rounding to odd, a second rounding gives what a single one would (S. Boldo, G. Melquiond,
+// "When double rounding is odd", 2005).
+__device__ __forceinline__ float rounded_to_odd(double x) {
+  const auto nearest = static_cast<float>(x);
+  if (nearest == x || x != x || bits_of(nearest) % 2 == 1) return nearest;
+  return float_of(bits_of(nearest) + (fabsf(nearest) < fabs(x) ? 1 : -1));
+}
+
+// As NumPy's astype, which takes a double to bfloat16 by way of the nearest float.
+template <class To, class From>
+__device__ __forceinline__ To converted(From x) {
+  if constexpr (sizeof(From) == 2) {
+    return to_float(x);
+  } else if constexpr (std::is_same_v<To, Float16> && std::is_same_v<From, double>) {
+    return rounded<To>(rounded_to_odd(x));
+  } else if constexpr (sizeof(To) == 2) {
+    return rounded<To>(static_cast<float>(x));
+  } else {
+    return static_cast<To>(x);
+  }
+}
+
+template <class To, class From>
+__device__ __forceinline__ void copy_in_tile(To* to, const From* from, unsigned count) {
+  From values[kLoads] = {};
+#pragma unroll
+  for (unsigned k = 0; k < kLoads; ++k) {
+    const unsigned i = k * kThreads + threadIdx.x;
+    if (i < count) values[k] = from[i];
+  }
+#pragma unroll
+  for (unsigned k = 0; k < kLoads; ++k) {
+    const unsigned i = k * kThreads + threadIdx.x;
+    if (i < count) to[i] = converted<To>(values[k]);
+  }
+}
+
+template <bool kPacks, class Entry, class T>
+__device__ __forceinline__ void move(Piece piece, T* vector, std::size_t at, unsigned count) {
+  Entry* entries = static_cast<Entry*>(piece.data) + (at - piece.begin);
+  if constexpr (kPacks) {
+    copy_in_tile(vector + at, entries, count);
+  } else {
+    copy_in_tile(entries, vector + at, count);
+  }
+}
+
+__device__ __forceinline__ const Piece* piece_of(std::size_t entry, const Piece* pieces,
+                                                 std::size_t count) {
+  for (; count > 1; count -= count / 2) {
+    if (pieces[count / 2].begin <= entry) pieces += count / 2;
+  }
+  return pieces;
+}
+
+template <bool kPacks, class T>
+__global__ void __launch_bounds__(kThreads)
+    move_kernel(const Piece* pieces, std::size_t count, T* vector, std::size_t begin,
+                std::size_t end) {
+  for (std::size_t tile = begin + blockIdx.x * kTile; tile < end; tile += gridDim.x * kTile) {
+    const std::size_t last = tile + kTile < end ? tile + kTile : end;
+    const Piece* next = piece_of(tile, pieces, count);
+    for (std::size_t at = tile; at < last;) {
+      const Piece piece = *next++;
+      const auto length = static_cast<unsigned>((piece.end < last ? piece.end : last) - at);
+      if (piece.type == 'f') move<kPacks, float>(piece, vector, at, length);
+      if (piece.type == 'd') move<kPacks, double>(piece, vector, at, length);
+      if (piece.type == 'e') move<kPacks, Float16>(piece, vector, at, length);
+      if (piece.type == 'E') move<kPacks, BFloat16>(piece, vector, at, length);
+      at += length;
+    }
+  }
+}
+
+template <bool kPacks, class T>
+void move_range(const Piece* table, std::size_t count, T* vector, std::size_t begin,
+                std::size_t end, cudaStream_t stream) {
+  const unsigned grid = grid_for(ceil_div(end - begin, kTile));
+  launch(move_kernel<kPacks, T>, grid, stream, table, count, vector, begin, end);
+}
+
+std::size_t bytes_of(const Piece& piece) {
+  return (piece.end - piece.begin) * (piece.type == 'd' ? 8 : piece.type == 'f' ? 4 : 2);
+}
+
+}  // namespace
+
+template <class T>
+void pack(const std::vector<Piece>& pieces, T* vector, void* workspace, cudaStream_t stream) {
+  if (pieces.empty()) return;
+  const Piece* table = upload(pieces, workspace, stream);
+  move_range<true>(table, pieces.size(), vector, 0, pieces.back().end, stream);
+}
+
+// A piece that overlaps an earlier one begins a further launch: in a race, ranks would differ.
+template <class T>
+void unpack(const std::vector<Piece>& pieces, T* vector, void* workspace, cudaStream_t stream) {
+  if (pieces.empty()) return;
+  const Piece* table = upload(pieces, workspace, stream);
+  std::map<std::uintptr_t, std::uintptr_t> written;  // the first addresses, by the ends
+  std::size_t begin = 0;
+  for (const Piece& piece : pieces) {
+    const auto first = reinterpret_cast<std::uintptr_t>(piece.data), end = first + bytes_of(piece);
+    const auto above = written.upper_bound(first);
+    if (above != written.end() && above->second < end) {
+      move_range<false>(table, pieces.size(), vector, begin, piece.begin, stream);
+      begin = piece.begin;
+      written.clear();
+    }
+    written[end] = first;
+  }
+  move_range<false>(table, pieces.size(), vector, begin, pieces.back().end, stream);
+}
+
+template void pack(const std::vector<Piece>&, float*, void*, cudaStream_t);
+template void pack(const std::vector<Piece>&, double*, void*, cudaStream_t);
+template void unpack(const std::vector<Piece>&, float*, void*, cudaStream_t);
+template void unpack(const std::vector<Piece>&, double*, void*, cudaStream_t);
+
+}  // namespace paropt::cuda
