@@ -157,7 +157,26 @@ class Mixing(Strategy):
                 raise on_every_rank(error)
         if others:  # a single rank can be pickled, which the counts cannot
             self._counts = self.comm._transport.cached(StepCounts)
-            self._index, self._steps_taken = self._counts.add(self.comm._transport), 0
+            changes = is_periodic(self.topology) and self.topology.period > 1
+            steps = range(self.topology.period if changes and self._follows_edges else 0)
+            neighbors = sorted({rank for step in steps for rank in self._neighbors_in(step)})
+            shares = self._shares_messages if changes or not is_periodic(self.topology) else None
+            self._index = self._counts.add(self.comm._transport, neighbors, shares)
+            self._steps_taken = 0
+
+    @property
+    def _follows_edges(self) -> bool:
+        """Whether the messages of a step are those along its edges between ranks."""
+        return self.topology.size == self.comm.size
+
+    def _neighbors_in(self, step: int) -> tuple[int, ...]:
+        neighbors = self.topology.neighbors(self.comm.rank, step)
+        return *neighbors.sources, *neighbors.targets
+
+    def _shares_messages(self, rank: int, steps: range) -> bool:
+        """Return whether this rank exchanges messages with another in these steps since `start`."""
+        first = self._step - self._steps_taken
+        return not self._follows_edges or any(rank in self._neighbors_in(first + s) for s in steps)
 
     def _begin_step(self) -> None:
         """Note that this rank needs the others to take a further step; may be repeated."""
@@ -165,11 +184,13 @@ class Mixing(Strategy):
             self._counts.begun[self._index] = self._steps_taken + 1
 
     def _count_step(self) -> None:
+        """Count a step whose messages are sent; one that has raised before may be repeated."""
         self._begin_step()
         self._steps_taken += 1
 
     def _compare_steps(self) -> None:
         if self._index is not None:
+            self._counts.begun[self._index] = self._steps_taken
             self._counts.compare(self._index)
 
     def _agreement(self) -> str:
@@ -399,9 +420,10 @@ class Gossip(Mixing):
 
     def _step_without_optimizer(self, params: Array) -> None:
         """Do what `step` does for an `Averager`, whose short steps would notice the rest."""
-        self._count_step()
+        self._begin_step()
         self.optimizer.steps += 1
         self._mix_share(params) if self._node is None else self._mix(params)
+        self._count_step()
         self._step, self._regrouped = self._step + 1, False
 
     @in_step
@@ -436,7 +458,7 @@ class Gossip(Mixing):
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
-        self._count_step()
+        self._begin_step()
         if self._node is not None and (self.tracking or type(self.optimizer) is not NoOptimizer):
             samples = self._as_one_rank(self._node, params, gradient, samples)
         self._regrouped = False
@@ -445,9 +467,11 @@ class Gossip(Mixing):
         before = not _adapts_first(self.order, self.overlap)
         if before:
             self._mix(params)
+            self._count_step()
         self._adapt(params, gradient, None if self.tracking else samples)
         if not before:
             self._mix(params)
+            self._count_step()
         self._step += 1
 
     @in_step
@@ -612,14 +636,17 @@ class PushSum(Mixing):
         The optimizer updates `params`, where the gradient was computed, so that weight decay and
         the norms of layers refer to them. The biased parameters move by the same difference.
         """
-        self._count_step()
+        self._begin_step()
         biased = self._biased[:-1]
         biased += self._written(params)
         biased -= params
         self._outdated = None
-        self._adapt(params, gradient, samples)
-        biased += params
+        try:
+            self._adapt(params, gradient, samples)
+        finally:  # the loop may correct its gradient and repeat the step
+            biased += params
         self._mix(self._biased)
+        self._count_step()
         namespace(params).divide(biased, self._biased[-1], out=params)
         self._step += 1
 
@@ -723,8 +750,8 @@ class ChocoGossip(Mixing):
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix in the neighbours' public copies; collective."""
-        self._count_step()
         self._adapt(params, gradient, samples)
+        self._count_step()
         self._step += 1
         if self.sent_whole:
             self._mix(params)
