@@ -1,10 +1,11 @@
 """The two halves of an all-reduce inside a node, for exchanges that compress between nodes.
 
 Both are collective over the ranks of one node, and work in place. `shares` has a slice for each of
-these ranks, which may be empty. What stays in the node is not counted as traffic.
+these ranks, which may be empty. What stays in the node is not counted as traffic. Vectors on a GPU
+stay there; all ranks of the communicator must have called `_device_transport.connect` before.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import reduce
 from typing import Any
 
@@ -12,6 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.communicator import Communicator
+from paropt_hpc.comm.gpu import _sums
+from paropt_hpc.kernels import device
 
 _OPERATION = "swap"
 _MAX_CARRIED = 256 * 1024  # bytes that SharedGroup passes in one record, and so only as one vector
@@ -24,6 +27,9 @@ def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
 
 def reduce_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[slice]) -> None:
     """Replace this rank's share by its sum over the node, in the order of the ranks."""
+    if device.is_device(vector):
+        _on_device(comm, _sums.reduce_in_node, vector, shares)
+        return
     if _in_memory(comm, vector, shares, reduces=True):
         return
     own = vector[shares[comm.node_ranks.index(comm.rank)]]
@@ -35,9 +41,21 @@ def reduce_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[sl
 
 def gather_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[slice]) -> None:
     """Give every rank the shares of all."""
-    if not _in_memory(comm, vector, shares, reduces=False):
+    if device.is_device(vector):
+        _on_device(comm, _sums.gather_in_node, vector, shares)
+    elif not _in_memory(comm, vector, shares, reduces=False):
         parts = [vector[share] for share in shares]
         _swap(comm, [parts[comm.node_ranks.index(comm.rank)]] * len(parts), parts)
+
+
+def _on_device(
+    comm: Communicator, run: Callable[..., None], vector: Any, shares: Sequence[slice]
+) -> None:
+    if len(shares) > 1:
+        began = comm._transport.begin()
+        with comm._transport.announce("allreduce"):
+            run(comm._transport, vector, shares)
+        comm._transport.count_wait(_OPERATION, began)
 
 
 def _in_memory(

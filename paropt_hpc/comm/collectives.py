@@ -77,8 +77,8 @@ class Collectives(Messages):
         buffer : ndarray, any shape, contiguous, aligned, writable unless `out` is given
             Floats of 16 to 64 bits, complex numbers, signed or unsigned integers, or bool; the same
             size and dtype on all ranks. Overwritten with the result unless `out` is given. Or an
-            array on a GPU, on all ranks: it is sent by a GPU-aware MPI or else in segments through
-            pinned memory of the host; see :mod:`paropt_hpc.comm.gpu.gpu_mpi`.
+            array on a GPU, on all ranks: it is sent by NCCL if ``PAROPT_NCCL`` is 1, else by a
+            CUDA-aware MPI, else in segments through pinned memory of the host.
         op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"} or MPI.Op
             A mean needs floats. For the first four a NaN on any rank gives NaN. The last three are
             bitwise and need integers or bool. For bool, "sum" and "max" are "or", "prod" and "min"
@@ -402,7 +402,7 @@ class Collectives(Messages):
         ``sum over j of mixing_matrix(topology, step)[i, j] * (buffer of rank j)``. The terms are
         added in a fixed order: its own first, then those of its neighbors by rank. Every product
         is rounded before it is added. Only the first call of a size allocates memory: at most
-        8 MiB, or two elements per neighbor if that is more.
+        8 MiB, or two elements per neighbor if that is more; on a GPU, about 64 MiB.
 
         Parameters
         ----------
@@ -440,8 +440,7 @@ class Collectives(Messages):
             known = self._neighborhoods.get((topology, step % topology.period))
             if known is not None and self._fast.neighbor_exchange(buffer, result, known):
                 return result
-        on_host = partial(neighbor_exchange.mix, self._transport, topology=topology, step=step)
         if device.is_device(buffer):
-            gpu_collectives.neighbor_exchange(self._transport, buffer, out, on_host)
+            gpu_collectives.neighbor_exchange(self._transport, buffer, out, topology, step)
             return result
-        return on_host(buffer, out=out)
+        return neighbor_exchange.mix(self._transport, buffer, topology, step, out)

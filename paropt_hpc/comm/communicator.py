@@ -35,6 +35,7 @@ from paropt_hpc.comm.core.ending import abort
 from paropt_hpc.comm.core.lanes import LaneOptions
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip._neighbor_transfer import settle
+from paropt_hpc.comm.gpu._device_transport import Routes
 from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
 from paropt_hpc.comm.network.cost_model import Choice, agreed_table
 from paropt_hpc.comm.network.emulated_link import agreed_link
@@ -173,6 +174,7 @@ class Communicator(Collectives):
         Shared, private and pinned memory, without the arrays of :meth:`empty`.
         """
         pinned = self._transport.cached(Gpu).staging.memory_bytes
+        pinned += self._transport.cached(Routes).pinned_bytes
         return int(self._transport.endpoint.memory()) + self._dense.memory_bytes + pinned
 
     @contextmanager
@@ -297,6 +299,7 @@ class Communicator(Collectives):
         """
         settle(self._transport)
         self._transport.barrier_before_free()
+        self._transport.cached(Routes).close(collective=True)
         self._free()
 
     def release(self) -> None:
@@ -313,6 +316,7 @@ class Communicator(Collectives):
     def _free(self) -> None:
         self._fast = NO_ENTRIES
         self._dense.free()
+        self._transport.cached(Routes).close()
         self._transport.free()
 
     def abandon(self) -> None:

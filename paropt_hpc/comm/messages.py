@@ -86,8 +86,8 @@ class Messages:
         Parameters
         ----------
         outgoing, incoming : sequence of ndarray, one for each rank, contiguous
-            A buffer that is sent has as many bytes as the one that it fills. Arrays on a GPU pass
-            through the host.
+            A buffer that is sent has as many bytes as the one that it fills. Either all are on the
+            host, or all on one GPU.
         operation : str
             The name in `traffic` and in errors.
         idle : callable, optional
@@ -107,10 +107,7 @@ class Messages:
                 f"{len(outgoing)} and {len(incoming)}"
             )
         if device.is_device(incoming[0]):
-            arrived = [np.empty(one.size, one.dtype) for one in incoming]
-            self.swap([device.as_host(one) for one in outgoing], arrived, operation, idle=idle)
-            for one, target in zip(arrived, incoming, strict=True):
-                device.put(one, target)
+            gpu_collectives.swap(self._transport, outgoing, incoming, operation, idle)
             return
         sent = [as_bytes(one, "outgoing", writable=False) for one in outgoing]
         filled = [as_bytes(one, "incoming") for one in incoming]
@@ -336,7 +333,12 @@ class Messages:
                 return arrived
         on_host = partial(neighbor_exchange.swap, self._transport, topology=topology, step=step)
         if device.is_device(payload):
-            return gpu_collectives.neighbor_exchange_bytes(self._transport, payload, on_host)
+            return gpu_collectives.neighbor_exchange_bytes(
+                self._transport,
+                payload,
+                lambda: topology.neighbors(self.rank, step).targets,
+                on_host,
+            )
         return on_host(payload)
 
     def _raise_agreed(self, error: Exception | None, codes: NDArray[Any]) -> NoReturn:

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from pydantic import Field
 
 from paropt_hpc._deprecation import old_members, old_overrides
+from paropt_hpc.compress._arithmetic import add, scale, subtract
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, reduce, topk
@@ -86,7 +87,7 @@ class Sparsifier(Compressor):
         The base class selects those at `positions`. Subclasses may add and select in one pass.
         """
         if residual is not None:
-            residual += vector
+            add(residual, vector)
             vector = residual
         indices = self.positions(vector)
         values = vector[indices]
@@ -108,8 +109,8 @@ class Sparsifier(Compressor):
         """Add `gradient` to the residual, then remove and return the entries to send."""
         collected = gradient
         if self._velocity is not None:
-            self._velocity *= self.momentum
-            self._velocity += gradient
+            scale(self._velocity, self.momentum)
+            add(self._velocity, gradient)
             collected = self._velocity
         indices, values, self.nonfinite = self.pick(collected, self.residual)
         if self._velocity is not None:
@@ -289,8 +290,8 @@ class TopK(Sparsifier):
         indices, values = super()._take(gradient)
         if self.overshoot == 1.0:
             return indices, values
-        sent = values * values.dtype.type(self.overshoot)
-        values -= sent  # exact by Sterbenz's lemma: sent is between values and 2 * values
+        scale(sent := values.copy(), values.dtype.type(self.overshoot))
+        subtract(values, sent)  # exact by Sterbenz's lemma: sent is between values and 2 * values
         reduce.scatter_add(self.residual, indices, values)  # exact: the residual is 0 there
         return indices, sent
 

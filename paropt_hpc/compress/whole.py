@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.compress.compressor import Compressor
 
 __all__ = ["MIN_ENTRIES", "Whole", "why_whole"]
@@ -74,11 +75,11 @@ class Whole:
     def take(self, gradient: NDArray[Any]) -> NDArray[Any]:
         """Apply momentum and a restored residual to `gradient` in place, and return it."""
         if self._velocity is not None:
-            self._velocity *= self._momentum
-            self._velocity += gradient
+            scale(self._velocity, self._momentum)
+            add(self._velocity, gradient)
             gradient[:] = self._velocity
         if self.residual.size:
-            gradient += self.residual
+            add(gradient, self.residual)
             self.residual = self.residual[:0]
         return gradient
 

@@ -12,7 +12,7 @@ from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.compress import why_whole
-from paropt_hpc.exchange._node_peers import NodePeers, leaders_of
+from paropt_hpc.exchange._node_peers import NodePeers, common_module, leaders_of
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.exchange.owners import Peers
@@ -26,6 +26,7 @@ from paropt_hpc.kernels.arrays import (
     namespace,
     to_host,
 )
+from paropt_hpc.kernels.memory import FLOATS, memory_of
 
 _MAX_FLOAT16 = 65504.0
 
@@ -67,14 +68,20 @@ class ByNodes(Exchange):
     def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
         """Return a fresh compressor for this rank's share of n entries."""
 
+    @abstractmethod
+    def _has_gpu_kernels(self) -> bool:
+        """Return whether the compressor can work on a GPU."""
+
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate the state for gradients of `n` entries."""
+        """Allocate the state for gradients of `n` entries; collective."""
         super().start(n, dtype, xp)
         self._n, self._share = n, None
         self.sent_whole = why_whole(n, self.comm.size)
         if not self.sent_whole:
             self._leaders, self._xp = leaders_of(self.comm), xp
-            self._arrange(self._leaders, xp)
+            if len(set(self._leaders)) < self.comm.size and self._has_gpu_kernels():
+                self._xp = common_module(self.comm, xp)
+            self._arrange(self._leaders, self._xp)
 
     def _arrange(self, leaders: Sequence[int], xp: Any) -> Share:
         """Start afresh on these nodes; local."""
@@ -83,7 +90,7 @@ class ByNodes(Exchange):
         self._staging = Scratch()
         # A residual from another layout, of which each of the next gradients gets this part.
         self._unsent, self._unsent_steps = np.empty(0, np.float32), 0
-        peers, xp = (self.comm, xp) if self._peers is None else (self._peers, np)
+        peers = self._peers or self.comm
         self._share = self._new_share(nodes, peers, self._n, xp)
         return self._share
 
@@ -93,19 +100,24 @@ class ByNodes(Exchange):
         if self._share is None:
             self.comm.allreduce(gradient, "mean")
             return not check or all_finite(gradient)
-        needs_host = self._share.needs_host or self._peers is not None
+        needs_float32 = self._share.needs_host or self._peers is not None
+        needs_host = self._share.needs_host or (self._peers is not None and self._xp is np)
         source = vector = to_host(gradient) if needs_host else gradient
-        if source.dtype.itemsize > 4 or (needs_host and source.dtype != np.float32):
+        if self._peers is not None and not needs_host:
+            source = vector = self._xp.asarray(gradient)  # for the operators that Numba lacks
+        if source.dtype.itemsize > 4 or (needs_float32 and source.dtype != np.float32):
             vector = self._staging.take(len(source), np.float32, namespace(source))
             with np.errstate(over="ignore"):
                 vector[:] = source
         self._average(self._share, vector)
         if vector is not source:
             if source.dtype == np.float16:  # or rounding would look like an overflow
-                np.clip(vector, -_MAX_FLOAT16, _MAX_FLOAT16, out=vector)
+                namespace(vector).clip(vector, -_MAX_FLOAT16, _MAX_FLOAT16, out=vector)
             source[:] = vector
-        if source is not gradient:
+        if needs_host:
             copy_to_device(source, gradient)
+        elif source is not gradient and not device.is_device(gradient):
+            to_host(source, gradient)
         return not check or all_finite(gradient)
 
     def _average(self, share: Share, vector: Array) -> None:
@@ -114,6 +126,8 @@ class ByNodes(Exchange):
         if self._peers is None:
             share.average(vector)
         elif vector.shape == (self._n,):
+            if device.is_device(vector):
+                memory_of(vector).check_array("gradient", vector, FLOATS, writable=True)
             self._peers.average(vector, share.shares, share.average)
         else:
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")

@@ -13,6 +13,7 @@ from paropt_hpc.comm.core._watchdog import blocking, creation_seconds
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange._node_peers import NodePeers
 from paropt_hpc.exchange._nodes import Nodes
+from paropt_hpc.kernels.arrays import namespace
 
 
 class NodeLeaders(NodePeers):
@@ -57,7 +58,9 @@ class NodeLeaders(NodePeers):
         """Return the leader's vectors, whose common length only it knows; as `broadcast`."""
         self.broadcast(length := np.array([vectors[0].size]))
         leads = self._nodes.local_rank == 0
-        found = [one if leads else np.empty(length[0], one.dtype) for one in vectors]
+        found = [
+            one if leads else namespace(one).empty(int(length[0]), one.dtype) for one in vectors
+        ]
         for one in found:
             self.broadcast(one)
         return found

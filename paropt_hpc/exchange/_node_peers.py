@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 import numpy as np
 
@@ -13,9 +14,11 @@ from paropt_hpc.comm._node import (
     takes_arrays,
     with_arrays,
 )
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, Scratch
 from paropt_hpc.kernels.few_bits import ROW
 
@@ -34,6 +37,17 @@ def leaders_of(comm: Communicator) -> list[int]:
     return leaders
 
 
+def common_module(comm: Communicator, xp: Any) -> Any:
+    """Return the array module in which nodes sum: NumPy unless all ranks have a GPU; collective."""
+    transport = comm._transport
+    transport.begin()
+    with transport.guard:
+        if transport.on_any_rank(xp is np):
+            return np
+    connect(transport, xp.empty(1, np.uint8))  # later, only some ranks call at a time
+    return xp
+
+
 def _are_even(shares: Sequence[slice]) -> bool:
     lengths = [one.stop - one.start for one in shares]
     return max(lengths) * len(lengths) <= 3 * sum(lengths)
@@ -49,7 +63,9 @@ class NodePeers:
 
     def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
         """Send bytes to each peer, and fill a buffer from each; collective over the peers."""
-        sent, filled = [_NOTHING] * self._comm.size, [_NOTHING] * self._comm.size
+        nothing = device.vector(incoming[0])[:0] if device.is_device(incoming[0]) else _NOTHING
+        sent: list[Array] = [nothing] * self._comm.size
+        filled = sent.copy()
         for rank, one, other in zip(self._ranks, outgoing, incoming, strict=True):
             sent[rank], filled[rank] = one, other
         with self._outlasting(stages=1):
@@ -58,7 +74,7 @@ class NodePeers:
     def average(
         self, vector: Array, shares: Sequence[slice], between_nodes: Callable[[Array], int]
     ) -> None:
-        """Run `Nodes.average` on a NumPy vector; collective over the communicator."""
+        """Run `Nodes.average` on a vector; collective over the communicator."""
         with self.sharing_timeouts():
             self._nodes.average(vector, shares, self._reduce, between_nodes, self._gather)
 

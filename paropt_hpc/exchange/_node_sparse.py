@@ -15,14 +15,17 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.compress import why_whole
+from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange._node_leaders import NodeLeaders
 from paropt_hpc.exchange._node_top_k import VECTORS, Entries, NodeTopK, without_shares
 from paropt_hpc.exchange._nodes import Nodes
+from paropt_hpc.exchange._sparse_device import nonzero
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
+from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
-from paropt_hpc.kernels.arrays import Scratch, copied, placed, to_host
-from paropt_hpc.kernels.memory import check_array
+from paropt_hpc.kernels.arrays import Scratch, copied, like, placed, to_host
+from paropt_hpc.kernels.memory import memory_of
 
 Reduce = Callable[[Communicator, tuple[Any, ...], SumMemory], SparseResult]
 
@@ -49,13 +52,17 @@ class NodeMean:
     def takes_lists(self) -> bool:
         """Return whether `average` takes lists of arrays for both vectors; local."""
         top_k = self._top_k
+        if device.is_device(top_k.residual):
+            return False
         return self._leaders.takes_lists(top_k.shares, top_k.n * top_k.residual.itemsize)
 
     def average(self, source: Any, target: Any, span: Span) -> None:
         """Write the mean of what the nodes send; collective. Only lists may differ."""
         top_k, transport = self._top_k, self._comm._transport
         if not isinstance(source, list):
-            check_array("gradient", source, (top_k.residual.dtype,), writable=True, length=top_k.n)
+            memory_of(top_k.residual).check_array(
+                "gradient", source, (top_k.residual.dtype,), writable=True, length=top_k.n
+            )
         transport.begin()
         if transport.checks:
             with transport.collective("sparse_allreduce", f"hierarchical, {top_k.n} entries"):
@@ -70,7 +77,7 @@ class NodeMean:
 
     def _between_nodes(self, entries: Entries, target: Any, span: Span) -> None:
         top_k, leaders = self._top_k, self._leaders
-        out = target
+        out, on_gpu = target, device.is_device(top_k.residual)
         if isinstance(target, list):
             out = self._sum.take(top_k.n * self._leads, top_k.residual.dtype, np)
         indices, lost = dropped = entries  # the other ranks need only their sizes and dtypes
@@ -78,15 +85,34 @@ class NodeMean:
             with leaders.communicator() as among:
                 with span("compress"):
                     message, lost = top_k.message_of(entries)
-                arguments = message, out, self._scheme, "sum", None, 1 / self._comm.size
+                arguments = (
+                    message,
+                    out,
+                    self._scheme,
+                    "sum",
+                    None,
+                    1 if on_gpu else 1 / self._comm.size,
+                )
                 result = self._reduce(among, arguments, self._memory)
             dropped = result.dropped_indices, result.dropped_values
-        leaders.spread(out, target, self._from_leader)
+        if on_gpu:
+            self._spread_entries(target, entries)
+        else:
+            leaders.spread(out, target, self._from_leader)
         if top_k.quantizes:
             leaders.broadcast(lost)
             top_k.add_to_residual(indices, lost)
         if self._scheme == "reselect":
             top_k.add_to_residual(*leaders.broadcast_ragged(*dropped))
+
+    def _spread_entries(self, total: Any, like_these: Entries) -> None:
+        """Turn the leader's sum into the mean on all GPUs of the node, without sending zeros."""
+        entries = nonzero(total)[:2] if self._leads else like_these
+        indices, values = self._leaders.broadcast_ragged(*entries)
+        scale(values, 1 / self._comm.size)
+        if not self._leads:
+            device.clear(total)
+        total[indices] = values
 
     def _distribute(self) -> None:
         """Sum the loaded vectors over the node. On the same layout that only adds zeros."""
@@ -95,7 +121,7 @@ class NodeMean:
             whole = np.empty(top_k.n, top_k.residual.dtype)
             whole[:] = saved.get(name, 0)
             self._leaders._reduce(whole, top_k.shares)
-            saved[name] = whole[top_k.share]
+            saved[name] = like(whole[top_k.share], top_k.residual)
         top_k.load_state_dict(saved)
         self.loaded = {}
 

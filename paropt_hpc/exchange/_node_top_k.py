@@ -16,11 +16,12 @@ from numpy.typing import NDArray
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import gather_in_node
 from paropt_hpc.compress import TopK
+from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.compress.topk import Sparsifier
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels import topk
-from paropt_hpc.kernels.arrays import like, to_host
+from paropt_hpc.kernels.arrays import like, namespace, to_host
 from paropt_hpc.kernels.memory import index_dtype
 from paropt_hpc.kernels.topk import Selection
 
@@ -43,9 +44,9 @@ class NodeTopK(TopK):
         self._values, self._comm, self._nodes = settings._values, comm, nodes
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate the state for this rank's share of `n` entries, always on the host."""
+        """Allocate the state for this rank's share of `n` entries."""
         self.n, self.shares, self.share = n, self._nodes.shares_of(n), self._nodes.share_of(n)
-        Sparsifier.start(self, self.share.stop - self.share.start, dtype)
+        Sparsifier.start(self, self.share.stop - self.share.start, dtype, xp)
         self._lengths = np.array([one.stop - one.start for one in self.shares])
         # Neither is saved: they never change a result.
         self._offers, self._hint = np.zeros_like(self._lengths), topk.Hint()
@@ -62,7 +63,7 @@ class NodeTopK(TopK):
         indices = indices.astype(index_dtype(self.n)) + index_dtype(self.n).type(self.share.start)
         values, counts = self._chosen
         del self._chosen  # on a large node it is longer than the share
-        values *= values.dtype.type(self.overshoot)
+        scale(values, values.dtype.type(self.overshoot))
         return self._gathered(indices, counts), values
 
     def message_of(self, entries: Entries) -> tuple[NDArray[np.uint8], NDArray[Any]]:
@@ -73,7 +74,7 @@ class NodeTopK(TopK):
 
     def add_to_residual(self, indices: NDArray[Any], values: NDArray[Any]) -> None:
         """Add those of the node's entries that lie in this rank's share."""
-        own = slice(*np.searchsorted(indices, (self.share.start, self.share.stop)))
+        own = slice(*_places(indices, np.array([self.share.start, self.share.stop])))
         relative = indices[own] - indices.dtype.type(self.share.start)
         super().add_to_residual(relative.astype(index_dtype(self.residual.size)), values[own])
 
@@ -90,7 +91,7 @@ class NodeTopK(TopK):
             candidates = self._gathered(own.values, offers)
             chosen = topk.select(candidates, min(k, candidates.size))
             starts = np.append(0, offers.cumsum()).astype(chosen.indices.dtype)
-            cuts = np.searchsorted(chosen.indices, starts)
+            cuts = _places(chosen.indices, starts)
             counts = np.diff(cuts)
             exhausted = (counts == offers) & (offers < limits)
             if not exhausted.any():
@@ -109,11 +110,16 @@ class NodeTopK(TopK):
 
     def _gathered(self, own: NDArray[Any], counts: Iterable[int]) -> NDArray[Any]:
         parts = [slice(*ends) for ends in pairwise(accumulate(map(int, counts), initial=0))]
-        joined = np.empty(parts[-1].stop, own.dtype)
+        joined = namespace(own).empty(parts[-1].stop, own.dtype)
         joined[parts[self._nodes.local_rank]] = own
         with self._span("excluded"):  # it counts as communication
             gather_in_node(self._comm, joined, parts)
         return joined
+
+
+def _places(indices: NDArray[Any], bounds: NDArray[Any]) -> NDArray[Any]:
+    """Return, on the host, how many of the ascending indices lie below each bound."""
+    return to_host(namespace(indices).searchsorted(indices, like(bounds, indices)))
 
 
 def without_shares(state: dict[str, Any]) -> dict[str, Any]:

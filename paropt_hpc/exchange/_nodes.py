@@ -9,6 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import ROW
@@ -82,7 +83,7 @@ class Nodes:
         if self.local_size > 1:
             reduce(vector, shares)
         if weight != 1 and not may_overflow:
-            own *= weight
+            scale(own, weight)
         try:
             return between_nodes(own)
         except Exception:

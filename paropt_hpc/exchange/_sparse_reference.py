@@ -3,15 +3,15 @@
 Here the ranks compare their arguments and choose one of `sparse_schemes`.
 """
 
-import math
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.errors import MessageError, on_every_rank
-from paropt_hpc.exchange import sparse_ranges, sparse_schemes
+from paropt_hpc.exchange import _sparse_device, sparse_ranges, sparse_schemes
 from paropt_hpc.exchange.sparse_schemes import SparseResult, Sum, SumMemory
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
@@ -19,7 +19,7 @@ from paropt_hpc.kernels import message as messages
 SCHEMES = ("auto", "allgather", "split", "reselect", "dense")
 
 _FEW_BYTES = 8 * 1024  # kFewBytes of csrc/collectives/sparse/sparse_allreduce.cpp
-_DAMAGED = (-1,) * 8  # the record of a rank that cannot read its header
+_FIELDS = 8  # of a rank's record, without its header
 
 
 class Arguments(NamedTuple):
@@ -31,6 +31,7 @@ class Arguments(NamedTuple):
     op: str
     keep: int | None
     after: float
+    head: messages.Header | None = None  # unless it is damaged
 
 
 def checked_header(message: Any, dense: Any) -> messages.Header:
@@ -46,11 +47,9 @@ def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult
     """Carry out `sparse_allreduce`; collective."""
     message, dense = given.message, given.dense
     head, records = _agree(comm, given)
-    leaves_gpu = device.is_device(message) and comm.size > 1
     call = Sum(
         comm=comm,
-        original=message,
-        message=memory.copy_to_host(message) if leaves_gpu else message,
+        message=message,
         head=head,
         dense=dense,
         scale=1 if given.op == "sum" else 1 / comm.size,
@@ -59,35 +58,35 @@ def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult
         counts=records[:, 0],
         nbytes=records[:, 1],
     )
-    result = _run(call, given.scheme, int(records[:, 2].sum()))
+    with device.on(device.gpu_of(dense)):
+        result = _run(call, given.scheme, records)
     if given.after != 1:
-        dense *= given.after
-    if device.is_device(dense):
-        return result._replace(
-            dropped_indices=device.to_device_like(result.dropped_indices, dense),
-            dropped_values=device.to_device_like(result.dropped_values, dense),
-        )
+        scale(dense, given.after)
     return result
 
 
 def _agree(comm: Communicator, given: Arguments) -> tuple[messages.Header, NDArray[np.int64]]:
-    """Gather entries, bytes and index bytes; raise on every rank unless the rest is equal."""
+    """Gather entries, bytes and index bytes; raise on every rank unless the arguments are equal.
+
+    Ranks on GPUs append their headers: reading those of the others there would cost a wait each.
+    """
+    extra = len(messages.Header._fields) if device.is_device(given.dense) else 0
     try:
-        head = checked_header(given.message, given.dense)
+        head = given.head or checked_header(given.message, given.dense)
         keep = -1 if given.keep is None else given.keep
         common = head.n, head.dtype.itemsize, SCHEMES.index(given.scheme), given.op == "mean", keep
-        own = np.array((head.k, len(given.message), head.index_bytes, *common))
+        own = np.array((head.k, len(given.message), head.index_bytes, *common, *head[:extra]))
     except MessageError:
         if comm.size == 1:
             raise
-        own = np.array(_DAMAGED)
+        own = np.full(_FIELDS + extra, -1)  # this rank cannot read its header
     records = np.empty((comm.size, own.size), own.dtype)
     comm.allgather(own, records)
     if (records[:, 0] < 0).any():
         with comm.raise_on_all_ranks():
             checked_header(given.message, given.dense)
-    if not (records[:, 3:] == own[3:]).all():
-        raise on_every_rank(ValueError(_difference(records[:, 3:])))
+    if not (records[:, 3:_FIELDS] == own[3:_FIELDS]).all():
+        raise on_every_rank(ValueError(_difference(records[:, 3:_FIELDS])))
     return head, records
 
 
@@ -103,27 +102,35 @@ def _difference(common: NDArray[np.int64]) -> str:
     )
 
 
-def _run(call: Sum, scheme: str, index_bytes: int) -> SparseResult:
-    """Run a scheme; `index_bytes` is the total size of the indices in all messages."""
+def _run(call: Sum, scheme: str, records: NDArray[np.int64]) -> SparseResult:
+    """Run a scheme; `records` are those of `_agree`."""
     if call.comm.size == 1:
-        call.write_sum([call.original], call.head.k)
+        call.write_sum([call.message], call.head.k)
         return sparse_schemes.exact(call, "allgather" if scheme == "auto" else scheme)
-    if scheme == "auto" and call.nbytes.sum() <= _FEW_BYTES:
-        scheme = "allgather"
     if scheme == "auto":
-        union = call.memory.union
-        if union is None:
-            union = sparse_ranges.expected_union(call.head.n, call.counts)
-        sent = (int(call.nbytes.sum()) - index_bytes) / max(1, int(call.counts.sum()))
-        widening = max(0.0, call.head.dtype.itemsize - sent)
-        load = sparse_ranges.Load(call.counts, call.nbytes, union, widening)
-        nbytes = call.head.n * call.head.dtype.itemsize
-        link, dense = call.comm.choice.predicted(nbytes)
-        if device.is_device(call.dense):
-            dense = math.inf  # the whole vector would be copied to the host and back
-        scheme = sparse_ranges.choose_scheme(load, link, dense, sparse_ranges.Work())
-    if scheme == "allgather":
-        return sparse_schemes.allgather(call)
+        scheme = _choose_scheme(call, int(records[:, 2].sum()))
     if scheme == "dense":
         return sparse_schemes.dense(call)
-    return sparse_schemes.split(call, reselect=scheme == "reselect")
+    on_gpu = device.is_device(call.dense)
+    if scheme != "allgather":
+        split = _sparse_device.split if on_gpu else sparse_schemes.split
+        return split(call, reselect=scheme == "reselect")
+    if on_gpu:
+        return _sparse_device.allgather(call, records[:, _FIELDS:])
+    return sparse_schemes.allgather(call)
+
+
+def _choose_scheme(call: Sum, index_bytes: int) -> str:
+    """Return an exact scheme; `index_bytes` is the total size of the indices in all messages."""
+    if call.nbytes.sum() <= _FEW_BYTES:
+        return "allgather"
+    union = call.memory.union
+    if union is None:
+        union = sparse_ranges.expected_union(call.head.n, call.counts)
+    sent = (int(call.nbytes.sum()) - index_bytes) / max(1, int(call.counts.sum()))
+    widening = max(0.0, call.head.dtype.itemsize - sent)
+    load = sparse_ranges.Load(call.counts, call.nbytes, union, widening)
+    if device.is_device(call.dense):
+        return _sparse_device.choose_scheme(load)
+    link, dense = call.comm.choice.predicted(call.head.n * call.head.dtype.itemsize)
+    return sparse_ranges.choose_scheme(load, link, dense, sparse_ranges.Work())

@@ -187,8 +187,8 @@ class FewBits(ByNodes):
     From 2 bits on they are quantized. Below that, they are sent as a low-rank part plus Top-k,
     which needs the `shapes` of the parameters; `paropt_hpc.train.Replica` sets them.
 
-    On several nodes, the ranks of each first sum their gradients uncompressed, on the host and in
-    float32. Each then compresses one share of the sum, so that a link carries one message per node.
+    On several nodes, the ranks of each first sum their gradients uncompressed, in float32.
+    Each then compresses one share of the sum, so that a link carries one message per node.
     On a single node, every rank compresses its own gradient.
 
     Gradients of fewer than `paropt_hpc.compress.MIN_ENTRIES` entries, and those of a single rank,
@@ -249,6 +249,9 @@ class FewBits(ByNodes):
         """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""
         if isinstance(self._share, TopKShare):
             self._share.clipping.note(factor)
+
+    def _has_gpu_kernels(self) -> bool:
+        return bool(self.bits >= 2)
 
     def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
         if self.bits < 2:

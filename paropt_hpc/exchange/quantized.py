@@ -6,6 +6,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import Quantize
+from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange.owners import Combined, cut, ranges_of, reduce_at_owners
 from paropt_hpc.kernels import quantize
 from paropt_hpc.kernels.arrays import Array, Scratch, namespace
@@ -43,8 +44,8 @@ class QuantizedMean:
             mean, spare = self._mean(messages, gradient[own]), gradient[own]
             spare[:] = 0
             quantize.encode(mean, kind, spare, seed=~seed % 2**64, out=sent[comm.rank])
-            spare *= comm.size  # the next mean divides it again
-            residual[own] += spare
+            scale(spare, comm.size)  # the next mean divides it again
+            add(residual[own], spare)
             return Combined(sent[comm.rank], sent)
 
         reduce_at_owners(comm, sent, [one[: sizes[comm.rank]] for one in arrived], combine)
@@ -55,6 +56,6 @@ class QuantizedMean:
         total = self._total.like(spare)
         total[:] = 0
         for message in messages:
-            total += quantize.decode(message, self._compressor.value_type, spare.size, out=spare)
-        total *= 1 / len(messages)
+            add(total, quantize.decode(message, self._compressor.value_type, spare.size, out=spare))
+        scale(total, 1 / len(messages))
         return total

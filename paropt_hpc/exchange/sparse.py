@@ -24,7 +24,7 @@ from paropt_hpc.compress import (
 from paropt_hpc.errors import ConfigError, MessageError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
 from paropt_hpc.exchange._link_hint import log_hint, needs_hint
-from paropt_hpc.exchange._node_peers import leaders_of
+from paropt_hpc.exchange._node_peers import common_module, leaders_of
 from paropt_hpc.exchange._node_sparse import NodeMean, link_bytes
 from paropt_hpc.exchange._node_top_k import NodeTopK, without_shares
 from paropt_hpc.exchange._nodes import Nodes
@@ -184,6 +184,8 @@ class _SparseByNodes(Sparse):
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate this rank's share of the state; collective."""
+        if isinstance(self.compressor, NodeTopK) and not self._why_whole(n):
+            xp = common_module(self.comm, xp)
         super().start(n, dtype, xp)
         self._mean = None
         if isinstance(self._used, NodeTopK):
@@ -203,7 +205,9 @@ class _SparseByNodes(Sparse):
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         if self._mean is None:
             super()._sum_messages(gradient, out)
-        else:  # `gradient` is `out`
+        elif device.is_device(self._used.residual):  # here and below, `gradient` is `out`
+            self._mean.average(gradient, gradient, self.span)
+        else:
             self._mean.average(vector := to_host(gradient), vector, self.span)
             copy_to_device(vector, out)
 
@@ -322,7 +326,7 @@ def sparse_allreduce(
 def _reduce(
     comm: Communicator, arguments: tuple[Any, ...], memory: SumMemory | None
 ) -> SparseResult:
-    """Run the native code or the reference; `arguments` has the fields of `Arguments`."""
+    """Run the native code or the reference; `arguments` has the first fields of `Arguments`."""
     if result := _sparse_native.try_unchecked(comm, arguments, memory):
         return result
     checked = _checked(*arguments)
@@ -345,13 +349,20 @@ def _checked(
                 "numpy.ascontiguousarray(...) and keep that array"
             )
         dense = np.asarray(dense).reshape(-1)
+    elif len((view := device.view(dense)).shape) != 1:
+        if not view.contiguous:
+            raise ValueError(
+                "dense_out must be contiguous in C order, got a strided array; pass a copy"
+            )
+        dense = dense.reshape(view.size) if hasattr(dense, "reshape") else device.vector(dense)
     memory = memory_of(dense)
     memory.check_array("message", message, (np.dtype(np.uint8),))
     n = memory.check_array("dense_out", dense, FLOATS, writable=True).size
+    head = None
     with suppress(MessageError):  # the collective raises it on every rank
         head = _sparse_reference.checked_header(message, dense)
         memory.check_array("dense_out", dense, (head.dtype,), length=head.n)
     memory.check_separate("message", message, "dense_out", dense)
     if keep is not None and not 0 <= keep <= n:
         raise ValueError(f"keep must be in [0, {n}], got {keep}")
-    return Arguments(message, dense, scheme, op, None if keep is None else int(keep), after)
+    return Arguments(message, dense, scheme, op, None if keep is None else int(keep), after, head)

@@ -20,8 +20,8 @@ entries of each range, while Ok-Topk keeps those above a global threshold. C. Re
 "SparCML", SC 2019, describe the first two. All schemes add entries in the order of the ranks, so
 that every rank has the same bits.
 
-This module is the reference of ``csrc/collectives/sparse/sparse_schemes.hpp``, and serves vectors
-on a GPU. For these only messages are copied between host and GPU, never a dense vector.
+This module is the reference of ``csrc/collectives/sparse/sparse_schemes.hpp``. `_sparse_device`
+has the schemes for vectors on a GPU.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core.buffers import grown
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import sparse_ranges
@@ -115,8 +116,7 @@ class Sum:
     """The arguments of one sparse all-reduce, and the sizes of all ranks' messages."""
 
     comm: Communicator
-    original: Any  # the message of the caller, which may be on a GPU
-    message: NDArray[np.uint8]  # on the host
+    message: Any  # in the memory of `dense`
     head: messages.Header
     dense: NDArray[Any]
     scale: float
@@ -127,8 +127,13 @@ class Sum:
 
     def part(self, part: slice = _WHOLE) -> Any:
         """Return a part of the dense vector."""
-        dense = device.vector(self.dense) if device.is_device(self.dense) else self.dense
-        return dense[part]
+        return sliceable(self.dense)[part]
+
+    @property
+    def share_of_kept(self) -> int:
+        """The number of sums that "reselect" keeps in this rank's range."""
+        rank, size = self.comm.rank, self.comm.size
+        return (rank + 1) * self.kept // size - rank * self.kept // size
 
     def write_sum(self, views: Sequence[Any], entries: int, part: slice = _WHOLE) -> None:
         """Overwrite a part of the dense vector with the sum of messages.
@@ -139,7 +144,7 @@ class Sum:
         if _MIN_SPARSITY * entries > dense.size or device.is_device(dense):
             memory_of(dense).clear(dense)
             for view in views:
-                self._add(view, dense)
+                messages.decode_add(view, dense, self.scale)
             return
         workspace = self.take_entries(entries, dense.size)
         messages.decode_sum(views, dense, self.scale, workspace)
@@ -151,13 +156,14 @@ class Sum:
         indices = self.memory.take(names[0], index_dtype(n), count)
         return _Entries(indices, self.memory.take(names[1], self.head.dtype, count))
 
-    def _add(self, message: Any, dense: Any) -> None:
-        if device.is_device(dense) and not device.is_device(message) and message.size:
-            message = self.memory.copy_to_device(message, self.dense)
-        messages.decode_add(message, dense, self.scale)
+
+def sliceable(vector: Any) -> Any:
+    """Return a vector with NumPy's slicing. CuPy's stays itself, to use its memory pool."""
+    is_foreign = device.is_device(vector) and device.library_of(vector) != "cupy"
+    return device.vector(vector) if is_foreign else vector
 
 
-def _gathered(comm: Communicator, own: NDArray[Any]) -> NDArray[Any]:
+def gathered(comm: Communicator, own: NDArray[Any]) -> NDArray[Any]:
     """Return the vectors of all ranks as rows; length and dtype are the same on all ranks."""
     rows = np.empty((comm.size, own.size), own.dtype)
     comm.allgather(own, rows)
@@ -170,7 +176,8 @@ def exact(call: Sum, scheme: str) -> SparseResult:
 
 
 def _nothing(call: Sum) -> _Entries:
-    return _Entries(np.empty(0, index_dtype(call.head.n)), np.empty(0, call.head.dtype))
+    empty = memory_of(call.dense).empty
+    return _Entries(empty(0, index_dtype(call.head.n)), empty(0, call.head.dtype))
 
 
 def allgather(call: Sum) -> SparseResult:
@@ -183,8 +190,10 @@ def allgather(call: Sum) -> SparseResult:
 def dense(call: Sum) -> SparseResult:
     """Decode the message of each rank, and all-reduce the dense vectors; collective."""
     with call.comm.raise_on_all_ranks():
-        call.write_sum([call.original], call.head.k)
+        call.write_sum([call.message], call.head.k)
     algorithm = call.comm.choice.ours(call.head.n * call.head.dtype.itemsize)
+    if device.is_device(call.dense) and not connect(call.comm._transport, call.message).is_staged:
+        algorithm = "ring"  # the others would cross the host
     call.comm.allreduce(call.dense, "sum", algorithm)
     return exact(call, "dense")
 
@@ -214,10 +223,16 @@ def split(call: Sum, *, reselect: bool) -> SparseResult:
     views = reduce_at_owners(call.comm, _encode_parts(call, bounds, own, dropped), None, combine)
     for view, start, stop in zip(views or (), bounds, bounds[1:], strict=False):
         call.write_sum([view], messages.header(view).k, slice(start, stop))
+    imbalance = rebalance(memory, loads)
+    return SparseResult("reselect" if reselect else "split", *dropped.merged(), imbalance)
+
+
+def rebalance(memory: SumMemory, loads: NDArray[np.int64]) -> float:
+    """Return the largest load over the mean; forget ranges that are too uneven."""
     imbalance = float(loads.max() / max(1.0, loads.mean()))
     if imbalance > _IMBALANCE:
         memory.bounds = None
-    return SparseResult("reselect" if reselect else "split", *dropped.merged(), imbalance)
+    return imbalance
 
 
 class _Dropped:
@@ -268,7 +283,7 @@ def _cut_ranges(call: Sum, indices: NDArray[Any]) -> NDArray[np.int64]:
     own = np.zeros(count, dtype=indices.dtype)
     if indices.size:
         own[:] = indices[sparse_ranges.sample_positions(indices.size, count)]
-    return sparse_ranges.range_bounds(call.head.n, _gathered(call.comm, own), call.counts)
+    return sparse_ranges.range_bounds(call.head.n, gathered(call.comm, own), call.counts)
 
 
 def _encode_parts(
@@ -309,8 +324,7 @@ def _sum_range(call: Sum, arrived: list[NDArray[np.uint8]], width: int) -> tuple
 
 def _select(call: Sum, sums: _Entries, low: int, dropped: _Dropped) -> _Entries:
     """Return this rank's share of the largest sums, and drop the others."""
-    rank, size = call.comm.rank, call.comm.size
-    share = (rank + 1) * call.kept // size - rank * call.kept // size
+    share = call.share_of_kept
     if share >= sums.indices.size:
         return sums
     chosen = topk.select(sums.values, share)
@@ -335,7 +349,7 @@ def _announce_sums(
     indices = sums.indices.astype(index_dtype(high - low), copy=False)
     values = dropped.quantise(indices, sums.values, low)
     own = messages.encode(indices, values, high - low, out)
-    records = _gathered(call.comm, np.array((own.size, failure is not None, *counts)))
+    records = gathered(call.comm, np.array((own.size, failure is not None, *counts)))
     if records[:, 1].any():
         rank = int(np.flatnonzero(records[:, 1])[0])
         text = f"rank {rank} received a damaged part of a message"

@@ -29,8 +29,6 @@ from paropt_hpc.comm.core._duplex import UNLIMITED, duplex_bytes
 from paropt_hpc.comm.core._spelling import op_name
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import DTYPES, as_numbers, for_kernel
-from paropt_hpc.kernels import device
-from paropt_hpc.kernels.reduce import add
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -237,28 +235,6 @@ def schedule(n: int, rank: int, size: int, segment: int, lag: int) -> Iterator[I
                 piece(step, number, lag + 1),
                 step == size - 2,
             )
-
-
-def ring_sum(comm: MPI.Intracomm, flat: Any, workspace: Any, segment: int, wait: Wait) -> int:
-    """Sum `device.DeviceArray`s of floats over all ranks by a GPU-aware MPI, in place.
-
-    Entries are added in the same order as by the other rings. `workspace` has at least
-    `workspace_length` entries. Returns the bytes sent.
-    """
-    size, itemsize = comm.Get_size(), int(flat.dtype.itemsize)
-    half = min(segment, chunk_begin(flat.size, size, 1))
-    stream = device.view(flat).stream
-
-    def slot(item: Item) -> Any:
-        begin = item.number % 2 * half
-        return workspace[begin : begin + item.incoming.stop - item.incoming.start]
-
-    def arrived(item: Item) -> None:
-        add(flat[item.incoming], slot(item))
-        device.required().synchronize(stream)  # MPI sends the sum next, and does not use streams
-
-    sent = _walk(comm, flat, segment, 1, slot, arrived, wait)
-    return (sent + _gather(comm, flat, segment, wait)) * itemsize
 
 
 def _reference(comm: MPI.Intracomm, flat: NDArray[Any], op: str, segment: int, wait: Wait) -> int:

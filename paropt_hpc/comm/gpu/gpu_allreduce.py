@@ -1,4 +1,4 @@
-"""Three ways to send arrays on a GPU to other ranks.
+"""Collectives of the host and of libraries, applied to arrays on a GPU.
 
 staged
     In segments through pinned memory of the host, where any collective works on them. While one
@@ -11,18 +11,14 @@ NCCL
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.comm.allreduce.ring_allreduce import ring_sum, segment_length, workspace_length
 from paropt_hpc.comm.core._watchdog import blocking
-from paropt_hpc.comm.gpu.gpu_mpi import through_mpi
-from paropt_hpc.errors import ConfigError, install_hint, on_every_rank
+from paropt_hpc.comm.gpu._nccl import join
 from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
@@ -110,7 +106,7 @@ class Staging:
         if self._number != number or (kept and kept[0].memory.size < size):
             kept = []
         while len(kept) < min(count, _SLOTS):
-            kept.append(_Slot(device.pinned(size, np.uint8), device.Stream(number)))
+            kept.append(_Slot(device.pinned(size, np.uint8, near), device.Stream(number)))
         self._slots, self._number = kept, number
         return kept
 
@@ -127,14 +123,13 @@ class Gpu:
         self.staging = Staging()
         self._below = np.empty(0, np.uint8)  # pinned
         self._above: dict[int | str, device.DeviceArray] = {}
-        self._direct: bool | None = None
         self._nccl: Any = None
 
     def copy_to_host(self, message: Any) -> NDArray[np.uint8]:
         """Copy a message from a GPU to pinned memory, which the next call overwrites."""
-        size = device.view(message).size
+        size = (view := device.view(message)).size
         if self._below.size < size:
-            self._below = device.pinned(size + size // 2, np.uint8)
+            self._below = device.pinned(size + size // 2, np.uint8, view)
         return device.as_host(message, self._below[:size])
 
     def copy_to_device(
@@ -154,36 +149,7 @@ class Gpu:
             kept = self._above[slot] = device.DeviceArray(size + size // 2, np.uint8, number)
         return kept[:size]
 
-    def direct(self, transport: Transport) -> bool:
-        """Return whether all ranks pass GPU addresses to MPI; the first call is collective."""
-        if self._direct is None:
-            try:
-                own: bool | str = through_mpi()
-            except ConfigError as error:
-                own = str(error)
-            transport.barrier("allreduce")
-            gathered = transport.mpi.allgather(own)
-            fault = next((answer for answer in gathered if isinstance(answer, str)), None)
-            if fault is not None:
-                raise on_every_rank(ConfigError(fault))
-            self._direct = all(gathered)
-        return self._direct
-
     # Each returns the name of the algorithm, and the bytes sent, without those of a library.
-
-    def ring(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
-        """Sum or average floats by our ring over a GPU-aware MPI, in place."""
-        v = device.view(array)
-        device.synchronize(v)
-        segment = segment_length(v.dtype.itemsize, STAGE_BYTES, transport.options.max_count)
-        wait = partial(transport.wait, "allreduce")
-        nbytes = workspace_length(v.size, transport.size, segment) * v.dtype.itemsize
-        workspace = self._kept("ring", nbytes, v).view(v.dtype)
-        with device.selected(v):
-            sent = ring_sum(transport.mpi, device.vector(array), workspace, segment, wait)
-        if op == "mean":
-            device.divide(array, transport.size)
-        return "ring", sent
 
     def library(self, transport: Transport, array: Any, op: str) -> tuple[str, int]:
         """Reduce by the all-reduce of a GPU-aware MPI, in place."""
@@ -195,7 +161,7 @@ class Gpu:
         step = transport.options.max_count
         transport.barrier("allreduce")
         for begin in range(0, flat.size, step):
-            with blocking(transport, "allreduce"):
+            with device.selected(v), blocking(transport, "allreduce"):
                 transport.mpi.Allreduce(MPI.IN_PLACE, flat[begin : begin + step], op=mpi_op)
         if op == "mean":
             device.divide(array, transport.size)
@@ -208,35 +174,13 @@ class Gpu:
             raise TypeError(
                 f"algorithm 'nccl' takes {', '.join(_TYPES)}, got {v.dtype}; use 'auto'"
             )
+        if self._nccl is None:
+            self._nccl = join(transport, device.number_of(v), "algorithm 'nccl'", "use 'auto'")
         nccl = device.nccl()
-        with device.cupy().cuda.Device(device.required().device_of(v.pointer)):
-            if self._nccl is None:
-                self._nccl = _join(transport, nccl, device.required().current_device())
+        with device.selected(v):
             kind, reduction = getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op])
             self._nccl.allReduce(v.pointer, v.pointer, v.size, kind, reduction, v.stream)
         device.synchronize(v)
         if op == "mean":
             device.divide(array, transport.size)
         return "nccl", 0
-
-
-def _join(transport: Transport, nccl: Any, number: int) -> Any:
-    """Return an NCCL communicator of all ranks; collective."""
-    own = f"{platform.node()} {device.devices()[number].uuid} {int(bool(nccl.available))}"
-    transport.barrier("allreduce")
-    gathered = transport.mpi.allgather(own)
-    if not all(text.endswith("1") for text in gathered):
-        cuda = device.cupy().cuda.runtime.runtimeGetVersion() // 1000
-        remedy = install_hint(f"nvidia-nccl-cu{cuda}")
-        raise on_every_rank(ConfigError(f"algorithm 'nccl' needs NCCL; {remedy}, or use 'auto'"))
-    shared = next((text for text in gathered if gathered.count(text) > 1), None)
-    if shared is not None:
-        ranks = [rank for rank, text in enumerate(gathered) if text == shared]
-        raise on_every_rank(
-            ConfigError(
-                f"algorithm 'nccl' needs a GPU for every rank, but ranks {ranks[0]} and {ranks[1]} "
-                f"share one on {shared.split()[0]}; start as many ranks as GPUs, or use 'auto'"
-            )
-        )
-    name = transport.mpi.bcast(nccl.get_unique_id() if transport.rank == 0 else None)
-    return nccl.NcclCommunicator(transport.size, name, transport.rank)

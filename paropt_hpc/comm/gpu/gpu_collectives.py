@@ -1,21 +1,25 @@
-"""The collectives on arrays on a GPU, in segments that are copied through pinned host memory.
+"""The collectives on arrays on a GPU.
 
-Counters and checking mode treat each segment as a separate collective. An all-reduce can also work
-on the GPU directly, by a GPU-aware MPI or by NCCL; see :mod:`paropt_hpc.comm.gpu.gpu_allreduce`.
+They send device memory by the communicator's route, or else run the collective of the host on
+segments in pinned memory. Counters and checking mode treat each such segment as a collective.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.allreduce.ring_allreduce import check_op, ring_volume
+from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import FLOATS, numbers_on_gpu, pair_on_gpu
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage
+from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage, _checked_neighbors
+from paropt_hpc.comm.gpu import _sums
+from paropt_hpc.comm.gpu._device_transport import agreed_route, connect, local_route
+from paropt_hpc.comm.gpu._route import AwareMpi, bytes_of
 from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
 from paropt_hpc.comm.transfers.data_movement import check_root
 from paropt_hpc.kernels import device
@@ -56,24 +60,111 @@ def broadcast(transport: Transport, buffer: Any, root: int, on_host: OnHost) -> 
         staging.run(view if sends else None, None if sends else view, on_host)
 
 
-def neighbor_exchange(transport: Transport, buffer: Any, out: Any, on_host: OnHost) -> None:
+def neighbor_exchange(
+    transport: Transport, buffer: Any, out: Any, topology: Any, step: int
+) -> None:
     """Carry out :meth:`.Communicator.neighbor_exchange`."""
-    source, target = pair_on_gpu(buffer, out, FLOATS)
-    _through_host(transport, source, target, on_host)
+    began = transport.begin()
+    source, _ = pair_on_gpu(buffer, out, FLOATS)
+    _checked_neighbors(transport, topology, step)
+    detail = f"{source.size} {source.dtype} on a GPU, {topology.name}, step {step}"
+    with transport.collective("neighbor_exchange", detail):
+        _mix(transport, began, (buffer, buffer if out is None else out), topology, step)
+
+
+def mix_share(transport: Transport, vector: Any, topology: Any, step: int) -> None:
+    """As `neighbor_exchange.mix_share`, after all ranks have called `connect`."""
+    began = transport.begin()
+    with transport.guard:
+        _mix(transport, began, (vector, vector), topology, step)
+
+
+def _mix(
+    transport: Transport, began: float, arrays: tuple[Any, Any], topology: Any, step: int
+) -> None:
+    neighbors, nbytes = topology.neighbors(transport.rank, step), bytes_of(arrays[0]).size
+    _sums.mix(transport, *arrays, neighbors, topology.max_degree(step))
+    volume = nbytes * len(neighbors.targets), nbytes * len(neighbors.sources)
+    transport.finish("neighbor_exchange", began, *volume, (began, 0.0))  # the route has paced them
 
 
 def neighbor_exchange_bytes(
     transport: Transport,
     payload: Any,
+    targets: Callable[[], Sequence[int]],
     on_host: Callable[[NDArray[np.uint8]], list[NeighborMessage]],
 ) -> list[NeighborMessage]:
     """Carry out :meth:`.Communicator.neighbor_exchange_bytes`."""
     view = numbers_on_gpu(payload, "payload", writable=False, dtypes=(np.dtype(np.uint8),))
+    route = agreed_route(transport, payload)
+    if route is not None and not route.is_staged:
+        lengths = on_host(np.array([view.size], np.int64).view(np.uint8))
+        sizes = [int(one.payload.view(np.int64)[0]) for one in lengths]
+        began, buffers = transport.begin(), route.scratch("neighbors", sizes, payload)
+        arrived = [one._replace(payload=to) for one, to in zip(lengths, buffers, strict=True)]
+        sends, operation = [(rank, payload) for rank in targets()], "neighbor_exchange_bytes"
+        route.exchange(operation, sends, [(one.rank, one.payload) for one in arrived])
+        transport.count_wait(operation, began, view.size * len(sends), sum(sizes))
+        return arrived
     gpu, messages = transport.cached(Gpu), []
     for slot, message in enumerate(on_host(gpu.copy_to_host(payload))):
         found: Any = gpu.copy_to_device(message.payload, view, slot)
         messages.append(message._replace(payload=found))
     return messages
+
+
+def swap(
+    transport: Transport,
+    outgoing: Sequence[Any],
+    incoming: Sequence[Any],
+    operation: str,
+    idle: Callable[[], bool] | None,
+) -> None:
+    """Carry out :meth:`.Communicator.swap`."""
+    began, rank = transport.begin(), transport.rank
+    sent = [_checked_bytes(one, "outgoing") for one in outgoing]
+    filled = [_checked_bytes(one, "incoming") for one in incoming]
+    if sent[rank].size != filled[rank].size:
+        raise ValueError(
+            f"the buffers of rank {rank} for itself must have one size, got {sent[rank].size} and "
+            f"{filled[rank].size} bytes"
+        )
+    _copy(device.view(sent[rank]), device.view(filled[rank]))
+    if transport.size == 1:
+        return
+    route = agreed_route(transport, max(sent + filled, key=len)) or local_route(transport)
+    others = [*range(rank + 1, transport.size), *range(rank)]
+    ways = [[(other, way[other]) for other in others] for way in (sent, filled)]
+    with transport.guard:
+        batch = route.post(Tag.SWAP, *ways)
+        transport.count_start(operation, began, *(sum(one.size for _, one in way) for way in ways))
+        if idle is not None:
+            batch.advance(idle)
+        batch.wait(operation, background=idle is not None)
+
+
+def allgather_bytes(transport: Transport, payload: Any, lengths: Sequence[int]) -> list[Any]:
+    """Return the messages of all ranks, none empty, on the GPU; the next call overwrites them."""
+    began, own = transport.begin(), bytes_of(payload)
+    with transport.collective("allgather_bytes"):
+        route = connect(transport, own)
+        messages = route.scratch("gathered", lengths, own)
+        messages[transport.rank] = own
+        route.allgather("allgather_bytes", messages)
+    sent = (transport.size - 1) * own.size
+    transport.finish("allgather_bytes", began, sent, sum(lengths) - own.size)
+    return messages
+
+
+def _checked_bytes(array: Any, name: str) -> device.DeviceArray:
+    if not device.is_device(array):
+        raise TypeError(
+            f"{name} must be on the GPU like the other buffers, got {type(array).__name__}"
+        )
+    view = device.view(array)
+    if view.size > 1 and not view.contiguous:
+        raise ValueError(f"{name} must be contiguous, got a strided array; pass a copy")
+    return bytes_of(array)
 
 
 def _through_host(
@@ -97,10 +188,11 @@ def _resident(transport: Transport, source: device.View, op: str, algorithm: str
         return lambda transport, array, op: None
     if algorithm == "nccl":
         return gpu.nccl
-    # Our ring gives the same bits on all ranks, but has GPU kernels for sums of FLOATS only.
-    ours = algorithm in ("auto", "ring") and op in ("sum", "mean") and dtype in FLOATS
-    if ours and gpu.direct(transport):
-        return gpu.ring
-    if algorithm == "mpi" and dtype.itemsize >= 4 and gpu.direct(transport):
-        return gpu.library
+    # Our ring gives the same bits on all ranks, but its kernels only add floats. Those that round
+    # to 16 bits saturate, which a mean never does.
+    ours = op == "mean" or (op == "sum" and dtype in FLOATS)
+    if algorithm in ("auto", "ring") and ours and not connect(transport, source).is_staged:
+        return _sums.ring
+    if algorithm == "mpi" and dtype.itemsize >= 4:
+        return gpu.library if isinstance(connect(transport, source), AwareMpi) else None
     return None

@@ -59,9 +59,13 @@ class Message:
     def wait(self, operation: str, *, background: bool = False) -> None:
         """Wait for the end, with the communicator's timeout, and count the time."""
         began = time.perf_counter()
+        self.complete(operation, background=background)
+        self._transport.count_wait(operation, began)
+
+    def complete(self, operation: str, *, background: bool = False) -> None:
+        """As `wait`, inside a collective that counts its own time."""
         for part in self._posted(self._transport.look):
             part._wait_in_background() if background else part.wait()
-        self._transport.count_wait(operation, began)
 
     def _posted(self, look: Callable[[], None]) -> Iterator[Any]:
         """Yield the parts, each when it has passed an emulated link."""

@@ -1,0 +1,122 @@
+"""Chooses the route of device memory: NCCL if asked for, else CUDA-aware MPI, else pinned buffers.
+
+The two routes on MPI send the same messages as arrays of the host do, so ranks may mix them.
+"""
+
+import logging
+import os
+from functools import cache
+from typing import Any
+
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gpu._nccl import VARIABLE, Nccl, gpu_name
+from paropt_hpc.comm.gpu._route import AwareMpi, Pinned, Route
+from paropt_hpc.comm.gpu.gpu_mpi import through_mpi
+from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.kernels import device
+
+
+class Routes:
+    """The routes of one communicator: the one that all ranks have agreed on, and a local choice."""
+
+    agreed: Route | None = None
+    local: Route | None = None
+
+    @property
+    def pinned_bytes(self) -> int:
+        """Bytes of pinned memory."""
+        return sum(route.pinned_bytes for route in (self.agreed, self.local) if route)
+
+    def close(self, *, collective: bool = False) -> None:
+        """Free connections and buffers; see `Route.close`."""
+        if self.agreed is not None:
+            self.agreed.close(collective=collective)
+        self.agreed = self.local = None
+
+
+def wants_nccl() -> bool:
+    """Return whether PAROPT_NCCL is 1; raise ConfigError unless it is that, 0 or empty."""
+    asked = os.environ.get(VARIABLE, "")
+    if asked not in ("", "0", "1"):
+        raise ConfigError(f"{VARIABLE} must be 0 or 1, got {asked!r}; or unset it")
+    return asked == "1"
+
+
+def connect(transport: Transport, near: Any) -> Route:
+    """Return the route of all ranks, for the GPU of the array `near`; the first call is collective.
+
+    Raises
+    ------
+    ConfigError
+        On every rank: a variable is invalid, or NCCL is asked for and cannot be used.
+    """
+    if transport.size == 1:
+        return Pinned(transport)
+    routes = transport.cached(Routes)
+    if routes.agreed is None:
+        with transport.guard:
+            routes.agreed = _agree(transport, device.number_of(device.view(near)))
+    return routes.agreed
+
+
+def agreed_route(transport: Transport, near: Any) -> Route | None:
+    """As `connect`, for calls in which other ranks may have host arrays, and would not answer.
+
+    Returns None unless the ranks are connected already, or NCCL is asked for.
+    """
+    return connect(transport, near) if wants_nccl() else transport.cached(Routes).agreed
+
+
+def local_route(transport: Transport) -> Route:
+    """Return a route on MPI, without asking the other ranks."""
+    routes = transport.cached(Routes)
+    if routes.local is None:
+        routes.local = _on_mpi(transport, aware=through_mpi())
+        if routes.local.is_staged and max(transport.shape.nodes, device.count()) > 1:
+            _mention_nccl(transport)
+    return routes.local
+
+
+def _agree(transport: Transport, number: int) -> Route:
+    try:
+        own = "", wants_nccl(), through_mpi(), gpu_name(number)
+    except ConfigError as error:
+        own = str(error), False, False, ("", "")
+    transport.barrier("allreduce")
+    faults, nccl, aware, gpus = zip(*transport.mpi.allgather(own), strict=True)
+    if any(faults):
+        raise on_every_rank(ConfigError(max(faults)))
+    if any(nccl) and not all(nccl):
+        raise on_every_rank(
+            ConfigError(
+                f"{VARIABLE} must be the same on all ranks, but it is 1 on rank {nccl.index(True)} "
+                f"and not on rank {nccl.index(False)}; let the launcher export it"
+            )
+        )
+    if all(nccl) and transport.options.link is None:
+        return Nccl(transport, number)
+    route = _on_mpi(transport, aware=all(aware))
+    if route.is_staged and len(set(gpus)) > 1:
+        _mention_nccl(transport)
+    return route
+
+
+def _on_mpi(transport: Transport, *, aware: bool) -> Route:
+    # An emulated link has the timing of the collectives on the host.
+    return AwareMpi(transport) if aware and transport.options.link is None else Pinned(transport)
+
+
+def _mention_nccl(transport: Transport) -> None:
+    from mpi4py import MPI
+
+    if MPI.COMM_WORLD.rank == 0 and not (os.environ.get(VARIABLE) or transport.options.link):
+        _log_once()
+
+
+@cache
+def _log_once() -> None:
+    logging.getLogger(__name__).warning(
+        "paropt: the GPUs exchange their data through the host, without a CUDA-aware MPI; with a "
+        "GPU for every rank, PAROPT_NCCL=1 sends it by NCCL (try it with `paropt selftest` first); "
+        "PAROPT_NCCL=0 silences this"
+    )

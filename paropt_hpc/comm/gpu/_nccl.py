@@ -1,0 +1,209 @@
+"""Device memory by NCCL's sends and receives, through CuPy.
+
+NCCL only moves bytes here, so sums keep our order. It neither compares sizes nor has a timeout. So
+the hosts exchange the sizes of each batch by MPI, poll an event behind it, and abort NCCL's
+communicator if either fails.
+"""
+
+import atexit
+import platform
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core._watchdog import creation_seconds, deadline
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gpu._route import Addressed, Route, one_per_stream
+from paropt_hpc.comm.transfers.point_to_point import Message, post
+from paropt_hpc.errors import ConfigError, ParoptError, install_hint, on_every_rank
+from paropt_hpc.kernels import device
+
+VARIABLE = "PAROPT_NCCL"
+
+_LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
+
+# CuPy's destructor waits for the other ranks, so the garbage collector must not get at these.
+_open: list["Nccl"] = []
+
+
+class Nccl(Route):
+    """An NCCL communicator with a stream of its own on GPU `number`; creation is collective."""
+
+    def __init__(self, transport: Transport, number: int) -> None:
+        super().__init__(transport)
+        self._number = number
+        self._comm = join(transport, number, f"{VARIABLE}=1", "unset it")
+        self._stream = device.Stream(number)
+        self._connected: set[tuple[int, int]] = set()  # senders and receivers
+        self._pending: dict[_Batch, Any] = {}  # with the event behind each
+        self._ended = 0.0  # when the last batch did
+        _open.append(self)
+
+    def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
+        if (number := (sends or receives)[0][1].number) != self._number:
+            raise ValueError(
+                f"with {VARIABLE}=1 the arrays of a communicator must stay on GPU {self._number}, "
+                f"got one on GPU {number}; use another communicator for it"
+            )
+        batch, own = _Batch(self, tag, sends, receives), self._transport.rank
+        pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
+        with self._aborting():
+            if not pairs <= self._connected:  # NCCL would block until these peers arrive
+                batch.compare_sizes()
+                self._connected |= pairs
+            self._pending[batch] = self._launch(sends, receives)
+        return batch
+
+    def _launch(self, sends: Addressed, receives: Addressed) -> Any:
+        """Enqueue one group after the work on the arrays' streams; return an event behind it."""
+        nccl, cuda, stream = device.nccl(), device.cupy().cuda, self._stream.handle
+        for view in one_per_stream(data for _, data in (*sends, *receives)):
+            device.order(view, stream, view.stream)
+        with _connecting(self._transport):
+            nccl.groupStart()
+            try:
+                for call, way in (self._comm.send, sends), (self._comm.recv, receives):
+                    for rank, data in way:
+                        call(device.view(data).pointer, data.size, nccl.NCCL_UINT8, rank, stream)
+            finally:
+                nccl.groupEnd()
+        event = cuda.Event(disable_timing=True)
+        cuda.runtime.eventRecord(event.ptr, stream)
+        return event
+
+    def has_ended(self, batch: "_Batch") -> bool:
+        """Return whether the GPU has finished a batch; raise NCCL's errors."""
+        if batch not in self._pending:
+            return True
+        with device.on(self._number):
+            done = bool(self._pending[batch].done)
+            self._comm.check_async_error()
+        return done
+
+    def complete(self, batch: "_Batch", operation: str) -> None:
+        """Wait for a batch, with the timeout."""
+        if batch in self._pending:
+            with self._aborting(), device.on(self._number):
+                batch.compare_sizes()
+                self._transport.wait_until(lambda: self.has_ended(batch), f"{operation} by NCCL")
+                del self._pending[batch]
+            self._ended = time.monotonic()
+
+    @contextmanager
+    def _aborting(self) -> Iterator[None]:
+        """End NCCL's kernels after an error: they would spin for ever."""
+        try:
+            yield
+        except BaseException as error:
+            self._transport.give_up(error)
+            self.close()
+            raise
+
+    def close(self, *, collective: bool = False) -> None:
+        """Free NCCL's communicator. Only its abort does not wait for the other ranks."""
+        if self not in _open:
+            return
+        _open.remove(self)
+        is_sound = not (self._transport.failed or self._pending)
+        with device.on(self._number):
+            if is_sound and collective:
+                self._comm.destroy()
+                return
+            if is_sound and self._transport.shape.nodes > 1:
+                time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
+            self._comm.abort()
+
+
+class _Batch(Message):
+    """The messages with the sizes of a group of transfers, whose arrays it keeps alive."""
+
+    def __init__(self, route: Nccl, tag: int, sends: Addressed, receives: Addressed) -> None:
+        self._route, self._sends, self._receives = route, sends, receives
+        self._sizes = np.empty((len(receives), 1), np.int64)
+        outgoing = [(rank, np.array([data.size], np.int64).view(np.uint8)) for rank, data in sends]
+        rows = zip(receives, self._sizes.view(np.uint8), strict=True)
+        sizes = post(route._transport, tag, outgoing, [(rank, row) for (rank, _), row in rows])
+        # A receiver answers with an empty message, which shows that it has arrived.
+        ways = ([(rank, np.empty(0, np.uint8)) for rank, _ in way] for way in (receives, sends))
+        answers = post(route._transport, Tag.NCCL_READY, *ways)
+        super().__init__(route._transport, *sizes._parts, *answers._parts)
+
+    def compare_sizes(self) -> None:
+        """Wait until all peers have posted their side; raise if one sends another size."""
+        super().complete("")
+        for (rank, data), (size,) in zip(self._receives, self._sizes, strict=True):
+            if size != data.size:
+                raise RuntimeError(
+                    f"rank {rank} sent {size} bytes where {data.size} were expected; both ranks "
+                    "must pass buffers of one size"
+                )
+
+    def Test(self) -> bool:
+        return super().Test() and self._route.has_ended(self)
+
+    def complete(self, operation: str, *, background: bool = False) -> None:
+        self._route.complete(self, operation)
+
+
+def gpu_name(number: int) -> tuple[str, str]:
+    """Return what tells a GPU from all others: its host and its UUID."""
+    return platform.node(), device.required().device_info(number)[-1]
+
+
+def join(transport: Transport, number: int, asker: str, remedy: str) -> Any:
+    """Return an NCCL communicator of all ranks; collective. The texts are for errors."""
+    transport.barrier("allreduce")
+    gpus, faults = zip(*transport.mpi.allgather((gpu_name(number), _why_missing())), strict=True)
+    if any(faults):
+        raise on_every_rank(ConfigError(f"{asker} needs {max(faults)}, or {remedy}"))
+    first: dict[tuple[str, str], int] = {}
+    for rank, gpu in enumerate(gpus):
+        if first.setdefault(gpu, rank) != rank:
+            raise on_every_rank(
+                ConfigError(
+                    f"{asker} needs a GPU for every rank, but ranks {first[gpu]} and {rank} share "
+                    f"one on {gpu[0]}; start as many ranks as GPUs, or {remedy}"
+                )
+            )
+    nccl = device.nccl()
+    with device.on(number), _connecting(transport):
+        name = transport.mpi.bcast(nccl.get_unique_id() if transport.rank == 0 else None)
+        return nccl.NcclCommunicator(transport.size, name, transport.rank)
+
+
+def _why_missing() -> str:
+    """Return what this rank lacks, with the remedy; empty if it has NCCL."""
+    try:
+        if device.nccl().available:
+            return ""
+    except ConfigError as error:
+        return f"CuPy: {error}"
+    cuda = device.cupy().cuda.runtime.runtimeGetVersion() // 1000
+    return f"NCCL; {install_hint(f'nvidia-nccl-cu{cuda}')}"
+
+
+def _connecting(transport: Transport) -> AbstractContextManager[None]:
+    """Return the deadline of a call that cannot be cancelled, which ends the job."""
+    seconds = creation_seconds(transport.options.timeout, transport.size)
+    text = (
+        f"rank {transport.rank}: CollectiveTimeout: NCCL did not reach the other ranks within "
+        f"{seconds:g} s; NCCL_DEBUG=INFO shows why; raise PAROPT_TIMEOUT if they are only slow"
+    )
+    return deadline(seconds, lambda: text)
+
+
+@atexit.register
+def _close_all() -> None:
+    """Complete what neighbors may still need, unless an exception ends the program."""
+    for route in _open.copy():
+        if hasattr(sys, "last_value"):
+            route._transport.fail()
+        with suppress(ParoptError, RuntimeError):
+            for batch in () if route._transport.failed else list(route._pending):
+                batch.complete("neighbor_exchange")
+        route.close()

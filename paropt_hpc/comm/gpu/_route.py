@@ -1,0 +1,228 @@
+"""The interface by which ranks send memory of their GPUs, and its two implementations on MPI."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.core._tags import Tag
+from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.transfers.point_to_point import Message, post
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.device import DeviceArray
+
+Addressed = Sequence[tuple[int, Any]]  # ranks, and contiguous arrays on one GPU
+_Staged = list[tuple[DeviceArray, NDArray[np.uint8]]]  # bytes on a GPU, and their pinned buffers
+
+_ALIGNMENT = 16  # of the widest loads of the kernels
+
+
+class Route(ABC):
+    """Sends and receives of device memory for one communicator, whose callers count the bytes."""
+
+    is_staged = False  # whether the data crosses the host
+    pinned_bytes = 0
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._scratch: dict[str, DeviceArray] = {}
+
+    def post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
+        """Begin to send and to receive, after the work on the streams of the arrays; local.
+
+        Both sides know the sizes, and skip empty arrays. NCCL has no tags, so any two ranks must
+        post their batches in the same order. After the result's `wait`, any stream may use the
+        arrays.
+        """
+        sends, receives = (
+            [(rank, data) for rank, array in way if (data := bytes_of(array)).size]
+            for way in (sends, receives)
+        )
+        if not (sends or receives):
+            return Message(self._transport)
+        with device.selected(device.view((sends or receives)[0][1])):
+            return self._post(tag, sends, receives)
+
+    @abstractmethod
+    def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
+        """Post vectors of bytes, at least one, whose GPU is the current one."""
+
+    def exchange(self, operation: str, sends: Addressed, receives: Addressed) -> None:
+        """Post a batch and wait for it, inside a collective that counts its own time."""
+        with self._transport.guard:
+            self.post(Tag.SWAP, sends, receives).complete(operation)
+
+    def allgather(self, operation: str, messages: Sequence[DeviceArray]) -> None:
+        """Send this rank's vector of bytes to all, and fill those of the others; collective."""
+        rank = self._transport.rank
+        others = [*range(rank + 1, len(messages)), *range(rank)]
+        sends = [(other, messages[rank]) for other in others]
+        self.exchange(operation, sends, [(other, messages[other]) for other in reversed(others)])
+
+    def scratch(self, name: str, sizes: Sequence[int], near: Any) -> list[DeviceArray]:
+        """Return aligned buffers of these bytes, on the GPU and the stream of the array `near`.
+
+        The next call with this name returns the same memory, since cudaFree stalls the GPU.
+        """
+        view, (*starts, total) = device.view(near), _offsets(sizes)
+        kept, number = self._scratch.get(name), device.number_of(view)
+        if kept is None or kept.size < total or kept.number != number:
+            kept = self._scratch[name] = DeviceArray(total + total // 8, np.uint8, number)
+        memory = device.vector(kept, view.stream)
+        return [memory[at : at + size] for at, size in zip(starts, sizes, strict=True)]
+
+    def close(self, *, collective: bool = False) -> None:  # noqa: B027  (MPI's have none)
+        """End the connections; `collective` if all ranks do so now."""
+
+
+class AwareMpi(Route):
+    """Passes device addresses to a CUDA-aware MPI."""
+
+    def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
+        _synchronize(data for _, data in (*sends, *receives))  # MPI knows no streams
+        ways = ([(rank, _Address.of(data)) for rank, data in way] for way in (sends, receives))
+        near = device.view((sends or receives)[0][1])
+        return _DirectBatch(post(self._transport, tag, *ways), near)
+
+
+class _Address(np.ndarray[Any, np.dtype[np.uint8]]):
+    """Device memory in the form that the endpoint passes on to MPI; the host must not read it."""
+
+    @classmethod
+    def of(cls, data: DeviceArray) -> "_Address":
+        owner: Any = data[:]
+        owner.__array_interface__ = data.__cuda_array_interface__
+        return np.asarray(owner).view(cls)
+
+    def __repr__(self) -> str:
+        return f"<{self.size} bytes on a GPU>"
+
+    __str__ = __repr__
+
+
+class _DirectBatch(Message):
+    """Polls with the arrays' GPU selected: MPI copies in the context of the calling thread."""
+
+    def __init__(self, messages: Message, near: device.View) -> None:
+        super().__init__(messages._transport, *messages._parts)
+        self._number = device.number_of(near)
+
+    def advance(self, idle: Callable[[], bool]) -> None:
+        device.required().set_device(self._number)  # a new thread has no context, even for GPU 0
+        super().advance(idle)
+
+    def complete(self, operation: str, *, background: bool = False) -> None:
+        with device.on(self._number):
+            super().complete(operation, background=background)
+
+
+class Pinned(Route):
+    """Copies through pinned memory of the host, with one wait for each direction."""
+
+    is_staged = True
+
+    def __init__(self, transport: Transport) -> None:
+        super().__init__(transport)
+        self._free: list[NDArray[np.uint8]] = []  # blocks that no open batch uses
+        self._streams: dict[int, device.Stream] = {}
+
+    def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
+        distinct = {_extent(data): data for _, data in sends}
+        block, staged = self._download([*distinct.values()], [data for _, data in receives])
+        host = {_extent(data): buffer for data, buffer in staged[: len(distinct)]}
+        arriving = staged[len(distinct) :]
+        messages = post(
+            self._transport,
+            tag,
+            [(rank, host[_extent(data)]) for rank, data in sends],
+            [(rank, buffer) for (rank, _), (_, buffer) in zip(receives, arriving, strict=True)],
+        )
+        return _StagedBatch(messages, lambda: self._upload(block, arriving))
+
+    def allgather(self, operation: str, messages: Sequence[DeviceArray]) -> None:
+        """Gather by the collective of the host, in which a link carries each message once."""
+        transport, others = self._transport, list(messages)
+        own, lengths = others.pop(transport.rank), np.array([one.size for one in messages])
+        with device.selected(device.view(own)):
+            block, ((_, sent), *arriving) = self._download([own], others)
+        arrived = list(transport.entries.allgather_bytes(sent, lengths))
+        del arrived[transport.rank]
+        for (_, buffer), message in zip(arriving, arrived, strict=True):
+            buffer[:] = message
+        self._upload(block, arriving)
+
+    def _download(
+        self, outgoing: list[DeviceArray], incoming: list[DeviceArray]
+    ) -> tuple[NDArray[np.uint8], _Staged]:
+        """Return a block and its part for each array; those of `outgoing` are filled."""
+        arrays = outgoing + incoming
+        *starts, total = _offsets([data.size for data in arrays])
+        block = self._take(total)
+        staged = [(data, block[at:][: data.size]) for at, data in zip(starts, arrays, strict=True)]
+        for data, buffer in staged[: len(outgoing)]:
+            view = device.view(data)
+            device.required().begin_copy(buffer.ctypes.data, view.pointer, data.size, view.stream)
+        _synchronize(arrays)
+        return block, staged
+
+    def _upload(self, block: NDArray[np.uint8], arrived: _Staged) -> None:
+        """Copy to the GPU beside the caller's kernels, and release the block."""
+        if arrived:
+            number = arrived[0][0].number
+            stream = self._streams[number] = self._streams.get(number) or device.Stream(number)
+            for data, buffer in arrived:
+                stream.copy(device.view(data).pointer, buffer.ctypes.data, data.size)
+            stream.wait()
+        self._free.append(block)
+
+    def _take(self, size: int) -> NDArray[np.uint8]:
+        """Return the smallest free block that is large enough; else replace the largest."""
+        self._free.sort(key=len)
+        for place, block in enumerate(self._free):
+            if block.size >= size:
+                return self._free.pop(place)
+        self.pinned_bytes -= self._free.pop().size if self._free else 0
+        block = device.pinned(size + size // 8, np.uint8)
+        self.pinned_bytes += block.size
+        return block
+
+
+class _StagedBatch(Message):
+    """Messages between pinned buffers, whose first `wait` copies what has arrived to the GPU."""
+
+    def __init__(self, messages: Message, upload: Callable[[], None]) -> None:
+        super().__init__(messages._transport, *messages._parts)
+        self._upload: Callable[[], None] | None = upload
+
+    def complete(self, operation: str, *, background: bool = False) -> None:
+        super().complete(operation, background=background)
+        upload, self._upload = self._upload, None
+        if upload is not None:
+            upload()
+
+
+def bytes_of(array: Any) -> DeviceArray:
+    """View a contiguous array on a GPU as a vector of bytes."""
+    return device.vector(array).view(np.uint8)
+
+
+def one_per_stream(arrays: Iterable[Any]) -> Iterable[device.View]:
+    """Return an array of each stream; 0 and 1 both name the default stream."""
+    return {view.stream or 1: view for view in map(device.view, arrays)}.values()
+
+
+def _synchronize(arrays: Iterable[Any]) -> None:
+    for view in one_per_stream(arrays):
+        device.synchronize(view)
+
+
+def _extent(data: DeviceArray) -> tuple[int, int]:
+    return device.view(data).pointer, data.size
+
+
+def _offsets(sizes: Sequence[int]) -> list[int]:
+    """Return where aligned buffers of these sizes start, and their end."""
+    return list(accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0))

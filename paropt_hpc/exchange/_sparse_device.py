@@ -1,0 +1,152 @@
+"""The schemes of `sparse_schemes` for vectors on a GPU, with the same sums.
+
+Messages travel on the communicator's route; headers, which say what to launch, between the hosts.
+The dense vector serves as the workspace in which entries are merged, so our own kernels suffice and
+CuPy is not needed.
+"""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm.gpu._device_transport import connect
+from paropt_hpc.comm.gpu.gpu_collectives import allgather_bytes
+from paropt_hpc.exchange import sparse_ranges
+from paropt_hpc.exchange.sparse_schemes import (
+    SparseResult,
+    Sum,
+    exact,
+    gathered,
+    rebalance,
+    sliceable,
+)
+from paropt_hpc.kernels import device, quantize, reduce, topk
+from paropt_hpc.kernels import message as messages
+from paropt_hpc.kernels.memory import index_dtype, memory_of
+
+_MARK = 0x3F  # a float of these bytes is neither zero nor special
+
+
+def choose_scheme(load: sparse_ranges.Load) -> str:
+    """Return "split" if it halves the bytes: it waits for the GPU several times per rank."""
+    total, entries = int(load.nbytes.sum()), max(1, int(load.counts.sum()))
+    by_ranges = total / len(load.counts) + load.union * (total / entries + load.widening)
+    return "split" if 2 * by_ranges < total else "allgather"
+
+
+def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
+    """Gather all messages on every rank, and sum them there; collective."""
+    arrived = allgather_bytes(call.comm._transport, call.message, call.nbytes.tolist())
+    device.clear(call.dense)
+    _add(arrived, headers, call.part(), call.scale)
+    return exact(call, "allgather")
+
+
+def nonzero(vector: Any) -> topk.Selection:
+    """Return the entries of a vector that are not zero, NaN included."""
+    return topk.threshold(vector, float(np.finfo(device.view(vector).dtype).smallest_subnormal))
+
+
+def split(call: Sum, *, reselect: bool) -> SparseResult:
+    """Sum one range of indices on each rank, and gather all sums or the largest; collective."""
+    comm, memory = call.comm, call.memory
+    with comm.raise_on_all_ranks():
+        own = messages.decode(call.message)
+    if memory.bounds is None:
+        memory.bounds = _cut_ranges(call, device.vector(own.indices))
+    ranges = [call.part(slice(*ends)) for ends in pairwise(memory.bounds.tolist())]
+    encoder = _Encoder(call, reselect)
+    arrived, headers = _send_to_owners(call, _encode_parts(call, own, ranges, encoder))
+    device.clear(call.dense)
+    with comm.raise_on_all_ranks():
+        _add(arrived, headers, owned := ranges[comm.rank], 1.0)
+    union = len((sums := nonzero(owned)).indices)
+    if reselect:
+        sums = _take_largest(call, owned, union)
+    message = encoder.encode(sums.indices, sums.values, owned)
+    dropped = encoder.dropped() if reselect else exact(call, "split")[1:3]
+    load = sum(messages.Header(*row).k for row in headers.tolist())
+    records = gathered(comm, np.array([len(message), load, union, *messages.header(message)]))
+    results = allgather_bytes(comm._transport, message, records[:, 0].tolist())
+    device.clear(call.dense)
+    for result, header, part in zip(results, records[:, 3:], ranges, strict=True):
+        _add([result], header[None], part, call.scale)
+    memory.union = float(records[:, 2].sum())
+    return SparseResult(
+        "reselect" if reselect else "split", *dropped, rebalance(memory, records[:, 1])
+    )
+
+
+class _Encoder:
+    """Encodes entries of ranges; for "reselect" it quantizes like the caller, and keeps errors."""
+
+    def __init__(self, call: Sum, reselect: bool) -> None:
+        self._call = call
+        self._quantizes = reselect and call.head.value_type > quantize.ValueType.FLOAT64
+        self._errors: list[tuple[Any, Any, Any]] = []
+
+    def encode(self, indices: Any, values: Any, part: Any) -> Any:
+        """Return the message of entries whose indices count from the start of `part`."""
+        if self._quantizes:
+            head = self._call.head
+            lost = memory_of(part).zeros(len(indices), head.dtype)
+            values = quantize.encode(values, head.value_type, lost, seed=head.checksum)
+            self._errors.append((part, indices, lost))
+        return messages.encode(indices, values, len(part))
+
+    def dropped(self) -> tuple[Any, Any]:
+        """Return what is left in the dense vector plus the errors, as the caller's arrays."""
+        for error in self._errors:
+            reduce.scatter_add(*error)
+        return nonzero(self._call.dense)[:2]
+
+
+def _cut_ranges(call: Sum, indices: device.DeviceArray) -> NDArray[np.int64]:
+    count = sparse_ranges.sample_count(call.counts)
+    samples = device.vector(memory_of(call.part()).zeros(count, index_dtype(call.head.n)))
+    if indices.size:
+        for at, position in enumerate(sparse_ranges.sample_positions(indices.size, count).tolist()):
+            device.begin_copy(indices[position : position + 1], samples[at : at + 1])
+    rows = gathered(call.comm, device.as_host(samples))
+    return sparse_ranges.range_bounds(call.head.n, rows, call.counts)
+
+
+def _encode_parts(
+    call: Sum, own: messages.Decoded, ranges: Sequence[Any], encoder: _Encoder
+) -> list[Any]:
+    """Encode one message for each range. Marks find its entries, since values may be zero."""
+    view = device.view(marks := device.empty(call.head.k, call.head.dtype, call.part()))
+    device.required().fill(view.pointer, _MARK, view.size * view.dtype.itemsize, view.stream)
+    device.clear(call.dense)
+    reduce.scatter_add(call.part(), own.indices, marks)
+    parts, values = [], sliceable(own.values)
+    for part in ranges:
+        indices = nonzero(part).indices
+        parts.append(encoder.encode(indices, values[: len(indices)], part))
+        values = values[len(indices) :]
+    return parts
+
+
+def _send_to_owners(call: Sum, parts: Sequence[Any]) -> tuple[list[Any], NDArray[np.int64]]:
+    """Return the message of each rank for the range of this one, and their headers."""
+    records = np.array([(len(part), *messages.header(part)) for part in parts], np.int64)
+    call.comm.alltoall(records.copy(), records)
+    route = connect(call.comm._transport, call.message)
+    arrived: list[Any] = route.scratch("parts", records[:, 0].tolist(), call.message)
+    arrived[call.comm.rank] = parts[call.comm.rank]
+    call.comm.swap(parts, arrived, "alltoall_bytes")
+    return arrived, records[:, 1:]
+
+
+def _take_largest(call: Sum, sums: Any, count: int) -> topk.Selection:
+    """Remove this rank's share of the largest from the `count` sums of its range."""
+    zeros = memory_of(sums).zeros(len(sums), call.head.dtype)
+    return topk.select(zeros, min(call.share_of_kept, count), sums)
+
+
+def _add(arrived: Sequence[Any], headers: NDArray[np.int64], dense: Any, scale: float) -> None:
+    kernels = memory_of(dense).kernels()
+    kernels.add_messages(list(arrived), list(map(tuple, headers.tolist())), dense, float(scale))
