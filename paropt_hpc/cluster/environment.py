@@ -12,6 +12,7 @@ from paropt_hpc._mpi_import import BrokenLibraryError
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.gpu import gpu_mpi
+from paropt_hpc.comm.gpu._device_transport import wants_nccl
 from paropt_hpc.errors import ConfigError, ParoptError, install_hint
 from paropt_hpc.kernels import backend, device
 from paropt_hpc.kernels.backend import import_extension
@@ -141,13 +142,16 @@ def _mpi_of_gpus() -> Fact:
     """Describe how arrays on a GPU are sent to other ranks."""
     try:
         direct, (aware, reason) = gpu_mpi.through_mpi(), gpu_mpi.awareness()
+        by_nccl = wants_nccl()
     except ParoptError as error:
         return Fact("MPI and GPUs", str(error), False)
     except (ImportError, RuntimeError):
         return Fact("MPI and GPUs", "none without an MPI library", False)
     text = f"{'' if aware else 'not '}CUDA-aware ({reason})"
     switch = "enables" if direct else "disables"
-    if direct != aware:
+    if by_nccl:
+        text += "; PAROPT_NCCL sends arrays on a GPU by NCCL"
+    elif direct != aware:
         text += f", but {gpu_mpi.VARIABLE} {switch} direct sends from a GPU"
     elif not direct:
         text += "; arrays on a GPU are copied through pinned host memory"

@@ -6,9 +6,10 @@ The results of the collectives have closed forms, so no rank builds the inputs o
 import importlib.util
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,8 +18,11 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.gpu import _nccl
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.compress import TopK
+from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import backend, cuda_driver, device, index_codec, message, reduce, rng, topk
 
@@ -76,10 +80,14 @@ def _on_gpu_arrays(comm: Communicator) -> list[tuple[str, Callable[[], None]]]:
     """Return the checks of `_cuda`, or say why a GPU goes without them; collective."""
     reasons = comm.gather_texts(device.why_none())
     if not any(reasons):
-        return [
-            ("CUDA: topk, index_codec, reduce", partial(_check_cuda_module, comm)),
-            ("allreduce on GPUs", partial(_check_gpu_allreduce, comm)),
-        ]
+        checks = {"CUDA: topk, index_codec, reduce": _check_cuda_module}
+        if comm.gather_scalars(_has_cupy()).any():
+            checks["CuPy: a kernel, cuBLAS"] = _check_cupy
+        by_nccl = comm.gather_scalars(os.environ.get(_nccl.VARIABLE) == "1").any()
+        checks["allreduce on GPUs"] = _check_gpu_allreduce
+        if comm.size > 1:
+            checks["messages between GPUs" + (" by NCCL" if by_nccl else "")] = _check_gpu_messages
+        return [(name, partial(check, comm)) for name, check in checks.items()]
     if comm.gather_scalars(cuda_driver.has_gpu()).any() and comm.rank == 0:
         rank = next(rank for rank, reason in enumerate(reasons) if reason)
         logging.getLogger(__name__).warning(
@@ -231,14 +239,11 @@ def _check_residual() -> None:
 @contextmanager
 def _own_gpu(comm: Communicator) -> Iterator[None]:
     """Make this rank's GPU the current one inside the block; collective."""
-    module, number = device.required(), local_device(comm, device.count())
-    with comm.raise_on_all_ranks():
-        before = module.current_device()
-        module.set_device(number)
-    try:
+    number = local_device(comm, device.count())
+    with ExitStack() as stack:
+        with comm.raise_on_all_ranks():
+            stack.enter_context(device.on(number))
         yield
-    finally:
-        module.set_device(before)
 
 
 def _check_cuda_module(comm: Communicator) -> None:
@@ -250,6 +255,41 @@ def _check_cuda_module(comm: Communicator) -> None:
                 expected = _sparse_step(gradient, np.copy)
             for name, array in got.items():
                 _same(name, device.as_host(array), expected[name])
+
+
+def _has_cupy() -> bool:
+    return bool(sys.modules.get("cupy") or importlib.util.find_spec("cupy"))
+
+
+def _check_cupy(comm: Communicator) -> None:
+    """Use NVRTC and cuBLAS, which CuPy loads only when it needs them."""
+    matrix = np.arange(16, dtype=np.float32).reshape(4, 4)
+    with _own_gpu(comm):
+        cupy = device.cupy()
+        try:
+            doubled = 2 * cupy.asarray(matrix)
+            product = (doubled @ doubled).get()
+        except Exception as error:
+            reason = str(error).strip().partition("\n")[0]
+            package = f"cupy-cuda{cupy.cuda.runtime.runtimeGetVersion() // 1000}x[ctk]"
+            raise ConfigError(
+                f"CuPy cannot compute ({type(error).__name__}: {reason}); for NVRTC and cuBLAS, "
+                f"{install_hint(package)}"
+            ) from error
+    _same("CuPy's product", product, 4 * matrix @ matrix)
+
+
+def _check_gpu_messages(comm: Communicator) -> None:
+    """Send between all pairs of GPUs, on the route of the compressed exchanges."""
+    n, ranks = 1 + _MAX_GATHERED // (8 * comm.size), np.arange(comm.size)
+    with _own_gpu(comm):
+        with comm.raise_on_all_ranks():
+            sent = device.as_device(np.repeat(comm.rank * comm.size + ranks, n))
+            arrived = device.as_device(np.full(sent.size, -1))
+        connect(comm._transport, sent)
+        ways: Any = ([way[at : at + n] for at in range(0, way.size, n)] for way in (sent, arrived))
+        comm.swap(*ways)
+        _same("a message", device.as_host(arrived), np.repeat(ranks * comm.size + comm.rank, n))
 
 
 def _check_gpu_allreduce(comm: Communicator) -> None:

@@ -15,6 +15,7 @@ from paropt_hpc.compress._arithmetic import add, scale, subtract
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, reduce, topk
+from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.device import array_module
 from paropt_hpc.kernels.memory import index_dtype
@@ -96,6 +97,7 @@ class Sparsifier(Compressor):
         finite = array_module(vector).isfinite(values).sum()
         return Selection(indices, values, int(values.size - finite))
 
+    @on_gpu_of("gradient")
     def compress(self, gradient: NDArray[Any]) -> NDArray[np.uint8]:
         """Add `gradient` to the residual, then remove and encode the entries to send."""
         indices, values = self._take(gradient)
@@ -118,6 +120,7 @@ class Sparsifier(Compressor):
         self.steps += 1
         return indices, values
 
+    @on_gpu_of("vector")
     def encode(self, vector: NDArray[Any]) -> NDArray[np.uint8]:
         """Encode the entries that `pick` selects; residual and momentum are not used."""
         indices, values, self.nonfinite = self.pick(vector, None)

@@ -24,6 +24,7 @@ from paropt_hpc.kernels.arrays import (
     copy_to_device,
     like,
     namespace,
+    on_gpu_of,
     to_host,
 )
 from paropt_hpc.kernels.memory import FLOATS, memory_of
@@ -95,6 +96,7 @@ class ByNodes(Exchange):
         return self._share
 
     @in_step
+    @on_gpu_of("gradient")
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Average the gradient, in a copy if its dtype or device requires one; collective."""
         if self._share is None:

@@ -39,7 +39,9 @@ def choose_scheme(load: sparse_ranges.Load) -> str:
 
 def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
     """Gather all messages on every rank, and sum them there; collective."""
-    arrived = allgather_bytes(call.comm._transport, call.message, call.nbytes.tolist())
+    arrived = allgather_bytes(
+        call.comm._transport, call.message, call.nbytes.tolist(), call.on_host
+    )
     device.clear(call.dense)
     _add(arrived, headers, call.part(), call.scale)
     return exact(call, "allgather")

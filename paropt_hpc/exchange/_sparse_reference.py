@@ -9,12 +9,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.gpu.gpu_collectives import download_if_staged
 from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import _sparse_device, sparse_ranges, sparse_schemes
 from paropt_hpc.exchange.sparse_schemes import SparseResult, Sum, SumMemory
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
+from paropt_hpc.kernels.memory import memory_of
 
 SCHEMES = ("auto", "allgather", "split", "reselect", "dense")
 
@@ -31,7 +33,26 @@ class Arguments(NamedTuple):
     op: str
     keep: int | None
     after: float
+
+
+class Preview(NamedTuple):
+    """What the checks have read of a message; on a GPU, reading it again would cost a wait."""
+
     head: messages.Header | None = None  # unless it is damaged
+    on_host: NDArray[np.uint8] | None = None  # a copy, if it is going to be staged
+
+
+def preview(comm: Communicator, given: Arguments) -> Preview:
+    """Read the header; raise TypeError or ValueError unless it fits the dense vector; local."""
+    message, dense, on_host = given.message, given.dense, None
+    if device.is_device(message) and given.scheme in ("auto", "allgather"):
+        on_host = download_if_staged(comm._transport, message)
+    try:
+        head = checked_header(message if on_host is None else on_host, dense)
+    except MessageError:  # the collective raises it on every rank
+        return Preview()
+    memory_of(dense).check_array("dense_out", dense, (head.dtype,), length=head.n)
+    return Preview(head, on_host)
 
 
 def checked_header(message: Any, dense: Any) -> messages.Header:
@@ -43,10 +64,10 @@ def checked_header(message: Any, dense: Any) -> messages.Header:
     return head
 
 
-def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult:
+def run(comm: Communicator, given: Arguments, memory: SumMemory, seen: Preview) -> SparseResult:
     """Carry out `sparse_allreduce`; collective."""
     message, dense = given.message, given.dense
-    head, records = _agree(comm, given)
+    head, records = _agree(comm, given, seen.head)
     call = Sum(
         comm=comm,
         message=message,
@@ -57,6 +78,7 @@ def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult
         memory=memory,
         counts=records[:, 0],
         nbytes=records[:, 1],
+        on_host=seen.on_host,
     )
     with device.on(device.gpu_of(dense)):
         result = _run(call, given.scheme, records)
@@ -65,14 +87,16 @@ def run(comm: Communicator, given: Arguments, memory: SumMemory) -> SparseResult
     return result
 
 
-def _agree(comm: Communicator, given: Arguments) -> tuple[messages.Header, NDArray[np.int64]]:
+def _agree(
+    comm: Communicator, given: Arguments, head: messages.Header | None
+) -> tuple[messages.Header, NDArray[np.int64]]:
     """Gather entries, bytes and index bytes; raise on every rank unless the arguments are equal.
 
     Ranks on GPUs append their headers: reading those of the others there would cost a wait each.
     """
     extra = len(messages.Header._fields) if device.is_device(given.dense) else 0
     try:
-        head = given.head or checked_header(given.message, given.dense)
+        head = head or checked_header(given.message, given.dense)
         keep = -1 if given.keep is None else given.keep
         common = head.n, head.dtype.itemsize, SCHEMES.index(given.scheme), given.op == "mean", keep
         own = np.array((head.k, len(given.message), head.index_bytes, *common, *head[:extra]))

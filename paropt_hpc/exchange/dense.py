@@ -21,7 +21,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.loss_scale import LossScale
 from paropt_hpc.exchange.rounding import Rounding
-from paropt_hpc.kernels.arrays import Array, all_finite
+from paropt_hpc.kernels.arrays import Array, all_finite, on_gpu_of
 from paropt_hpc.settings import PositiveFloat
 
 __all__ = ["BUCKET_BYTES", "Algorithm", "Dense", "DenseConfig"]
@@ -92,6 +92,7 @@ class Dense(Exchange):
         cuts = [n * i // count for i in range(count + 1)]
         self.buckets = tuple(slice(*ends) for ends in pairwise(cuts))[::-1]
 
+    @on_gpu_of("gradient")
     def send(self, gradient: Array, bucket: slice) -> None:
         """Begin to average a bucket; collective."""
         entries = gradient[bucket]
@@ -107,6 +108,7 @@ class Dense(Exchange):
             self._requests.append(request)
 
     @in_step
+    @on_gpu_of("gradient")
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Wait until all buckets are averaged; collective. See `Exchange.finish`."""
         for request in self._requests:

@@ -1,7 +1,6 @@
 """The sparse exchange: the sum over all ranks of gradients that a compressor has shrunk."""
 
 import math
-from contextlib import suppress
 from typing import Any, Literal
 
 import numpy as np
@@ -21,7 +20,7 @@ from paropt_hpc.compress import (
     Whole,
     why_whole,
 )
-from paropt_hpc.errors import ConfigError, MessageError
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
 from paropt_hpc.exchange._link_hint import log_hint, needs_hint
 from paropt_hpc.exchange._node_peers import common_module, leaders_of
@@ -33,7 +32,7 @@ from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.quantized import QuantizedMean
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.arrays import Array, all_finite, clip, copy_to_device, to_host
+from paropt_hpc.kernels.arrays import Array, all_finite, clip, copy_to_device, on_gpu_of, to_host
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 from paropt_hpc.settings import PositiveFloat
 
@@ -111,6 +110,7 @@ class Sparse(Exchange):
         """Do nothing: `finish` sends the whole gradient."""
 
     @in_step
+    @on_gpu_of("gradient")
     def finish(self, gradient: Array, *, check: bool = False) -> bool:
         """Compress, sum over the ranks and divide; collective. See `Exchange.finish`."""
         # Before the gradient is added to the residual: subtracting it again would not be exact.
@@ -326,12 +326,14 @@ def sparse_allreduce(
 def _reduce(
     comm: Communicator, arguments: tuple[Any, ...], memory: SumMemory | None
 ) -> SparseResult:
-    """Run the native code or the reference; `arguments` has the first fields of `Arguments`."""
+    """Run the native code or the reference; `arguments` has the fields of `Arguments`."""
     if result := _sparse_native.try_unchecked(comm, arguments, memory):
         return result
     checked = _checked(*arguments)
-    run = _sparse_native.run if _sparse_native.can_run(comm, checked) else _sparse_reference.run
-    return run(comm, checked, memory or SumMemory())
+    seen = _sparse_reference.preview(comm, checked)
+    if _sparse_native.can_run(comm, checked):
+        return _sparse_native.run(comm, checked, memory or SumMemory())
+    return _sparse_reference.run(comm, checked, memory or SumMemory(), seen)
 
 
 def _checked(
@@ -358,11 +360,7 @@ def _checked(
     memory = memory_of(dense)
     memory.check_array("message", message, (np.dtype(np.uint8),))
     n = memory.check_array("dense_out", dense, FLOATS, writable=True).size
-    head = None
-    with suppress(MessageError):  # the collective raises it on every rank
-        head = _sparse_reference.checked_header(message, dense)
-        memory.check_array("dense_out", dense, (head.dtype,), length=head.n)
     memory.check_separate("message", message, "dense_out", dense)
     if keep is not None and not 0 <= keep <= n:
         raise ValueError(f"keep must be in [0, {n}], got {keep}")
-    return Arguments(message, dense, scheme, op, None if keep is None else int(keep), after, head)
+    return Arguments(message, dense, scheme, op, None if keep is None else int(keep), after)

@@ -124,6 +124,7 @@ class Sum:
     memory: SumMemory
     counts: NDArray[np.int64]  # number of entries in the message of each rank
     nbytes: NDArray[np.int64]  # size of the message of each rank
+    on_host: NDArray[np.uint8] | None = None  # a copy of a message on a GPU, if there is one
 
     def part(self, part: slice = _WHOLE) -> Any:
         """Return a part of the dense vector."""

@@ -55,8 +55,13 @@ class Route(ABC):
         with self._transport.guard:
             self.post(Tag.SWAP, sends, receives).complete(operation)
 
-    def allgather(self, operation: str, messages: Sequence[DeviceArray]) -> None:
-        """Send this rank's vector of bytes to all, and fill those of the others; collective."""
+    def allgather(
+        self, operation: str, messages: Sequence[DeviceArray], on_host: NDArray[np.uint8] | None
+    ) -> None:
+        """Send this rank's vector of bytes to all, and fill those of the others; collective.
+
+        The vectors are on one stream. `on_host` is a copy of this rank's, made after its work.
+        """
         rank = self._transport.rank
         others = [*range(rank + 1, len(messages)), *range(rank)]
         sends = [(other, messages[rank]) for other in others]
@@ -131,7 +136,11 @@ class Pinned(Route):
 
     def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
         distinct = {_extent(data): data for _, data in sends}
-        block, staged = self._download([*distinct.values()], [data for _, data in receives])
+        block, staged = self._buffers([*distinct.values(), *(data for _, data in receives)])
+        for data, buffer in staged[: len(distinct)]:
+            view = device.view(data)
+            device.required().begin_copy(buffer.ctypes.data, view.pointer, data.size, view.stream)
+        _synchronize(data for data, _ in staged)
         host = {_extent(data): buffer for data, buffer in staged[: len(distinct)]}
         arriving = staged[len(distinct) :]
         messages = post(
@@ -142,30 +151,27 @@ class Pinned(Route):
         )
         return _StagedBatch(messages, lambda: self._upload(block, arriving))
 
-    def allgather(self, operation: str, messages: Sequence[DeviceArray]) -> None:
+    def allgather(
+        self, operation: str, messages: Sequence[DeviceArray], on_host: NDArray[np.uint8] | None
+    ) -> None:
         """Gather by the collective of the host, in which a link carries each message once."""
         transport, others = self._transport, list(messages)
         own, lengths = others.pop(transport.rank), np.array([one.size for one in messages])
         with device.selected(device.view(own)):
-            block, ((_, sent), *arriving) = self._download([own], others)
-        arrived = list(transport.entries.allgather_bytes(sent, lengths))
+            block, ((_, sent), *arriving) = self._buffers([own, *others])
+        if on_host is None:
+            on_host = device.as_host(own, sent)
+        arrived = list(transport.entries.allgather_bytes(on_host, lengths))
         del arrived[transport.rank]
         for (_, buffer), message in zip(arriving, arrived, strict=True):
             buffer[:] = message
         self._upload(block, arriving)
 
-    def _download(
-        self, outgoing: list[DeviceArray], incoming: list[DeviceArray]
-    ) -> tuple[NDArray[np.uint8], _Staged]:
-        """Return a block and its part for each array; those of `outgoing` are filled."""
-        arrays = outgoing + incoming
+    def _buffers(self, arrays: list[DeviceArray]) -> tuple[NDArray[np.uint8], _Staged]:
+        """Return a block of pinned memory, and its part for each array."""
         *starts, total = _offsets([data.size for data in arrays])
         block = self._take(total)
         staged = [(data, block[at:][: data.size]) for at, data in zip(starts, arrays, strict=True)]
-        for data, buffer in staged[: len(outgoing)]:
-            view = device.view(data)
-            device.required().begin_copy(buffer.ctypes.data, view.pointer, data.size, view.stream)
-        _synchronize(arrays)
         return block, staged
 
     def _upload(self, block: NDArray[np.uint8], arrived: _Staged) -> None:

@@ -18,7 +18,7 @@ from paropt_hpc.comm.core.buffers import FLOATS, numbers_on_gpu, pair_on_gpu
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage, _checked_neighbors
 from paropt_hpc.comm.gpu import _sums
-from paropt_hpc.comm.gpu._device_transport import agreed_route, connect, local_route
+from paropt_hpc.comm.gpu._device_transport import Routes, agreed_route, connect, local_route
 from paropt_hpc.comm.gpu._route import AwareMpi, bytes_of
 from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
 from paropt_hpc.comm.transfers.data_movement import check_root
@@ -143,14 +143,28 @@ def swap(
         batch.wait(operation, background=idle is not None)
 
 
-def allgather_bytes(transport: Transport, payload: Any, lengths: Sequence[int]) -> list[Any]:
-    """Return the messages of all ranks, none empty, on the GPU; the next call overwrites them."""
+def download_if_staged(transport: Transport, payload: Any) -> NDArray[np.uint8] | None:
+    """Return a message in pinned memory if it is known to cross the host anyway; local."""
+    route = transport.cached(Routes).agreed
+    return transport.cached(Gpu).copy_to_host(payload) if route and route.is_staged else None
+
+
+def allgather_bytes(
+    transport: Transport,
+    payload: Any,
+    lengths: Sequence[int],
+    on_host: NDArray[np.uint8] | None = None,
+) -> list[Any]:
+    """Return the messages of all ranks, none empty, on the GPU; the next call overwrites them.
+
+    `on_host` is the result of `download_if_staged`.
+    """
     began, own = transport.begin(), bytes_of(payload)
     with transport.collective("allgather_bytes"):
         route = connect(transport, own)
         messages = route.scratch("gathered", lengths, own)
         messages[transport.rank] = own
-        route.allgather("allgather_bytes", messages)
+        route.allgather("allgather_bytes", messages, on_host)
     sent = (transport.size - 1) * own.size
     transport.finish("allgather_bytes", began, sent, sum(lengths) - own.size)
     return messages

@@ -20,6 +20,9 @@ VARIABLE = "PAROPT_GPU_MPI"
 _SWITCHES = {"CRAY": "MPICH_GPU_SUPPORT_ENABLED", "MVAPICH": "MV2_USE_CUDA"}
 _SWITCHES |= {"Intel": "I_MPI_OFFLOAD"}
 _QUERY = "MPIX_Query_cuda_support"
+_OFF = ("", "0", "false", "no", "off", "disable")
+# Where the names of the framework and of the component are in Open MPI's mca_base_component_t.
+_FRAMEWORK_AT, _COMPONENT_AT, _COMPONENT_END = 40, 84, 148
 
 
 class Awareness(NamedTuple):
@@ -31,17 +34,19 @@ class Awareness(NamedTuple):
 
 @functools.cache
 def awareness() -> Awareness:
-    """Ask the loaded MPI library; not aware if it does not answer. Starts MPI."""
+    """Ask the loaded MPI library; not aware when in doubt, since that would crash. Starts MPI."""
     name = native.library()
     switch = next((v for word, v in _SWITCHES.items() if word.lower() in name.lower()), None)
     if switch is not None:
         value = os.environ.get(switch, "")
         text = f"{switch} is {value}" if value else f"{switch} is not set"
-        return Awareness(value not in ("", "0"), text)
+        return Awareness(value.strip().lower() not in _OFF, text)
     path = _loaded_library()
     answer = None if path is None else _query(path)
-    if answer is None:
+    if path is None or answer is None:
         return Awareness(False, f"it has no {_QUERY}")
+    if answer and (doubt := _why_switched_off(path)):
+        return Awareness(False, f"it is built with CUDA, but {doubt}")
     return Awareness(answer != 0, f"{_QUERY} is {answer}")
 
 
@@ -59,15 +64,52 @@ def through_mpi(environ: Mapping[str, str] | None = None) -> bool:
     return awareness().aware if asked == "auto" else asked == "1"
 
 
-def _loaded_library() -> str | None:
-    """Return the path of the MPI library in this process; None if it cannot be found."""
+def _why_switched_off(path: str) -> str:
+    """Return why a library that is built with CUDA may not use it in this run; else nothing.
+
+    Open MPI 4 answers the query by how it was built, and no library answers for its UCX.
+    """
+    if _variable(path, "opal_cuda_support", 1) == b"\0":
+        return "opal_cuda_support is 0"
+    component = _variable(path, "mca_pml_base_selected_component", _COMPONENT_END)
+    if not component[_FRAMEWORK_AT:].startswith(b"pml\0"):
+        return _why_not_ucx() if _loaded("libucp") else ""
+    layer = component[_COMPONENT_AT:].partition(b"\0")[0].decode(errors="replace")
+    if layer == "ucx":
+        return _why_not_ucx()
+    return "" if layer == "ob1" else f"its pml {layer} does not tell whether it uses it"
+
+
+def _why_not_ucx() -> str:
+    if not _loaded("libuct_cuda"):
+        return "UCX has not loaded its CUDA module"
+    allowed = os.environ.get("UCX_TLS") or "all"
+    is_listed = bool({"all", "cuda", "cuda_copy"} & set(allowed.lstrip("^").split(",")))
+    return f"UCX_TLS is {allowed}" if is_listed == allowed.startswith("^") else ""
+
+
+def _loaded(prefix: str) -> list[str]:
+    """Return the paths of the libraries in this process whose names begin so."""
     try:
         maps = Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace")
     except OSError:
-        return None
-    files = {line.split(maxsplit=5)[5] for line in maps.splitlines() if "/libmpi" in line}
-    exact = sorted(file for file in files if Path(file).name.startswith("libmpi.so"))
-    return exact[0] if exact else None
+        return []
+    files = {line.split(maxsplit=5)[5] for line in maps.splitlines() if f"/{prefix}" in line}
+    return sorted(file for file in files if Path(file).name.startswith(prefix))
+
+
+def _loaded_library() -> str | None:
+    """Return the path of the MPI library in this process; None if it cannot be found."""
+    return next(iter(_loaded("libmpi.so")), None)
+
+
+def _variable(path: str, name: str, size: int) -> bytes:
+    """Return the first bytes of a global variable of the library; empty if it has none."""
+    try:
+        library = ctypes.CDLL(path, mode=os.RTLD_LAZY | os.RTLD_NOLOAD)
+        return bytes((ctypes.c_char * size).in_dll(library, name))
+    except (OSError, ValueError):
+        return b""
 
 
 def _query(path: str) -> int | None:
