@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
+from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
 from paropt_hpc.kernels.reference.population import (
     de_control,
     de_run,
@@ -30,9 +31,11 @@ from paropt_hpc.kernels.reference.population import (
     take_better,
 )
 from paropt_hpc.kernels.reference.tour import ant_tours, improve_tours
+from paropt_hpc.kernels.reference.vectors import keep_finite, pack, scale, unpack, weighted_sum
 
 __all__ = [
     "add",
+    "add_messages",
     "ant_tours",
     "choose_codec",
     "crc32",
@@ -54,21 +57,29 @@ __all__ = [
     "ga_run",
     "ga_survive",
     "generation_key",
+    "gossip_extrapolate",
+    "gossip_publish",
+    "gossip_pull",
     "improve_tours",
+    "keep_finite",
     "keys",
     "max_chosen_bytes",
     "max_encoded_bytes",
     "normals",
+    "pack",
     "quantize",
     "reach",
     "read_header",
+    "scale",
     "scatter_add",
     "swarm_move",
     "swarm_run",
     "take_better",
     "topk",
+    "unpack",
     "validate_indices",
     "value_bytes",
+    "weighted_sum",
 ]
 
 _Array = NDArray[Any]
@@ -653,6 +664,12 @@ def decode_add_message(data: _Bytes, dense: _Array, scale: float) -> None:
     indices, values = np.empty(k, np.uint64), np.empty(k, dense.dtype)
     decode_message(data, indices, values)
     scatter_add(dense, indices, values, scale)
+
+
+def add_messages(messages: list[_Bytes], headers: list[Any], dense: _Array, scale: float) -> None:
+    """Add several messages in their order; only a GPU needs their headers."""
+    for data in messages:
+        decode_add_message(data, dense, scale)
 
 
 def decode_sum_messages(
