@@ -129,8 +129,8 @@ def cupy() -> Any:
     except ImportError as error:
         reason = str(error).strip().partition("\n")[0]
         raise ConfigError(
-            f"CuPy cannot be imported ({reason}); {install_hint('cupy-cuda13x[ctk]')}, "
-            "or cupy-cuda12x[ctk] for CUDA 12"
+            f"CuPy cannot be imported ({reason}); {install_hint('cupy-cuda13x')}, "
+            "or cupy-cuda12x for CUDA 12; without a CUDA toolkit, take 'cupy-cuda13x[ctk]'"
         ) from None
 
 
@@ -315,6 +315,8 @@ class DeviceArray:
     last array that uses it.
     """
 
+    _shape: tuple[int, ...] | None = None
+
     def __init__(self, size: int, dtype: Any, device: int | None = None) -> None:
         self.dtype = np.dtype(dtype)
         self.size = size
@@ -324,9 +326,9 @@ class DeviceArray:
         self._stream = 0
 
     @property
-    def shape(self) -> tuple[int]:
-        """The shape: one dimension."""
-        return (self.size,)
+    def shape(self) -> tuple[int, ...]:
+        """One dimension, unless it is the result for another library's array of another shape."""
+        return (self.size,) if self._shape is None else self._shape
 
     @property
     def nbytes(self) -> int:
@@ -336,7 +338,7 @@ class DeviceArray:
     @property
     def __cuda_array_interface__(self) -> dict[str, Any]:
         return {
-            "shape": (self.size,),
+            "shape": self.shape,
             "typestr": self.dtype.str,
             "data": (self._pointer, False),
             "version": 3,
@@ -359,6 +361,16 @@ class DeviceArray:
             raise ValueError(f"the step of a slice must be 1, got {step}")
         return self._sharing(start, max(stop - start, 0), self.dtype)
 
+    def __setitem__(self, part: slice, array: Any) -> None:
+        """Copy a contiguous array on the same GPU to a slice of its size and dtype, and wait."""
+        source, target = view(array), view(self[part])
+        if (source.size, source.dtype, source.contiguous) != (target.size, target.dtype, True):
+            raise ValueError(
+                f"expected {target.size} contiguous entries of {target.dtype}, got the shape "
+                f"{source.shape} and {source.dtype}"
+            )
+        copy(source, target)
+
     def view(self, dtype: Any) -> "DeviceArray":
         """Return a view of the same memory with another dtype."""
         dtype = np.dtype(dtype)
@@ -368,7 +380,8 @@ class DeviceArray:
         array = DeviceArray.__new__(DeviceArray)
         array.dtype, array.size, array._owner = dtype, size, self._owner
         array._pointer = self._pointer + start * self.dtype.itemsize
-        array._stream, array._number = self._stream, self._number
+        array._stream = self._stream
+        array._number = self._number if size else self.number  # its address would not tell
         return array
 
 
@@ -477,8 +490,8 @@ def pinned(size: int, dtype: Any, near: View | None = None) -> NDArray[Any]:
     return np.frombuffer(memory, np.uint8).view(dtype)
 
 
-def empty(size: int, dtype: Any, like: Any) -> Any:
-    """Return an uninitialised vector on the GPU of `like`, as an array of the same library."""
+def empty(size: int | tuple[int, ...], dtype: Any, like: Any) -> Any:
+    """Return an uninitialised array of a size or shape, on the GPU and of the library of `like`."""
     library = library_of(like)
     dtype = np.dtype(dtype)
     if library == "cupy":
@@ -490,7 +503,18 @@ def empty(size: int, dtype: Any, like: Any) -> Any:
     if library == "numba":
         with selected(view(like)):
             return import_module("numba.cuda").device_array(size, dtype)
-    return DeviceArray(size, dtype, number_of(view(like)))
+    shape = size if isinstance(size, tuple) else (size,)
+    made = DeviceArray(math.prod(shape), dtype, number_of(view(like)))
+    made._shape = shape
+    return made
+
+
+def empty_like(array: Any) -> Any:
+    """As `empty`, with the shape and the dtype of an array, and in CuPy with its subclass."""
+    found = view(array)
+    made = empty(found.shape, found.dtype, array)
+    is_subclass = type(made) is not type(array) and library_of(array) == "cupy"
+    return made.view(type=type(array)) if is_subclass else made
 
 
 class Stream:

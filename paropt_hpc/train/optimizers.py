@@ -14,7 +14,16 @@ from pydantic import Field
 from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import sgd
-from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, blocks, namespace, norm
+from paropt_hpc.kernels.arrays import (
+    Array,
+    Scratch,
+    add_scaled,
+    blocks,
+    copied,
+    namespace,
+    norm,
+    on_gpu_of,
+)
 from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.settings import Choice, NotNegative, PositiveFloat
 
@@ -56,6 +65,7 @@ class Optimizer(ABC):
         """The rate of the next update."""
         return self._rate(self.steps)
 
+    @on_gpu_of("params")
     def update(self, params: Array, gradient: Array) -> None:
         """Change `params` in place; `gradient` serves as work space and may be overwritten."""
         self.apply(params, gradient)
@@ -93,7 +103,7 @@ class Optimizer(ABC):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state, which is copied."""
         self.steps = int(state["steps"])
-        self._state = {name: v.copy() for name, v in state.items() if name != "steps"}
+        self._state = {name: copied(v) for name, v in state.items() if name != "steps"}
 
 
 class OptimizerConfig(Choice):

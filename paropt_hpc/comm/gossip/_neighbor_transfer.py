@@ -7,15 +7,16 @@ from contextlib import suppress
 from functools import cache
 from typing import Any
 
-from numpy.typing import NDArray
-
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import as_bytes
 from paropt_hpc.comm.core.polling import Background
 from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.network.pacing import _Thread
 from paropt_hpc.comm.transfers.point_to_point import Message, post
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.arrays import Array
 
 _OPERATION = "neighbor_exchange"
 _POLL_SECONDS = 0.002
@@ -67,22 +68,29 @@ class OpenTransfer:
 class NeighborTransfer(OpenTransfer):
     """Begins to send `payload` to the `targets`, and to fill a buffer from each source; local.
 
-    The traffic counts `counted` bytes per message.
+    The traffic counts `counted` bytes per message. Arrays on a GPU take the communicator's route,
+    which all ranks must have connected.
     """
 
     def __init__(
         self,
         transport: Transport,
-        payload: NDArray[Any],
+        payload: Array,
         targets: Sequence[int],
-        incoming: Mapping[int, NDArray[Any]],
+        incoming: Mapping[int, Array],
         *,
         counted: int,
         background: _Thread | None = None,
     ) -> None:
-        began, own = transport.begin(), as_bytes(payload)
-        receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
-        batch = post(transport, Tag.GOSSIP, [(rank, own) for rank in targets], receives)
+        began = transport.begin()
+        if device.is_device(payload):
+            sends = [(rank, payload) for rank in targets]
+            with transport.guard:
+                batch = connect(transport, payload).post(Tag.GOSSIP, sends, [*incoming.items()])
+        else:
+            own = as_bytes(payload)
+            receives = [(rank, as_bytes(buffer)) for rank, buffer in incoming.items()]
+            batch = post(transport, Tag.GOSSIP, [(rank, own) for rank in targets], receives)
         if counted:
             volume = counted * len(targets), counted * len(incoming)
             transport.count_start(_OPERATION, began, *volume)

@@ -20,8 +20,11 @@ from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
 from paropt_hpc.exchange._node_peers import NodePeers, leaders_of
 from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.owners import ranges_of
+from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
 from paropt_hpc.kernels.few_bits import ROW
+from paropt_hpc.kernels.memory import FLOATS
+from paropt_hpc.train._placement import on_gpu
 
 
 def named_graph(name: str, comm: Communicator, hierarchical: bool | None) -> Topology:
@@ -96,7 +99,11 @@ class NodeGossip:
         A checksum of which ranks share a node.
     key : str
         Names the state of this share: `Strategy.reshard` averages all arrays of one name.
+    gpu : int or None
+        Where the node sums; with None, which is so on all ranks or on none, on the host.
     """
+
+    gpu: int | None = None
 
     def __init__(self, comm: Communicator, graph: Topology | PushTopology, n: int) -> None:
         nodes = Nodes(leaders_of(comm) if comm.shape.nodes > 1 else [0] * comm.size, comm.rank)
@@ -161,6 +168,12 @@ class NodeGossip:
     @contextmanager
     def _share_of_sum(self, vector: Array, shares: list[slice], divisor: float) -> Iterator[Array]:
         """Yield this rank's share of the divided sum, and then gather all shares in the vector."""
+        if self.gpu is not None and vector.dtype in FLOATS:
+            with on_gpu(vector, self.gpu) as there, self._peers.sharing_timeouts():
+                device.divide(own := self._peers.summed(there, shares), divisor)
+                yield own
+                self._peers.spread(own, there, shares)
+            return
         host: Array = vector if isinstance(vector, list) else to_host(vector)
         with self._peers.sharing_timeouts():
             own = self._peers.summed(host, shares)

@@ -13,6 +13,7 @@ waits for the last second half, so that the link does not idle for a latency in 
 """
 
 import logging
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -67,15 +68,80 @@ def _segments(params: Array, bits: int, overlap: bool) -> list[_Segment]:
     return [_Segment(slice(half), slice(cut)), _Segment(slice(half, None), slice(cut, None))]
 
 
-class PublicCopies:
+class Copies(ABC):
     """The copies of one rank and of its sources; `bits` of 0 sends them uncompressed.
-
-    The first copy, `params`, is equal on all ranks. Parameters on a GPU pass through the host.
 
     Attributes
     ----------
-    own : ndarray
+    own : array
         This rank's copy. It is the whole state: after `restore` the ranks send their copies anew.
+    """
+
+    own: Array
+
+    def __init__(
+        self, comm: Communicator, topology: Topology | PushTopology, bits: int, overlap: bool
+    ) -> None:
+        self._comm, self._bits, self._overlap = comm, bits, overlap
+        self._steps = [topology.neighbors(comm.rank, step) for step in range(topology.period)]
+        self._nan_steps: dict[int, int] = {}  # in a row, by source; only those with a warning
+        self._thread = polling_thread() if overlap else None
+        self._restored = self._lost = False
+
+    @abstractmethod
+    def mix(self, params: Array, velocity: Array | None, step: int) -> None:
+        """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
+
+    @abstractmethod
+    def _wait(self) -> None:
+        """Complete the open transfers."""
+
+    @abstractmethod
+    def _set_own(self, values: Array) -> None:
+        """Overwrite this rank's copy, with 0 for values that are not finite."""
+
+    def restore(self, own: Array | None) -> None:
+        """Continue from a saved copy, or from the next parameters; all ranks must call it."""
+        self._wait()
+        self._restored, self._lost = True, own is None
+        if own is not None:
+            self._set_own(own)
+
+    def check_finite(self, params: Array) -> None:
+        """Raise on all ranks if their mean would spread a NaN that mixing has not; collective."""
+        counts = self._comm.gather_scalars(int(np.isnan(to_host(params)).sum()))
+        if extra := int(counts.max() - counts.min()):
+            reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
+            raise on_every_rank(DivergenceError(reason))
+
+    def _check_sources(self, nonfinite: Sequence[Sequence[int]], step: int) -> None:
+        """Warn of a source's infinities and NaNs that this rank lacks, and later raise for NaNs."""
+        (own, own_nans), *counts = nonfinite
+        sources = self._steps[step % len(self._steps)].sources
+        for source, (count, nans) in zip(sources, counts, strict=False):
+            earlier = self._nan_steps.pop(source, None)
+            if (extra := max(count - own, nans - own_nans)) <= 0:
+                continue
+            self._nan_steps[source] = (earlier or 0) + 1 if nans > own_nans else 0
+            reason = _divergence(source, self._comm.rank, extra)
+            if earlier is None:
+                logging.getLogger(__name__).warning("paropt: %s", reason)
+            elif self._nan_steps[source] > _NAN_STEPS:
+                self._comm.interrupt(reason)
+                raise DivergenceError(reason)
+
+    def _send(self, buffers: list[Array], step: int, counted: int) -> NeighborTransfer:
+        targets, sources, _, _ = self._steps[step % len(self._steps)]
+        transport, incoming = self._comm._transport, dict(zip(sources, buffers[1:], strict=False))
+        return NeighborTransfer(
+            transport, buffers[0], targets, incoming, counted=counted, background=self._thread
+        )
+
+
+class PublicCopies(Copies):
+    """Copies on the host, through which parameters on a GPU pass.
+
+    The first copy, `params`, is equal on all ranks.
     """
 
     def __init__(
@@ -88,8 +154,7 @@ class PublicCopies:
         bits: int,
         overlap: bool,
     ) -> None:
-        self._comm, self._bits, self._overlap = comm, bits, overlap
-        self._steps = [topology.neighbors(comm.rank, step) for step in range(topology.period)]
+        super().__init__(comm, topology, bits, overlap)
         degree = max(len(step.sources) for step in self._steps)
         # Both lists have this rank's buffer first, and then those of its sources.
         self._whole = self._messages = _buffers(1 + degree, params.nbytes)
@@ -98,13 +163,10 @@ class PublicCopies:
         self.own, *self._copies = (one[:-_COUNT_BYTES].view(params.dtype) for one in self._whole)
         self._message, *self._arrived = (one[:-_COUNT_BYTES] for one in self._messages)
         self._nonfinite = [one[-_COUNT_BYTES:].view(np.int64) for one in self._messages]
-        self._nan_steps: dict[int, int] = {}  # in a row, by source; only those with a warning
         self._set_own(params)
         for copy in self._copies:
             copy[:] = self.own
-        self._thread = polling_thread() if overlap else None
         self._segments = _segments(params, bits, overlap)
-        self._restored = self._lost = False
         self._gain, self._share, self._momentum = rule
         self._pending: Sequence[Any] = ()  # requests of the native step, one for each segment
         self._native = self._native_step(topology) if bits or overlap else None
@@ -173,36 +235,10 @@ class PublicCopies:
             if not self._overlap:
                 self._pull(segment, *vectors, step)
 
-    def restore(self, own: Array | None) -> None:
-        """Continue from a saved copy, or from the next parameters; all ranks must call it."""
+    def _wait(self) -> None:
         for segment in self._segments:
             segment.wait()
-        self._restored, self._lost, self._pending = True, own is None, ()
-        if own is not None:
-            self._set_own(own)
-
-    def check_finite(self, params: Array) -> None:
-        """Raise on all ranks if their mean would spread a NaN that mixing has not; collective."""
-        counts = self._comm.gather_scalars(int(np.isnan(to_host(params)).sum()))
-        if extra := int(counts.max() - counts.min()):
-            reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
-            raise on_every_rank(DivergenceError(reason))
-
-    def _check_sources(self, nonfinite: Sequence[Sequence[int]], step: int) -> None:
-        """Warn of a source's infinities and NaNs that this rank lacks, and later raise for NaNs."""
-        (own, own_nans), *counts = nonfinite
-        sources = self._steps[step % len(self._steps)].sources
-        for source, (count, nans) in zip(sources, counts, strict=False):
-            earlier = self._nan_steps.pop(source, None)
-            if (extra := max(count - own, nans - own_nans)) <= 0:
-                continue
-            self._nan_steps[source] = (earlier or 0) + 1 if nans > own_nans else 0
-            reason = _divergence(source, self._comm.rank, extra)
-            if earlier is None:
-                logging.getLogger(__name__).warning("paropt: %s", reason)
-            elif self._nan_steps[source] > _NAN_STEPS:
-                self._comm.interrupt(reason)
-                raise DivergenceError(reason)
+        self._pending = ()
 
     def _set_own(self, values: Array) -> None:
         self.own[:] = to_host(values)
@@ -229,13 +265,6 @@ class PublicCopies:
             for copy, message, w in zip(self._copies, self._arrived, weights, strict=False)
         ]
         _gossip.pull(params, self.own[segment.entries], self._bits, neighbors, velocity)
-
-    def _send(self, buffers: list[Array], step: int, counted: int) -> NeighborTransfer:
-        targets, sources, _, _ = self._steps[step % len(self._steps)]
-        transport, incoming = self._comm._transport, dict(zip(sources, buffers[1:], strict=False))
-        return NeighborTransfer(
-            transport, buffers[0], targets, incoming, counted=counted, background=self._thread
-        )
 
 
 def _buffers(count: int, nbytes: int) -> list[Array]:

@@ -32,17 +32,32 @@ from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic, mix_share
+from paropt_hpc.comm.gpu import _sums, gpu_collectives
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.exchange._link_hint import log_hint, needs_hint
-from paropt_hpc.kernels.arrays import Array, all_finite, clip, copied, namespace, norm, to_host
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.arrays import (
+    Array,
+    all_finite,
+    clip,
+    copied,
+    namespace,
+    norm,
+    on_gpu_of,
+    to_host,
+)
 from paropt_hpc.kernels.few_bits import BITS, nbytes
+from paropt_hpc.kernels.memory import FLOATS, HOST, memory_of
 from paropt_hpc.kernels.quantize import ValueType
+from paropt_hpc.train._placement import on_any_rank, on_gpu, stays_on_gpu, write
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
+from paropt_hpc.train.strategies._device_mixing import DeviceCopies, DeviceMixing, max_degree
 from paropt_hpc.train.strategies._exact_mixing import ExactMixing, PlainMixing
 from paropt_hpc.train.strategies._mixing_weights import (
     default_momentum,
@@ -51,8 +66,9 @@ from paropt_hpc.train.strategies._mixing_weights import (
     takes_momentum,
     undirected,
 )
+from paropt_hpc.train.strategies._native_step import as_vector
 from paropt_hpc.train.strategies._node_gossip import NodeGossip, messages_per_link, named_graph
-from paropt_hpc.train.strategies._public_copies import PublicCopies
+from paropt_hpc.train.strategies._public_copies import Copies, PublicCopies
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
 
@@ -209,6 +225,7 @@ class Mixing(Strategy):
     def _mix(self, buffer: Array) -> None:
         self.comm.neighbor_exchange(buffer, self.topology, self._step)
 
+    @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a copy; collective."""
         self._compare_steps()
@@ -216,10 +233,12 @@ class Mixing(Strategy):
         self.comm.allreduce(mean, "mean")
         return mean
 
+    @on_gpu_of("params")
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
         params[:] = self.consensus(params)
 
+    @on_gpu_of("params")
     def metrics(self, params: Array) -> dict[str, Any]:
         """Return the consensus distance: the root mean square over ranks of |x - mean x|."""
         squares = self.comm.gather_scalars(norm(params - self.consensus(params))) ** 2
@@ -260,7 +279,7 @@ class MixingConfig(StrategyConfig):
 @added_attributes(
     bits=None, overlap=False, mixing_momentum=0.0, _copies=None, _exact=None, _velocity=None
 )
-@added_attributes(hierarchical=None, _node=None, _plain=None, _regrouped=False)
+@added_attributes(hierarchical=None, _node=None, _plain=None, _regrouped=False, _gpu=None)
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -305,6 +324,9 @@ class Gossip(Mixing):
     is below (1 - m)(1 + e) / e, where -e is the lowest eigenvalue of the weights. For m = 0.9 that
     is 0.4 on an even ring and 0.27 on a mesh of 16 ranks, against 3.8 with all-reduce. With
     `mixing_momentum` and without `overlap`, the limit is that of all-reduce.
+
+    Parameters on a GPU are mixed there. If the copies and the momentum would take more than half of
+    any GPU's free memory, they stay on the host, with a warning. The results are the same.
 
     References
     ----------
@@ -352,9 +374,10 @@ class Gossip(Mixing):
                 f"{_NO_MOMENTUM}, got {topology.name}, {tracking=} and {order}; set it to 0"
             )
         self.bits, self.overlap, self.mixing_momentum = bits, overlap, float(mixing_momentum)
-        self._velocity: Array | None = None  # on the host; its sum over the ranks stays zero
-        self._exact: ExactMixing | None = None
-        self._copies: PublicCopies | None = None
+        self._velocity: Array | None = None  # its sum over the ranks stays zero
+        self._gpu: int | None = None  # of the state; on all ranks or on none
+        self._exact: ExactMixing | DeviceMixing | None = None
+        self._copies: Copies | None = None
         self._plain: PlainMixing | None = None
         self._node: NodeGossip | None = None
         self._regrouped = False  # the loaded state is of another layout of the ranks
@@ -373,6 +396,7 @@ class Gossip(Mixing):
     def _returns_gradient(self) -> bool:
         return self.tracking and isinstance(self.optimizer, NoOptimizer)
 
+    @on_gpu_of("params")
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
@@ -392,24 +416,51 @@ class Gossip(Mixing):
             size = nbytes(params.size, bits) if bits else params.nbytes * (1 + self.tracking)
             by_ranks, by_nodes = messages_per_link(self.topology, nodes_of(self.comm))
             log_hint(self.comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
-        graph = self.topology
         if self.hierarchical and self.comm.size > self.topology.size:
             self._node = NodeGossip(self.comm, self.topology, params.size)
-            graph, params = self._node.graph, params[self._node.share]
-        if self.topology.size == 1 or not (bits or self.overlap or self.mixing_momentum):
-            return
+        self._place(params, bits)
+        if self.topology.size > 1 and (bits or self.overlap or self.mixing_momentum):
+            self._make_state(params if self._gpu is None else device.vector(params), bits)
+
+    def _place(self, params: Array, bits: int) -> None:
+        """Decide whether to mix on the GPU of the parameters; collective."""
+        self._gpu = device.gpu_of(params)
+        near = params if self._gpu is not None and params.size and params.dtype in FLOATS else None
+        needed = 0 if near is None else self._bytes_on_gpu(device.vector(params), bits)
+        if self.comm.size > 1 and not stays_on_gpu(self.comm, near, needed, "gossip"):
+            self._gpu = None
+        if self._node is not None:
+            self._node.gpu = self._gpu
+
+    def _bytes_on_gpu(self, params: Array, bits: int) -> int:
+        """Return the size of the state, and of the segments in which exact vectors arrive."""
+        share, degree = self._share_of(params), max_degree(self.topology)
+        total = share.nbytes * bool(self.mixing_momentum)
+        if bits or self.overlap:
+            total += (1 + degree) * (share.nbytes + (bits and nbytes(share.size, bits)))
+        if self._node is not None or not (bits or self.overlap):
+            total += min(degree * params.nbytes, _sums.SEGMENT_BYTES)
+        return int(total)
+
+    def _share_of(self, params: Array) -> Array:
+        return params if self._node is None else params[self._node.share]
+
+    def _make_state(self, params: Array, bits: int) -> None:
+        graph = self.topology if self._node is None else self._node.graph
+        share, on_host = self._share_of(params), self._gpu is None
         rule = mixing_rule(self.topology, bits, self.overlap, self.mixing_momentum)
         if rule.momentum:
-            self._velocity = np.zeros(params.size, params.dtype)
+            self._velocity = (HOST if on_host else memory_of(share)).zeros(share.size, share.dtype)
         if bits or self.overlap:
-            self._copies = PublicCopies(
-                self.comm, graph, rule, params, bits=bits, overlap=self.overlap
-            )
+            copies = PublicCopies if on_host else DeviceCopies
+            self._copies = copies(self.comm, graph, rule, share, bits=bits, overlap=self.overlap)
         else:
-            self._exact = ExactMixing(self.comm, graph, rule, params)
+            self._exact = (ExactMixing if on_host else DeviceMixing)(self.comm, graph, rule, share)
 
     def _prepare_for_lists(self, params: Array) -> bool:
         """Return whether a step can take a list of vectors; all ranks call it, or none."""
+        if device.is_device(params):
+            return False
         if self._node is not None:
             return self._node.takes_lists(params.nbytes)
         if self.comm.size == 1 or not is_periodic(self.topology):
@@ -434,17 +485,25 @@ class Gossip(Mixing):
             self._node.mix(buffer, self._mix_share)
 
     def _mix_share(self, buffer: Array) -> None:
-        if self._copies is not None:
+        if self._gpu is not None and type(buffer) is not device.DeviceArray:
+            with on_gpu(buffer, self._gpu) as vector:
+                self._mix_share(vector)
+        elif self._copies is not None:
             self._copies.mix(buffer, self._velocity, self._step)
         elif self._exact is not None and self._velocity is not None:
             self._exact.mix(buffer, self._velocity)
         elif self._plain is not None:
             self._plain.mix(buffer, self._step)
         elif self._node is not None:
-            mix_share(self.comm._transport, buffer, self._node.graph, self._step)
+            mix = mix_share if self._gpu is None else gpu_collectives.mix_share
+            mix(self.comm._transport, buffer, self._node.graph, self._step)
+        elif self._gpu is None and device.is_device(buffer):
+            with as_vector(buffer) as host:
+                super()._mix(host)
         else:
             super()._mix(buffer)
 
+    @on_gpu_of("params")
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
         mean = self.consensus(params)
@@ -452,10 +511,11 @@ class Gossip(Mixing):
             self._copies.check_finite(params)
         params[:] = mean
         if self._velocity is not None:
-            self._velocity[:] = 0
+            write(None, self._velocity)
         if self._copies is not None:
-            self._copies.restore(params if self._node is None else params[self._node.share])
+            self._copies.restore(self._share_of(params))
 
+    @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
         self._begin_step()
@@ -499,15 +559,18 @@ class Gossip(Mixing):
         return gradient
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank, no copy; local."""
+        """Return the state of this rank, no copy; local.
+
+        Its public copy and its mixing momentum are NumPy arrays, and so copies of those on a GPU.
+        """
         state = super().state_dict()
         if self._tracked is not None and self._last is not None:
             state |= {"tracked": self._tracked, "last": self._last}
         own = {}
         if self._copies is not None:
-            own["public"] = self._copies.own
+            own["public"] = to_host(self._copies.own)
         if self._velocity is not None:
-            own["mixing_velocity"] = self._velocity
+            own["mixing_velocity"] = to_host(self._velocity)
         if self._node is None:
             return state | own
         # Without a layout, the ranks that load this state still regroup.
@@ -529,10 +592,9 @@ class Gossip(Mixing):
         if self._copies is not None:
             self._copies.restore(own.get("public"))
         if self._velocity is not None:
-            saved = own.get("mixing_velocity")
-            self._velocity[:] = 0 if saved is None else to_host(saved)
+            write(own.get("mixing_velocity"), self._velocity)
         if "tracked" in state:
-            self._tracked, self._last = state["tracked"].copy(), state["last"].copy()
+            self._tracked, self._last = copied(state["tracked"]), copied(state["last"])
 
 
 class GossipConfig(MixingConfig):
@@ -608,6 +670,7 @@ class PushSum(Mixing):
         super().__init__(comm, optimizer, PushTopology(topology))
         self._biased: Array = np.empty(0)  # parameters times weight; the weight is the last entry
 
+    @on_gpu_of("params")
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
@@ -630,6 +693,7 @@ class PushSum(Mixing):
             self._scratch *= weight
         return self._scratch
 
+    @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update the biased parameters, push them, and write the unbiased `params`; collective.
 
@@ -650,6 +714,7 @@ class PushSum(Mixing):
         namespace(params).divide(biased, self._biased[-1], out=params)
         self._step += 1
 
+    @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a new array; collective."""
         self._compare_steps()
@@ -658,6 +723,7 @@ class PushSum(Mixing):
         self.comm.allreduce(mean, "mean")
         return mean[:-1] / mean[-1]
 
+    @on_gpu_of("params")
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
         super().finish(params)
@@ -671,9 +737,10 @@ class PushSum(Mixing):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         super().load_state_dict(state)
-        if self._outdated is None:
-            self._outdated = self._biased[:-1] / self._biased[-1]
-        self._biased[:] = state["biased"]
+        with device.on(device.gpu_of(self._biased)):
+            if self._outdated is None:
+                self._outdated = self._biased[:-1] / self._biased[-1]
+            self._biased[:] = state["biased"]
 
 
 class PushSumConfig(MixingConfig):
@@ -739,6 +806,7 @@ class ChocoGossip(Mixing):
         self.compressor = compressor
         self.gamma = gamma
 
+    @on_gpu_of("params")
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0, the first public copy, in place; collective."""
         super().start(params)
@@ -747,7 +815,10 @@ class ChocoGossip(Mixing):
         self._public = params.copy()
         self._mixed = params.copy()
         self._scratch = xp.empty_like(params)
+        if not on_any_rank(self.comm, xp is np):
+            connect(self.comm._transport, params)
 
+    @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix in the neighbours' public copies; collective."""
         self._adapt(params, gradient, samples)
@@ -783,7 +854,8 @@ class ChocoGossip(Mixing):
             state = compat("stored:choco")(state)
         if self._undirected is not None:  # "mixed" fits only the weights that it was summed with
             self.topology = self._undirected if "undirected" in state else self._given
-        self._public[:], self._mixed[:] = state["public"], state["mixed"]
+        with device.on(device.gpu_of(self._public)):
+            self._public[:], self._mixed[:] = state["public"], state["mixed"]
         self.compressor.load_counters(state["compressor"])
 
 
