@@ -64,9 +64,11 @@ def checked_header(message: Any, dense: Any) -> messages.Header:
     return head
 
 
-def run(comm: Communicator, given: Arguments, memory: SumMemory, seen: Preview) -> SparseResult:
+def run(
+    comm: Communicator, given: Arguments, memory: SumMemory, seen: Preview | None = None
+) -> SparseResult:
     """Carry out `sparse_allreduce`; collective."""
-    message, dense = given.message, given.dense
+    message, dense, seen = given.message, given.dense, seen or Preview()
     head, records = _agree(comm, given, seen.head)
     call = Sum(
         comm=comm,

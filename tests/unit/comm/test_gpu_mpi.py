@@ -69,3 +69,33 @@ def test_the_rank_on_the_node_selects_the_gpu_not_slurm(monkeypatch):
     monkeypatch.setenv("SLURM_LOCALID", "0")
     places = [local_device(SimpleNamespace(node_rank=r, node_size=4), 2) for r in range(4)]
     assert places == [0, 1, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("switch", "layer", "loaded", "transports", "doubt"),
+    [
+        (b"\1", "ob1", ["libucp"], "", ""),
+        (b"\0", "ob1", [], "", "opal_cuda_support is 0"),
+        (b"\1", "cm", [], "", "pml cm"),
+        (b"\1", "ucx", [], "", "UCX has not loaded"),
+        (b"\1", "ucx", ["libuct_cuda"], "", ""),
+        (b"\1", "ucx", ["libuct_cuda"], "rc,cuda_copy", ""),
+        (b"\1", "ucx", ["libuct_cuda"], "^cuda_ipc", ""),
+        (b"\1", "ucx", ["libuct_cuda"], "rc,sm", "UCX_TLS is rc,sm"),
+        (b"\1", "ucx", ["libuct_cuda"], "^cuda", "UCX_TLS is ^cuda"),
+        (b"", None, [], "", ""),
+        (b"", None, ["libucp"], "", "UCX has not loaded"),
+    ],
+)
+def test_cuda_support_must_be_switched_on(
+    switch, layer, loaded, transports, doubt, monkeypatch, uncached_awareness
+):
+    component = bytes(40) + b"pml".ljust(44, b"\0") + layer.encode() if layer else b""
+    variables = {"opal_cuda_support": switch, "mca_pml_base_selected_component": component}
+    monkeypatch.setenv("UCX_TLS", transports)
+    monkeypatch.setattr(native, "library", lambda: "Some MPI 1.0")
+    monkeypatch.setattr(gpu_mpi, "_query", lambda path: 1)
+    monkeypatch.setattr(gpu_mpi, "_loaded", lambda name: [name] * (name in ["libmpi.so", *loaded]))
+    monkeypatch.setattr(gpu_mpi, "_variable", lambda path, name, size: variables[name])
+    assert gpu_mpi.awareness().aware == (not doubt)
+    assert doubt in gpu_mpi.awareness().reason
