@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -33,11 +34,22 @@ class DevicePacking:
     def __init__(self, near: Any, forms: Forms, dtype: Any, xp: Any, *, via_host: bool) -> None:
         self.gpu, self.xp = device.gpu_of(near), xp
         self._forms, self._kernels = list(forms), memory_of(near).kernels()
-        self._memory = device.vector(device.empty(_size_of(forms), dtype, near))
-        self._host = (
-            device.pinned(self._memory.size, dtype, device.view(near)) if via_host else None
-        )
-        device.synchronize(device.view(self._memory))  # a pool orders its reuse on this stream only
+        self._size, self._dtype = _size_of(forms), np.dtype(dtype)
+        self._model = device.empty(1, dtype, near)  # keeps no array of the user alive
+        self._host = device.pinned(self._size, dtype, device.view(near)) if via_host else None
+
+    @cached_property
+    def _memory(self) -> DeviceArray:
+        memory = device.vector(device.empty(self._size, self._dtype, self._model))
+        device.synchronize(device.view(memory))  # a pool orders its reuse on this stream only
+        return memory
+
+    def joined(self, given: list[Any]) -> DeviceArray:
+        """Return the values of the first call's arrays as one vector to read."""
+        if len(given) == 1 and self._forms[0][1] == self._dtype:
+            return device.vector(given[0])
+        self._kernels.pack(given, self._memory)
+        return self._memory
 
     def pack(
         self, given: list[Any], out: list[Any] | None
@@ -53,11 +65,7 @@ class DevicePacking:
         if targets is None or not all(one.writable for one in targets):
             return None
         in_place = len(given) == 1 and self._can_work_in(targets[0], sources[0])
-        vector = (
-            device.vector(results[0])
-            if in_place
-            else device.vector(self._memory, sources[0].stream)
-        )
+        vector = device.vector(results[0] if in_place else self._memory, targets[0].stream)
         if not (in_place and sources == targets):
             self._kernels.pack(sources, vector)
         working = self._lend(vector)
@@ -87,8 +95,8 @@ class DevicePacking:
         return views if [(one.shape, one.dtype) for one in views] == self._forms else None
 
     def _can_work_in(self, target: View, source: View) -> bool:
-        is_apart = abs(target.pointer - source.pointer) >= self._memory.nbytes
-        return target.dtype == self._memory.dtype and (is_apart or target == source)
+        is_apart = abs(target.pointer - source.pointer) >= self._size * self._dtype.itemsize
+        return target.dtype == self._dtype and (is_apart or target == source)
 
     def _lend(self, vector: DeviceArray) -> Array:
         """Return the vector as an array of the kind that the exchange takes."""
@@ -96,9 +104,8 @@ class DevicePacking:
             return device.as_host(vector, self._host)
         if self.xp is np:
             return vector
-        lent = device.view(
-            working := self.xp.asarray(device.vector(vector, 0))
-        )  # CuPy would wait for a stream
+        working = self.xp.asarray(device.vector(vector, 0))  # CuPy would wait for a named stream
+        lent = device.view(working)
         device.order(lent, lent.stream, device.view(vector).stream)
         return working
 
@@ -133,8 +140,7 @@ def device_packing(
     if not stays_on_gpu(comm, near, nbytes, "the Averager"):
         return None
     via_host = compresses and on_any_rank(comm, xp is np)
-    with comm.raise_on_all_ranks():
-        return DevicePacking(near, forms, dtype, np if via_host else xp, via_host=via_host)
+    return DevicePacking(near, forms, dtype, np if via_host else xp, via_host=via_host)
 
 
 def _size_of(forms: Forms) -> int:
