@@ -104,7 +104,8 @@ class DevicePacking:
             return device.as_host(vector, self._host)
         if self.xp is np:
             return vector
-        working = self.xp.asarray(device.vector(vector, 0))  # CuPy would wait for a named stream
+        with device.on(self.gpu):  # CuPy would copy it to another GPU, and wait for a named stream
+            working = self.xp.asarray(device.vector(vector, 0))
         lent = device.view(working)
         device.order(lent, lent.stream, device.view(vector).stream)
         return working
