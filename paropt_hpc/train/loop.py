@@ -58,6 +58,7 @@ from paropt_hpc.train.samplers import Shard
 from paropt_hpc.train.step import TrainingStep, check_finite
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
 from paropt_hpc.train.strategies.gossip import Mixing
+from paropt_hpc.train.strategies.parameter_server import ParameterServerConfig
 from paropt_hpc.train.trace import Trace
 from paropt_hpc.train.trained import MODEL_FILE, save_model
 
@@ -138,6 +139,8 @@ def train(config: Config, comm: AnyCommunicator, observer: Observer | None = Non
         trainer = Trainer(config, comm, data)
     if comm.rank == 0:
         trainer.defaults.announce()
+        if isinstance(trainer.config.strategy, ParameterServerConfig):
+            logging.getLogger(__name__).info(trainer.config.strategy._describe_policy())
         steps = trainer.config.train.epochs * trainer.sampler.steps_per_epoch
         describe_compression(trainer.config, trainer.model.size, comm.size, steps, comm.shape.nodes)
     summary = trainer.run(observer)

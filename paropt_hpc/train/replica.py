@@ -3,8 +3,8 @@
 import atexit
 import sys
 import weakref
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from typing import Any
 
@@ -16,12 +16,15 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.train import _module_state
+from paropt_hpc.train._dealing import Dealer
 from paropt_hpc.train._loop_warnings import SharedState, UnchangedParameters
 from paropt_hpc.train.optimizers import NoOptimizer
 from paropt_hpc.train.strategies import Strategy
+from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
 from paropt_hpc.train.strategies.allreduce import AllReduce
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
 from paropt_hpc.train.strategies.gossip import Mixing
+from paropt_hpc.train.strategies.parameter_server import ParameterServer
 
 __all__ = ["Replica"]
 
@@ -34,6 +37,7 @@ _communicators: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
     _needs_gradients=True,
     _given=lambda old: list(old._params),
     _module=None,
+    _dealer=None,
     _unchanged=None,
     _shared=lambda old: SharedState(old.strategy),
 )
@@ -49,7 +53,8 @@ class Replica:
     strategy : Strategy
         Such as ``AllReduce(comm)``, which leaves the update to an optimizer of your own, or
         ``AllReduce(comm, SGD(0.1))``. ``Gossip(comm, None, topology)`` mixes whatever your loop has
-        written to the parameters.
+        written to the parameters. A `ParameterServer` also takes a PyTorch optimizer, and deals
+        out the `batches`.
     params : iterable of array, or torch.nn.Module
         All float32 or all float64, writable; equal in number and shape on all ranks. Update them
         in place, as by ``w -= ...``: ``w = w - ...`` makes an array that the replica does not know.
@@ -79,6 +84,8 @@ class Replica:
             self._given = params if strategy._mixes and isinstance(params, list) else list(params)
             self._params = _arrays("parameter", self._given)
             _check_one_dtype(self._params)
+            if isinstance(strategy.optimizer, TorchOptimizer):
+                strategy.optimizer.bind(self._given)
         untrained = [] if self._module is None else _module_state.untrained(self._module)
         _check_equal(comm, self._params + untrained)
         _module_state.broadcast(comm, untrained)
@@ -101,7 +108,68 @@ class Replica:
         watched = strategy._mixes and not optimizes and comm.size > 1
         self._unchanged = UnchangedParameters(comm, flat) if watched else None
         self._shared = SharedState(strategy)
+        self._dealer: Dealer | None = None
         _communicators.add(comm)
+
+    def batches(self, batches: Any) -> Iterable[Any]:
+        """Let a `ParameterServer` deal out the batches of an epoch; iterate on all ranks.
+
+        Each batch is divided into one part per worker, and a free worker gets the next part. It
+        computes the gradient of the mean loss, and calls `step` once. A server gets no parts.
+        After the loop all ranks have the same model, as after `finish`.
+
+        A part without a `step` is left out of its update. ``break`` on any worker ends the loop on
+        all ranks, once the batches that have begun are done.
+
+        Parameters
+        ----------
+        batches : torch.utils.data.DataLoader or sequence
+            The global batches, on every rank. A DataLoader needs a map-style dataset, which the
+            rank's own process reads. A sequence holds vectors of integer indices, or else arrays
+            with a row for each sample, alone or in tuples, lists and dicts. All ranks use the
+            indices of rank 0, also those of its DataLoader.
+
+        Returns
+        -------
+        iterable
+            Of this rank's parts, which have the form of the batches.
+        """
+        layers = () if self._module is None else self._module.modules()
+        normalizes = any(hasattr(layer, "track_running_stats") for layer in layers)
+        return self._dealing().batches(batches, 2 if normalizes else 1)  # BatchNorm needs two
+
+    def tasks(self, steps: int) -> Iterable[tuple[int, int]]:
+        """Let a `ParameterServer` deal out work that you load yourself; otherwise as `batches`.
+
+        Parameters
+        ----------
+        steps : int
+            The number of global batches, equal on all ranks.
+
+        Returns
+        -------
+        iterable of (int, int)
+            Pairs ``(step, shard)``, with ``shard < strategy.workers``. Compute the gradient that
+            rank ``shard`` would compute in that step of all-reduce.
+        """
+        return self._dealing().tasks(steps)
+
+    def _dealing(self) -> Dealer:
+        if not isinstance(self.strategy, ParameterServer):
+            raise ConfigError(
+                f"only a ParameterServer deals out batches, got {type(self.strategy).__name__}; "
+                "let each rank loop over its own shard"
+            )
+        self._dealer = self._dealer or Dealer(self.strategy, self._flattened, self._average_buffers)
+        return self._dealer
+
+    @contextmanager
+    def _flattened(self) -> Iterator[NDArray[Any]]:
+        """Yield the parameters as one vector, and write it back."""
+        self._follow_params()
+        self._gather(self._params, self._flat)
+        yield self._flat
+        self._scatter(self._flat, self._params)
 
     def step(
         self, gradients: Iterable[Any] | None = None, samples: tuple[int, int] | None = None
@@ -116,10 +184,10 @@ class Replica:
             In the order and the shapes of the parameters. A strategy with an optimizer only reads
             them. Without one, `AllReduce` and gradient tracking overwrite them with the gradient to
             apply, and strategies that average parameters need none. For a module, the default is
-            the ``grad`` of its parameters.
+            the ``grad`` of its parameters. With a PyTorch optimizer they may be None or sparse.
         samples : (int, int), optional
             Number of samples behind this rank's gradient, and behind those of all ranks. By
-            default all ranks have equal weights.
+            default all ranks have equal weights, and a part from `batches` counts by its size.
 
         Returns
         -------
@@ -137,6 +205,9 @@ class Replica:
         if in_step and isinstance(self.strategy, Mixing):
             self.strategy._begin_step()  # the first step waits for all ranks before it mixes
         arrays = self._agreed(gradients, in_step and (self._first or self.strategy.synchronizes))
+        if self._dealer is not None:
+            dealt = self._dealer.take_step()
+            samples = dealt if samples is None else samples
         self._first = False
         self._shared.step()
         if self._unchanged is not None:
@@ -154,6 +225,8 @@ class Replica:
 
         `gradients` and the result are as for `step`, but the values of the arrays are not used.
         """
+        if self._dealer is not None:
+            self._dealer.close()
         arrays = self._agreed(gradients, not isinstance(self.strategy, Asynchronous))
         if self._reads:
             self._gather(self._params, self._flat)
@@ -168,13 +241,16 @@ class Replica:
 
         For `AllReduce` without an optimizer this only averages a module's buffers; see `flush`.
         """
+        if self._dealer is not None:
+            self._dealer.close()
         if self._updates:
-            self._follow_params()
-            self._gather(self._params, self._flat)
-            self.strategy.finish(self._flat)
-            self._scatter(self._flat, self._params)
+            with self._flattened() as params:
+                self.strategy.finish(params)
         if self._unchanged is not None:
             self._unchanged.finish()
+        self._average_buffers()
+
+    def _average_buffers(self) -> None:
         if self._module is not None:
             comm, buffers = self.strategy.comm, list(self._module.buffers())
             _check_equal(comm, self._params + buffers)
@@ -229,13 +305,17 @@ class Replica:
         self._follow_params()
         if gradients is None and not self._needs_gradients:
             return []
-        if gradients is None and self._module is not None:
+        optimizer = self.strategy.optimizer
+        has_tensors = self._module is not None or isinstance(optimizer, TorchOptimizer)
+        if gradients is None and has_tensors:
             gradients = [one.grad for one in self._given]
         given = [] if gradients is None else list(gradients)
         if len(given) != len(self._params):
             raise ConfigError(
                 f"expected a gradient for each of {len(self._params)} parameters, got {len(given)}"
             )
+        if isinstance(optimizer, TorchOptimizer):
+            given = list(optimizer.densified(given))
         for number, (one, param) in enumerate(zip(given, self._params, strict=True)):
             if one is None and not self._needs_gradients:
                 given[number] = param

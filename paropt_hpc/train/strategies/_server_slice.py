@@ -16,6 +16,8 @@ from numpy.typing import NDArray
 from paropt_hpc.compress import Compressor
 from paropt_hpc.kernels.arrays import Scratch, add_scaled, norm
 from paropt_hpc.train.optimizers import Optimizer
+from paropt_hpc.train.strategies._server_warnings import checksum
+from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
 
 
 @dataclass
@@ -27,6 +29,7 @@ class _Group:
     gradients: int = 0
     energy: float = 0.0  # their squared norms, weighted likewise; only for clipping
     norm: float | None = None  # the `expected_norm` over all slices, if it is known
+    kinds: Any = 0  # see `TorchOptimizer`
 
     def expected_norm(self, complete: int) -> float:
         """Return the norm of the sum, less the noise that `complete` gradients would average out.
@@ -64,7 +67,13 @@ class ServerSlice:
         The open update to which `accept` adds, counted from the oldest.
     speculation : ndarray or None
         The result of the last `speculate`.
+    doubtful : bool
+        A speculation has not moved. The next update shows whether a real one would have.
+    unpredictable : bool
+        Copies of the optimizer do not work, as if it kept the vector of its first call.
     """
+
+    doubtful = unpredictable = False
 
     def __init__(
         self,
@@ -86,10 +95,12 @@ class ServerSlice:
         self._groups = [_Group(np.zeros_like(params) if self._averages else self._gradient)]
         self._spare_state: dict[str, NDArray[Any]] = {}
 
-    def accept(self, payload: NDArray[Any], samples: int) -> None:
-        """Add a gradient, dense or as a message, to the selected update."""
+    def accept(self, payload: NDArray[Any], samples: int, kinds: Any = 0) -> None:
+        """Add a gradient to the selected update: dense, as a message, or empty for none."""
         gradient = self._gradient
-        if self._compressor is None:
+        if not payload.size and not samples:
+            gradient[:] = 0
+        elif self._compressor is None:
             gradient = payload.view(gradient.dtype)
         else:
             gradient[:] = 0
@@ -103,7 +114,7 @@ class ServerSlice:
         else:
             group.sum[:] = gradient
         group.gradients += 1
-        group.norm = None
+        group.norm, group.kinds = None, np.maximum(group.kinds, kinds)
         if self._clip_norm is not None and group.gradients < self._complete:
             length = norm(gradient)
             group.energy += samples * length * length
@@ -112,7 +123,13 @@ class ServerSlice:
         """Apply the oldest open update to the final parameters."""
         group = self._groups.pop(0)
         group.gradients, group.norm = self._complete, None  # no further one will come
-        self._optimizer.update(self.params, self._mean(group))
+        if self.doubtful and not self.unpredictable:
+            moved = self._predict(before := self.params.copy(), [group])
+            self._apply(self._optimizer, self.params, group)
+            self.unpredictable |= not moved and checksum(self.params) != checksum(before)
+            self.doubtful = False
+        else:
+            self._apply(self._optimizer, self.params, group)
         if self._averages:
             group.sum[:] = 0
         self._groups.append(_Group(group.sum))
@@ -125,10 +142,26 @@ class ServerSlice:
         if self.speculation is None or not overwrite:
             self.speculation = np.empty_like(self.params)
         self.speculation[:] = self.params
-        if updates:
-            optimizer = _disposable(self._optimizer, self._spare_state)
-            for group in self._groups[:updates]:
-                optimizer.update(self.speculation, self._mean(group))
+        if updates and not self.unpredictable:
+            self.doubtful |= not self._predict(self.speculation, self._groups[:updates])
+
+    def _predict(self, vector: NDArray[Any], groups: list[_Group]) -> bool:
+        """Advance a copy of the final parameters; False if a user's optimizer does not move it."""
+        trusted = type(self._optimizer).__module__ == Optimizer.__module__
+        before = None if trusted else checksum(vector)
+        optimizer = _disposable(self._optimizer, self._spare_state)
+        for group in groups:
+            self._apply(optimizer, vector, group)
+        if trusted or checksum(vector) != before:
+            return True
+        if checksum(self.params) != before:  # the copy is bound to the final parameters
+            self.params[:], self.unpredictable = vector, True
+        return False
+
+    def _apply(self, optimizer: Optimizer, vector: NDArray[Any], group: _Group) -> None:
+        if isinstance(optimizer, TorchOptimizer):
+            optimizer.kinds[:] = group.kinds
+        optimizer.update(vector, self._mean(group))
 
     def _mean(self, group: _Group) -> NDArray[Any]:
         """Return the clipped mean of a group, in a vector that the optimizer may overwrite."""
@@ -162,6 +195,8 @@ def _disposable(optimizer: Optimizer, spare: dict[str, NDArray[Any]]) -> Optimiz
 
     The copy is deep, since a user's optimizer may keep state outside its buffers.
     """
+    if isinstance(optimizer, TorchOptimizer):
+        return optimizer.disposable()
     other = copy.copy(optimizer)
     copies: dict[int, Any] = {id(one): one for one in (optimizer._rate, optimizer._scratch)}
     copies[id(optimizer)] = other

@@ -47,6 +47,9 @@ class SpeculatingSequencer(Sequencer):
         So many first updates are computed on final parameters, as in all-reduce.
     """
 
+    #: if False, all further updates are computed on final parameters
+    predicts = True
+
     def __init__(self, workers: int, bound: int, synchronous_steps: int | None = None) -> None:
         super().__init__(workers, bound, "wait", workers)
         self.policy = SPECULATE
@@ -112,7 +115,7 @@ class SpeculatingSequencer(Sequencer):
         ahead = batch - self._oldest
         if ahead == 0:
             return True
-        if ahead > self.bound or self.version + ahead < self._synchronous:
+        if ahead > self.bound or self.version + ahead < self._synchronous or not self.predicts:
             return False
         return self._arrived[batch - 1] >= self._missing(batch - 1)
 

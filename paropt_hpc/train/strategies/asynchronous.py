@@ -32,7 +32,7 @@ class Asynchronous(Strategy):
 
     Task ``t`` is part ``t % workers`` of global batch ``t // workers``. In a loop of your own,
     workers call `step` as often as they like; at the end all ranks call `finish` or
-    `end_epoch`.
+    `end_epoch`. With a parameter server, prefer `Replica.batches`, which runs a phase.
 
     Attributes
     ----------

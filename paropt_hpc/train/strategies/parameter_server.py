@@ -21,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.core._tags import Tag
@@ -41,16 +42,19 @@ from paropt_hpc.kernels.arrays import (
 )
 from paropt_hpc.runs.checkpoint import flatten, unflatten
 from paropt_hpc.settings import Positive
+from paropt_hpc.train._objects import broadcast_object
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts, StrategyConfig, combine
 from paropt_hpc.train.strategies._server_slice import ServerSlice
+from paropt_hpc.train.strategies._server_warnings import Finding, LoopWatch
 from paropt_hpc.train.strategies._speculation import (
     DEFAULT_BOUND,
     SPECULATE,
     SpeculatingSequencer,
     check_group,
 )
+from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer, server_optimizer
 from paropt_hpc.train.strategies.asynchronous import Asynchronous, Outcome
 from paropt_hpc.train.strategies.sequencer import Action, Kind, Sequencer
 
@@ -60,6 +64,10 @@ _ARRIVAL, _GRADIENT, _LOG = Tag.SERVER_ARRIVAL, Tag.SERVER_GRADIENT, Tag.SERVER_
 _REPLY, _PARAMETERS, _NORM = Tag.SERVER_REPLY, Tag.SERVER_PARAMETERS, Tag.SERVER_NORM
 _GRACE = 2.0  # seconds beyond the timeout, in which the leader names the worker that all wait for
 _MAX_SLEEP = 2e-4  # seconds; the leader's sleep adds to every step of every worker
+_HEARTBEAT = -1  # the kind of a reply that only says that other workers advance
+# A worker's header: version, samples, flags, loss and signal, and then `TorchOptimizer.kinds`. The
+# lowest flag says whether it may push again, and the others are its findings.
+_HEADER = 5
 
 
 def count_workers(size: int, servers: int) -> int:
@@ -108,6 +116,13 @@ def _sequencer(
     return Sequencer(workers, bound, policy, group)
 
 
+@added_attributes(
+    _torch=None,
+    _watch=lambda old: LoopWatch(old.optimizer, old.comm.size == 1),
+    _in_user_loop=True,
+    _dealt=False,
+    _waiting=False,
+)
 class ParameterServer(Asynchronous):
     """Asynchronous SGD with bounded staleness [1]_, [2]_, [3]_.
 
@@ -120,13 +135,16 @@ class ParameterServer(Asynchronous):
     advanced through the incomplete updates before its own by the gradients that they have so far.
     It waits until the previous update has half of its gradients, and at the bound.
 
+    In a loop of your own, let the server deal out the work, by `Replica.batches`.
+
     Parameters
     ----------
     comm : Communicator
         Workers first, servers last. A single rank is both: plain SGD.
-    optimizer : Optimizer
+    optimizer : Optimizer or torch.optim.Optimizer
         Applied by each server to its slice. With several servers it must be elementwise, as
-        SGD, Adam and AdamW are.
+        SGD, Adam and AdamW are. PyTorch's needs one server and a `Replica`. Predictions use a copy
+        of it, without its hooks. All ranks get its state at the end of a phase.
     bound : int
         The largest staleness at which a gradient is applied, at least 1. Its staleness is the
         number of updates since its worker received the parameters.
@@ -146,11 +164,15 @@ class ParameterServer(Asynchronous):
     look_ahead : bool
         Answer a pull with the parameters that momentum predicts for the moment when the gradient
         is applied [4]_: ``ceil((workers - 1) / group)`` updates ahead, as for equally fast
-        workers. At the end of a phase all get the actual parameters. "speculate" does not use it.
+        workers. At the end of a phase all get the actual parameters. Neither "speculate" nor a
+        PyTorch optimizer uses it.
     clip_norm : float, optional
         Largest Euclidean norm of the mean gradient of an update, over the slices of all servers.
     synchronous_steps : int, optional
         With "speculate", so many first updates wait for all gradients; by default 100.
+    scheduler : torch.optim.lr_scheduler.LRScheduler, optional
+        The server steps it after each update. Leave out one that counts epochs, and step it
+        between them on all ranks.
 
     Attributes
     ----------
@@ -175,8 +197,8 @@ class ParameterServer(Asynchronous):
     def __init__(
         self,
         comm: AnyCommunicator,
-        optimizer: Optimizer,
-        bound: int,
+        optimizer: Optimizer | Any,
+        bound: int = DEFAULT_BOUND,
         compressor: Compressor | None = None,
         *,
         servers: int = 1,
@@ -185,9 +207,11 @@ class ParameterServer(Asynchronous):
         look_ahead: bool = True,
         clip_norm: float | None = None,
         synchronous_steps: int | None = None,
+        scheduler: Any = None,
     ) -> None:
         comm = as_communicator(comm)
-        super().__init__(comm, optimizer)
+        super().__init__(comm, server_optimizer(optimizer, scheduler, servers))
+        self._torch = self.optimizer if isinstance(self.optimizer, TorchOptimizer) else None
         self.workers = count_workers(comm.size, servers)
         self.servers = range(self.workers, comm.size) if comm.size > 1 else range(1)
         self.sequencer = _sequencer(self.workers, bound, policy, group, synchronous_steps)
@@ -201,9 +225,16 @@ class ParameterServer(Asynchronous):
         self._reply = np.zeros(4, np.int64)  # kind, task, version, whether it was dropped
         self._losses = np.zeros(self.workers)
         self._dropped: set[int] = set()
+        self._watch = LoopWatch(self.optimizer, comm.size == 1)
+        self._waiting = False  # for an answer; it stays so if that has failed
 
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
+        if self._torch is not None and not self._torch.tensors:
+            raise ConfigError(
+                "a PyTorch optimizer needs the tensors of the model, got a flat vector; use "
+                "Replica(strategy, model) instead of start"
+            )
         super().start(params)
         ends = [params.size * i // len(self.servers) for i in range(len(self.servers) + 1)]
         self._slices = [slice(*pair) for pair in itertools.pairwise(ends)]
@@ -232,6 +263,8 @@ class ParameterServer(Asynchronous):
     def _open(self) -> None:
         self._total = np.zeros(2)  # sum of losses and number of samples of a phase
         self._signal, self._faulty = 0, -1
+        self._in_user_loop, self._dealt = True, False
+        self._watch.end_phase()
 
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Push a gradient and pull the newest parameters into `params`; on workers only.
@@ -261,23 +294,62 @@ class ParameterServer(Asynchronous):
 
     def phase(self, params: Array, tasks: range, last: bool) -> Iterator[int]:
         """Yield the tasks that the leader assigns to this worker; a server yields none."""
+        self._in_user_loop = False
+        self._begin_phase(params, tasks, last)
+        while (task := self._task) is not None:
+            yield task
+        self._end_phase(params)
+
+    def _begin_phase(self, params: Array, tasks: range, last: bool) -> None:
+        """Wait for the first task; a server returns when all are done."""
+        self._dealt = True
         if not self.works:
             self._serve(params, tasks, flush=last)
         else:
             if self._mail is None:
                 self.sequencer.open(tasks, flush=last)
             self._arrive(params)
-            while self._reply[0] != Kind.END:
-                yield int(self._reply[1])
+
+    @property
+    def _task(self) -> int | None:
+        """The task of this rank's next step, or None if the phase is over."""
+        return int(self._reply[1]) if self.works and self._reply[0] != Kind.END else None
+
+    def _skip(self, params: Array) -> None:
+        """Complete a task without a gradient."""
+        if self._torch is not None:
+            self._torch.kinds[:] = 0
+        self._arrive(params, params[:0], 0)
+
+    def _end_phase(self, params: Array) -> None:
+        """Close a phase with tasks; a worker that still has one ends it early for all."""
+        if self._task is not None:
+            self._arrive(params, more=False)
         self._close(params)
 
     def _arrive(
         self, params: Array, gradient: Array | None = None, samples: int = -1, more: bool = True
     ) -> None:
         """Push, if there is a gradient, and wait for the answer with the parameters."""
+        if self._in_user_loop:
+            self._watch.compare(params)
         version = int(self._reply[2]) if gradient is not None else -1
-        header = np.array([version, samples, more, self._loss, self.signal()], np.float64)
+        header = self._header(version, samples, more, self.signal())
         parts = self._payload(gradient) if gradient is not None else []
+        self._waiting = True
+        self._push_and_pull(params, header, parts)
+        self._waiting = False
+        if self._in_user_loop:
+            self._watch.remember(params)
+
+    def _header(
+        self, version: int = -1, samples: int = -1, more: bool = False, signal: int = 0
+    ) -> NDArray[np.float64]:
+        flags = more | int(self._watch.found) << 1
+        kinds = () if self._torch is None else self._torch.kinds
+        return np.array([version, samples, flags, self._loss, signal, *kinds], np.float64)
+
+    def _push_and_pull(self, params: Array, header: NDArray[Any], parts: list[Array]) -> None:
         begun = time.perf_counter()
         payload = [to_host(data, out) for data, out in zip(parts, self._pushed, strict=False)]
         if self._mail is None:
@@ -293,8 +365,10 @@ class ParameterServer(Asynchronous):
         for server, data in zip(self.servers, payload, strict=False):
             self._mail.send(server, _GRADIENT, data)
         sent = time.perf_counter()
-        self._mail.wait(awaited[:2], f"rank {lead} (server) did not answer")
-        for server, request in enumerate(awaited[2:], lead + 1):
+        self._mail.wait(awaited[:1], silent := f"rank {lead} (server) did not answer")
+        while self._reply[0] == _HEARTBEAT:
+            self._mail.wait([self._mail.expect(lead, _REPLY, self._reply)], silent)
+        for server, request in enumerate(awaited[1:], lead):
             self._mail.wait([request], f"rank {server} (server) did not answer")
         self._mail.flush()
         copy_to_device(values, params)
@@ -307,7 +381,7 @@ class ParameterServer(Asynchronous):
     def _payload(self, gradient: Array) -> list[Array]:
         """Return each server's part of a gradient, compressed if there is a compressor."""
         parts = [gradient[part] for part in self._slices]
-        if not self.compressors:
+        if not self.compressors or not gradient.size:
             return parts
         messages = []
         for compressor, part in zip(self.compressors, parts, strict=True):
@@ -319,7 +393,7 @@ class ParameterServer(Asynchronous):
         """Do the work of the server on a single rank."""
         for kind, _, number in self._sequence(0, header):
             if kind == Kind.ACCEPT:
-                self._slice.accept(payload[0], number)
+                self._slice.accept(payload[0], number, header[_HEADER:])
             elif kind == Kind.UPDATE:
                 with self.span("update"):
                     self._slice.update()
@@ -328,8 +402,8 @@ class ParameterServer(Asynchronous):
 
     def _sequence(self, worker: int, header: NDArray[Any]) -> list[Action]:
         """Process the header of a worker, and return the actions of all servers."""
-        version, samples, more = header[:3].astype(int).tolist()
-        loss = float(header[3])
+        version, samples, flags = header[:3].astype(int).tolist()
+        loss, more = float(header[3]), bool(flags & 1)
         self._signal = max(self._signal, int(header[4]), self.signal())
         if self._signal:
             self.sequencer.stop(self.workers)
@@ -339,16 +413,33 @@ class ParameterServer(Asynchronous):
             self._faulty = worker
             self.sequencer.abandon()
         self._losses[worker] = loss
-        actions = self.sequencer.arrive(worker, version, samples, more=bool(more))
+        self._review(more, flags >> 1)
+        actions = self.sequencer.arrive(worker, version, samples, more=more)
         for kind, other, number in actions:
             if kind == Kind.ACCEPT:
                 self._total += number * self._losses[other], number
         return actions
 
+    def _review(self, more: bool, findings: int) -> None:
+        """React to what the user's loop and optimizer do, when a worker arrives."""
+        if not self._dealt:
+            self._watch.count_arrival(not more, self.workers)
+        elif not more and self._in_user_loop and self.workers > 1:
+            self.sequencer.stop(self.workers)
+            self._watch.found |= Finding.LEFT
+        if isinstance(self.sequencer, SpeculatingSequencer):
+            self.sequencer.predicts = not (self._slice.doubtful or self._slice.unpredictable)
+        if self._slice.unpredictable:
+            self._watch.found |= Finding.NO_PREDICTION
+        self._watch.warn(findings)
+
     def _serve(self, params: Array, tasks: range | None, flush: bool) -> None:
         """Answer workers until the phase is over."""
         assert self._mail is not None
         to_host(params, self._pulled)  # from a GPU, to the buffer that has the slice
+        if self._in_user_loop:
+            self._watch.compare(params)
+        self._kinds: dict[int, NDArray[Any]] = {}  # of each worker's last gradient
         begun = time.perf_counter()
         self._sent = self._received = 0
         self._waited = 0.0
@@ -364,13 +455,17 @@ class ParameterServer(Asynchronous):
         )
 
     def _lead(self, mail: Mailbox) -> None:
-        header = np.zeros(5)
-        self._stopwatch = Stopwatch()
+        header = self._header()
+        self._stopwatch, self._last_heartbeat = Stopwatch(), 0.0
         self._since = dict.fromkeys(range(self.workers), 0.0)
+        # Scripts print the last loss of rank 0, so the first tasks go in the order of the ranks.
+        first = list(reversed(self._since)) if self._dealt and self._in_user_loop else []
         while not self.sequencer.closed:
-            worker = self._next_arrival(mail)
+            worker = first.pop() if first else self._next_arrival(mail)
             mail.receive(worker, _ARRIVAL, header)
+            self._send_heartbeats(mail)
             self._since.pop(worker, None)
+            self._kinds[worker] = header[_HEADER:].copy()
             actions = self._sequence(worker, header)
             if not actions:
                 continue
@@ -378,6 +473,15 @@ class ParameterServer(Asynchronous):
             for server in self.servers[1:]:
                 mail.send(server, _LOG, log)
             self._carry_out(mail, log)
+
+    def _send_heartbeats(self, mail: Mailbox) -> None:
+        """Renew the deadlines of the workers that wait, since another one has arrived."""
+        now = self._stopwatch.read()
+        if mail.timeout and now - self._last_heartbeat > min(_GRACE, mail.timeout) / 4:
+            self._last_heartbeat = now
+            for worker in range(self.workers):
+                if worker not in self._since:
+                    mail.send(worker, _REPLY, np.full_like(self._reply, _HEARTBEAT))
 
     def _next_arrival(self, mail: Mailbox) -> int:
         """Return the next worker that arrives, with a deadline for each one that is computing."""
@@ -414,8 +518,7 @@ class ParameterServer(Asynchronous):
             ended = bool((actions[:, 0] == Kind.END).any())
             if self.signal() > self._signal and not ended:
                 self._signal = self.signal()
-                note = np.array([-1, -1, 0, 0, self._signal], np.float64)
-                mail.send(self.servers.start, _ARRIVAL, note)
+                mail.send(self.servers.start, _ARRIVAL, self._header(signal=self._signal))
 
     def _carry_out(self, mail: Mailbox, actions: NDArray[np.int64]) -> None:
         for kind, worker, number in actions.tolist():
@@ -423,7 +526,7 @@ class ParameterServer(Asynchronous):
                 payload = mail.receive_bytes(worker, _GRADIENT)
                 self._received += payload.nbytes
                 if kind == Kind.ACCEPT:
-                    self._slice.accept(payload, number)
+                    self._slice.accept(payload, number, self._kinds.get(worker, 0))
                 else:
                     self._dropped.add(worker)
             elif kind == Kind.SELECT:
@@ -484,9 +587,19 @@ class ParameterServer(Asynchronous):
         self._reply[2] = self.optimizer.steps = sequencer.version
         mean = loss / samples if samples else math.nan
         self.outcome = Outcome(int(reached), mean, int(signal), int(faulty))
+        if self._mail is not None:
+            self._watch.compare_ranks(self.comm, self.servers.start)
+            self._share_optimizer()
         self._open()
         if self._mail is None:
             sequencer.open(None)
+
+    def _share_optimizer(self) -> None:
+        """Give all ranks the state of PyTorch's optimizer, which scripts save on rank 0."""
+        if self._torch is not None:
+            state = broadcast_object(self.comm, self._torch.state_dict(), self.servers.start)
+            if self.works:
+                self._torch.load_state_dict(state)
 
     def metrics(self, params: Array) -> dict[str, Any]:
         """Return version, counters, and how many gradients were applied at each staleness."""
@@ -507,6 +620,10 @@ class ParameterServer(Asynchronous):
         state: dict[str, Any] = {"sequencer": self.sequencer.state_dict()}
         if self.comm.rank in self.servers:
             state |= self._slice.state_dict(with_group=not self._speculates)
+        elif self._torch is not None:
+            state["optimizer"] = self._torch.state_dict()
+            if self._watch.fingerprint is not None:
+                self._watch.found |= Finding.CHECKPOINT
         if self.compressors:
             states = [placed(compressor.state_dict(), to_host) for compressor in self.compressors]
             state["compressor"] = _joined(states)
@@ -520,6 +637,9 @@ class ParameterServer(Asynchronous):
         self._reply[2] = self.optimizer.steps = self.sequencer.version
         if self.comm.rank in self.servers:
             self._slice.load_state_dict(state)
+        elif self._torch is not None:
+            self._torch.load_state_dict(state["optimizer"])
+        self._watch.end_phase()
         for part, compressor in zip(self._slices, self.compressors, strict=False):
             near = partial(like, array=compressor.residual)
             compressor.load_state_dict(placed(_cut(state["compressor"], part), near))
@@ -582,6 +702,16 @@ class ParameterServerConfig(StrategyConfig):
                 f"train.optimizer = {train.optimizer!r} needs whole layers, and "
                 f"{self.servers} servers cut them; set strategy.servers = 1"
             )
+
+    def _describe_policy(self) -> str:
+        """Return the policy of a run, with advice if the user has not chosen it."""
+        text = f'parameter server: strategy.staleness_policy = "{self.staleness_policy}"'
+        if self.staleness_policy == "drop" and "staleness_policy" not in self.model_fields_set:
+            text += (
+                f'; "{SPECULATE}" usually learns better, so set that for a new run, with the '
+                "learning rate of all-reduce and without strategy.group"
+            )
+        return text
 
     def build(self, parts: Parts) -> ParameterServer:
         """Return the strategy."""
