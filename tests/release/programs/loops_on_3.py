@@ -75,7 +75,7 @@ def error_of_quantized_gossip_with_overlap(seed):
 
 
 def error_of_a_server_with_unequal_shards(seed):
-    strategy = ParameterServer(WORLD, SGD(0.1))
+    strategy = ParameterServer(WORLD, SGD(0.1), 4)
     replica = Replica(strategy, [w := np.zeros(N, "f4")])
     for _ in range(40 * WORLD.rank + 20 if strategy.works else 0):
         replica.step([w - goal(seed)])
