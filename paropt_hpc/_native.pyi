@@ -126,6 +126,14 @@ _Operator = tuple[int, float, float]
 
 def generation_key(key: int, generation: int) -> int: ...
 def evaluate(objective: int, x: _Doubles, f: _Doubles) -> bool: ...
+def propose_moves(
+    x: _Indices,
+    menu: _Indices,
+    key: int,
+    tags: _Indices,
+    trials: _Indices,
+    moves: _Indices,
+) -> None: ...
 def normals(key: int, out: _Doubles) -> None: ...
 def take_better(
     x: _Doubles, f: _Doubles, other: _Doubles, other_f: _Doubles, strict: bool

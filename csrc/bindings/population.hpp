@@ -1,4 +1,4 @@
-// The bindings of search/population.hpp and search/tour.hpp, a part of native.cpp.
+// The bindings of search/, a part of native.cpp.
 #pragma once
 
 #include <pybind11/numpy.h>
@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "arrays.hpp"
+#include "search/moves.hpp"
 #include "search/population.hpp"
 #include "search/tour.hpp"
 
@@ -300,6 +301,21 @@ std::size_t ga_run(const Doubles& lower, const Doubles& upper, std::size_t elite
   });
 }
 
+void propose_moves(const Indices& x, const Indices& menu, std::uint64_t key, Indices& tags,
+                   Indices& trials, Indices& moves) {
+  const std::size_t n = rows(x), k = rows(menu), m = rows(trials);
+  require_sizes(k, n, 1);
+  require_sizes(rows(tags), n, 1);
+  require_below(menu, paropt::kMoves);
+  const std::uint32_t *from = input(x, n, 0), *offered = input(menu, k, 0);
+  for (std::size_t i = 0; n == 1 && i < k; ++i) {
+    require(paropt::Move{offered[i]} >= paropt::Move::flip, "a permutation needs two places");
+  }
+  const paropt::Proposed proposed{output(tags, rows(tags), 0), rows(tags)};
+  std::uint32_t *to = output(trials, m, n), *made = output(moves, m, 0);
+  unlocked([=] { paropt::propose_moves(from, n, offered, k, key, proposed, m, to, made); });
+}
+
 void require_tours(const Indices& tours, std::size_t n) {
   require(n >= 1 && columns(tours) == n, "tours must have as many columns as there are cities");
   require_below(tours, n);
@@ -342,6 +358,9 @@ void define_population(py::module_& m) {
   m.def("generation_key", &paropt::generation_key);
   m.def("evaluate", &evaluate, py::arg("objective"), py::arg("x").noconvert(),
         py::arg("f").noconvert());
+  m.def("propose_moves", &propose_moves, py::arg("x").noconvert(), py::arg("menu").noconvert(),
+        py::arg("key"), py::arg("tags").noconvert(), py::arg("trials").noconvert(),
+        py::arg("moves").noconvert());
   m.def("normals", &normals, py::arg("key"), py::arg("out").noconvert());
   m.def("take_better", &take_better, py::arg("x").noconvert(), py::arg("f").noconvert(),
         py::arg("other").noconvert(), py::arg("other_f").noconvert(), py::arg("strict"));

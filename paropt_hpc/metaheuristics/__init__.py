@@ -69,6 +69,7 @@ from paropt_hpc.metaheuristics.algorithms.permutations import (
     partially_mapped_crossover,
     swap,
 )
+from paropt_hpc.metaheuristics.algorithms.shared_annealing import SharedAnnealing
 from paropt_hpc.metaheuristics.algorithms.success_history import (
     LSHADE,
 )
@@ -251,6 +252,7 @@ __all__ = [
     "SelfAdaptiveDE",
     "SeparableCMAES",
     "Serial",
+    "SharedAnnealing",
     "SimulatedAnnealing",
     "Sobol",
     "Space",

@@ -7,12 +7,13 @@ They never depend on the number of ranks, or the result would too.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paropt_hpc.metaheuristics.algorithms.shared_annealing import fitted_cycle
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import exploration
 from paropt_hpc.metaheuristics.space import Space
 
 #: the option of each algorithm that sets the length of its schedule
-LENGTHS = {"sa": "steps", "lshade": "budget", "tpe-cmaes": "explore"}
+LENGTHS = {"sa": "steps", "lshade": "budget", "tpe-cmaes": "explore", "shared-sa": "cycle"}
 _CHAINS, _STEPS = 20, 2000  # of annealing without a budget
 _MOVES_PER_NUMBER = 100
 _MOVES_PER_PAIR = 3  # of places in a permutation
@@ -48,6 +49,7 @@ def fitted_options(
         # Within a number of generations, fewer members would only mean fewer evaluations.
         if (budget.generations or evaluations) * _LAST_MEMBERS >= evaluations:
             values["budget"] = evaluations
+    values["cycle"] = fitted_cycle(given, budget, islands)
     return {key: value for key, value in values.items() if key in unset}
 
 

@@ -15,7 +15,7 @@ from paropt_hpc._deprecation import old_members
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
+from paropt_hpc.metaheuristics.default_algorithm import default_algorithm, for_own_operators
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
 from paropt_hpc.metaheuristics.objectives.build import build_objective
 from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig
@@ -234,21 +234,23 @@ class SearchConfig(Section):
     def _is_built_in(self) -> bool:
         return self.objective.benchmark is not None or self.objective.tsplib is not None
 
-    def resolved(self, folder: Path | None = None, *, samplers: bool = True) -> "SearchConfig":
+    def resolved(
+        self, folder: Path | None = None, *, samplers: bool = True, chain: bool = True
+    ) -> "SearchConfig":
         """Return `with_algorithm` of the run that is resumed, in ``run.dir`` or else `folder`."""
         folder, saved = self.folder or folder, None
         resumes = self.run.resume and self.algorithm.name == "auto"
         if resumes and folder is not None and (folder / "config.toml").exists():
             saved = load_saved(folder).algorithm
-        return self.with_algorithm(saved, samplers=samplers)
+        return self.with_algorithm(saved, samplers=samplers, chain=chain)
 
     def with_algorithm(
-        self, saved: AlgorithmConfig | None = None, *, samplers: bool = True
+        self, saved: AlgorithmConfig | None = None, *, samplers: bool = True, chain: bool = True
     ) -> "SearchConfig":
         """Return these settings with a named algorithm if theirs is ``auto``; local.
 
         It follows from space and budget, or is that of a `saved` run that is resumed. Without
-        `samplers` it is a population algorithm.
+        `samplers` it is a population algorithm, and without `chain` it has independent members.
         """
         about = self.objective
         if self.algorithm.name != "auto" or not (self.space or self._is_built_in):
@@ -266,18 +268,23 @@ class SearchConfig(Section):
             or options
             or self.algorithm.constraints != "rules"
         )
+        # A chain would cling to a lucky value of a noisy objective.
+        chain &= len(space.variables) == 1 and not (about.noisy or options - {"start", "cycle"})
+        chain &= self.islands == IslandsConfig() and not self.budget.generations
         settings, reason = default_algorithm(
             {*space.kinds},
             space.dimension,
             evaluations=self.budget.evaluations and self.budget.evaluations - self.refinements,
             outputs=about.outputs,
             samplers=samplers and not (cheap or generations),
+            chain=chain,
         )
         options.discard("start")
         if about.tsplib is not None and options <= options_of("mmas"):
             settings, reason = {"name": "mmas"}, "the objective is a tour"
         if options - options_of(settings["name"]) and options <= options_of("de"):
             settings, reason = {"name": "de"}, f"it has the options {', '.join(sorted(options))}"
+        settings, reason = for_own_operators(own, about.outputs) or (settings, reason)
         if self.refines and not generations and np.isinf(space.levels).all():
             settings, reason = {"name": LEAST_SQUARES}, "there are measurements, and real variables"
         if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":

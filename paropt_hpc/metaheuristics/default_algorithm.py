@@ -1,13 +1,15 @@
 """The default algorithm of a search, which follows from its variables and its budget.
 
-``bench_few_evaluations.py`` and ``bench_bbob.py`` in ``benchmarks/search`` compare the candidates.
+``bench_few_evaluations.py``, ``bench_bbob.py`` and ``bench_annealing.py`` in ``benchmarks/search``
+compare the candidates.
 """
 
-from collections.abc import Set
+from collections.abc import Mapping, Set
 from importlib.util import find_spec
 from typing import Any
 
 from paropt_hpc.errors import install_hint
+from paropt_hpc.metaheuristics.algorithms._own_operators import is_own
 
 __all__ = ["default_algorithm"]
 
@@ -21,8 +23,25 @@ def exploration(evaluations: int) -> int:
     return max(10, round(_EXPLORE * min(evaluations, _FEW)))
 
 
+def for_own_operators(
+    options: Mapping[str, Any], outputs: int
+) -> tuple[dict[str, Any], str] | None:
+    """Return the algorithm that takes a user's operators, and the reason; None without any."""
+    if "move" in options:
+        return {"name": "shared-sa"}, "there is a move"
+    if outputs == 1 and any(is_own(options.get(name)) for name in ("crossover", "mutation")):
+        return {"name": "ga"}, "there is a crossover or a mutation"
+    return None
+
+
 def default_algorithm(
-    kinds: Set[str], dimension: int, *, evaluations: int | None, outputs: int, samplers: bool
+    kinds: Set[str],
+    dimension: int,
+    *,
+    evaluations: int | None,
+    outputs: int,
+    samplers: bool,
+    chain: bool = False,
 ) -> tuple[dict[str, Any], str]:
     """Return the settings of the algorithm, and the reason in a few words.
 
@@ -38,11 +57,13 @@ def default_algorithm(
         Number of objectives.
     samplers : bool
         Whether an algorithm without generations may be chosen.
+    chain : bool
+        Whether one chain of annealing may take the place of ``ga`` for a permutation.
     """
     real = kinds <= {"real", "integer"}
     few, missing = f"there are only {evaluations} evaluations", ""
     budget = evaluations if samplers and evaluations and evaluations <= _FEW else 0
-    # By default `ga` and `nsga2` have 100 members.
+    # By default `ga`, `shared-sa` and `nsga2` have 100 members.
     size = {"population": max(4, evaluations // 4)} if evaluations and evaluations < 400 else {}
     if outputs > 1 or "permutation" in kinds:
         if budget:
@@ -51,7 +72,7 @@ def default_algorithm(
             return {"name": "steady-ga", "population": members}, f"{few}, and {what}"
         if outputs > 1:
             return {"name": "nsga2", **size}, f"there are {outputs} objectives"
-        return {"name": "ga", **size}, "there is a permutation"
+        return {"name": "shared-sa" if chain else "ga", **size}, "there is a permutation"
     if budget:
         if find_spec("optuna") and find_spec("cmaes"):
             if not real:

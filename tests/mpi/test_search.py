@@ -352,7 +352,7 @@ def problem_of(name):
     if name == "nsga2":
         both = Scalar(lambda row: [row[0] ** 2, (row[0] - 1) ** 2 + row[1] ** 2], outputs=2)
         return SPACE, both, options
-    if name == "binary-pso":
+    if name in ("binary-pso", "shared-sa"):
         return Space(Binary(6)), Scalar(np.sum), options
     if name == "mmas":
         distances = np.abs(np.subtract.outer(np.arange(6.0), np.arange(6.0)))

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.reference import packed_codec as reference_packed_codec
 from paropt_hpc.kernels.reference.gossip import gossip_extrapolate, gossip_publish, gossip_pull
+from paropt_hpc.kernels.reference.moves import propose_moves
 from paropt_hpc.kernels.reference.population import (
     de_control,
     de_run,
@@ -67,6 +68,7 @@ __all__ = [
     "max_encoded_bytes",
     "normals",
     "pack",
+    "propose_moves",
     "quantize",
     "reach",
     "read_header",

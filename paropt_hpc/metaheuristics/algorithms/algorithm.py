@@ -79,6 +79,7 @@ class Algorithm(ABC):
 
     name: ClassVar[str] = ""
     objectives: ClassVar[int | None] = 1  # None: more than one
+    _sign = 1.0  # -1 if a search negates the values of its objective, to maximize them
     # Names in `state_dict`, with the attributes that they stand for: arrays and plain values.
     _state: ClassVar[dict[str, str]] = {}
     # Names that the states of earlier releases lack, with the values that they had then.
@@ -388,6 +389,8 @@ class Algorithm(ABC):
           generation, ``recent`` values, ``immigrants``. For restarts ``run``, ``age`` in
           generations, ``first_sigma``, ``stopped``, ``relative_tolerance``; for BIPOP
           ``large_samples``, ``spent``, ``small_run``, ``run_budget``.
+        - shared-sa: the chain's ``point`` and ``temperature``, recent ``rises``, the ``gains`` and
+          ``tries`` of each kind of move, and more; ``population`` is the last generation.
         - mmas: ``pheromones``.
 
         Parameters

@@ -6,6 +6,8 @@ crossover and mutate to random values. Permutations use the operators of
 `paropt_hpc.metaheuristics.algorithms.permutations`.
 """
 
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ClassVar
 
 import numpy as np
@@ -13,6 +15,7 @@ import numpy as np
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, OwnOperator, is_own
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
@@ -38,6 +41,12 @@ class Genetic(PopulationAlgorithm):
 
     For tours, use the operators ``edge`` and ``inversion``; for assignments, ``pmx`` and ``swap``.
 
+    An operator may also be your own function, or its name as ``module:function``:
+    ``crossover(first, second, rng)`` returns one child, and ``mutation(x, rng)`` changes `x` in
+    place or returns a new vector. `crossover` and `mutation` get all variables as one vector, like
+    the `move` of :class:`.SharedAnnealing`; the ``order_`` operators get one permutation. All
+    random numbers must come from the generator `rng`.
+
     Parameters
     ----------
     space, seed, population, constraints
@@ -52,25 +61,29 @@ class Genetic(PopulationAlgorithm):
         the `elite`.
     elite : int
         Number of best members that always survive.
-    crossover : str
+    crossover : str or callable
         ``sbx``, simulated binary crossover (K. Deb and R. B. Agrawal 1995), or
         ``blend`` (L. J. Eshelman and J. D. Schaffer 1993: BLX-alpha).
     crossover_rate : float
         Probability that a pair of parents is crossed.
     crossover_index : float, optional
         eta of ``sbx``, 15 by default; alpha of ``blend``, 0.5 by default.
-    mutation : str
+    mutation : str or callable
         ``polynomial`` (K. Deb and M. Goyal 1996) or ``gaussian``.
     mutation_rate : float, optional
-        Probability that a column mutates; default: 1 / dimension.
+        Probability that a column mutates; default: 1 / dimension. With your own `mutation`, that a
+        child does; default: 1.
     mutation_index : float, optional
         eta of ``polynomial``, 20 by default; standard deviation of ``gaussian`` relative to the
         range, 0.1 by default.
-    order_crossover, order_mutation : str
+    order_crossover, order_mutation : str or callable
         For permutations: ``ox``, ``pmx`` or ``edge``; ``swap``, ``inversion`` or ``insertion``.
     """
 
     _state: ClassVar[dict[str, str]] = PopulationAlgorithm._state
+    # A user's operators of whole points, each with its rate.
+    _own_crossover: tuple[OwnOperator, float] | None = None
+    _own_mutation: tuple[OwnOperator, float] | None = None
 
     def __init__(
         self,
@@ -82,19 +95,27 @@ class Genetic(PopulationAlgorithm):
         tournament: int = 2,
         survival: str = "truncation",
         elite: int = 1,
-        crossover: str = "sbx",
+        crossover: str | Callable[..., Any] = "sbx",
         crossover_rate: float = 0.9,
         crossover_index: float | None = None,
-        mutation: str = "polynomial",
+        mutation: str | Callable[..., Any] = "polynomial",
         mutation_rate: float | None = None,
         mutation_index: float | None = None,
-        order_crossover: str = "ox",
-        order_mutation: str = "inversion",
+        order_crossover: str | Callable[..., Any] = "ox",
+        order_mutation: str | Callable[..., Any] = "inversion",
         constraints: Constraints | None = None,
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
         self._selection = _choice("selection", selection, SELECTIONS)
         self._truncation = _choice("survival", survival, SURVIVALS) == "truncation"
+        if is_own(crossover):
+            rate = _rate("crossover_rate", crossover_rate)
+            self._own_crossover = OwnOperator("crossover", crossover, space, 2), rate
+            crossover, crossover_rate = CROSSOVERS[0], 0.0
+        if is_own(mutation):
+            rate = _rate("mutation_rate", 1.0 if mutation_rate is None else mutation_rate)
+            self._own_mutation = OwnOperator("mutation", mutation, space), rate
+            mutation, mutation_rate = MUTATION_STEPS[0], 0.0
         kind = CROSSOVERS.index(_choice("crossover", crossover, CROSSOVERS))
         step = MUTATION_STEPS.index(_choice("mutation", mutation, MUTATION_STEPS))
         if not 0 <= elite < population:
@@ -107,18 +128,28 @@ class Genetic(PopulationAlgorithm):
         self._crossover = kind, _rate("crossover_rate", crossover_rate), index
         index = _index(mutation_index, (20.0, 0.1)[step])
         self._mutation = step, _rate("mutation_rate", rate), index
-        self._order_crossover = ORDER_CROSSOVERS[
-            _choice("order_crossover", order_crossover, tuple(ORDER_CROSSOVERS))
-        ]
-        self._order_mutation = ORDER_MUTATIONS[
-            _choice("order_mutation", order_mutation, tuple(ORDER_MUTATIONS))
-        ]
+        self._order_crossover = self._of_orders("crossover", order_crossover, ORDER_CROSSOVERS, 2)
+        self._order_mutation = self._of_orders("mutation", order_mutation, ORDER_MUTATIONS, 1)
         children = population if self._truncation else population - elite
         self._child = np.empty((children, space.dimension))
         self._parents = np.empty(children, np.uint32)
         rivals = population + children
         self._scratch = np.empty(rivals, np.uint32), np.empty(rivals)
         self._streams = self._key()
+
+    def _of_orders(
+        self, kind: str, value: str | Operator, known: Mapping[str, Operator], parents: int
+    ) -> Operator:
+        """Return the crossover or the mutation of permutations."""
+        option = f"order_{kind}"
+        if not is_own(value):
+            return known[_choice(option, value, tuple(known))]
+        orders = [one for one in self.space.variables.values() if isinstance(one, Permutation)]
+        if not orders or getattr(self, f"_own_{kind}"):
+            reason = f"{kind} is a function too" if orders else "there is no permutation"
+            raise ConfigError(f"{option} would never be called, since {reason}; set only {kind}")
+        by_size = {one.size: OwnOperator(option, value, Space(one), parents) for one in orders}
+        return partial(_call_by_size, by_size)
 
     def _ask(self) -> Rows:
         if self.generation == 0:
@@ -146,6 +177,9 @@ class Genetic(PopulationAlgorithm):
         child : ndarray, shape (m, dimension), float64
             Filled in place.
         """
+        if self._own_crossover:
+            x = self._crossed(*self._own_crossover, x[parents], key)
+            parents = np.arange(len(x), dtype=np.uint32)
         if not self.space.is_only("permutation"):
             implementation().ga_children(
                 self.space.lower,
@@ -159,6 +193,18 @@ class Genetic(PopulationAlgorithm):
             )
         if not set(self.space.kinds) <= {"real", "integer"}:
             self._vary_discrete(x, parents, child, philox(self.seed, f"{self.name} discrete", key))
+        if self._own_mutation:
+            mutation, rate = self._own_mutation
+            rng = philox(self.seed, f"{self.name} own mutation", key)
+            mutated = rng.random(len(child)) < rate
+            child[mutated] = mutation.apply(rng, child[mutated])
+
+    def _crossed(self, crossover: OwnOperator, rate: float, x: Rows, key: int) -> Rows:
+        """Replace some pairs of rows by their children, in place."""
+        rng, places = philox(self.seed, f"{self.name} own crossover", key), np.arange(len(x))
+        crossed = places[rng.random(len(x))[places // 2] < rate]
+        x[crossed] = crossover.apply(rng, x[crossed], x[np.minimum(crossed ^ 1, len(x) - 1)])
+        return x
 
     def _drawn_parents(self, rng: np.random.Generator) -> Array:
         """Return parents drawn by rank or by roulette."""
@@ -259,7 +305,8 @@ class Genetic(PopulationAlgorithm):
 
     def is_native(self, objective: Any) -> bool:
         """See `Algorithm.is_native`."""
-        return self._is_plain(objective) and self._selection == "tournament"
+        has_own = self._own_crossover or self._own_mutation
+        return self._is_plain(objective) and self._selection == "tournament" and not has_own
 
     @property
     def _asked_size(self) -> int:
@@ -289,10 +336,14 @@ class Genetic(PopulationAlgorithm):
         return done
 
 
-def _choice(name: str, value: str, choices: tuple[str, ...]) -> str:
+def _call_by_size(operators: Mapping[int, OwnOperator], order: Array, *others: Any) -> Rows:
+    return operators[len(order)](order, *others)
+
+
+def _choice(name: str, value: object, choices: tuple[str, ...]) -> str:
     if value not in choices:
         raise ConfigError(f"{name} must be one of {', '.join(choices)}, got {value!r}")
-    return value
+    return str(value)
 
 
 def _rate(name: str, value: float) -> float:

@@ -5,6 +5,7 @@ algorithm: NSGA-II", IEEE Transactions on Evolutionary Computation 6, 2002.
 """
 
 from bisect import bisect_right
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import numpy as np
@@ -164,14 +165,14 @@ class NSGA2(Genetic):
         seed: int = 0,
         population: int = 100,
         objectives: int = 2,
-        crossover: str = "sbx",
+        crossover: str | Callable[..., Any] = "sbx",
         crossover_rate: float = 0.9,
         crossover_index: float | None = None,
-        mutation: str = "polynomial",
+        mutation: str | Callable[..., Any] = "polynomial",
         mutation_rate: float | None = None,
         mutation_index: float | None = None,
-        order_crossover: str = "ox",
-        order_mutation: str = "inversion",
+        order_crossover: str | Callable[..., Any] = "ox",
+        order_mutation: str | Callable[..., Any] = "inversion",
     ) -> None:
         super().__init__(
             space,

@@ -116,6 +116,7 @@ class Island:
         """Take what is known before the first generation; only the first island tries the guess."""
         columns, self.cache, self._exact = problem.columns, cache, problem.exact_budget
         self._signs = columns.signs if (columns.signs < 0).any() else None
+        self.algorithm._sign = float(columns.signs[0])
         if problem.guess is not None and self.number == 0:
             self.algorithm.start_from(problem.guess)
         if problem.earlier:

@@ -153,7 +153,9 @@ class Call:
                 validate(SearchConfig, settings, "minimize")  # before the budget is divided
                 reserved = self._budget // 10 if polish else 0
                 settings["budget"]["evaluations"] = self._budget - reserved
-                config = validate(SearchConfig, settings, "minimize").resolved(samplers=False)
+                chain = self.watch.callback is None and not self.watch.has_tolerance
+                config = validate(SearchConfig, settings, "minimize")
+                config = config.resolved(samplers=False, chain=chain)
                 objective = held.enter_context(
                     function.objective(self.workers, noisy=self._is_noisy)
                 )

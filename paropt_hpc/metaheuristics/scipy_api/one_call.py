@@ -199,7 +199,8 @@ def minimize(
             if ranks.rank == 0:
                 warn_of_other_readings(bounds, integrality)
             space, takes_vectors = space_of(bounds, integrality)
-            options = _plain(dict(options or {}))
+            objects = {key: one for key, one in dict(options or {}).items() if callable(one)}
+            options = _plain(dict(options or {}) | {key: _name(objects[key]) for key in objects})
             args, *other_args = readings_of(f, args)
             function = UserFunction(
                 f, args, space, takes_vectors,
@@ -246,7 +247,7 @@ def minimize(
             watch.is_unconverged = (tol, atol) != (None, None) or (
                 maxiter is not None and not noisy
             )
-            objects = {"strategy": strategy} if callable(strategy) else {}
+            objects |= {"strategy": strategy} if callable(strategy) else {}
             agreed = {"x0": _plain(guess), "outputs": outputs}
             if callable(strategy) and ranks.size > 1:
                 agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)

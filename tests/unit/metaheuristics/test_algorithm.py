@@ -40,7 +40,7 @@ REAL = [
 OPTIONS = {"lshade": {"population": 30, "budget": 4000}, "sa": {"steps": 800}}
 # Slow algorithms, and the factor on their number of generations.
 LONGER = {"sa": 10, "tempering": 10}
-OTHERS = {"binary-pso", "mmas", "nsga2"}  # tested in other files
+OTHERS = {"binary-pso", "mmas", "nsga2", "shared-sa"}  # tested in other files
 
 
 def sphere(x):

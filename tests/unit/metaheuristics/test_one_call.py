@@ -24,7 +24,7 @@ from paropt_hpc.metaheuristics import (
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 BOX = [(-1, 1), (-1, 1)]
 BOTH = pytest.mark.parametrize("method", ["auto", "steady-ga"])
-OF_NUMBERS = sorted({*ALGORITHMS, *SAMPLERS} - {"nsga2", "mmas", "binary-pso", "gp"})
+OF_NUMBERS = sorted({*ALGORITHMS, *SAMPLERS} - {"nsga2", "mmas", "binary-pso", "gp", "shared-sa"})
 
 
 def bowl(x, calls=None):

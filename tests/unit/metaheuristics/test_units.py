@@ -21,7 +21,7 @@ from paropt_hpc.metaheuristics import (
 
 # About 1e-12 and 1e12. Powers of two do not round, so that the points must be the very same.
 FACTORS = (1.0, 2.0**-40, 2.0**40)
-VARIABLES = {"binary-pso": Binary(12), "mmas": Permutation(8)}
+VARIABLES = {"binary-pso": Binary(12), "mmas": Permutation(8), "shared-sa": Permutation(8)}
 
 
 def bumps(x):

@@ -16,7 +16,7 @@ from paropt_hpc.metaheuristics import (
     make_sampler,
 )
 
-VARIABLES = {"binary-pso": Binary(40), "mmas": Permutation(12)}
+VARIABLES = {"binary-pso": Binary(40), "mmas": Permutation(12), "shared-sa": Permutation(12)}
 MODELS = ["tpe", "tpe-cmaes", "catcma", "steady-ga"]
 
 
