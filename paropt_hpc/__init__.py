@@ -1,6 +1,6 @@
 """Parallel optimisation on MPI clusters.
 
-Importing this package starts neither MPI nor PyTorch: `Averager` and `minimize` are imported on
+Importing this package starts neither MPI nor PyTorch: its classes and functions are imported on
 first use, and other names are reached through their subpackages.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from paropt_hpc import _deprecation, _mpi_import
 
-__all__ = ["CORES", "Averager", "__version__", "minimize"]
+__all__ = ["CORES", "Averager", "ParameterServer", "Replica", "__version__", "minimize", "world"]
 
 #: Processors that this process may use, read before OpenMP pins the first thread to one of them.
 CORES = frozenset(
@@ -24,15 +24,18 @@ __version__ = version("paropt-hpc")
 sys.meta_path[:0] = [_deprecation.Finder(), _mpi_import.Finder()]
 
 if TYPE_CHECKING:
+    from paropt_hpc.comm import world
     from paropt_hpc.metaheuristics import minimize
-    from paropt_hpc.train import Averager
+    from paropt_hpc.train import Averager, ParameterServer, Replica
 else:
 
     def __getattr__(name: str) -> Any:
         if name == "minimize":
             return import_module("paropt_hpc.metaheuristics").minimize
-        if name == "Averager":
-            return import_module("paropt_hpc.train").Averager
+        if name == "world":
+            return import_module("paropt_hpc.comm").world
+        if name in ("Averager", "ParameterServer", "Replica"):
+            return getattr(import_module("paropt_hpc.train"), name)
         return _deprecation.missing_name(__name__, name)
 
     def __dir__() -> list[str]:

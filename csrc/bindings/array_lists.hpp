@@ -11,25 +11,23 @@
 #include <utility>
 #include <vector>
 
-// Whether all are plain NumPy arrays, aligned and in C order, with the shapes and dtypes of
-// `models`.
-inline bool are_like(const pybind11::list& arrays, const pybind11::list& models, bool writable) {
+// Whether it is a plain NumPy array, aligned and in C order, with the shape and dtype of `model`.
+inline bool is_like(pybind11::handle array, pybind11::handle model, bool writable) {
   using Api = pybind11::detail::npy_api;
   const int flags = Api::NPY_ARRAY_C_CONTIGUOUS_ | Api::NPY_ARRAY_ALIGNED_ |
                     (writable ? Api::NPY_ARRAY_WRITEABLE_ : 0);
   const PyTypeObject* const plain = Api::get().PyArray_Type_;
-  if (arrays.size() != models.size()) return false;
-  for (std::size_t i = 0, count = arrays.size(); i < count; ++i) {
-    PyObject *const one = PyList_GET_ITEM(arrays.ptr(), i), *const other =
-                                                                PyList_GET_ITEM(models.ptr(), i);
-    if (Py_TYPE(one) != plain || Py_TYPE(other) != plain) return false;
-    const auto a = pybind11::reinterpret_borrow<pybind11::array>(one);
-    const auto b = pybind11::reinterpret_borrow<pybind11::array>(other);
-    if ((a.flags() & flags) != flags) return false;
-    if (!Api::get().PyArray_EquivTypes_(a.dtype().ptr(), b.dtype().ptr())) return false;
-    if (!std::equal(a.shape(), a.shape() + a.ndim(), b.shape(), b.shape() + b.ndim())) return false;
-  }
-  return true;
+  if (Py_TYPE(array.ptr()) != plain || Py_TYPE(model.ptr()) != plain) return false;
+  const auto a = pybind11::reinterpret_borrow<pybind11::array>(array);
+  const auto b = pybind11::reinterpret_borrow<pybind11::array>(model);
+  return (a.flags() & flags) == flags &&
+         Api::get().PyArray_EquivTypes_(a.dtype().ptr(), b.dtype().ptr()) &&
+         std::equal(a.shape(), a.shape() + a.ndim(), b.shape(), b.shape() + b.ndim());
+}
+
+inline bool are_like(const pybind11::list& arrays, const pybind11::list& models, bool writable) {
+  return std::equal(arrays.begin(), arrays.end(), models.begin(), models.end(),
+                    [=](auto array, auto model) { return is_like(array, model, writable); });
 }
 
 // Whether no two of these contiguous arrays overlap, except that a target may be its own source.

@@ -27,6 +27,7 @@
 #include "kernels/sparse_allreduce/sparse_kernels.hpp"
 #include "kernels/topk/topk.hpp"
 #include "low_rank.hpp"
+#include "packing.hpp"
 #include "population.hpp"
 
 namespace py = pybind11;
@@ -609,6 +610,7 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("are_like", &are_like);
   m.def("are_apart", &are_apart);
   m.def("try_copy_arrays", &try_copy_arrays);
+  paropt::packing::bind(m);
   m.def("sparse_kernels",
         [] { return py::capsule(&paropt::sparse_kernels(), paropt::kSparseKernelsName); });
   m.def("max_chosen_bytes", &max_chosen_bytes, py::arg("n"), py::arg("k"));

@@ -1,41 +1,10 @@
 """Distributed training: strategies, optimizers, samplers, data, models, the training loop."""
 
-from paropt_hpc.runs import read_summary
-from paropt_hpc.train._averager.averager import Averager
-from paropt_hpc.train.config import Config, load_config
-from paropt_hpc.train.data import Dataset, load_dataset
-from paropt_hpc.train.layers import Embedding, Layer, Linear, ReLU
-from paropt_hpc.train.loop import Summary, Trainer, train
-from paropt_hpc.train.models import MLP, Batch, EmbeddingBag, Model, Network, Softmax
-from paropt_hpc.train.optimizers import LAMB, LARS, SGD, Adam, AdamW, Optimizer, OptimizerConfig
-from paropt_hpc.train.prefetch import Prefetch
-from paropt_hpc.train.ragged import BucketSampler, Ragged, bucket_edges
-from paropt_hpc.train.readers import (
-    Rows,
-    SparseMatrix,
-    open_hdf5,
-    open_npy,
-    read_libsvm,
-    read_libsvm_together,
-)
-from paropt_hpc.train.replica import Replica
-from paropt_hpc.train.samplers import Shard, ShardedSampler
-from paropt_hpc.train.schedules import (
-    Cosine,
-    Exponential,
-    LinearScaling,
-    Polynomial,
-    StepDecay,
-    WarmRestarts,
-)
-from paropt_hpc.train.strategies import Strategy, StrategyConfig
-from paropt_hpc.train.strategies.allreduce import AllReduce
-from paropt_hpc.train.strategies.async_gossip import AsyncGossip
-from paropt_hpc.train.strategies.gossip import ChocoGossip, Gossip, PushSum
-from paropt_hpc.train.strategies.local_sgd import LocalSGD
-from paropt_hpc.train.strategies.outer_step import OuterStep
-from paropt_hpc.train.strategies.parameter_server import ParameterServer
-from paropt_hpc.train.trained import TrainedModel, load_model
+from importlib import import_module
+from importlib.machinery import PathFinder
+from typing import TYPE_CHECKING, Any
+
+from paropt_hpc import _deprecation
 
 __all__ = [
     "LAMB",
@@ -96,3 +65,80 @@ __all__ = [
     "read_summary",
     "train",
 ]
+
+_EXPORTS = {
+    "paropt_hpc.runs": "read_summary",
+    "._averager.averager": "Averager",
+    ".config": "Config load_config",
+    ".data": "Dataset load_dataset",
+    ".layers": "Embedding Layer Linear ReLU",
+    ".loop": "Summary Trainer train",
+    ".models": "MLP Batch EmbeddingBag Model Network Softmax",
+    ".optimizers": "LAMB LARS SGD Adam AdamW Optimizer OptimizerConfig",
+    ".prefetch": "Prefetch",
+    ".ragged": "BucketSampler Ragged bucket_edges",
+    ".readers": "Rows SparseMatrix open_hdf5 open_npy read_libsvm read_libsvm_together",
+    ".replica": "Replica",
+    ".samplers": "Shard ShardedSampler",
+    ".schedules": "Cosine Exponential LinearScaling Polynomial StepDecay WarmRestarts",
+    ".strategies": "Strategy StrategyConfig",
+    ".strategies.allreduce": "AllReduce",
+    ".strategies.async_gossip": "AsyncGossip",
+    ".strategies.gossip": "ChocoGossip Gossip PushSum",
+    ".strategies.local_sgd": "LocalSGD",
+    ".strategies.outer_step": "OuterStep",
+    ".strategies.parameter_server": "ParameterServer",
+    ".trained": "TrainedModel load_model",
+}
+_MODULES = {name: module for module, names in _EXPORTS.items() for name in names.split()}
+
+if TYPE_CHECKING:
+    from paropt_hpc.runs import read_summary
+    from paropt_hpc.train._averager.averager import Averager
+    from paropt_hpc.train.config import Config, load_config
+    from paropt_hpc.train.data import Dataset, load_dataset
+    from paropt_hpc.train.layers import Embedding, Layer, Linear, ReLU
+    from paropt_hpc.train.loop import Summary, Trainer, train
+    from paropt_hpc.train.models import MLP, Batch, EmbeddingBag, Model, Network, Softmax
+    from paropt_hpc.train.optimizers import LAMB, LARS, SGD, Adam, AdamW, Optimizer, OptimizerConfig
+    from paropt_hpc.train.prefetch import Prefetch
+    from paropt_hpc.train.ragged import BucketSampler, Ragged, bucket_edges
+    from paropt_hpc.train.readers import (
+        Rows,
+        SparseMatrix,
+        open_hdf5,
+        open_npy,
+        read_libsvm,
+        read_libsvm_together,
+    )
+    from paropt_hpc.train.replica import Replica
+    from paropt_hpc.train.samplers import Shard, ShardedSampler
+    from paropt_hpc.train.schedules import (
+        Cosine,
+        Exponential,
+        LinearScaling,
+        Polynomial,
+        StepDecay,
+        WarmRestarts,
+    )
+    from paropt_hpc.train.strategies import Strategy, StrategyConfig
+    from paropt_hpc.train.strategies.allreduce import AllReduce
+    from paropt_hpc.train.strategies.async_gossip import AsyncGossip
+    from paropt_hpc.train.strategies.gossip import ChocoGossip, Gossip, PushSum
+    from paropt_hpc.train.strategies.local_sgd import LocalSGD
+    from paropt_hpc.train.strategies.outer_step import OuterStep
+    from paropt_hpc.train.strategies.parameter_server import ParameterServer
+    from paropt_hpc.train.trained import TrainedModel, load_model
+else:
+
+    def __getattr__(name: str) -> Any:
+        """Import on demand, so that an `Averager` loads no readers and no training loop."""
+        if name in _MODULES:
+            globals()[name] = getattr(import_module(_MODULES[name], __name__), name)
+            return globals()[name]
+        if not name.startswith("_") and PathFinder.find_spec(f"{__name__}.{name}", __path__):
+            return import_module(f"{__name__}.{name}")
+        return _deprecation.missing_name(__name__, name)
+
+    def __dir__() -> list[str]:
+        return sorted({*globals(), *__all__})

@@ -210,7 +210,7 @@ def test_changed_arrays_are_refused_and_nothing_is_lost(comm):
         ({"w": [x.astype("i4")]}, None, "got int32"),
         ({"w": [x, x]}, None, "sequence of length 2, expected a sequence of length 1"),
         ({"v": [x]}, None, "keys 'v', expected a dict with the keys 'w'"),
-        ({"w": [None]}, None, "got NoneType"),
+        ({"w": None}, None, "pass None for each array"),
         ({"w": [np.ma.array(x)]}, None, "masked"),
         ({"w": [x]}, x, "out is ndarray"),
         ({"w": [x]}, {"w": [np.broadcast_to(x, x.shape)]}, "must be writable"),

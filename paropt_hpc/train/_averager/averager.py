@@ -1,25 +1,34 @@
 """One call in place of an ``Allreduce``, with compression or by gossip."""
 
+import sys
 import warnings
 from collections.abc import Iterator, ValuesView
-from copy import deepcopy
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm._refusal import note_interruption, refuse
-from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import _module_state, replica
-from paropt_hpc.train._averager import state as states
-from paropt_hpc.train._averager.methods import ByGossip, Step, method_for
+from paropt_hpc.train._averager import traced
+from paropt_hpc.train._averager.agreement import Samples, agree, checked_samples
+from paropt_hpc.train._averager.engine import Engine, Leaves
+from paropt_hpc.train._averager.gradients import Gradients, expected_gradients
+from paropt_hpc.train._averager.methods import ByGossip, method_for
 from paropt_hpc.train._averager.packing import Packing
+from paropt_hpc.train._averager.structure import Structure, structure_of
 
 _PLAIN = (np.ndarray, list, tuple, dict, type(None))
 _RETURNS_COPIES = (
     "gossip returns new arrays and leaves its input alone; to mix the parameters of a PyTorch "
     "model in place, call gossip(model, out=model)"
+)
+_FILLS_OUT = (
+    "out= has None in place of a mean, so the result has a new array there, which no .grad refers "
+    "to; use the result, or with PyTorch call average.gradients(model)"
 )
 
 
@@ -31,6 +40,9 @@ class Averager:
     another `Averager` for anything else, even of the same shape. It does not broadcast: if your
     ranks must start from equal parameters, use one seed or a broadcast of your own. Fewer than
     4,096 entries in all are sent uncompressed.
+
+    Compression is for stochastic gradients. Methods that rely on exact sums, such as L-BFGS and
+    k-means, go wrong with it.
 
     Parameters
     ----------
@@ -56,6 +68,10 @@ class Averager:
         selects from a node's sum, and the topology joins nodes: a graph or matrix of your own has
         one row per node. On a single node the result is the exact mean. By default, Top-k and
         gossip treat every rank as a node.
+    like : arrays as in a call, or a PyTorch module, optional
+        Gives the shapes and dtypes before the first call; the values do not matter. `state_dict`
+        then has all its arrays at once, so that ``torch.distributed.checkpoint`` and Flax can fill
+        them in. Pass the same to the `Averager` that saves and to the one that loads.
 
     Attributes
     ----------
@@ -78,7 +94,9 @@ class Averager:
         overlap: bool = False,
         mixing_momentum: float | None = None,
         hierarchical: bool | None = None,
+        like: Any = None,
     ) -> None:
+        traced.await_callbacks()
         self.comm = as_communicator(comm)
         if not isinstance(self.comm, Communicator):
             raise ConfigError(f"comm must be a communicator such as MPI.COMM_WORLD, got {comm!r}")
@@ -92,29 +110,38 @@ class Averager:
                 momentum=mixing_momentum,
                 hierarchical=hierarchical,
             )
-        self._agree(
-            [self._method.options, f"hierarchical={bool(hierarchical)}"], "pass the same options"
-        )
-        self._packing: Packing | None = None
-        self._loaded: dict[str, Any] | None = None  # a state that waits for the first call
-        self._calls = 0
+        options = [self._method.options, f"hierarchical={bool(hierarchical)}"]
+        options.append("no like=" if like is None else "like=")
+        agree(self.comm, options, "pass the same options")
+        self._engine = Engine(self.comm, self._method)
         replica._communicators.add(self.comm)
+        if like is not None:
+            self._prepare(like)
 
-    def __call__(self, arrays: Any, *, out: Any = None) -> Any:
+    def __call__(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
         """Return the mean over all ranks or, with `topology`, take a step of gossip.
+
+        It works inside ``jax.jit``, but not under ``grad``, ``vmap``, ``pmap`` or ``shard_map``.
 
         Parameters
         ----------
-        arrays : array, or nested lists, tuples and dicts of arrays
-            Floats of NumPy, PyTorch, JAX, CuPy or Numba, which are not changed. Gossip also takes a
-            PyTorch module that is `out` too, and mixes its parameters that require a gradient.
+        arrays : array, or nested lists, tuples, dicts and JAX's trees of arrays
+            Real or complex floats of NumPy, PyTorch, JAX, CuPy or Numba, which are not changed.
+            None counts as an array of zeros, but stays None until a rank or `like` has had an array
+            there. In gossip, all ranks must bring such a later array in the same call. Gossip also
+            takes a PyTorch module that is `out` too, and mixes the parameters that require a
+            gradient, or once did.
         out : like `arrays`, optional
-            Receives the result, so that no array is allocated. It may be `arrays` itself.
+            Receives the result, so that no array is allocated. It may be `arrays` itself. Where it
+            has None in place of a mean, a list or dict gets a new array, and a tuple is replaced.
+        samples : number or (number, number), optional
+            Without `topology`, weights the ranks by the samples behind their arrays. All pass their
+            own count, or all pass a pair of that and the total, which saves a short all-reduce.
 
         Returns
         -------
         like `arrays`
-            `out`, or new arrays that no later call overwrites.
+            `out`, or new C-ordered arrays that no later call overwrites.
 
         Raises
         ------
@@ -122,27 +149,56 @@ class Averager:
             If the arrays differ from those of the first call, or of other ranks. After the first
             call, ranks whose own arrays are right raise `RankFailed` instead.
         """
-        result = self._apply(self._method.step, arrays, out)
-        self._calls += 1
-        return result
+        engine = self._engine
+        if traced.has_callbacks:
+            traced.await_callbacks()
+        if engine.is_single and samples is None and (pair := engine.packing.direct(arrays, out)):
+            engine.run(self._method.step, *pair)
+            engine.calls += 1
+            return out
+        return self._apply(arrays, out, samples, False)
 
-    def finish(self, arrays: Any, *, out: Any = None) -> Any:
+    def gradients(self, model: Any, *, samples: Any = None) -> None:
+        """Replace the gradients of a PyTorch module by their mean, in place and in their layouts.
+
+        As in DDP with ``find_unused_parameters``, a gradient that only some ranks have counts as
+        zero on the others, and one that no rank has stays None. Sparse gradients stay sparse, and
+        are not compressed. It is collective, and not for gossip.
+
+        Parameters
+        ----------
+        model : torch.nn.Module, or its parameters
+            After the backward pass.
+        samples : number or (number, number), optional
+            As in a call.
+        """
+        traced.await_callbacks()
+        if self._gossips:
+            raise ConfigError(
+                "gradients() is for an Averager without a topology; gossip mixes the parameters, "
+                "by gossip(model, out=model) after the optimizer's step"
+            )
+        self._gradients.average(model, self._samples(samples))
+        self._engine.calls += self._engine.started
+
+    def finish(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
         """Return the uncompressed mean over all ranks; further calls may follow.
 
         Parameters
         ----------
-        arrays, out
-            As in a call. The buffers of a module, such as BatchNorm's statistics, are averaged too;
-            those of integers get the values of rank 0. Without `topology`, a module's parameters
-            are left alone.
+        arrays, out, samples
+            As in a call. The buffers of a module, such as BatchNorm's statistics, are averaged too,
+            with equal weights; those of integers get the values of rank 0. Without `topology`, a
+            module's parameters are left alone.
         """
+        traced.await_callbacks()
         is_module = out is arrays and _module_state.is_module(arrays)
         if self._gossips or not is_module:
-            out = self._apply(self._method.finish, arrays, out)
+            out = self._apply(arrays, out, samples, True)
         if is_module:
             buffers = dict(arrays.named_buffers())
             lines = [f"{name} of shape {tuple(one.shape)}" for name, one in buffers.items()]
-            self._agree(lines, "have the same buffers")
+            agree(self.comm, lines, "have the same buffers")
             _module_state.average(self.comm, buffers.values(), True)
         return out
 
@@ -157,90 +213,124 @@ class Averager:
         factor : float
             1 if the gradient was not clipped.
         """
-        if not isinstance(self._method, ByGossip):
-            self._method.part.note_clipping(float(factor))
+        if isinstance(self._method, ByGossip):
+            return
+        note = self._method.part.note_clipping
+        if traced.is_traced([factor]):
+            traced.call_later(lambda value: note(np.asarray(value).item()), None, factor)
+        else:
+            traced.await_callbacks()
+            note(float(factor))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this rank's state, with tensors if the arrays are tensors; local."""
-        if self._packing is None:
-            return deepcopy(self._loaded) or self._header()
-        own = states.exported(self._method.part.state_dict(), tensors=self._packing.has_tensors)
-        return self._header() | {"state": own}
+        traced.await_callbacks()
+        return self._engine.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue bitwise from a state, also before the first call. Each rank loads its own."""
-        try:
-            states.check(state, self._header())
-        except Exception as error:
-            refuse(self.comm, error)
-            raise
-        # The next call starts anew, so that the ranks compare what they have loaded.
-        if self._packing is not None:
-            self._method.stop()
-        self._packing, self._loaded, self._calls = None, deepcopy(dict(state)), int(state["calls"])
+        traced.await_callbacks()
+        self._engine.load_state_dict(state)
 
-    def _header(self) -> dict[str, Any]:
-        return {
-            "averager": states.VERSION,
-            "options": self._method.saved_options,
-            "rank": self.comm.rank,
-            "size": self.comm.size,
-            "calls": self._calls,
-            "arrays": [] if self._packing is None else self._packing.lines(),
-            "state": {},
-        }
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        vars(self).update(attributes)
+        if "_engine" not in attributes:  # pickled by release 0.7.0, before its first call
+            self._engine = Engine(self.comm, self._method)
+            if attributes["_loaded"]:
+                self.load_state_dict(attributes["_loaded"])
 
-    def _apply(self, step: Step, arrays: Any, out: Any) -> Any:
-        if type(arrays) not in _PLAIN or type(out) not in _PLAIN:
-            if out is arrays and _module_state.is_module(out) and self._gossips:
-                params = {name: one for name, one in out.named_parameters() if one.requires_grad}
-                self._apply(step, params, params)
-                return out
-            if out is None and self._gossips and isinstance(arrays, Iterator):
-                warnings.warn(_RETURNS_COPIES, stacklevel=3)
-            arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
-        packing = self._packing or self._start(arrays)
-        try:
-            source, target, unpack = packing.pack(arrays, out, self._method.takes_lists)
-        except Exception as error:
-            refuse(self.comm, error)
-            raise
-        try:
-            step(source, target)
-        except BaseException as error:
-            note_interruption(self.comm, error)
-            raise
-        return out if unpack is None else unpack()
+    @cached_property
+    def _gradients(self) -> Gradients:
+        return Gradients(self._engine)
 
     @property
     def _gossips(self) -> bool:
         return isinstance(self._method, ByGossip)
 
-    def _start(self, arrays: Any) -> Packing:
-        with self.comm.raise_on_all_ranks():
-            packing = Packing(arrays, on_host=self._gossips)
-            states.check_arrays(self._loaded["arrays"] if self._loaded else [], packing.lines())
-        self._agree(packing.lines(), "pass arrays of the same shapes and dtypes")
-        self._agree([f"{packing.dtype} in {packing.xp.__name__}"], "pass the same kind of arrays")
-        self._agree([f"{self._calls} earlier calls"], "load states of the same step")
-        self._method.start(packing, arrays)
-        if self._loaded and self._loaded["arrays"]:
-            saved = states.converted(self._loaded["state"], packing.xp.asarray)
-            self._method.part.load_state_dict(saved)
-        self._packing, self._loaded = packing, None
-        return packing
+    @property
+    def _packing(self) -> Packing:
+        return self._engine.packing
 
-    def _agree(self, lines: list[str], duty: str) -> None:
-        """Raise on every rank unless all have these lines."""
-        first, *others = self.comm.gather_texts("\n".join(lines))
-        for rank, other in enumerate(others, 1):
-            if other != first and (
-                pair := states.first_difference(first.split("\n"), other.split("\n"))
-            ):
-                text = (
-                    f"all ranks must {duty}, got {pair[0]} on rank 0 and {pair[1]} on rank {rank}"
+    def _prepare(self, like: Any) -> None:
+        with self.comm.raise_on_all_ranks():
+            if hasattr(like, "named_parameters"):
+                like = self._mixed(like) if self._gossips else expected_gradients(like)
+            structure = structure_of(like := _listed(like))
+            abstract: Any = getattr(sys.modules.get("jax"), "ShapeDtypeStruct", ())
+            given = [
+                np.zeros(one.shape, one.dtype) if isinstance(one, abstract) else one
+                for one in structure.leaves(like, "like")
+            ]
+        self._engine.prepare(structure, given)
+
+    def _mixed(self, model: Any) -> dict[str, Any]:
+        """Return the parameters for gossip, with None for those that have always been frozen."""
+        engine, known = self._engine, self._engine.forms
+        named = dict(model.named_parameters())
+        mixed = {k: one for k, one in named.items() if one.requires_grad or f"[{k!r}]" in known}
+        # Frozen parameters may come and go, but the keys must stay.
+        frozen = engine.slots.vacant_keys if engine.started else named
+        return dict.fromkeys(frozen) | mixed
+
+    def _apply(self, arrays: Any, out: Any, samples: Any, is_exact: bool) -> Any:
+        if type(arrays) not in _PLAIN or type(out) not in _PLAIN:
+            if out is arrays and self._gossips and _module_state.is_module(out):
+                self._apply(params := self._mixed(out), params, samples, is_exact)
+                return out
+            if out is None and self._gossips and isinstance(arrays, Iterator):
+                warnings.warn(_RETURNS_COPIES, stacklevel=3)
+            arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
+        engine = self._engine
+        try:
+            structure = engine.slots.structure if engine.started else structure_of(arrays)
+            given, targets = structure.leaves(arrays, "arrays"), None
+            if out is not None:
+                targets = given if out is arrays else structure.leaves(out, "out")
+            if "jax" in sys.modules and traced.is_traced(given, samples):
+                if out is not None:
+                    raise ConfigError("out= cannot be written inside jax.jit; use the result")
+                average = partial(self._average, is_exact, structure)
+                results = traced.average_later(engine, average, structure.paths, given, samples)
+                return structure.rebuilt(arrays, iter(results))
+        except Exception as error:
+            refuse(self.comm, error)
+            raise
+        results = self._average(is_exact, structure, given, samples, targets)
+        if results is targets:
+            return out
+        if out is None:
+            return structure.rebuilt(arrays, iter(results))
+        filled = structure.rebuilt(out, iter(results), in_place=True)
+        if filled is not out or engine.packing.has_tensors:
+            engine.warn_once(_FILLS_OUT)
+        return filled
+
+    def _average(
+        self,
+        is_exact: bool,
+        structure: Structure,
+        given: Leaves,
+        samples: Any,
+        out: Leaves | None = None,
+    ) -> Leaves:
+        engine, step = self._engine, self._method.finish if is_exact else self._method.step
+        results = engine.average(step, structure, given, out, self._samples(samples))
+        engine.calls += engine.started and not is_exact
+        return results
+
+    def _samples(self, given: Any) -> Samples:
+        if given is None:
+            return self._engine.equal_shards
+        try:
+            if self._gossips:
+                raise ConfigError(
+                    f"samples={given} and topology exclude each other; in gossip, multiply a "
+                    "rank's loss by its samples over the mean count"
                 )
-                raise on_every_rank(ConfigError(text))
+            return checked_samples(given)
+        except Exception as error:
+            refuse(self.comm, error)
+            raise
 
 
 def _listed(given: Any) -> Any:

@@ -15,8 +15,8 @@ from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.memory import ALL_FLOATS
 
 FOR_MODULES = (
-    "gossip takes a module in place, as gossip(model, out=model); to average its gradients, set "
-    "grads = [p.grad for p in model.parameters()] and call average(grads, out=grads)"
+    "gossip takes a module in place, as gossip(model, out=model); to average its gradients, call "
+    "average.gradients(model)"
 )
 
 _FLOATS = {dtype.name: dtype for dtype in ALL_FLOATS}
@@ -27,7 +27,8 @@ def is_tensor(leaf: Any) -> bool:
     return isinstance(leaf, getattr(sys.modules.get("torch"), "Tensor", ()))
 
 
-def _is_jax(leaf: Any) -> bool:
+def is_jax(leaf: Any) -> bool:
+    """Return whether it is JAX's."""
     return isinstance(leaf, getattr(sys.modules.get("jax"), "Array", ()))
 
 
@@ -40,9 +41,9 @@ def viewed(leaf: Any, name: str) -> Any:
         return host_array(leaf, name) if leaf.is_cpu else leaf.detach()
     if isinstance(leaf, np.ma.MaskedArray):
         raise ConfigError(f"{name} must not be a masked array; pass its filled(0)")
-    if _is_jax(leaf) and isinstance(leaf, sys.modules["jax"].core.Tracer):
-        raise ConfigError(f"{name} is traced by JAX; call the Averager outside of jit and grad")
-    if isinstance(leaf, (np.ndarray, np.generic, float, int)) or _is_jax(leaf):
+    if is_jax(leaf) and isinstance(leaf, sys.modules["jax"].core.Tracer):
+        raise ConfigError(f"{name} is traced by JAX; make the Averager outside of jit")
+    if isinstance(leaf, (np.ndarray, np.generic, float, complex, int)) or is_jax(leaf):
         return np.asarray(leaf)
     if not device.is_device(leaf):
         raise ConfigError(
@@ -65,11 +66,13 @@ def tensor_views(given: list[Any]) -> list[Any]:
 
 
 def _remedy(leaf: Any) -> str:
-    if leaf is None:
-        return "pass zeros for a missing gradient, as zero_grad(set_to_none=False) does"
+    if isinstance(leaf, (list, tuple, dict)):
+        return "keep the containers of the first call, with None for each missing array"
     if hasattr(leaf, "named_buffers"):
         return FOR_MODULES
-    return "put arrays into lists, tuples or dicts, as jax.tree.flatten does"
+    if callable(leaf):
+        return "put None in its place, as equinox.filter does"
+    return "put arrays into lists, tuples, dicts or trees that JAX has registered"
 
 
 def form_of(view: Any, name: str) -> tuple[tuple[int, ...], np.dtype[Any]]:
@@ -77,12 +80,22 @@ def form_of(view: Any, name: str) -> tuple[tuple[int, ...], np.dtype[Any]]:
     if not isinstance(view, np.ndarray) and not is_tensor(view):
         view = device.view(view)
     dtype = str(view.dtype).removeprefix("torch.") if is_tensor(view) else view.dtype.name
+    if dtype.startswith("complex"):  # one that was expected has become pairs of floats
+        raise ConfigError(f"{name} must be real as in the first call, got {dtype}")
     if dtype not in _FLOATS:
         raise ConfigError(
             f"{name} must be float32, float64, float16 or bfloat16, got {dtype}; convert it or "
             "leave it out, and for gossip pass a PyTorch module in place of its state_dict()"
         )
     return tuple(view.shape), _FLOATS[dtype]
+
+
+def is_permuted(leaf: Any) -> bool:
+    """Return whether it is a tensor whose axes lie in memory in another order than C's."""
+    if not is_tensor(leaf) or leaf.is_contiguous():
+        return False
+    strides = [step for n, step in zip(leaf.shape, leaf.stride(), strict=True) if n > 1 and step]
+    return strides != sorted(strides, reverse=True)
 
 
 def check_writable(leaf: Any, view: Any, name: str) -> None:
@@ -92,7 +105,7 @@ def check_writable(leaf: Any, view: Any, name: str) -> None:
     else:
         writable = is_tensor(view) or device.view(view).writable
     if not writable:
-        kind = "array of JAX" if _is_jax(leaf) else type(leaf).__name__
+        kind = "array of JAX" if is_jax(leaf) else type(leaf).__name__
         raise ConfigError(
             f"{name} must be writable, got an immutable {kind}; use the result in place of out="
         )
@@ -137,9 +150,9 @@ def like(part: Array, leaf: Any) -> Any:
         tensor = sys.modules["torch"].from_numpy(part)
         is_ready = leaf.is_cpu and tensor.dtype is leaf.dtype
         return tensor if is_ready else tensor.to(leaf.device, leaf.dtype)
-    if isinstance(leaf, (np.generic, float)):
+    if isinstance(leaf, (np.generic, float, complex)):
         return type(leaf)(part)
-    if _is_jax(leaf):
+    if is_jax(leaf):
         place = leaf.sharding if leaf.committed else None  # or jit would compile again
         return sys.modules["jax"].device_put(part.astype(leaf.dtype, copy=False), place)
     view = device.view(leaf)

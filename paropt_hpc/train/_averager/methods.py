@@ -12,12 +12,14 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.topology import from_matrices
-from paropt_hpc.compress import Compressor, TopK
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.compress import Compressor, TopK, why_whole
+from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import Dense, Exchange, FewBits
+from paropt_hpc.exchange._node_top_k import without_shares
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels.arrays import Array, namespace
 from paropt_hpc.train._averager.exact_mean import ExactMean
+from paropt_hpc.train._averager.forms import Forms, entries_of, widened
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train.strategies._mixing_weights import default_momentum
 from paropt_hpc.train.strategies._node_gossip import named_graph
@@ -26,9 +28,21 @@ from paropt_hpc.train.strategies.gossip import Gossip
 # From a vector to another one, or to itself; collective.
 Step = Callable[[Array, Array], None]
 
+_CHEAP_COPY = 1 << 16  # entries, which take about as long to copy as a message between nodes
+
 
 class ByExchange:
-    """The mean over all ranks in every step."""
+    """The mean over all ranks in every step.
+
+    Attributes
+    ----------
+    is_repeatable : bool
+        Whether a step has no state, and loses nothing by working on a copy on the host.
+    has_residual : bool
+        Whether a part of a gradient may arrive in later steps.
+    """
+
+    _has_warned = False
 
     def __init__(
         self,
@@ -50,9 +64,9 @@ class ByExchange:
         self.saved_options = self.options
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
 
-    def start(self, packing: Packing, arrays: Any) -> None:
+    def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
-        self.part.shapes = [shape or (1,) for shape, _ in packing.forms if 0 not in shape]
+        self.part.shapes = _shapes(forms)
         self.part.start(packing.size, packing.dtype, packing.xp)
         self._dense = self._is_exact or isinstance(self.part, Dense) or bool(self.part.sent_whole)
         self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
@@ -60,7 +74,13 @@ class ByExchange:
         if not self.takes_lists and packing.xp is np and len(packing.forms) > 1:
             packing.allocate(self._comm.empty)  # for a zero-copy all-reduce
         self._index = self._counts.add(self._comm._transport)
-        if not self._dense and self._comm.rank == 0 and any(not s for s, _ in packing.forms):
+        is_whole = isinstance(self.part, Dense) or bool(why_whole(packing.size, self._comm.size))
+        copies = packing.always_copies(self.takes_lists) or packing.size < _CHEAP_COPY
+        self.is_repeatable = is_whole and copies and packing.xp is np and packing.size > 0
+        self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
+        has_scalars = any(not one.shape for one in forms.values())
+        if has_scalars and not self._dense and self._comm.rank == 0 and not self._has_warned:
+            self._has_warned = True
             logging.getLogger(__name__).warning(
                 "paropt: with %s, scalars are compressed like the other entries; average a loss or "
                 "a metric by an Averager without options",
@@ -69,6 +89,37 @@ class ByExchange:
 
     def stop(self) -> None:
         """Prepare another `start`, which clears all the state of an exchange."""
+
+    @property
+    def needs_state(self) -> bool:
+        """Whether it would go wrong without its state, rather than estimate its scales anew."""
+        return not isinstance(self.part, FewBits) or (self.part.bits < 2 and not self._is_exact)
+
+    def has_state(self, forms: Forms, ranks: int) -> bool:
+        """Return whether it saves anything for these arrays, or may for unknown ones."""
+        if isinstance(self.part, FewBits):
+            return not why_whole(entries_of(forms), ranks) if forms else ranks > 1
+        return self._top_k is not None
+
+    def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
+        """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
+        if self._top_k is not None:
+            saved = without_shares(state)["compressor"]
+            if "residual" in saved:
+                saved["residual"] = widened(saved["residual"], old, new)
+            return {"compressor": saved}
+        if not isinstance(self.part, FewBits) or self.part.bits >= 4:
+            return {}
+        # Blocks and shares have moved, so the next gradients deliver it, as on other nodes.
+        before = FewBits(self._comm, self.part.bits)
+        before.shapes = _shapes(old)
+        before.start(entries_of(old), self._packing.dtype)
+        if before._share is None:
+            return {}
+        before.load_state_dict(state)
+        before._hand_over(before._share)
+        nodes = before.state_dict()["nodes"]
+        return {"nodes": nodes | {"unsent": widened(nodes["unsent"], old, new)}}
 
     def step(self, source: Array, target: Array) -> None:
         """Average, with compression."""
@@ -99,6 +150,9 @@ class ByExchange:
 class ByGossip:
     """A weighted mean over the neighbors in every step."""
 
+    is_repeatable = has_residual = False
+    needs_state = True
+
     def __init__(
         self, comm: Communicator, topology: Any, momentum: float | None, **options: Any
     ) -> None:
@@ -121,7 +175,7 @@ class ByGossip:
         if hierarchical:  # the graph, and with it the momentum, depend on the number of nodes
             self.saved_options = f"a topology, {sent}, hierarchical=True"
 
-    def start(self, packing: Packing, arrays: Any) -> None:
+    def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
         self.part._start_apart(vector := packing.joined(arrays))
         self._packing, self._exact = packing, None
@@ -135,6 +189,25 @@ class ByGossip:
         """Prepare another `start`."""
         self.part.load_state_dict(self.part.state_dict())  # this completes open messages
         self.part = self._new()
+
+    def has_state(self, forms: Forms, ranks: int) -> bool:
+        """Return True: it saves at least the number of the step."""
+        return True
+
+    def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
+        """Return the fresh state at the old step. Gossip owes nothing: the mean is in the arrays."""
+        return self.part.state_dict() | {name: state[name] for name in ("step", "optimizer")}
+
+    def await_all(self) -> None:
+        """Wait until all ranks have a further array; raise on all if one has gone on without."""
+        try:
+            self.part._compare_steps()
+            self.part.comm.barrier()
+        except RankFailed as error:
+            raise RankFailed(
+                "in gossip, what has always been None must become an array on all ranks in the "
+                f"same call; otherwise give the Averager all arrays in advance, by like= ({error})"
+            ) from None
 
     def step(self, source: Array, target: Array) -> None:
         """Mix with the neighbors."""
@@ -150,6 +223,10 @@ class ByGossip:
 
     def _finish(self, source: Array, target: Array) -> None:
         self.part.finish(_filled(target, source))
+
+
+def _shapes(forms: Forms) -> list[tuple[int, ...]]:
+    return [one.real_shape for one in forms.values() if one.entries]
 
 
 def _filled(target: Array, source: Array) -> Array:

@@ -1,6 +1,7 @@
 """The user's arrays as the one vector that exchanges and gossip work on."""
 
 import math
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, partial
@@ -14,18 +15,19 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.train._averager import leaves
-from paropt_hpc.train._averager.structure import SAME_AS_FIRST, Structure
+from paropt_hpc.train._averager.structure import SAME_AS_FIRST
 
 Unpack = Callable[[], Any]
 # An array, or a list of its consecutive pieces: contiguous NumPy vectors, none of them empty.
 Vector = Any
+Packed = tuple[Vector, Vector, Unpack | None]
 
 # Arrays that are shorter on average are copied faster than they are handled one by one.
 _MIN_ENTRIES = 8192
 
 
 class Packing:
-    """Learns the structure, shapes and dtypes of `arrays`.
+    """Learns the shapes and dtypes of real arrays, which errors name by their `paths`.
 
     Attributes
     ----------
@@ -33,14 +35,13 @@ class Packing:
         Of the vector. It is float64 if any array is, and CuPy's if the arrays allow that.
     forms : list of (shape, dtype)
         Of the arrays.
+    has_lost_layout : bool
+        Whether the new result of a tensor has had its axes in another order.
     """
 
-    def __init__(self, arrays: Any, *, on_host: bool) -> None:
-        self._structure = Structure(arrays)
-        given = self._structure.leaves(arrays, "arrays")
-        if not given:
-            raise ConfigError(f"expected at least one array, got {str(arrays)[:100]}")
-        names = [f"arrays{path}" for path in self._structure.paths]
+    def __init__(self, given: list[Any], paths: list[str], *, on_host: bool) -> None:
+        self._paths, self.has_lost_layout = paths, False
+        names = [f"arrays{path}" for path in self._paths]
         views = list(map(leaves.viewed, given, names))
         self.forms = list(map(leaves.form_of, views, names))
         self.has_tensors = any(map(leaves.is_tensor, given))
@@ -60,16 +61,13 @@ class Packing:
         self._are_like = native.are_like if native else lambda *_: False
         self._try_copy = native.try_copy_arrays if native else lambda *_: False
         self._are_apart = native.are_apart if native else lambda *_: False
-        # The shapes and the dtype of the vector's parts, without its memory.
-        self._models = [np.broadcast_to(self.dtype.type(0), shape) for shape, _ in self.forms]
+        converts = self.xp is np and (uniform or self.dtype == np.float32)
+        self._native, self._is_uniform = native_module() if converts else None, uniform
+        # The shapes and the dtypes of the arrays, without their memory.
+        self._models = [np.broadcast_to(dtype.type(0), shape) for shape, dtype in self.forms]
         self._has_plain_tensors = self.has_tensors and self._are_like(views, self._models, False)
-        self._is_vector = self._structure.is_leaf and len(self.forms[0][0]) == 1
+        self._is_vector = len(self.forms[0][0]) == 1
         self._are_large = len(given) > 1 and self.size >= _MIN_ENTRIES * len(given)
-
-    def lines(self) -> list[str]:
-        """Describe the arrays, for comparisons with other ranks and with a saved state."""
-        pairs = zip(self._structure.paths, self.forms, strict=True)
-        return [f"arrays{path} of shape {shape} and {dtype}" for path, (shape, dtype) in pairs]
 
     def allocate(self, empty: Callable[[int, Any], Array]) -> None:
         """Make the vector now, in other memory than it would get at its first use."""
@@ -83,62 +81,100 @@ class Packing:
     def _parts(self) -> list[Array]:
         return self._cut(self._vector)
 
-    def pack(
-        self, arrays: Any, out: Any, lists: bool = False
-    ) -> tuple[Vector, Vector, Unpack | None]:
-        """Check both, and return a vector with the values of `arrays` and one for the result.
+    def direct(self, array: Any, out: Any) -> tuple[Array, Array] | None:
+        """Return a single array and its `out` as vectors, if a step can use them as they are."""
+        if out is array and self._is_vector and self._are_like([out], self._models, True):
+            return out, out
+        if self._are_like([array, out], 2 * self._models, True):
+            source = array.ravel()
+            if out is array or not np.may_share_memory(array, out):
+                return source, source if out is array else out.ravel()
+        return None
 
-        The first must not be changed unless it is the second. The function then returns the result
-        as the user gets it; it is None if that is `out` as it stands.
+    def always_copies(self, lists: bool) -> bool:
+        """Return whether `pack` copies the arrays whatever their layout."""
+        return not self._is_uniform or not (len(self.forms) == 1 or (lists and self._are_large))
+
+    def pack(
+        self, given: list[Any], out: list[Any] | None, lists: bool = False, copy: bool = False
+    ) -> Packed:
+        """Check both, and return a vector with the values of `given` and one for the result.
+
+        The first must not be changed unless it is the second, or a `copy`. The function then
+        completes `out`, or returns the new arrays; it is None if nothing is left to do. With
+        `copy`, nothing reaches `out` before that.
 
         With `lists`, both may be lists of views of the user's arrays; that can differ between ranks
         and calls. A piece of the result overlaps nothing, except that it may be its own source.
         """
-        if out is arrays and self._is_vector and self._are_like([out], self._models, True):
-            return out, out, None
-        if self._structure.is_leaf and self._are_like([arrays, out], 2 * self._models, True):
-            source = arrays.ravel()
-            if out is arrays or not np.may_share_memory(arrays, out):
-                return source, source if out is arrays else out.ravel(), None
-        given = self._structure.leaves(arrays, "arrays")
-        sources, plain = self._views(given, "arrays", writable=out is arrays)
+        if (copy or self.always_copies(lists)) and (packed := self._pack_natively(given, out)):
+            return packed
+        sources, plain = self._views(given, "arrays", writable=out is given)
+        plain = plain and not copy
         lists = lists and plain and self._are_large
         if out is None:
+            self.has_lost_layout |= not plain and any(map(leaves.is_permuted, given))
             parts = self._cut(fresh := self.xp.empty(self.size, self.dtype))
-            made = iter(parts) if sources is given else map(leaves.like, parts, given)
-            unpack = partial(self._structure.rebuilt, arrays, made)
+            unpack = partial(list, parts if sources is given else map(leaves.like, parts, given))
             if lists:
                 return _pieces(sources), _pieces(parts), unpack
             return self._gathered(sources, plain), fresh, unpack
         targets, plain_out = sources, plain
-        if out is not arrays:
-            targets, plain_out = self._views(
-                self._structure.leaves(out, "out"), "out", writable=True
-            )
+        if out is not given:
+            targets, plain_out = self._views(out, "out", writable=True)
         if lists and plain_out:
             read = _pieces(sources)
-            written = read if out is arrays else _pieces(targets)
+            written = read if out is given else _pieces(targets)
             if self._are_apart(read, written):
                 return read, written, None
         source = self._gathered(sources, plain)
-        if len(given) == 1 and plain_out:
+        if len(given) == 1 and plain_out and not copy:
             if targets[0] is sources[0]:
                 return source, source, None
             if not np.may_share_memory(source, targets[0]):
                 return source, targets[0].ravel(), None
         return source, self._vector, lambda: self._scattered(targets, out)
 
-    def needs_no_copy(self, arrays: Any) -> bool:
+    def _pack_natively(self, given: list[Any], out: list[Any] | None) -> Packed | None:
+        """Copy C-ordered arrays on the host by one call: a view of a small tensor takes longer."""
+        if not (read := self._locate(given, out is given)):
+            return None
+        if out is None:
+            read.gather(self._vector)
+            fresh = np.empty(self.size, self.dtype)
+            return self._vector, fresh, partial(self._new_arrays, fresh, given)
+        if not (written := read if out is given else self._locate(out, True)):
+            return None
+        read.gather(vector := self._vector)
+        return vector, vector, partial(written.scatter, vector)
+
+    def _locate(self, given: list[Any], writable: bool) -> Any:
+        torch = sys.modules.get("torch")
+        return self._native and self._native.locate_arrays(given, self._models, writable, torch)
+
+    def _new_arrays(self, fresh: Array, given: list[Any]) -> list[Any]:
+        if self._are_like(given, self._models, False):
+            return self._cut(fresh)
+        if np.ndarray in map(type, given):
+            return list(map(leaves.like, self._cut(fresh), given))
+        torch = sys.modules["torch"]
+        if self._is_uniform:
+            return list(map(torch.from_numpy, self._cut(fresh)))
+        made = [torch.empty_like(one, memory_format=torch.contiguous_format) for one in given]
+        self._locate(made, True).scatter(fresh)
+        return made
+
+    def needs_no_copy(self, arrays: list[Any]) -> bool:
         """Return whether their layout lets `pack` give lists."""
-        views, plain = self._views(
-            self._structure.leaves(arrays, "arrays"), "arrays", writable=False
-        )
+        views, plain = self._views(arrays, "arrays", writable=False)
         return plain and self._are_large and self._are_apart(pieces := _pieces(views), pieces)
 
     def joined(self, arrays: Any) -> Array:
         """Return their values as one array to read, without keeping a vector that no step needs."""
-        source = self.pack(arrays, None, lists=True)[0]
-        return np.concatenate(source) if isinstance(source, list) else source
+        views, plain = self._views(arrays, "arrays", writable=False)
+        if plain and self._are_large:
+            return np.concatenate(_pieces(views))
+        return self._gathered(views, plain)
 
     def pieces_of(self, vector: Array) -> list[Array]:
         """Return the list that `pack` would give in place of a vector."""
@@ -163,7 +199,7 @@ class Packing:
             views = leaves.tensor_views(given)
             if self._are_like(views, self._models, writable):
                 return views, True
-        names = [name + path for path in self._structure.paths]
+        names = [name + path for path in self._paths]
         views = list(map(leaves.viewed, given, names))
         plain = self._are_like(views, self._models, writable)
         for leaf, view, path, expected in zip(given, views, names, self.forms, strict=True):

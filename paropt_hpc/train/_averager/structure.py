@@ -1,5 +1,6 @@
-"""Nested lists, tuples and dicts as a flat list of their leaves, and back."""
+"""Nested lists, tuples, dicts and JAX's trees as a flat list of their leaves, and back."""
 
+import sys
 from collections.abc import Iterator, Mapping
 from copy import copy
 from typing import Any
@@ -11,7 +12,7 @@ SAME_AS_FIRST = "as in the first call; make another Averager for other arrays"
 
 
 class Structure:
-    """The containers of `tree`. None stands for no array, as in JAX and for PyTorch's gradients.
+    """The containers of `tree`. None is a leaf, since another rank or call may have an array there.
 
     Attributes
     ----------
@@ -22,35 +23,44 @@ class Structure:
 
     def __init__(self, tree: Any, path: str = "") -> None:
         self._path, self._keys = path, _keys_of(tree)
-        self.is_leaf = self._keys is None and tree is not None
+        self.is_leaf = self._keys is None
         keys = sorted(tree, key=repr) if isinstance(tree, Mapping) else self._keys or ()
-        self._children = {key: Structure(tree[key], f"{path}[{key!r}]") for key in keys}
-        children = self._children.values()
-        self._is_flat = all(child.is_leaf for child in children)
-        self.paths: list[str] = [path] if self.is_leaf else [p for c in children for p in c.paths]
+        self._adopt({key: structure_of(tree[key], f"{path}[{key!r}]") for key in keys})
+
+    def _adopt(self, children: dict[Any, "Structure"]) -> None:
+        self.children = children
+        self._is_flat = all(child.is_leaf for child in children.values())
+        below = [path for child in children.values() for path in child.paths]
+        self.paths: list[str] = [self._path] if self.is_leaf else below
 
     def leaves(self, tree: Any, name: str) -> list[Any]:
         """Return the leaves of a tree with this structure; `name` is for errors."""
         if self.is_leaf:
             return [tree]
-        if _keys_of(tree) != self._keys or (self._keys is None and tree is not None):
-            if hasattr(tree, "named_buffers"):
-                raise ConfigError(f"{name}{self._path} is a module; {FOR_MODULES}")
-            found = _described(_keys_of(tree)) or type(tree).__name__
-            expected = _described(self._keys) or "None"
-            raise ConfigError(f"{name}{self._path} is {found}, expected {expected} {SAME_AS_FIRST}")
+        if _keys_of(tree) != self._keys:
+            raise self._mismatch(tree, name, _described(self._keys))
         if self._is_flat:
-            return [tree[key] for key in self._children]
-        return [x for key, child in self._children.items() for x in child.leaves(tree[key], name)]
+            return tree.copy() if type(tree) is list else [tree[key] for key in self.children]
+        return [x for key, child in self.children.items() for x in child.leaves(tree[key], name)]
 
-    def rebuilt(self, tree: Any, leaves: Iterator[Any]) -> Any:
-        """Return containers of the types and orders of `tree` that hold these leaves."""
-        if self._keys is None:
-            return next(leaves) if self.is_leaf else None
+    def rebuilt(self, tree: Any, leaves: Iterator[Any], in_place: bool = False) -> Any:
+        """Return containers of the types and orders of `tree` that hold these leaves.
+
+        With `in_place` they are those of `tree`, unless an immutable one would have to change.
+        """
+        if self.is_leaf:
+            return next(leaves)
         if self._is_flat:
-            items = dict(zip(self._children, leaves, strict=False))
+            items = dict(zip(self.children, leaves, strict=False))
         else:
-            items = {key: one.rebuilt(tree[key], leaves) for key, one in self._children.items()}
+            children = self.children.items()
+            items = {key: one.rebuilt(tree[key], leaves, in_place) for key, one in children}
+        if in_place:
+            changed = [key for key, item in items.items() if item is not tree[key]]
+            if not changed or isinstance(tree, (list, dict)):
+                for key in changed:
+                    tree[key] = items[key]
+                return tree
         kind: Any = type(tree)
         if isinstance(tree, dict):
             (made := copy(tree)).update(items)
@@ -58,6 +68,69 @@ class Structure:
         if isinstance(tree, Mapping):
             return kind({key: items[key] for key in tree})
         return getattr(kind, "_make", kind)(items.values())  # `_make` is a named tuple's
+
+    def _mismatch(self, tree: Any, name: str, expected: str) -> ConfigError:
+        name += self._path
+        if hasattr(tree, "named_buffers"):
+            return ConfigError(f"{name} is a module; {FOR_MODULES}")
+        if tree is None:
+            return ConfigError(f"{name} is None, expected {expected}; pass None for each array")
+        found = _described(_keys_of(tree)) or type(tree).__name__
+        return ConfigError(f"{name} is {found}, expected {expected} {SAME_AS_FIRST}")
+
+
+class _Registered(Structure):
+    """An object that JAX takes apart. Its static fields may change between calls."""
+
+    def __init__(self, tree: Any, path: str) -> None:
+        found, self._definition = _flattened(tree)
+        self._path, self._keys, self.is_leaf = path, range(len(found)), False
+        self._names = _leaf_names(tree)
+        self._expected = f"a {type(tree).__name__} with {', '.join(self._names)[:300]}"
+        self._adopt({i: structure_of(x, path + self._names[i]) for i, x in enumerate(found)})
+
+    def leaves(self, tree: Any, name: str) -> list[Any]:
+        found, definition = _flattened(tree)
+        if definition != self._definition and _leaf_names(tree) != self._names:
+            raise self._mismatch(tree, name, self._expected)
+        return super().leaves(found, name)
+
+    def rebuilt(self, tree: Any, leaves: Iterator[Any], in_place: bool = False) -> Any:
+        found, definition = _flattened(tree)
+        return definition.unflatten(super().rebuilt(found, leaves, in_place))
+
+
+def structure_of(tree: Any, path: str = "") -> Structure:
+    """Return the structure, by JAX's registry only where that of a plain container would not do.
+
+    The order of the arrays, and with it a saved state, then does not depend on importing JAX.
+    """
+    plain, jax = Structure(tree, path), sys.modules.get("jax")
+    if not jax or tree is None or type(tree) in (list, tuple, dict):
+        return plain
+    try:
+        if jax.tree_util.all_leaves([tree]):
+            return plain
+        registered = _Registered(tree, path)
+    except (TypeError, ValueError):  # JAX cannot sort keys of several types
+        return plain
+    if plain.is_leaf or len(plain.paths) != len(registered.paths):
+        return registered
+    try:
+        twin = plain.rebuilt(tree, iter(plain.leaves(tree, "arrays")))
+        return plain if _flattened(twin)[1] == registered._definition else registered
+    except (AttributeError, TypeError, ValueError):  # a constructor with other arguments
+        return registered
+
+
+def _flattened(tree: Any) -> Any:
+    return sys.modules["jax"].tree_util.tree_flatten(tree, lambda node: node is None)
+
+
+def _leaf_names(tree: Any) -> list[str]:
+    trees = sys.modules["jax"].tree_util
+    pairs = trees.tree_leaves_with_path(tree, lambda node: node is None)
+    return [trees.keystr(keys) for keys, _ in pairs]
 
 
 def _keys_of(tree: Any) -> range | set[Any] | None:

@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from importlib import import_module
 from typing import Any, ClassVar
 
 import numpy as np
@@ -273,3 +274,8 @@ class StrategyConfig(Choice):
     @abstractmethod
     def build(self, parts: Parts) -> Strategy:
         """Return the strategy."""
+
+
+# Each registers its settings among the choices of `StrategyConfig`.
+for _name in "allreduce", "gossip", "async_gossip", "local_sgd", "parameter_server":
+    import_module(f"{__name__}.{_name}")
