@@ -45,7 +45,8 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
     """Decorate a function to run with the GPU of this argument as the current one.
 
-    CuPy allocates and computes on the current GPU, wherever the operands are.
+    CuPy allocates and computes on the current GPU, wherever the operands are. The argument is an
+    array, or a nested state.
     """
 
     def decorate(function: _Function) -> _Function:
@@ -56,12 +57,18 @@ def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
             array = arguments[position] if position < len(arguments) else options.get(name)
             if type(array) is np.ndarray:
                 return function(*arguments, **options)
-            with device.on(device.gpu_of(array)):
+            with device.on(_gpu_in(array)):
                 return function(*arguments, **options)
 
         return cast(_Function, call)
 
     return decorate
+
+
+def _gpu_in(given: Any) -> int | None:
+    if not isinstance(given, dict):
+        return device.gpu_of(given)
+    return next((gpu for gpu in map(_gpu_in, given.values()) if gpu is not None), None)
 
 
 def _computes(array: Array) -> bool:

@@ -233,7 +233,10 @@ def _named_number(array: Any, pointer: int | None) -> int | None:
         return array._number
     if library_of(array) == "cupy":
         return getattr(array.device, "id", None)
-    return array.device.index if not pointer and _is_tensor(array) else None
+    if not pointer:
+        with contextlib.suppress(AttributeError):  # only PyTorch and Numba are known
+            return array.device.index if _is_tensor(array) else array.gpu_data.context.device.id
+    return None
 
 
 def number_of(near: View) -> int:

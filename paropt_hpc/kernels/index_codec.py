@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.backend import fast_path, implementation
-from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of
+from paropt_hpc.kernels.memory import check_counts, index_dtype, memory_of, prefix
 
 __all__ = [
     "Codec",
@@ -132,7 +132,7 @@ def encode(
     if capacity < size:
         raise ValueError(f"out must have at least {size} bytes, got {capacity}")
     memory.check_separate("out", out, "indices", indices)
-    return out[: memory.kernels().encode_indices(indices, n, codec, out)]
+    return prefix(out, memory.kernels().encode_indices(indices, n, codec, out))
 
 
 def decode(

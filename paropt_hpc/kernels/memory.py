@@ -124,6 +124,14 @@ def to_bytes(name: str, data: Any) -> NDArray[np.uint8]:
     return data
 
 
+def prefix(array: Any, size: int) -> Any:
+    """Return ``array[:size]``; even for that, Numba would create a context on the current GPU."""
+    if type(array) is np.ndarray:
+        return array[:size]
+    with device.on(device.gpu_of(array)):
+        return array[:size]
+
+
 @old_members("bring")
 class Memory(Protocol):
     """The interface of the host's and a GPU's memory that kernels use."""

@@ -23,6 +23,7 @@ from paropt_hpc.kernels.memory import (
     check_separate,
     index_dtype,
     memory_of,
+    prefix,
 )
 from paropt_hpc.kernels.quantize import Quantized, ValueType
 
@@ -170,11 +171,11 @@ def encode(
     if indices is None:
         if memory.address(data) != memory.address(out) + HEADER_BYTES:
             memory.check_separate("out", out, "values", data)
-        return out[: kernels.encode_full_message(data, n, int(value_type), out)]
+        return prefix(out, kernels.encode_full_message(data, n, int(value_type), out))
     memory.check_separate("out", out, "values", data)
     memory.check_separate("out", out, "indices", indices)
     number = kernels.choose_codec(indices, n) if found is None else int(found)
-    return out[: kernels.encode_message(indices, data, n, number, int(value_type), out)]
+    return prefix(out, kernels.encode_message(indices, data, n, number, int(value_type), out))
 
 
 def _index_bytes(n: int, k: int, codec: Codec | None) -> int:
@@ -241,7 +242,7 @@ def decode(data: Any, out: tuple[NDArray[Any], NDArray[Any]] | None = None) -> D
         out = memory.empty(head.k, index_dtype(head.n)), memory.empty(head.k, head.dtype)
     else:
         _check_out(memory, out, head, data)
-    indices, values = (array[: head.k] for array in out)
+    indices, values = (prefix(array, head.k) for array in out)
     memory.kernels().decode_message(data, indices, values)
     return Decoded(indices, values, head.n)
 

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels.backend import fast_path
-from paropt_hpc.kernels.memory import MAX_ENTRIES, memory_of
+from paropt_hpc.kernels.memory import MAX_ENTRIES, memory_of, prefix
 
 __all__ = ["Quantized", "ValueType", "decode", "encode", "encoded_bytes"]
 
@@ -152,7 +152,7 @@ def encode(
     memory.check_separate("out", out, "values", values)
     if residual is not None:
         memory.check_separate("out", out, "residual", residual)
-    data, seed = out[:size], operator.index(seed) % 2**64
+    data, seed = prefix(out, size), operator.index(seed) % 2**64
     counts = memory.kernels().quantize(values, residual, int(found), seed, data)
     return Quantized(data, found, count, *counts)
 

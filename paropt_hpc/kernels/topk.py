@@ -9,7 +9,14 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from paropt_hpc.kernels.memory import ALL_FLOATS, Memory, check_counts, index_dtype, memory_of
+from paropt_hpc.kernels.memory import (
+    ALL_FLOATS,
+    Memory,
+    check_counts,
+    index_dtype,
+    memory_of,
+    prefix,
+)
 from paropt_hpc.kernels.reference import keys
 from paropt_hpc.kernels.rng import philox
 
@@ -205,4 +212,4 @@ def _checked_out(
         if residual is not None:
             memory.check_separate(name, array, "residual", residual)
     memory.check_separate("out indices", indices, "out values", values)
-    return indices[:k], values[:k]
+    return prefix(indices, k), prefix(values, k)

@@ -37,7 +37,7 @@ from paropt_hpc.comm.core.polling import Testable, wait_until
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.kernels import rng
-from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, pinned_like
+from paropt_hpc.kernels.arrays import Array, copy_to_host, like, namespace, on_gpu_of, pinned_like
 from paropt_hpc.settings import Positive
 from paropt_hpc.train.optimizers import Optimizer
 from paropt_hpc.train.strategies import Parts
@@ -207,6 +207,7 @@ class AsyncGossip(Mixing, Asynchronous):
     def _listen(self, mail: Mailbox, asker: int) -> None:
         self._questions[asker] = mail.expect(asker, _QUESTION, self._buffers[asker])
 
+    @on_gpu_of("params")
     def _progress(self, params: Array) -> None:
         """Apply the answer and reply to all questions that have arrived."""
         mail = self._mail
