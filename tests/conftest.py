@@ -17,6 +17,7 @@ collect_ignore = ["fixture"]
 # missing, and the run would pass without having checked.
 EXPECTED_SKIPS = [
     r"no GPU can be used here|(a GPU is here|there is a GPU)$|with an NVIDIA device",
+    r"this machine has fewer GPUs than ranks",
     r"this processor has no |have a core for every thread here",
     r"Test requires \d+ MPI processes|needs (two|several) ranks|the example has 4 ranks",
     r"one rank (reduces nothing|may use any number)|with more (workers|ranks)|only for one worker",

@@ -2,11 +2,15 @@
 size that ships, once with a small one."""
 
 import os
+from pathlib import Path
 
 import pytest
 from emulated import emulated_module
 
 from paropt_hpc.kernels import backend, device
+
+# Those need the packages and the runtime that `python tests/cuda/runtime` provides.
+collect_ignore = [] if "GPU_TEST_PACKAGES" in os.environ else ["libraries"]
 
 # Threads of a block, and multiprocessors, which set the number of blocks.
 EMULATED = [pytest.param(sizes, marks=pytest.mark.slow) for sizes in [(256, 1), (64, 3)]]
@@ -17,7 +21,8 @@ REAL = pytest.param("gpu", marks=() if device.count() else pytest.mark.slow)
 def pytest_itemcollected(item):
     """Allow for the build of the emulation, which any test may be the first to need."""
     item.add_marker(pytest.mark.timeout(900))
-    item.add_marker(pytest.mark.full)
+    if item.path.parent == Path(__file__).parent:
+        item.add_marker(pytest.mark.full)
 
 
 @pytest.fixture(scope="session", params=[REAL, *EMULATED], ids=str)

@@ -34,8 +34,6 @@ ptx::Device gpu;
 std::mutex memory_mutex;  // any thread may free a tensor
 std::string finding;      // of the interpreter
 
-using Function = std::pair<const std::string, ptx::Kernel>;
-
 int status_of_context() {
   if (!initialized) return kNotInitialized;
   if (stand_in_is_broken) return kLaunchFailed;
@@ -102,7 +100,7 @@ int cuModuleLoadData(void** module, const void* image) {
   if (const int status = status_of_context()) return status;
   if (stand_in_fault == kRefusesImage) return kInvalidImage;
   try {
-    *module = new ptx::Parser(static_cast<const char*>(image));
+    *module = new ptx::Module(static_cast<const char*>(image), ptx::exact_operation);
   } catch (const std::exception& error) {
     return finding = error.what(), kUnknown;
   }
@@ -111,9 +109,12 @@ int cuModuleLoadData(void** module, const void* image) {
 
 int cuModuleGetFunction(void** function, void* module, const char* name) {
   if (const int status = status_of_context()) return status;
-  auto& kernels = static_cast<ptx::Parser*>(module)->kernels;
-  const auto found = kernels.find(name);
-  return found == kernels.end() ? kNotFound : (*function = &*found, kSuccess);
+  try {
+    *function = static_cast<ptx::Module*>(module)->kernel(name);
+  } catch (const std::exception& error) {
+    return finding = error.what(), kUnknown;
+  }
+  return *function == nullptr ? kNotFound : kSuccess;
 }
 
 int cuLaunchKernel(void* function, unsigned grid_x, unsigned grid_y, unsigned grid_z,
@@ -126,10 +127,10 @@ int cuLaunchKernel(void* function, unsigned grid_x, unsigned grid_y, unsigned gr
     return kInvalidValue;
   }
   const std::lock_guard lock(memory_mutex);
-  const auto& [name, kernel] = *static_cast<Function*>(function);
+  const auto& [name, kernel] = *static_cast<ptx::Module::Named*>(function);
   gpu.checks_races = stand_in_checks_races;
   try {
-    ptx::Launch(gpu, kernel, block_x, arguments).run(grid_x);
+    ptx::Launch(gpu, kernel, {block_x, 1, 1}, 0, arguments).run({grid_x, 1, 1});
   } catch (const ptx::Error& error) {
     return finding = error.what() + (" in " + name), kUnknown;
   }

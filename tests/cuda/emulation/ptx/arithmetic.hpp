@@ -18,6 +18,18 @@ using Register = std::array<Word, kLanes>;
 using Operation = std::function<void(Register* registers, const int* operands, unsigned lanes)>;
 using Operations = std::map<std::string, Operation>;
 
+// The first registers. Those of threads and blocks have three axes.
+enum Special {
+  kZero,
+  kCarry,
+  kLane,
+  kThread,
+  kThreads = 6,
+  kBlock = 9,
+  kBlocks = 12,
+  kSpecials = 15
+};
+
 template <class Visit>
 void each_lane(unsigned lanes, Visit visit) {
   if (lanes == kAll) {
@@ -46,17 +58,23 @@ Word word_of(T x) {
   return static_cast<Word>(x);
 }
 
+// Hundreds of inlined copies would take long to compile.
+[[gnu::noinline]] inline void add(Operations& all, const std::string& name,
+                                  void (*operation)(Register*, const int*, unsigned)) {
+  all[name] = operation;
+}
+
 // The first operand gets the result of an expression in the next four: a, b, c and d.
-#define PTX_OPERATION(name, T, ...)                                    \
-  all[name] = [](Register* registers, const int* at, unsigned lanes) { \
-    each_lane(lanes, [&](unsigned lane) {                              \
-      [[maybe_unused]] const T a = as<T>(registers[at[1]][lane]),      \
-                               b = as<T>(registers[at[2]][lane]),      \
-                               c = as<T>(registers[at[3]][lane]),      \
-                               d = as<T>(registers[at[4]][lane]);      \
-      registers[at[0]][lane] = word_of(__VA_ARGS__);                   \
-    });                                                                \
-  }
+#define PTX_OPERATION(name, T, ...)                                       \
+  add(all, name, [](Register* registers, const int* at, unsigned lanes) { \
+    each_lane(lanes, [&](unsigned lane) {                                 \
+      [[maybe_unused]] const T a = as<T>(registers[at[1]][lane]),         \
+                               b = as<T>(registers[at[2]][lane]),         \
+                               c = as<T>(registers[at[3]][lane]),         \
+                               d = as<T>(registers[at[4]][lane]);         \
+      registers[at[0]][lane] = word_of(__VA_ARGS__);                      \
+    });                                                                   \
+  })
 
 template <class T>
 void add_common(Operations& all, const std::string& type) {
@@ -170,6 +188,11 @@ inline Operations all_operations() {
   PTX_OPERATION("brev.b32", unsigned, reversed(a));
   PTX_OPERATION("prmt.b32", unsigned, permuted(Word{b} << 32 | a, c));
   return all;
+}
+
+inline const Operation* exact_operation(const std::string& name) {
+  static const Operations all = all_operations();
+  return all.count(name) ? &all.at(name) : nullptr;
 }
 
 }  // namespace ptx

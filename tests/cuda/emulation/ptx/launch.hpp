@@ -8,33 +8,55 @@
 
 namespace ptx {
 
+using Extent = std::array<unsigned, 3>;
+
+inline Word volume(Extent of) { return Word{of[0]} * of[1] * of[2]; }
+
+inline Word coordinate(Word index, Extent of, unsigned axis) {
+  for (unsigned i = 0; i < axis; ++i) index /= of[i];
+  return index % of[axis];
+}
+
+// Only one may exist at a time.
 class Launch {
  public:
-  Launch(Device& device, const Kernel& kernel, unsigned threads, void** arguments)
-      : device_(device), kernel_(kernel), warps_(threads / kLanes) {
-    for (const Variable& one : kernel.parameters)
-      parameters_.add(one.address, *arguments++, one.size);
-    for (const auto& [name, one] : kernel.shared) {
-      shared_.add(one.address, contents_.emplace_back(one.size).data(), one.size);
+  Launch(Device& device, const Kernel& kernel, Extent block, Word shared_bytes, void** arguments)
+      : device_(device), kernel_(kernel), threads_(volume(block)), dynamic_(shared_bytes) {
+    for (const Variable& one : kernel.variables) {
+      void* data = one.owner == Variable::kLaunch ? *arguments++ : one.data;
+      if (one.size == 0) data = dynamic_.data();
+      if (one.size > 0 && data == nullptr) {
+        data = contents_.emplace_back(one.size * (one.owner == Variable::kThread ? threads_ : 1))
+                   .data();
+      }
+      variables_.emplace_back((variables_.size() + 1) << kVariableShift, data,
+                              one.size ? one.size : shared_bytes, false);
     }
-    unsigned thread = 0;
-    for (Warp& warp : warps_) {
-      warp.registers.reserve(kernel.registers.size());
-      for (const Word value : kernel.registers) warp.registers.emplace_back().fill(value);
-      for (Word& number : warp.registers[Kernel::kThread]) number = thread++;
+    // Kept, since new pages would take longer than most kernels.
+    static auto& registers = *new std::vector<Register>;
+    warps_.resize((threads_ + kLanes - 1) / kLanes);
+    registers.resize(std::max(registers.size(), warps_.size() * kernel.registers));
+    for (unsigned i = 0; i < warps_.size(); ++i) {
+      warps_[i] = {&registers[i * kernel.registers], i * kLanes};
+      initialize(warps_[i], block);
     }
   }
 
-  void run(unsigned blocks) {
+  void run(Extent grid) {
     Clock& clock = device_.clock;
     device_.touched.clear();
     clock.launch = clock.now + 1;
-    for (unsigned block = 0; block < blocks; ++block) {
+    for (Word block = 0; block < volume(grid); ++block) {
       clock.block = clock.now + 1;
       for (auto& variable : contents_) std::fill(variable.begin(), variable.end(), 0xff);
+      std::fill(dynamic_.begin(), dynamic_.end(), 0xff);
       for (Warp& warp : warps_) {
-        warp.registers[Kernel::kBlock].fill(block), warp.registers[Kernel::kBlocks].fill(blocks);
-        warp.paths = {{0, kAll}};
+        for (unsigned axis = 0; axis < 3; ++axis) {
+          warp.registers[kBlock + axis].fill(coordinate(block, grid, axis));
+          warp.registers[kBlocks + axis].fill(grid[axis]);
+        }
+        warp.awaited = field(0, threads_ - warp.first_thread);
+        warp.paths = {{0, warp.awaited}};
       }
       do {
         ++clock.now;
@@ -45,19 +67,34 @@ class Launch {
 
  private:
   struct Warp {
-    std::vector<Register> registers;
+    Register* registers;
+    unsigned first_thread;
+    unsigned awaited;                    // the lanes for which others wait
     std::map<unsigned, unsigned> paths;  // the lanes that stand before each instruction
   };
 
+  void initialize(Warp& warp, Extent block) const {
+    for (int i = 0; device_.is_strict && i < kernel_.registers; ++i)
+      warp.registers[i].fill(kGarbage);
+    for (const auto& [at, value] : kernel_.constants) warp.registers[at].fill(value);
+    each_lane(kAll, [&](unsigned lane) {
+      warp.registers[kLane][lane] = lane;
+      for (unsigned axis = 0; axis < 3; ++axis) {
+        warp.registers[kThread + axis][lane] = coordinate(warp.first_thread + lane, block, axis);
+        warp.registers[kThreads + axis][lane] = block[axis];
+      }
+    });
+  }
+
   // The lanes for which a warp operation waits.
   static unsigned members(const Warp& warp, const Instruction& one, unsigned lane) {
-    return warp.registers[one.operands[one.kind == Kind::shuffle ? 5 : 2]][lane];
+    return warp.registers[one.operands[one.kind == Kind::shuffle ? 5 : 2]][lane] & warp.awaited;
   }
 
   // Those of some lanes that need not wait for others.
   static unsigned ready(const Warp& warp, const Instruction& one, unsigned lanes) {
     if (one.kind == Kind::barrier) return 0;
-    if (one.kind != Kind::shuffle && one.kind != Kind::ballot) return lanes;
+    if (one.kind != Kind::shuffle && one.kind != Kind::vote) return lanes;
     unsigned found = 0;
     each_lane(lanes, [&](unsigned lane) {
       found |= unsigned{(members(warp, one, lane) & ~lanes) == 0} << lane;
@@ -91,6 +128,7 @@ class Launch {
         at = one.target;
       } else if (one.kind == Kind::branch || one.kind == Kind::exit) {
         if (one.kind == Kind::branch) warp.paths[one.target] |= active;
+        if (one.kind == Kind::exit && !device_.is_strict) warp.awaited &= ~active;
         lanes &= ~active;
         break;
       } else {
@@ -109,99 +147,139 @@ class Launch {
 
   // Return false if all threads have ended.
   bool pass_barrier() {
-    const auto paths = warps_[0].paths;
-    const unsigned at = paths.empty() ? 0 : paths.begin()->first;
+    const auto first = std::find_if(warps_.begin(), warps_.end(),
+                                    [](const Warp& warp) { return !warp.paths.empty(); });
+    if (first == warps_.end()) return false;
+    const unsigned at = first->paths.begin()->first;
     const Instruction& one = kernel_.code[at];
-    bool any = false;
-    for (const Warp& warp : warps_) {
-      if (warp.paths != paths || (!paths.empty() && paths.at(at) != kAll)) {
+    unsigned arrived = 0, ayes = 0;
+    for (Warp& warp : warps_) {
+      if (warp.awaited == 0) continue;
+      if (one.kind != Kind::barrier || warp.paths[at] != warp.awaited) {
         throw Error("some threads do not reach a barrier or a warp operation");
       }
-      any |= votes(warp, one.operands[2], kAll) != 0;
+      warp.paths = {{at + 1, warp.awaited}};
+      arrived += __builtin_popcount(warp.awaited);
+      ayes += __builtin_popcount(votes(warp, one.operands[2], warp.awaited));
     }
-    for (Warp& warp : warps_) {
-      if (one.has(".red")) warp.registers[one.operands[0]].fill(any);
-      warp.paths = {{at + 1, kAll}};
+    if (one.has(".red")) {
+      const Word result = one.has(".popc") ? ayes : one.has(".and") ? ayes == arrived : ayes > 0;
+      for (Warp& warp : warps_) warp.registers[one.operands[0]].fill(result);
     }
-    return !paths.empty();
+    return true;
   }
 
   void execute(Warp& warp, const Instruction& one, unsigned lanes) {
-    if (one.kind == Kind::compute)
-      return (*one.operation)(warp.registers.data(), one.operands, lanes);
+    if (one.kind == Kind::compute) return (*one.operation)(warp.registers, one.operands, lanes);
     if (one.kind == Kind::shuffle) return shuffle(warp, one, lanes);
-    if (one.kind == Kind::trap) throw Error("a trap");
-    if (one.kind == Kind::ballot) {
-      const unsigned ballot = votes(warp, one.operands[1], lanes);
-      return each_lane(lanes, [&](unsigned lane) {
-        warp.registers[one.operands[0]][lane] = ballot & members(warp, one, lane);
-      });
-    }
+    if (one.kind == Kind::vote) return vote(warp, one, lanes);
+    if (one.kind == Kind::trap) throw Error("a trap, or a call of an external function");
     if (one.bytes == 1) return access<std::uint8_t>(warp, one, lanes);
     if (one.bytes == 2) return access<std::uint16_t>(warp, one, lanes);
     one.bytes == 4 ? access<unsigned>(warp, one, lanes) : access<Word>(warp, one, lanes);
   }
 
-  static void shuffle(Warp& warp, const Instruction& one, unsigned lanes) {
+  static void vote(Warp& warp, const Instruction& one, unsigned lanes) {
+    const unsigned ballot = votes(warp, one.operands[1], lanes);
+    const bool any = one.has(".any"), all = one.has(".all");
+    each_lane(lanes, [&](unsigned lane) {
+      const unsigned mask = members(warp, one, lane), ayes = ballot & mask;
+      warp.registers[one.operands[0]][lane] = any ? ayes != 0 : all ? ayes == mask : ayes;
+    });
+  }
+
+  void shuffle(Warp& warp, const Instruction& one, unsigned lanes) const {
     const auto operand = [&](int i) -> Register& { return warp.registers[one.operands[i]]; };
     const Register values = operand(2);
-    const bool up = one.has(".up");
+    const bool up = one.has(".up"), down = one.has(".down"), butterfly = one.has(".bfly");
     each_lane(lanes, [&](int lane) {
       const int by = operand(3)[lane] & 31, segment = operand(4)[lane] >> 8 & 31;
       const int bound = (lane & segment) | (operand(4)[lane] & 31 & ~segment);
-      const bool inside = up ? lane - by >= bound : (lane ^ by) <= bound;
-      const int source = !inside ? lane : up ? lane - by : lane ^ by;
+      const int asked = up          ? lane - by
+                        : down      ? lane + by
+                        : butterfly ? lane ^ by
+                                    : (lane & segment) | (by & ~segment);
+      const bool inside = up ? asked >= bound : asked <= bound;
+      const int source = inside ? asked : lane;
       const unsigned mask = members(warp, one, lane);
-      if ((mask >> source & mask >> lane & 1) == 0)
-        throw Error("a lane is not in its shuffle's mask");
-      operand(0)[lane] = values[source], operand(1)[lane] = inside;
+      const bool is_defined = mask >> source & mask >> lane & 1;
+      if (!is_defined && device_.is_strict) throw Error("a lane is not in its shuffle's mask");
+      operand(0)[lane] = is_defined ? values[source] : kGarbage, operand(1)[lane] = inside;
     });
   }
 
   template <class T>
   void access(Warp& warp, const Instruction& one, unsigned lanes) {
     const auto operand = [&](int i) -> Register& { return warp.registers[one.operands[i]]; };
-    const bool stores = one.kind == Kind::store, global = !one.shared && !one.parameter;
-    const Access kind = stores                     ? Access::write
+    const Access kind = one.kind == Kind::store    ? Access::write
                         : one.kind == Kind::atomic ? Access::atomic
                         : one.read_only            ? Access::read_only
                                                    : Access::read;
-    Space& space = global ? device_.global : one.shared ? shared_ : parameters_;
-    Register &base = operand(!stores), &value = operand(stores ? 2 : 0);
-    const Word offset = operand(1 + !stores)[0], width = global ? ~Word{0} : 0xffffffff;
-    const bool checks = device_.checks_races && !one.parameter;
-    Region* region = nullptr;
+    const unsigned bytes = sizeof(T) * one.items;
+    const Word offset = operand(1)[0];
+    T* cells[kLanes];
     each_lane(lanes, [&](unsigned lane) {
-      const Word at = (base[lane] + offset) & width;
-      if (region == nullptr || !region->has(at, sizeof(T))) {
-        region = &space.find(at, sizeof(T));
-        if (global) device_.touched.insert(region->address);
-      }
-      if (at % sizeof(T) != 0) throw Error("a misaligned access");
-      if (checks)
-        region->check_races(at, sizeof(T), kind, warp.registers[Kernel::kThread][lane],
-                            device_.clock);
-      if (global) device_.traffic += region->traffic(at, kind, device_.clock);
-      T& cell = *reinterpret_cast<T*>(region->pointer(at));
-      const T old = cell;
-      if (kind == Access::atomic) cell = updated(one, old, operand(3)[lane]);
-      stores ? cell = value[lane] : value[lane] = old;
+      const Word at = operand(0)[lane] + offset, thread = warp.first_thread + lane;
+      cells[lane] = static_cast<T*>(one.in_variable || at >> 32 == kVariableTag >> 32
+                                        ? in_variable(at, bytes, kind, thread)
+                                        : in_allocation(at, bytes, kind, thread));
+      if (at & (bytes - 1)) throw Error("a misaligned access");
     });
+    for (unsigned item = 0; item < one.items; ++item) {
+      Register& value = operand(2 + item);
+      if (kind == Access::write) {
+        each_lane(lanes, [&](unsigned lane) { cells[lane][item] = value[lane]; });
+        continue;
+      }
+      each_lane(lanes, [&](unsigned lane) {
+        const T old = cells[lane][item];
+        if (kind == Access::atomic)
+          *cells[lane] = updated(one, old, operand(3)[lane], operand(4)[lane]);
+        value[lane] = one.is_signed ? word_of(std::make_signed_t<T>(old)) : old;
+      });
+    }
   }
 
-  static Word updated(const Instruction& atomic, Word old, Word given) {
-    Register both[2];
-    constexpr int kOperands[] = {0, 0, 1, 1, 1};
-    both[0][0] = given, both[1][0] = old;
-    (*atomic.operation)(both, kOperands, 1);
-    return both[0][0];
+  [[gnu::always_inline]] void* in_variable(unsigned at, unsigned bytes, Access kind, int thread) {
+    const unsigned index = (at >> kVariableShift) - 1;
+    if (index >= variables_.size() || !variables_[index].has(at, bytes)) {
+      throw Error("an access out of bounds");
+    }
+    Region& region = variables_[index];
+    const Variable::Owner owner = kernel_.variables[index].owner;
+    if (device_.checks_races && owner == Variable::kBlock) {
+      region.check_races(at, bytes, kind, thread, device_.clock);
+    }
+    return region.pointer(at) + (owner == Variable::kThread ? thread * region.size : 0);
+  }
+
+  [[gnu::always_inline]] void* in_allocation(Word at, unsigned bytes, Access kind, int thread) {
+    if (recent_ == nullptr || !recent_->has(at, bytes)) {
+      recent_ = &device_.global.find(at, bytes);
+      device_.touched.insert(recent_->address);
+    }
+    if (device_.checks_races) recent_->check_races(at, bytes, kind, thread, device_.clock);
+    if (device_.is_strict) device_.traffic += recent_->traffic(at, kind, device_.clock);
+    device_.accessed += bytes;
+    return recent_->pointer(at);
+  }
+
+  static Word updated(const Instruction& atomic, Word old, Word given, Word second) {
+    Register all[3];
+    constexpr int kOperands[] = {0, 0, 1, 2, 2};
+    all[0][0] = given, all[1][0] = old, all[2][0] = second;
+    (*atomic.operation)(all, kOperands, 1);
+    return all[0][0];
   }
 
   Device& device_;
   const Kernel& kernel_;
+  const unsigned threads_;
   std::vector<Warp> warps_;
-  Space parameters_, shared_;
+  std::vector<Region> variables_;
   std::vector<std::vector<std::uint8_t>> contents_;
+  std::vector<std::uint8_t> dynamic_;  // the shared memory whose size the launch gives
+  Region* recent_ = nullptr;
 };
 
 }  // namespace ptx

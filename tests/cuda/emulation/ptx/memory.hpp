@@ -13,6 +13,8 @@ namespace ptx {
 using Word = std::uint64_t;
 using Error = std::runtime_error;
 
+constexpr Word kVariableTag = Word{0x7fff} << 48;  // in the addresses of a kernel's variables
+
 // An epoch ends at each barrier, and with each block. Blocks run one after the other.
 struct Clock {
   unsigned launch = 0, block = 0, now = 0;  // the first epochs of both, and the current one
@@ -20,13 +22,13 @@ struct Clock {
 
 enum class Access { read, read_only, write, atomic };
 
-// An allocation, a variable in shared memory, or a parameter.
+// An allocation, or a variable of a kernel.
 class Region {
  public:
   Region(Word address, void* data, Word size, bool global)
       : address(address), size(size), data_(static_cast<char*>(data)), global_(global) {}
 
-  bool has(Word at, unsigned bytes) const { return at >= address && at + bytes <= address + size; }
+  bool has(Word at, Word bytes) const { return bytes <= size && at - address <= size - bytes; }
   char* pointer(Word at) const { return data_ + (at - address); }
 
   // Two threads race if one writes a byte that the other touches, with no barrier between them.
@@ -95,12 +97,16 @@ struct Space {
   }
 };
 
-// What outlives a launch. Its global memory is the host's.
+// What outlives a launch.
 struct Device {
   Space global;
   Clock clock;
   bool checks_races = true;  // which takes 16 bytes for each byte
-  Word traffic = 0;
+  // Whether all threads must reach each barrier and warp operation, as in our kernels. CUDA lets
+  // some end before.
+  bool is_strict = true;
+  Word traffic = 0;        // counted if it is strict
+  Word accessed = 0;       // the bytes of all loads and stores in global memory
   std::set<Word> touched;  // the allocations, by the last launch
 };
 

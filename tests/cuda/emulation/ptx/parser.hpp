@@ -1,199 +1,310 @@
-// Reads the text of PTX into kernels. Whatever it does not know is an error.
+// Reads a kernel from PTX, with the functions that it calls inlined. Whatever it does not know is
+// an error.
 #pragma once
 
-#include <sstream>
-
 #include "arithmetic.hpp"
+#include "source.hpp"
 
 namespace ptx {
 
-enum class Kind { compute, load, store, atomic, shuffle, ballot, barrier, branch, exit, trap };
+enum class Kind { compute, load, store, atomic, shuffle, vote, barrier, branch, exit, trap };
 
 struct Instruction {
-  std::string name, label;
+  std::string name;
   Kind kind = Kind::compute;
   const Operation* operation = nullptr;  // also that of an atomic
-  int operands[6] = {}, guard = -1;      // registers; an address takes two, which are added
-  bool negated = false, shared = false, parameter = false, read_only = false;
-  unsigned bytes = 0, target = 0;
+  int operands[6] = {}, guard = -1;      // registers; an address takes the first two, to be added
+  bool negated = false, in_variable = false, read_only = false, is_signed = false;
+  unsigned bytes = 0, items = 1, target = 0;
 
   bool has(const char* part) const { return name.find(part) != std::string::npos; }
 };
 
+// Variables lie far apart, so that no wrong index reaches another. The lower half of an address is
+// enough to find one; the upper half tells it from allocated memory.
+constexpr unsigned kVariableShift = 20;
+constexpr Word kGarbage = 0xa5a5a5a5ffc5a5a5;  // NaN as a float
+
 struct Variable {
-  Word address, size;
+  enum Owner { kLaunch, kBlock, kThread, kModule } owner;
+  Word size;             // 0 for shared memory whose size the launch gives
+  char* data = nullptr;  // of the module's
 };
 
 struct Kernel {
-  enum Special { kZero, kThread, kBlock, kBlocks, kSpecials };
-
   std::vector<Instruction> code;
-  std::vector<Word> registers = std::vector<Word>(kSpecials);  // their first values
-  std::vector<Variable> parameters;
-  std::map<std::string, Variable> shared;
+  int registers = kSpecials;
+  std::map<int, Word> constants = {{kZero, 0}};  // by register
+  std::vector<Variable> variables;               // the parameters come first
 };
+
+// Return the operation with a name, or null.
+using InstructionSet = const Operation* (*)(const std::string&);
 
 class Parser {
  public:
-  std::map<std::string, Kernel> kernels;
+  using Contents = std::map<std::string, std::vector<char>>;
 
-  explicit Parser(const char* text) {
-    std::istringstream lines(text);
-    for (std::string line; std::getline(lines, line);) {
-      std::istringstream statements(line.substr(0, line.find("//")));
-      for (std::string one; std::getline(statements, one, ';');) statement(words_of(one));
+  Parser(const Source& source, const Function& entry, InstructionSet set, Contents& globals)
+      : source_(source), set_(set), globals_(globals) {
+    int special = kThread;
+    for (const std::string name : {"%tid.", "%ntid.", "%ctaid.", "%nctaid."}) {
+      for (const char axis : {'x', 'y', 'z'}) outer_[name + axis] = special++;
     }
+    outer_.insert({{"%laneid", kLane}, {"WARP_SZ", constant(kLanes)}, {"_", kernel.registers++}});
+    Scope parameters;
+    for (const Declaration& one : entry.parameters) {
+      parameters.names[one.name] = address_of({Variable::kLaunch, one.item * one.count});
+    }
+    body(entry, parameters);
+    instruction({"exit"});
   }
+
+  Kernel kernel;
 
  private:
-  using Words = std::vector<std::string>;
-  static constexpr Word kGarbage = 0xa5a5a5a5ffc5a5a5;  // NaN as a float
+  struct Scope {
+    std::map<std::string, int> names;
+    std::set<std::string> series;  // "%r" for the registers "%r<9>"
+    std::map<std::string, unsigned> labels;
+    std::map<unsigned, std::string> branches;  // whose labels are not yet resolved
+  };
 
-  static Words words_of(const std::string& statement) {
-    std::string spaced;
-    for (const char c : statement) {
-      if (c == ']' && statement.find('+') == std::string::npos) spaced += " 0";
-      spaced += std::strchr(",|[]+()", c) ? " "
-                : std::strchr("{}", c)    ? std::string{' ', c, ' '}
-                                          : std::string{c};
+  void body(const Function& function, const Scope& parameters) {
+    if (scopes_.size() > 100) throw Error("recursive functions cannot be inlined");
+    scopes_.push_back(parameters);
+    for (std::string_view rest = function.body, one; !(one = take_statement(rest)).empty();) {
+      statement(one);
     }
-    std::istringstream stream(spaced);
-    Words words;
-    for (std::string word; stream >> word;) words.push_back(word);
-    return words;
+    scopes_.back().labels["return"] = kernel.code.size();
+    close_scope();
   }
 
-  static unsigned bytes_of(const std::string& typed) {
-    return std::stoi(typed.substr(typed.rfind('.') + 2)) / 8;
-  }
-
-  void statement(Words words) {
-    if (!words.empty() && words[0] == "{") scopes_.emplace_back(), words.erase(words.begin());
-    if (words.empty()) return;
-    const std::string& first = words[0];
-    if (first == "}") return close_scope();
-    if (first == ".param" || first == ".shared") return declare(words);
-    if (first.back() == ':') {
-      labels_[first.substr(0, first.size() - 1)] = kernel_->code.size();
-    } else if (first == ".reg") {
-      scopes_.back()[words[2]] = new_register(kGarbage);
-    } else if (words.size() > 2 && words[1] == ".entry") {
-      kernel_ = &kernels[words[2]];
-      scopes_ = {{{"%tid.x", Kernel::kThread},
-                  {"%ctaid.x", Kernel::kBlock},
-                  {"%nctaid.x", Kernel::kBlocks}}};
-    } else if (first[0] != '.') {
-      instruction(words);
+  void statement(std::string_view text) {
+    if (text == "{") {
+      scopes_.emplace_back();
+    } else if (text == "}") {
+      close_scope();
+    } else if (text.back() == ':') {
+      label_ = text.substr(0, text.size() - 1);
+      scopes_.back().labels[label_] = kernel.code.size();
+    } else if (starts(text, ".branchtargets")) {
+      tables_[label_] = split(text);
+    } else if (starts(text, ".reg")) {
+      for (const std::string& word : split(text)) {
+        if (word.back() == '>') scopes_.back().series.insert(word.substr(0, word.find('<')));
+        if (word.back() != '>' && word[0] != '.') scopes_.back().names[word] = kernel.registers++;
+      }
+    } else if (text[0] == '.') {
+      const Declaration variable(text);
+      scopes_.back().names[variable.name] = declare(variable);
+    } else {
+      guarded(text);
     }
   }
 
   void close_scope() {
+    const Scope closed = std::move(scopes_.back());
     scopes_.pop_back();
-    if (scopes_.size() > 1) return;
-    for (Instruction& one : kernel_->code) {
-      if (one.kind == Kind::branch) one.target = labels_.at(one.label);
+    for (const auto& [at, label] : closed.branches) {
+      if (closed.labels.count(label)) {
+        kernel.code[at].target = closed.labels.at(label);
+      } else if (scopes_.empty()) {
+        throw Error("unknown label " + label);
+      } else {
+        scopes_.back().branches[at] = label;
+      }
     }
   }
 
-  // Variables lie far apart, so that no wrong index reaches another.
-  void declare(const Words& words) {
-    const bool is_array = std::isdigit(words.back()[0]);
-    const std::string& name = words[words.size() - (is_array ? 3 : 1)];
-    const Word count = is_array ? std::stoul(words[words.size() - 2]) : 1;
-    const Variable made = {++declared_ << 20,
-                           count * bytes_of(words[words[1] == ".align" ? 3 : 1])};
-    if (words[0] == ".shared") {
-      shared_[name] = made;
-    } else {
-      kernel_->parameters.push_back(made);
-      scopes_[0][name] = new_register(made.address);
-    }
+  // ---- operands: constants and addresses get registers too ----
+
+  int constant(Word value) {
+    return kernel.constants[kernel.registers] = value, kernel.registers++;
   }
 
-  int new_register(Word value) {
-    kernel_->registers.push_back(value);
-    return kernel_->registers.size() - 1;
+  int address_of(Variable variable) {
+    kernel.variables.push_back(variable);
+    if (variable.size >> kVariableShift || kernel.variables.size() >> (32 - kVariableShift)) {
+      throw Error("the variables are too many or too large");
+    }
+    return constant(kVariableTag | kernel.variables.size() << kVariableShift);
   }
 
-  // Constants and addresses get registers too.
-  int operand(const std::string& word) {
-    for (auto scope = scopes_.rbegin(); scope != scopes_.rend(); ++scope) {
-      if (scope->count(word)) return scope->at(word);
+  int declare(const Declaration& one) {
+    const auto is = [&](const char* directive) { return one.directives.count(directive); };
+    const Word size = is(".extern") ? 0 : one.item * one.count;
+    if (is(".shared")) return address_of({Variable::kBlock, size});
+    if (is(".local") || is(".param")) return address_of({Variable::kThread, size});
+    const auto [found, is_new] = globals_.try_emplace(one.name, size);
+    for (Word i = 0; is_new && i < one.values.size(); ++i) {
+      const Word value = number(one.values[i]);
+      std::memcpy(&found->second.at(i * one.item), &value, one.item);
     }
-    Word value = kGarbage;
-    if (shared_.count(word)) {
-      value = (kernel_->shared[word] = shared_[word]).address;
-    } else if (word[0] == '0' && (word[1] == 'f' || word[1] == 'd')) {
-      value = std::stoull(word.substr(2), nullptr, 16);
-    } else if (std::isdigit(word[0]) || word[0] == '-') {
-      value = std::stoull(word, nullptr, 0);
-    } else if (word != "_" && (word[0] != '%' || !std::isdigit(word.back()))) {
+    return address_of({Variable::kModule, size, found->second.data()});
+  }
+
+  static Word number(const std::string& word) {
+    if ((!std::isdigit(word[0]) && word[0] != '-') || word.find('.') != word.npos) {
       throw Error("unknown operand " + word);
     }
-    return scopes_[0][word] = new_register(value);
+    const bool is_float = word.size() > 2 && word[0] == '0' && std::strchr("fFdD", word[1]);
+    return is_float ? std::stoull(word.substr(2), nullptr, 16) : std::stoull(word, nullptr, 0);
   }
 
-  // Joining two registers, or splitting one, in plain instructions.
-  void move_halves(const Words& words) {
-    const std::string half = std::to_string(4 * bytes_of(words[0]));
-    if (words[2] == "{") return instruction({"bfi.b64", words[1], words[4], words[3], half, half});
-    instruction({"mov.b64", words[2], words[5]});
-    instruction({"shr.b64", words[3], words[5], half});
-  }
-
-  void instruction(Words words) {
-    if (words.size() == 6 && words[0].rfind("mov.", 0) == 0) return move_halves(words);
-    Instruction made;
-    if (words[0][0] == '@') {
-      made.negated = words[0][1] == '!';
-      made.guard = operand(words[0].substr(1 + made.negated));
-      words.erase(words.begin());
+  int operand(const std::string& word) {
+    if (word[0] == '!') return instruction({"not.pred", "_", word.substr(1)}), operand("_");
+    const std::string stem = word.substr(0, word.find_last_not_of("0123456789") + 1);
+    for (auto scope = scopes_.rbegin(); scope != scopes_.rend(); ++scope) {
+      if (const auto found = scope->names.find(word); found != scope->names.end()) {
+        return found->second;
+      }
+      if (scope->series.count(stem)) return scope->names[word] = kernel.registers++;
     }
-    made.name = words[0], made.label = words.back();
-    classify(made);
-    if (made.kind == Kind::shuffle && words.size() == 6) words.insert(words.begin() + 2, "_");
+    if (outer_.count(word)) return outer_[word];
+    if (source_.variables.count(word)) return outer_[word] = declare(source_.variables.at(word));
+    return outer_[word] = constant(number(word));
+  }
+
+  // ---- instructions ----
+
+  void guarded(std::string_view text) {
+    Words words = split(text);
+    const unsigned first = kernel.code.size();
+    const std::string guard = words[0][0] == '@' ? words[0] : "";
+    if (!guard.empty()) words.erase(words.begin());
+    expand(words, text);
+    for (unsigned i = first; !guard.empty() && i < kernel.code.size(); ++i) {
+      Instruction& one = kernel.code[i];
+      if (one.guard >= 0) throw Error("unknown instruction " + std::string(text));
+      one.negated = guard[1] == '!', one.guard = operand(guard.substr(1 + one.negated));
+    }
+  }
+
+  // Write an instruction in the few forms that the interpreter has.
+  void expand(Words words, std::string_view text) {
+    const std::string name = words[0], verb = name.substr(0, name.find('.'));
+    if (verb == "membar" || verb == "fence") return;  // every access is seen at once
+    if (verb == "call") return call(words);
+    if (verb == "brx") return branch_by_table(words[1], tables_.at(words[2]));
+    if (verb == "mov" && words.size() > 3)
+      return move_parts(words, text.find('{') > text.find(','));
+    if (verb == "ret") words = {"bra", "return"};
+    if (verb == "shfl" && words.size() == 6) words.insert(words.begin() + 2, "_");
+    if (name == "bar.warp.sync") words = {"vote.sync.any.pred", "_", "0", words[1]};
+    if (verb != "shfl" && text.find('|') != text.npos) throw Error("two results of " + name);
+    if (const std::size_t open = text.find('['); open != text.npos) {
+      const auto address = words.end() - split(text.substr(open)).size();
+      const bool has_offset = text.find('+') != text.npos;
+      std::rotate(words.begin() + 1, address, address + 1 + has_offset);
+      if (!has_offset) words.insert(words.begin() + 2, "0");
+      if (verb == "red") words.insert(words.begin() + 3, "_");
+    } else if (text.find('+') != text.npos) {
+      throw Error("an offset in " + name);
+    }
+    instruction(words);
+  }
+
+  void call(Words words) {
+    const auto name = std::find_if(words.begin() + 1, words.end(), [&](const std::string& word) {
+      return source_.functions.count(word);
+    });
+    // Such as __assertfail, which most kernels never reach.
+    if (name == words.end()) return instruction({"trap"});
+    const Function& function = source_.functions.at(*name);
+    words.erase(name);
+    Scope parameters;
+    for (unsigned i = 1; i < words.size(); ++i) {
+      parameters.names[function.parameters.at(i - 1).name] = operand(words[i]);
+    }
+    body(function, parameters);
+  }
+
+  void branch_by_table(const std::string& index, const Words& table) {
+    for (unsigned i = 1; i < table.size(); ++i) {
+      instruction({"setp.eq.u32", "_", index, std::to_string(i - 1)});
+      guarded("@_ bra " + table[i]);
+    }
+  }
+
+  // Joining registers, or splitting one.
+  void move_parts(const Words& words, bool joins) {
+    const unsigned parts = words.size() - 2, bits = 8 * bytes_of(words[0].substr(4)) / parts;
+    for (unsigned i = 0; i < parts; ++i) {
+      const std::string at = std::to_string(i * bits);
+      instruction(joins
+                      ? Words{"bfi.b64", words[1], words[2 + i], words[1], at, std::to_string(bits)}
+                      : Words{"shr.b64", words[1 + i], words.back(), at});
+    }
+  }
+
+  void instruction(const Words& words) {
+    Instruction made = classified(words[0]);
+    if (words.size() > 7) throw Error("too many operands of " + made.name);
     for (unsigned i = 1; i < words.size() && made.kind != Kind::branch; ++i) {
       made.operands[i - 1] = operand(words[i]);
     }
-    kernel_->code.push_back(made);
+    if (made.kind == Kind::branch) scopes_.back().branches[kernel.code.size()] = words[1];
+    kernel.code.push_back(made);
   }
 
-  static void classify(Instruction& made) {
-    static const Operations operations = all_operations();
-    static const std::map<std::string, Kind> kinds = {{"ld", Kind::load},
-                                                      {"st", Kind::store},
-                                                      {"atom", Kind::atomic},
-                                                      {"bra", Kind::branch},
-                                                      {"ret", Kind::exit},
-                                                      {"trap", Kind::trap},
-                                                      {"bar.sync", Kind::barrier},
-                                                      {"bar.red.or.pred", Kind::barrier},
-                                                      {"shfl.sync.up.b32", Kind::shuffle},
-                                                      {"shfl.sync.bfly.b32", Kind::shuffle},
-                                                      {"vote.sync.ballot.b32", Kind::ballot}};
-    std::string name = made.name;
-    for (const std::string& key : {name, name.substr(0, name.find('.'))}) {
-      if (kinds.count(key)) made.kind = kinds.at(key);
-    }
+  Instruction classified(std::string name) const {
+    static const std::map<std::string, Kind> kinds = {
+        {"ld", Kind::load},     {"st", Kind::store},        {"atom", Kind::atomic},
+        {"red", Kind::atomic},  {"shfl", Kind::shuffle},    {"vote", Kind::vote},
+        {"bar", Kind::barrier}, {"barrier", Kind::barrier}, {"bra", Kind::branch},
+        {"exit", Kind::exit},   {"trap", Kind::trap}};
+    const Words parts = split(name, ".");
+    Instruction made = {name, kinds.count(parts[0]) ? kinds.at(parts[0]) : Kind::compute};
+    bool known = !made.has(".arrive") && !(made.kind == Kind::vote && made.has(".uni"));
     if (made.kind >= Kind::load && made.kind <= Kind::atomic) {
-      made.bytes = bytes_of(name), made.read_only = made.has(".nc");
-      made.shared = made.has(".shared"), made.parameter = made.has(".param");
-      if (name[name.rfind('.') + 1] == 's') throw Error("unknown instruction " + name);
+      made.bytes = bytes_of(parts.back()), made.is_signed = parts.back()[0] == 's';
+      made.items = made.has(".v4") ? 4 : made.has(".v2") ? 2 : 1;
+      made.read_only = made.has(".nc");
+      for (const char* space : {".shared", ".param", ".local", ".const"}) {
+        made.in_variable |= made.has(space);
+      }
+      known = made.bytes > 0 && made.bytes <= sizeof(Word);
+      name = made.has(".exch") ? "mov.b64" : parts[parts.size() - 2] + "." + parts.back();
     }
-    if (made.kind == Kind::atomic) {
-      name = made.has(".exch") ? "mov.b64" : name.substr(name.rfind('.', name.rfind('.') - 1) + 1);
-    } else if (made.kind != Kind::compute) {
-      return;
+    if (made.kind == Kind::compute || made.kind == Kind::atomic) {
+      known &= (made.operation = set_(name)) != nullptr;
     }
-    if (!operations.count(name)) throw Error("unknown instruction " + made.name);
-    made.operation = &operations.at(name);
+    if (!known) throw Error("unknown instruction " + made.name);
+    return made;
   }
 
-  Kernel* kernel_ = nullptr;
-  std::vector<std::map<std::string, int>> scopes_;
-  std::map<std::string, unsigned> labels_;
-  std::map<std::string, Variable> shared_;
-  Word declared_ = 0;
+  const Source& source_;
+  InstructionSet set_;
+  Contents& globals_;
+  std::vector<Scope> scopes_;
+  std::map<std::string, int> outer_;
+  std::map<std::string, Words> tables_;
+  std::string label_;  // the last one
+};
+
+// Reads each kernel when it is first asked for.
+class Module {
+ public:
+  using Named = std::pair<const std::string, Kernel>;
+
+  Module(std::string_view text, InstructionSet set) : source_(text), set_(set) {}
+
+  // Return null if there is none with this name.
+  Named* kernel(const std::string& name) {
+    const auto found = source_.functions.find(name);
+    if (found == source_.functions.end() || !found->second.is_kernel) return nullptr;
+    if (kernels_.count(name) == 0) {
+      kernels_.emplace(name, Parser(source_, found->second, set_, globals_).kernel);
+    }
+    return &*kernels_.find(name);
+  }
+
+ private:
+  Source source_;
+  InstructionSet set_;
+  Parser::Contents globals_;
+  std::map<std::string, Kernel> kernels_;
 };
 
 }  // namespace ptx

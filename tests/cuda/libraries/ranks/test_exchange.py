@@ -1,22 +1,18 @@
-"""Gossip and parameter servers with arrays on a GPU, the fake one of ``tests/fake``."""
+"""Gossip and parameter servers with arrays on a GPU."""
 
-import fake_gpu
+import cupy
 import numpy as np
 import pytest
 
 from paropt_hpc.comm import PushTopology, topology
 from paropt_hpc.comm.gpu import gpu_allreduce
 from paropt_hpc.compress import TopK
+from paropt_hpc.kernels import device
 from paropt_hpc.train import SGD, AsyncGossip, ChocoGossip, ParameterServer
 
 pytestmark = pytest.mark.mpi
 
 N = 4096  # large enough to be compressed
-
-
-@pytest.fixture
-def cupy(world, monkeypatch):
-    return fake_gpu.install(monkeypatch, uuid=10 * world.Get_rank())
 
 
 def values(rank, n, dtype=np.float64):
@@ -30,9 +26,7 @@ def graphs(size):
 
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_neighbor_exchange_gives_the_bits_of_the_host(
-    dtype, comm, cupy, monkeypatch, report_faults
-):
+def test_neighbor_exchange_gives_the_bits_of_the_host(dtype, comm, monkeypatch, report_faults):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 200)
     faults = []
     for graph in graphs(comm.size):
@@ -43,32 +37,35 @@ def test_neighbor_exchange_gives_the_bits_of_the_host(
                 comm.neighbor_exchange(there, graph, step, out=other)
                 if there.get().tobytes() != here.tobytes():
                     faults.append(f"{graph.name}, {n}: the input was overwritten")
-                cupy.fake.log.clear()
                 comm.neighbor_exchange(there, graph, step)
                 comm.neighbor_exchange(here, graph, step)
                 if not there.get().tobytes() == other.get().tobytes() == here.tobytes():
                     faults.append(f"{graph.name}, {n}, step {step}")
-                crossed = 2 * here.nbytes if comm.size > 1 else 0
-                if sum(cupy.fake.log) != crossed or max(cupy.fake.log, default=0) > 200:
-                    faults.append(f"{graph.name}, {n}: {cupy.fake.log} crossed")
     report_faults(faults)
 
 
-def test_messages_are_copied_to_the_host_and_back(comm, cupy):
+@pytest.mark.mpi(min_size=2)
+def test_a_vector_goes_to_the_host_once_for_all_neighbors(comm, runtime):
+    vector = cupy.asarray(values(comm.rank, 333))
+    with runtime.counted() as counts:
+        comm.neighbor_exchange(vector, topology.make("complete", comm.size))
+    assert (counts.to_host, counts.pageable) == (vector.nbytes, 0)
+
+
+def test_messages_arrive_on_the_gpu(comm):
     graph = topology.make("complete", comm.size)
     for n in (5, 3):  # the second ones fit into the memory of the first
         own = np.full(n + comm.rank, comm.rank, np.uint8)
-        cupy.fake.log.clear()
         messages = comm.neighbor_exchange_bytes(cupy.asarray(own), graph)
         others = [rank for rank in range(comm.size) if rank != comm.rank]
         assert [message.rank for message in messages] == others
-        assert cupy.fake.log == [own.size, *(n + rank for rank in others)]
         for message in messages:
+            assert device.is_device(message.payload)
             found = cupy.asarray(message.payload).get()
             np.testing.assert_array_equal(found, np.full(n + message.rank, message.rank))
 
 
-def test_arguments(comm, cupy):
+def test_arguments(comm):
     graph = topology.make("ring", comm.size)
     with pytest.raises(TypeError, match="buffer must be float32 or float64, got int64"):
         comm.neighbor_exchange(cupy.zeros(3, np.int64), graph)
@@ -81,36 +78,36 @@ def test_arguments(comm, cupy):
 
 
 @pytest.mark.mpi(min_size=2)
-def test_compressed_gossip_copies_only_messages(comm, cupy):
+def test_compressed_gossip_copies_only_messages(comm, runtime):
     graph, n = topology.make("ring", comm.size), 10_000
     strategy = ChocoGossip(comm, SGD(0.1), graph, TopK(0.01))
     params = cupy.asarray(values(0, n))
     strategy.start(params)
-    cupy.fake.log.clear()
-    strategy.step(params, cupy.asarray(values(comm.rank, n)))
-    own, *others = cupy.fake.log
-    assert len(others) == len(graph.neighbors(comm.rank).sources)
-    assert max(own, *others, 0) < 0.02 * params.nbytes
+    gradient = cupy.asarray(values(comm.rank, n))
+    with runtime.counted() as counts:
+        strategy.step(params, gradient)
+    assert 0 < counts.to_host < 0.02 * params.nbytes
+    assert 0 < counts.to_device < 0.02 * params.nbytes * len(graph.neighbors(comm.rank).sources)
 
 
-def started(strategy, cupy):
+def started(strategy):
     params = cupy.asarray(values(0, N))
     strategy.start(params)
     return params
 
 
-def stepped(strategy, params, cupy, steps=12):
+def stepped(strategy, params, steps=12):
     for step in range(steps if strategy.works else 0):
         gradient = params - cupy.asarray(np.arange(float(N)) + values(step, N))
         strategy.step(params, gradient)
 
 
 @pytest.mark.parametrize("compressor", [None, TopK(1.0)])
-def test_one_worker_and_any_number_of_servers_is_plain_sgd_to_the_bit(compressor, comm, cupy):
+def test_one_worker_and_any_number_of_servers_is_plain_sgd_to_the_bit(compressor, comm):
     servers = max(1, comm.size - 1)
     strategy = ParameterServer(comm, SGD(0.1, 0.9), 1, compressor, servers=servers)
-    params = started(strategy, cupy)
-    stepped(strategy, params, cupy)
+    params = started(strategy)
+    stepped(strategy, params)
     strategy.finish(params)
     sgd, expected = SGD(0.1, 0.9), values(0, N)
     for step in range(12):
@@ -118,10 +115,10 @@ def test_one_worker_and_any_number_of_servers_is_plain_sgd_to_the_bit(compressor
     assert params.get().tobytes() == expected.tobytes()
 
 
-def test_a_server_reads_its_parameters_at_the_first_step(comm, cupy):
+def test_a_server_reads_its_parameters_at_the_first_step(comm):
     """As when a checkpoint is restored between `start` and the first step."""
     strategy = ParameterServer(comm, SGD(0.1), comm.size, servers=1)
-    params = started(strategy, cupy)
+    params = started(strategy)
     params[:] = 1.0
     if strategy.works:
         strategy.step(params, cupy.zeros(N))
@@ -129,13 +126,13 @@ def test_a_server_reads_its_parameters_at_the_first_step(comm, cupy):
     np.testing.assert_array_equal(params.get(), np.ones(N))
 
 
-def test_servers_on_the_host_load_a_state_on_the_gpu(comm, cupy):
+def test_servers_on_the_host_load_a_state_on_the_gpu(comm):
     strategy = ParameterServer(comm, SGD(0.1, 0.9), comm.size, TopK(0.5), group=2)
-    params = started(strategy, cupy)
-    stepped(strategy, params, cupy)
+    params = started(strategy)
+    stepped(strategy, params)
     strategy.finish(params)
     other = ParameterServer(comm, SGD(0.1, 0.9), comm.size, TopK(0.5), group=2)
-    started(other, cupy)
+    started(other)
 
     def on_gpu(state):
         found = {k: on_gpu(v) if isinstance(v, dict) else v for k, v in state.items()}
@@ -155,9 +152,9 @@ def test_servers_on_the_host_load_a_state_on_the_gpu(comm, cupy):
     other.finish(params)
 
 
-def test_async_gossip_keeps_the_mean(comm, cupy):
+def test_async_gossip_keeps_the_mean(comm):
     strategy = AsyncGossip(comm, SGD(0.1), topology.make("complete", comm.size))
-    started(strategy, cupy)
+    started(strategy)
     params, nothing = cupy.asarray(values(comm.rank, N)), cupy.zeros(N)
     mean, before = strategy.consensus(params), strategy.metrics(params)["consensus_distance"]
     for _ in range(40):

@@ -1,9 +1,10 @@
-"""All-reduce of arrays on a GPU, the fake one of ``tests/fake``."""
+"""All-reduce of arrays on a GPU."""
 
-import fake_gpu
+import cupy
 import ml_dtypes
 import numpy as np
 import pytest
+from cupy.cuda import nccl
 
 from paropt_hpc.comm.core.buffers import DTYPES
 from paropt_hpc.comm.gpu import gpu_allreduce, gpu_mpi
@@ -12,12 +13,6 @@ from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import device, message, quantize
 
 pytestmark = pytest.mark.mpi
-
-
-@pytest.fixture
-def cupy(world, monkeypatch):
-    monkeypatch.delenv(gpu_mpi.VARIABLE, raising=False)
-    return fake_gpu.install(monkeypatch, uuid=10 * world.Get_rank())
 
 
 def values(rank, n, dtype):
@@ -31,7 +26,7 @@ def reduced(comm, n, dtype, op):
     return getattr(np, op)(wide, axis=0).astype(dtype)
 
 
-def faults_of(comm, cupy, n, dtype, op, algorithm, out=False):
+def faults_of(comm, n, dtype, op, algorithm, out=False):
     own = cupy.asarray(values(comm.rank, n, dtype))
     target = cupy.empty_like(own) if out else own
     comm.allreduce(own, op, algorithm, target if out else None)
@@ -44,33 +39,39 @@ def faults_of(comm, cupy, n, dtype, op, algorithm, out=False):
 
 
 @pytest.mark.parametrize("segments", [1, 2, 3, 4, 9])
-def test_staged_through_the_host_in_segments(segments, comm, cupy, monkeypatch, report_faults):
+def test_staged_through_the_host_in_segments(segments, comm, monkeypatch, report_faults):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 256)
     n = 64 * segments - 5
-    faults = faults_of(comm, cupy, n, np.float32, "sum", "auto")
-    report_faults(faults + faults_of(comm, cupy, n, np.float32, "mean", "ring", out=True))
-    if comm.size > 1:
-        assert max(cupy.fake.log) <= 256
-        assert sum(cupy.fake.log) == 2 * 2 * 4 * n  # two calls, to the host and back
-        assert comm.memory_bytes >= 256 * min(3, segments) - 20
+    faults = faults_of(comm, n, np.float32, "sum", "auto")
+    report_faults(faults + faults_of(comm, n, np.float32, "mean", "ring", out=True))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_staging_copies_each_entry_once_each_way(comm, runtime, monkeypatch):
+    monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 256)
+    with runtime.counted() as counts:
+        comm.allreduce(array := cupy.zeros(571, np.float32))
+    assert counts.to_host == counts.to_device == array.nbytes
+    assert (counts.largest_transfer, counts.pageable) == (256, 0)
+    assert comm.memory_bytes >= 3 * 256
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-def test_all_types_and_operations(dtype, comm, cupy, monkeypatch, report_faults):
+def test_all_types_and_operations(dtype, comm, monkeypatch, report_faults):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 100)
     faults = []
     for op in ("sum", "min", "max") + (() if dtype.kind == "i" else ("mean",)):
         for n in (0, 1, 77):
-            faults += faults_of(comm, cupy, n, dtype, op, "auto")
+            faults += faults_of(comm, n, dtype, op, "auto")
     report_faults(faults)
 
 
-def test_the_next_segment_is_copied_while_one_is_reduced(cupy, monkeypatch):
+def test_the_next_segment_is_copied_while_one_is_reduced(runtime, monkeypatch):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 8)
     array, staging, seen = cupy.asarray(np.arange(5.0)), gpu_allreduce.Staging(), []
 
     def work(segment):
-        seen.append((segment.tolist(), sum(map(len, cupy.fake.queues.values()))))
+        seen.append((segment.tolist(), runtime.pending()))
         segment += 1
 
     view = device.view(array)
@@ -82,25 +83,29 @@ def test_the_next_segment_is_copied_while_one_is_reduced(cupy, monkeypatch):
 
 @pytest.mark.parametrize("op", ["sum", "mean"])
 @pytest.mark.parametrize("algorithm", ["auto", "ring", "mpi"])
-def test_gpu_aware_mpi_needs_no_copies(algorithm, op, comm, cupy, monkeypatch, report_faults):
-    monkeypatch.setenv(gpu_mpi.VARIABLE, "1")
+def test_gpu_aware_mpi(algorithm, op, comm, aware_mpi, report_faults):
     faults = []
     for n in (0, 1, 2, 5, 1000):
-        faults += faults_of(comm, cupy, n, np.float64, op, algorithm)
-        faults += faults_of(comm, cupy, n, np.float32, op, algorithm, out=True)
+        faults += faults_of(comm, n, np.float64, op, algorithm)
+        faults += faults_of(comm, n, np.float32, op, algorithm, out=True)
     report_faults(faults)
-    assert not cupy.fake.log  # nothing was copied to the host
 
 
-def test_reductions_without_a_gpu_kernel_use_the_host(comm, cupy, monkeypatch, report_faults):
-    monkeypatch.setenv(gpu_mpi.VARIABLE, "1")
-    faults = faults_of(comm, cupy, 9, ml_dtypes.bfloat16, "mean", "mpi")
-    faults += faults_of(comm, cupy, 9, np.float32, "max", "auto")
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "mpi"])
+def test_gpu_aware_mpi_needs_no_copies(algorithm, comm, aware_mpi, runtime):
+    with runtime.counted() as counts:
+        comm.allreduce(cupy.zeros(1000, np.float32), "mean", algorithm)
+    assert counts.to_host == counts.to_device == 0 < counts.mpi_buffers
+
+
+def test_reductions_without_a_gpu_kernel(comm, aware_mpi, report_faults):
+    faults = faults_of(comm, 9, ml_dtypes.bfloat16, "mean", "mpi")
+    faults += faults_of(comm, 9, np.float32, "max", "auto")
     report_faults(faults)
-    assert bool(cupy.fake.log) == (comm.size > 1)
 
 
-def test_a_bad_variable_on_one_rank_is_an_error_on_all(comm, cupy, monkeypatch):
+def test_a_bad_variable_on_one_rank_is_an_error_on_all(comm, monkeypatch):
     if comm.rank == comm.size - 1:
         monkeypatch.setenv(gpu_mpi.VARIABLE, "perhaps")
     if comm.size > 1:
@@ -108,9 +113,9 @@ def test_a_bad_variable_on_one_rank_is_an_error_on_all(comm, cupy, monkeypatch):
             comm.allreduce(cupy.zeros(3, np.float32))
 
 
-def test_nccl(comm, cupy, report_faults):
-    faults = faults_of(comm, cupy, 50, np.float32, "mean", "nccl")
-    faults += faults_of(comm, cupy, 50, np.int64, "max", "nccl", out=True)
+def test_nccl(comm, a_gpu_for_each_rank, report_faults):
+    faults = faults_of(comm, 50, np.float32, "mean", "nccl")
+    faults += faults_of(comm, 50, np.int64, "max", "nccl", out=True)
     report_faults(faults)
     with pytest.raises(ConfigError, match="'nccl' is for arrays on a GPU"):
         comm.allreduce(np.zeros(3), algorithm="nccl")
@@ -119,21 +124,21 @@ def test_nccl(comm, cupy, report_faults):
             comm.allreduce(cupy.zeros(3, np.float16), algorithm="nccl")
 
 
-def test_the_missing_nccl_is_that_of_cupys_cuda(comm, cupy, monkeypatch):
-    if comm.size > 1 and hasattr(cupy, "fake"):
-        monkeypatch.setattr("fake_gpu.Nccl.available", False)
-        with pytest.raises(ConfigError, match="nvidia-nccl-cu12"):
+def test_the_missing_nccl_is_that_of_cupys_cuda(comm, monkeypatch):
+    if comm.size > 1:
+        monkeypatch.setattr(nccl, "available", False)
+        with pytest.raises(ConfigError, match="nvidia-nccl-cu13"):
             comm.allreduce(cupy.zeros(3, np.float32), algorithm="nccl")
 
 
-def test_nccl_needs_a_gpu_for_every_rank(comm, cupy):
-    cupy.fake.device_uuid = 0
+def test_nccl_needs_a_gpu_for_every_rank(comm):
+    device.use(0)
     if comm.size > 1:
         with pytest.raises(ConfigError, match="ranks 0 and 1 share one on"):
             comm.allreduce(cupy.zeros(3, np.float32), algorithm="nccl")
 
 
-def test_broadcast_and_iallreduce(comm, cupy, monkeypatch):
+def test_broadcast_and_iallreduce(comm, monkeypatch):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 64)
     array = cupy.asarray(values(comm.rank, 100, np.float64))
     comm.broadcast(array, comm.size - 1)
@@ -143,7 +148,7 @@ def test_broadcast_and_iallreduce(comm, cupy, monkeypatch):
     np.testing.assert_array_equal(array.get(), comm.size * values(comm.size - 1, 100, np.float64))
 
 
-def test_arguments(comm, cupy):
+def test_arguments(comm):
     with pytest.raises(TypeError, match=r"buffer must be float32, .*, got uint8"):
         comm.allreduce(cupy.zeros(3, np.uint8))
     with pytest.raises(ValueError, match="buffer must be contiguous"):
@@ -166,7 +171,7 @@ def sparse(rank, n, k):
 
 
 @pytest.mark.parametrize("scheme", ["auto", "allgather", "split", "reselect", "dense"])
-def test_sparse_sums_are_those_of_the_host(scheme, comm, cupy, report_faults):
+def test_sparse_sums_are_those_of_the_host(scheme, comm, report_faults):
     faults = []
     for n, k in ((1, 1), (100, 0), (3000, 60), (3000, 2000)):
         indices, values = sparse(comm.rank, n, k)
@@ -174,7 +179,6 @@ def test_sparse_sums_are_those_of_the_host(scheme, comm, cupy, report_faults):
         expected = sparse_allreduce(comm, message.encode(indices, values, n), here, scheme)
         there = cupy.asarray(np.full(n, np.nan, np.float32))
         data = message.encode(cupy.asarray(indices), cupy.asarray(values), n)
-        cupy.fake.log.clear()
         result = sparse_allreduce(comm, data, there, scheme, op="sum")
         if scheme != "auto" and there.get().tobytes() != here.tobytes():
             faults.append(f"{scheme}: {k} of {n}")
@@ -185,41 +189,43 @@ def test_sparse_sums_are_those_of_the_host(scheme, comm, cupy, report_faults):
                 faults.append(f"{scheme}: {name}")
         if scheme == "auto" and not np.allclose(there.get(), here, atol=1e-6):
             faults.append(f"auto took {result.scheme}")
-        # Only messages were copied, none longer than its entries, and no dense vector.
-        if (n, k) == (3000, 60) and scheme != "dense":
-            assert max(cupy.fake.log) < 1500
     report_faults(faults)
 
 
-def test_a_quantised_message_is_copied_as_encoded(comm, cupy):
+@pytest.mark.parametrize("scheme", ["allgather", "split", "reselect"])
+def test_a_sparse_sum_copies_only_messages(scheme, comm, runtime):
+    data = message.encode(*map(cupy.asarray, sparse(comm.rank, 3000, 60)), 3000)
+    with runtime.counted() as counts:
+        sparse_allreduce(comm, data, cupy.empty(3000, np.float32), scheme)
+    assert counts.largest_transfer < 1500
+
+
+def test_a_quantised_message_is_copied_as_encoded(comm, runtime):
     n = 1000
     values = cupy.asarray(np.linspace(-1, 1, n, dtype=np.float32))
     data = message.encode(None, quantize.encode(values, "int8"), n)
     there = cupy.empty(n, np.float32)
-    cupy.fake.log.clear()
-    sparse_allreduce(comm, data, there, "allgather", op="mean")
+    with runtime.counted() as counts:
+        sparse_allreduce(comm, data, there, "allgather", op="mean")
     np.testing.assert_allclose(there.get(), values.get(), atol=1e-2)
-    assert set(cupy.fake.log) - {0} == ({data.size} if comm.size > 1 else set())
+    assert counts.to_host < 1.5 * data.size  # with headers and flags
 
 
 @pytest.mark.parametrize("algorithm", ["ring", "mpi", "shared"])
-def test_the_stream_is_awaited_on_the_gpu_of_the_array(algorithm, comm, cupy, monkeypatch):
-    monkeypatch.setenv(gpu_mpi.VARIABLE, "1")
-    cuda, awaited, synchronize = cupy.fake, set(), cupy.fake.synchronize
-    cuda.device_of = lambda address: 1
-    cuda.synchronize = lambda stream: (awaited.add((stream, cuda.device)), synchronize(stream))
-    assert not faults_of(comm, cupy, 9, np.float32, "mean", algorithm, out=True)
-    assert {number for stream, number in awaited if stream <= 1} == {1}  # the default streams
-    assert cuda.device == 0
+def test_the_stream_is_awaited_on_the_gpu_of_the_array(algorithm, comm, aware_mpi, own_gpu):
+    with cupy.cuda.Device((own_gpu + 1) % device.count()):
+        array, out = cupy.asarray(values(comm.rank, 9, np.float32)), cupy.empty(9, np.float32)
+    comm.allreduce(array, "mean", algorithm, out)
+    assert cupy.cuda.Device().id == own_gpu
+    np.testing.assert_array_equal(out.get(), reduced(comm, 9, np.float32, "mean"))
 
 
-def test_the_library_gets_no_nonblocking_reduction(comm, cupy, monkeypatch):
+def test_the_library_gets_no_nonblocking_reduction(comm, aware_mpi, monkeypatch):
     """Open MPI has none for memory of a GPU."""
 
     class Blocking(type(comm._transport.mpi)):
         Iallreduce = None
 
     with monkeypatch.context() as patch:
-        patch.setenv(gpu_mpi.VARIABLE, "1")
         patch.setattr(comm._transport, "_comm", Blocking(comm._transport.mpi))
-        assert not faults_of(comm, cupy, 9, np.float32, "sum", "mpi")
+        assert not faults_of(comm, 9, np.float32, "sum", "mpi")

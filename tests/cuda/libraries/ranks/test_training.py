@@ -1,6 +1,6 @@
-"""Runs on the fake GPU of ``tests/fake``, compared with the same runs on the host."""
+"""Runs on a GPU, compared with the same runs on the host."""
 
-import fake_gpu
+import cupy
 import numpy as np
 import pytest
 
@@ -67,20 +67,20 @@ def config_of(way, on, **run):
     return Config.model_validate(sections)
 
 
-@pytest.fixture
-def cupy(world, monkeypatch):
+@pytest.fixture(autouse=True)
+def small_segments(monkeypatch):
     monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 1000)
-    return fake_gpu.install(monkeypatch, uuid=10 * world.Get_rank())
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("way", WAYS)
-def test_a_run_on_a_gpu_gives_the_result_of_the_host(way, comm, cupy):
+def test_a_run_on_a_gpu_gives_the_result_of_the_host(way, comm, request):
+    if way == "nccl":
+        request.getfixturevalue("a_gpu_for_each_rank")
     there = Trainer(config_of(way, "gpu"), comm)
     found = there.run()
     assert isinstance(there.params, cupy.ndarray)
     assert isinstance(there.step.gradient, cupy.ndarray)
-    assert fake_gpu.Device.used == comm.node_rank % fake_gpu.GPUS == cupy.fake.device
+    assert there.params.device.id == comm.node_rank % device.count()
     bits = comm.allgather_bytes(there.params.get().view(np.uint8))
     assert all(other.tobytes() == bits[0].tobytes() for other in bits)
     expected = Trainer(config_of(way, "cpu"), comm).run()
@@ -89,7 +89,7 @@ def test_a_run_on_a_gpu_gives_the_result_of_the_host(way, comm, cupy):
 
 
 @pytest.mark.parametrize("dtype", ["float16", "bfloat16"])
-def test_an_overflow_of_the_communication_dtype_is_skipped_by_all(dtype, comm, cupy):
+def test_an_overflow_of_the_communication_dtype_is_skipped_by_all(dtype, comm):
     strategy = AllReduce(comm, SGD(1.0), Dense(comm, dtype), skip_nonfinite=True)
     params = cupy.zeros(20, np.float32)
     strategy.start(params)
@@ -101,9 +101,9 @@ def test_an_overflow_of_the_communication_dtype_is_skipped_by_all(dtype, comm, c
     np.testing.assert_array_equal(params.get(), np.full(20, -0.5))
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("way", NONDETERMINISTIC)
-def test_asynchronous_strategies_learn_on_a_gpu(way, comm, cupy):
+def test_asynchronous_strategies_learn_on_a_gpu(way, comm):
     config = config_of(way, "gpu")
     train = {"epochs": 8, "batch": 60, "lr": 0.1, "momentum": 0.5}
     updated = {
@@ -116,10 +116,10 @@ def test_asynchronous_strategies_learn_on_a_gpu(way, comm, cupy):
     assert all(other.tobytes() == bits[0].tobytes() for other in bits)
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize("way", ["topk", "push-sum", "server, topk"])
 @pytest.mark.parametrize(("first", "second"), [("gpu", "cpu"), ("cpu", "gpu")])
-def test_a_run_resumes_on_the_other_device(way, first, second, comm, cupy, folder):
+def test_a_run_resumes_on_the_other_device(way, first, second, comm, folder):
     whole = config_of(way, second)
     half = config_of(way, first, dir=folder)
     half = half.model_copy(update={"train": half.train.model_copy(update={"epochs": 1})})

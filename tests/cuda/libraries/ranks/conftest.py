@@ -1,0 +1,29 @@
+"""Tests with the real CuPy and Numba that all ranks of a job run together."""
+
+import pytest
+import software_gpu
+from rank_fixtures import *  # noqa: F403
+
+from paropt_hpc.comm.gpu import gpu_mpi
+from paropt_hpc.kernels import device
+
+
+@pytest.fixture
+def own_gpu(world):
+    return world.rank % device.count()
+
+
+@pytest.fixture
+def a_gpu_for_each_rank(world):
+    """NCCL needs that."""
+    if device.count() < world.size:
+        pytest.skip("this machine has fewer GPUs than ranks")
+
+
+@pytest.fixture
+def aware_mpi(monkeypatch):
+    """Let MPI take addresses on a GPU."""
+    if not software_gpu.IS_ACTIVE and not gpu_mpi.awareness().aware:
+        pytest.skip("this MPI is not CUDA-aware, and a GPU is here")
+    monkeypatch.setenv("EMULATED_AWARE_MPI", "1")
+    monkeypatch.setenv(gpu_mpi.VARIABLE, "1")

@@ -1,0 +1,46 @@
+"""Run a command with CuPy and Numba: on this machine's GPUs, or else on GPUs in software.
+
+    python tests/cuda/runtime COMMAND...
+
+Every Python process below the command gets them. README.md has the rules and the settings.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+import building
+
+from paropt_hpc.kernels import device
+
+
+def variables() -> dict[str, object]:
+    """Build what is missing, and return the environment for site/sitecustomize.py."""
+    real = "EMULATED_GPUS" not in os.environ and device.count() > 0
+    packages = building.installed("packages", building.PACKAGES + real * building.FOR_REAL_GPUS)
+    cuda = building.toolkit()
+    paths = [str(building.HERE / "site"), str(packages), os.environ.get("PYTHONPATH")]
+    common = {
+        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+        "GPU_TEST_PACKAGES": packages,
+        "CUDA_HOME": cuda,
+        "CUDA_PATH": cuda,
+        "NUMBA_CUDA_LOW_OCCUPANCY_WARNINGS": 0,
+    }
+    if real:
+        return common
+    return common | {
+        "EMULATED_LIBRARIES": building.libraries(packages, cuda),
+        "CUPY_CACHE_DIR": building.CACHE / "cupy-kernels",
+        "CUPY_COMPILE_WITH_PTX": 1,
+        "CUPY_ACCELERATORS": "",  # the wheel has CUB as machine code only
+    }
+
+
+if __name__ == "__main__":
+    if not sys.argv[1:]:
+        sys.exit(__doc__)
+    os.environ.update({name: str(value) for name, value in variables().items()})
+    os.execvp(sys.argv[1], sys.argv[1:])
