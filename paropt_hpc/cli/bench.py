@@ -47,8 +47,8 @@ def bench_command(
     ranks where that is needed, and to 16 KiB for 4 bits. Each kernel is timed with one thread and
     with all of the rank's threads, next to a memory copy. If every rank has a GPU, all-reduce,
     Top-k and index encoding are also timed there, and the kernels of compress_gradients are checked
-    and compared with plain PyTorch. Writes tables, a chart and JSON, and ends with the cases in
-    which MPI is faster.
+    and compared with plain PyTorch. Prints a summary, and writes tables, a chart and JSON. Unless
+    the timings were disturbed, the tables end with a remedy for each case in which MPI is faster.
     """
     kernels = kernels or not (collectives or sizes)
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))
@@ -68,7 +68,7 @@ def bench_command(
                 console.note(f"measuring for up to about {seconds:g} s")
         measured = run_bench(comm, seconds, names, lengths, kernels=kernels)
     if comm.rank == 0:
-        console.line(output.text_of(measured))
+        console.line(output.summary_of(measured))
         if not output.save(measured, folder):
             console.line(f"no chart without matplotlib: {install_hint('matplotlib')}")
         console.line(f"results in {folder}")

@@ -80,9 +80,9 @@ def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):
         ("sparse_allreduce", 0.005, 0.05),
     ],
 )
-def test_the_shown_bandwidth_counts_compressed_bytes(name, least, most):
+def test_the_sent_bytes_are_the_compressed_ones(name, least, most):
     own = swept(name)[0][0]
-    assert least < 1e9 * own.bus_rate / own.bus_bandwidth < most
+    assert least < own.sent_bytes / own.median_s / own.bus_bandwidth < most
 
 
 @pytest.mark.mpi(min_size=2)

@@ -15,6 +15,8 @@ from paropt_hpc.runs import replacing, write_atomically
 __all__ = ["prepare", "save", "text_of"]
 
 _TABLE, _JSON, _CHART = "bench.md", "bench.json", "bench.png"
+_NO_ADVICE = "No advice is given from disturbed timings."
+_MAX_LINES = 16  # of the summary's table
 
 
 def prepare(folder: Path) -> None:
@@ -37,7 +39,7 @@ def save(measured: Measured, folder: Path) -> bool:
         {"case": own.case, "ours": own.candidate, "best_baseline": other.candidate, "ratio": ratio}
         for own, other, ratio in compared(measured.rows)
     ]
-    result = asdict(measured) | {"ratios": ratios}
+    result = asdict(measured) | {"ratios": ratios} | ({"losses": []} if measured.warning else {})
     write_atomically(folder / _JSON, json.dumps(result, indent=1) + "\n")
     write_atomically(folder / _TABLE, text_of(measured) + "\n")
     return _draw(measured, folder / _CHART)
@@ -50,11 +52,36 @@ def text_of(measured: Measured) -> str:
     if kernels := [row for row in measured.rows if not row.is_collective]:
         parts.append(_kernel_table(kernels, measured.provenance["threads"]))
     parts.append("\n".join(measured.notes))
-    if sweeps:
+    if measured.warning:
+        parts.append(_NO_ADVICE)
+    elif sweeps:
         parts.append(advice(measured.losses, measured.rows))
-    if measured.losses and measured.warning:
-        parts.append("Confirm this advice on a quiet node before you follow it.")
     return "\n\n".join(parts)
+
+
+def summary_of(measured: Measured) -> str:
+    """Return one screen: the speedups of each call, or of those with the lowest."""
+    curves: dict[str, dict[int, float]] = {}
+    has_sweeps = any(row.is_collective for row in measured.rows)
+    for own, _, ratio in compared(measured.rows):  # a collective's default comes last
+        name = own.work if own.is_collective else f"{own.work}: {own.candidate}"
+        if own.is_collective == has_sweeps:
+            curves.setdefault(name, {})[own.bytes] = ratio
+    shown = sorted(curves, key=lambda name: min(curves[name].values()))[:_MAX_LINES]
+    lines = [
+        [f"speedup over {'mpi4py' if has_sweeps else 'NumPy'}", "shortest", "longest", "worst"]
+    ]
+    for name, curve in curves.items():
+        if name in shown:
+            ratios = curve[min(curve)], curve[max(curve)], min(curve.values())
+            lines.append([name, *(f"{one:.2f}" for one in ratios)])
+    parts = [_title(measured), _table(lines, left=(lines[0][0],))]
+    if measured.warning:
+        parts += [measured.warning, _NO_ADVICE]
+    elif measured.losses:
+        parts.append(f"The MPI library is repeatably faster in {len(measured.losses)} case(s).")
+    remedies = ", remedies" * bool(measured.losses and not measured.warning)
+    return "\n".join([*parts, f"{_TABLE} has all calls and sizes{remedies} and the notes."])
 
 
 def _sweep_table(rows: list[Row]) -> str:

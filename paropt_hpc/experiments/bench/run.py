@@ -62,7 +62,7 @@ def run_bench(
     about = machine() | {"ranks": comm.size, "nodes": comm.shape.nodes, "kernels": backend.name()}
     about["command"] = shlex.join(["paropt", *sys.argv[1:]])
     about["mpi"] = native.library() if comm.size > 1 else None
-    notes = _notes(comm, kernels=kernels)
+    notes, crowding = _notes(comm, kernels=kernels), _crowding(comm)
     cases, began = Cases(comm, timer, gpu=False), time.perf_counter()
     on_host = Sweeps(comm, timer, gpu=False, names=collectives)
     subjects, sweeps = cases.subjects(), on_host.subjects()
@@ -87,7 +87,7 @@ def run_bench(
         notes.append(f"Longer vectors need more --seconds: {names}.")
     rows = [row for own in swept + local for length in own for row in length]
     waited = timer.slowest((_queued_seconds() - queued) / (time.perf_counter() - began))
-    warning = disturbance(rows, waited)
+    warning = disturbance(rows, waited) or crowding
     return Measured(about, rows, [*notes, warning] if warning else notes, warning, on_host.losses)
 
 
@@ -99,6 +99,15 @@ def disturbance(rows: list[Row], waited: float) -> str:
         signs.append(f"{scattered} of {len(rows)} medians are more than twice their minima")
     text = f"Warning: the timings were disturbed: {' and '.join(signs)}; measure on a quiet node."
     return text if signs else ""
+
+
+def _crowding(comm: Communicator) -> str:
+    """Return a warning if a rank has no core of its own; collective."""
+    if not comm.gather_scalars(cores_per_rank(comm.node_size)).all():
+        return "There are more ranks than cores, so the times say little; start fewer ranks."
+    if comm.gather_scalars(os.getloadavg()[0] > (os.cpu_count() or 1) + 1).any():
+        return "The node is busy, so the times say little; measure on a quiet one."
+    return ""
 
 
 def _queued_seconds() -> float:
@@ -164,8 +173,8 @@ def _notes(comm: Communicator, *, kernels: bool) -> list[str]:
     notes = [
         "Medians of the slowest rank, for vectors of float32; sparse vectors hold 1% of them. "
         "Collectives and speedups are with one thread.",
-        "A collective's size is that of its longest buffer. Bus bandwidth is as in nccl-tests; for "
-        "gossip on a ring, the sparse sum and 4 bits it counts the bytes that a rank sends.",
+        "A collective's size is that of its longest buffer. Bus bandwidth is as in nccl-tests. It "
+        "counts the uncompressed bytes for both sides, also where they send fewer.",
     ]
     notes += kernels * [
         "A kernel's GB/s count the dense vector, or for index codecs the indices, which "
@@ -178,11 +187,6 @@ def _notes(comm: Communicator, *, kernels: bool) -> list[str]:
         notes.append("All-reduce needs several ranks: mpiexec -n 2 paropt bench.")
     if comm.shape.has_levels:
         notes.append(f"Calculated {link_load(nodes_of(comm), DENSITY)}.")
-    cores = os.cpu_count() or 1
-    if os.getloadavg()[0] > cores + 1:
-        notes.append("The node is busy, so the times say little; measure on a quiet one.")
-    if not cores_per_rank(comm.node_size):
-        notes.append("There are more ranks than cores, so the times say little; start fewer ranks.")
     if backend.name() != "native":
         notes.append("These are the slow reference kernels; see paropt info.")
     return notes

@@ -81,9 +81,8 @@ class Row:
 
     @property
     def bus_rate(self) -> float:
-        """The bus bandwidth in GB/s, of the bytes that travel."""
-        rate = self.bus_bandwidth if self.sent_bytes is None else self.sent_bytes / self.median_s
-        return (rate or 0) / 1e9
+        """The bus bandwidth in GB/s, of the uncompressed bytes for all candidates of a case."""
+        return (self.bus_bandwidth or 0) / 1e9
 
     @property
     def threaded_rate(self) -> float | None:

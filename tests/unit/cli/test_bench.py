@@ -39,7 +39,9 @@ def test_table_chart_and_json(tmp_path, capsys):
     assert f"{min(baselines) / own:.2f}" in table
     assert "need more --seconds" in table
     assert "All-reduce needs several ranks" in table
-    assert table in capsys.readouterr().out
+    printed = capsys.readouterr().out
+    assert f"{min(one['ratio'] for one in result['ratios']):.2f} |" in printed
+    assert len(printed.splitlines()) <= 24
     assert (tmp_path / "bench.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -119,11 +121,14 @@ def test_each_kernel_has_one_row_with_all_threads_and_a_copy(monkeypatch):
 
 
 @pytest.mark.parametrize("warning", ["", "disturbed"])
-@pytest.mark.parametrize("losses", [[], [Loss("allreduce", "auto", 16, "mpi4py", 2, 1, None)]])
-def test_advice_from_disturbed_timings_is_to_be_confirmed(warning, losses):
+def test_disturbed_timings_give_no_advice(warning):
     machine = dict.fromkeys(["ranks", "nodes", "cores", "processor", "numpy", "mpi"], 1)
-    text = bench.output.text_of(run.Measured(machine, [], [], warning, losses))
-    assert ("Confirm this advice" in text) == bool(warning and losses)
+    sides = ("auto", False, 2, 2), ("MPI", True, 1, 1)
+    rows = [run.Row("", "allreduce, 4", *side, 16, bus_bandwidth=1) for side in sides]
+    losses = [Loss("allreduce", "auto", 16, "Allreduce", 2, 1, None)]
+    measured = run.Measured(machine, rows, [], warning, losses)
+    assert ("use mpi4py's" in bench.output.text_of(measured)) != bool(warning)
+    assert ("faster in 1 case" in bench.output.summary_of(measured)) != bool(warning)
 
 
 def test_disturbed_timings_get_a_warning():
