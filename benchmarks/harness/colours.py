@@ -13,6 +13,5 @@ COLOURS = {
     "Top-k": "#8c564b",
     "gossip on a ring": "#f1a7d4",
     "gossip on a mesh": "#cc3d9a",
-    "gossip with one peer": "#7b3fb8",
     "parameter server": "#a5a514",
 }

@@ -28,13 +28,6 @@ def over_ddp(runs: list[Result], task: str = "gpt") -> methods.Point:
     return methods.point_of(runs, "", 0, baselines[task])
 
 
-def before_tuning(task: str, graph: str, ranks: int, overlap: bool) -> list[Result]:
-    """Return the GPT's runs with the short warm-up and the weight decay of bench_methods.py."""
-    method = f"gossip on a {graph}" + OVERLAPPED * overlap
-    runs = runs_of("gossip" if overlap else "methods", method=method, ranks=ranks)
-    return [run for run in runs if task == "gpt" and run["seed"] < methods.SEEDS]
-
-
 def steps_cell(runs: list[Result], task: str = "gpt") -> str:
     """Return the steps over DDP's, and in parentheses those of the worst seed."""
     if not runs:
@@ -46,17 +39,17 @@ def steps_cell(runs: list[Result], task: str = "gpt") -> str:
 def steps_row(run: Result) -> tuple[str, ...]:
     """Return the row of a run's case."""
     case = {key: run[key] for key in ("task", "graph", "ranks", "overlap")}
-    plain, momentum = (runs_of("gossip_steps", **case, rule=rule) for rule in ("plain", "momentum"))
+    runs = runs_of("gossip_steps", **case, rule="momentum")
     graph = f"{run['graph']} of {run['ranks']}" + ", overlap" * run["overlap"]
-    cells = (steps_cell(runs, run["task"]) for runs in (before_tuning(**case), plain, momentum))
-    return TASKS[run["task"]], graph, f"{run['lr']:g}", *cells
+    return TASKS[run["task"]], graph, f"{run['lr']:g}", steps_cell(runs, run["task"])
 
 
 def steps_table() -> str:
     """Return the steps over DDP's, and in parentheses those of the worst seed."""
     cases = runs_of("gossip_steps", rule="momentum", seed=0)
+    cases = [run for run in cases if run["overlap"] or run["task"] != "gpt"]  # see methods.py
     cases.sort(key=lambda run: ([*TASKS].index(run["task"]), run["overlap"], run["ranks"]))
-    heads = "task", "topology", "learning rate", "short warm-up", "plain", "mixing momentum"
+    heads = "task", "topology", "learning rate", "steps"
     return table(heads, list(map(steps_row, cases)))
 
 
@@ -89,12 +82,12 @@ def texts() -> dict[str, str]:
         (NAMES.get(name, name), ranks, f"{1e3 * seconds:.0f}", f"{speedup:.2f}")
         for ranks in PLAIN
         for name, (_, seconds, speedup) in measured(ranks).items()
+        if name != PLAIN[ranks]
     ]
     text = (
         "The small GPT trains on an emulated link of 100 Mbit/s with a latency of 50 ms, on "
         f"{hardware(read('gossip')['runs'][-1])}. Ranks sleep until a gradient has taken 60 ms, "
-        "and the all-reduce starts when the gradient is complete. Quantized gossip mixes with "
-        "momentum and has the long warm-up; the other methods have the short one."
+        "and the all-reduce starts when the gradient is complete. "
     )
     heads = "method", "ranks", "ms per step", "speedup"
     return {

@@ -22,8 +22,8 @@ NAMES = {
     "1 bits": "`compress_gradients`, 1 bit",
     "PeriodicSync": "`PeriodicSync`",
     "Top-k": "plain Top-k, 1%",
-    **{name: name for name in ("gossip on a ring", "gossip on a mesh", "gossip with one peer")},
-    "parameter server": "parameter server, `wait`",
+    **{name: f"{name}, 4 bits" for name in ("gossip on a ring", "gossip on a mesh")},
+    "parameter server": "parameter server, `speculate`",
 }
 
 
@@ -69,6 +69,26 @@ def points_of(ranks: int) -> dict[str, Point]:
     return points
 
 
+def recommended(ranks: int) -> dict[str, Point]:
+    """Return the points with the settings of the manual: quantized gossip, and speculation."""
+    points, tuned = points_of(ranks), read("tuned_ddp")["runs"]
+
+    def replace(name: str, result: str, share: float, **case: object) -> None:
+        runs = [r for r in read(result)["runs"] if case.items() <= r.items() and r["seed"] < SEEDS]
+        if name in points:
+            ddp = tuned if result == "gossip_steps" else of_few_bits()
+            points[name] = point_of(runs, f"{runs[0]['lr']:g}", share * points[name].bits, ddp)
+
+    gossip = {"task": "gpt", "ranks": ranks, "rule": "momentum", "overlap": False}
+    quantized = few_bits.nbytes(PARAMETERS, 4) / (4 * PARAMETERS)
+    for graph in "ring", "mesh":
+        replace(f"gossip on a {graph}", "gossip_steps", quantized, graph=graph, **gossip)
+    points.setdefault("gossip on a mesh", points["gossip on a ring"])  # a mesh of four is a ring
+    server = {"task": "gpt-adamw", "policy": "speculate", "case": "equal", "warmup": 60}
+    replace("parameter server", "server_steps", 1, workers=ranks, **server)
+    return points
+
+
 def texts() -> dict[str, str]:
     """Return the table."""
 
@@ -77,7 +97,7 @@ def texts() -> dict[str, str]:
             return "", ""
         return f"{one.bits:#.3g}".rstrip("."), f"{one.steps:.2f} ({one.spread[1]:.2f})"
 
-    rows, by_ranks = [], [points_of(ranks) for ranks in RANKS]
+    rows, by_ranks = [], [recommended(ranks) for ranks in RANKS]
     for name, label in NAMES.items():
         rates = dict.fromkeys(each[name].rate for each in by_ranks if name in each)
         figures = (cell for each in by_ranks for cell in cells(each.get(name)))
@@ -90,7 +110,7 @@ def draw() -> None:
     """Draw a point for each method and number of ranks, with its range over the seeds."""
     figure = Figure(figsize=(8, 4), layout="constrained")
     axis = figure.add_subplot(xscale="log", yscale="log")
-    by_ranks = [points_of(ranks) for ranks in RANKS]
+    by_ranks = [recommended(ranks) for ranks in RANKS]
     for name, label in NAMES.items():
         color = COLOURS["below 2 bits" if name == "1 bits" else name]
         both = {mark: each[name] for mark, each in zip("os", by_ranks, strict=True) if name in each}

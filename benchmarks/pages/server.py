@@ -38,20 +38,12 @@ def steps_cell(runs: list[Result]) -> str:
 
 def steps_table(runs: list[Result]) -> str:
     """Return the steps on the seeds that nothing was tuned on."""
-    rows, reported = [], [run for run in runs if run["seed"] < SEEDS]
-    for (task, *settings), own in grouped(reported, "task", "warmup", "workers"):
-        cells = (steps_cell([run for run in own if run["case"] == case]) for case in CASES)
+    rows, uneven = [], ("slow", "stalls")  # methods.py has the equal ranks
+    reported = [run for run in runs if run["seed"] < SEEDS and run["warmup"] == 60]
+    for (task, *settings), own in grouped(reported, "task", "workers"):
+        cells = (steps_cell([run for run in own if run["case"] == case]) for case in uneven)
         rows.append((MODELS[task], *settings, *cells))
-    return table(("task", "warm-up steps", "workers", *CASES.values()), rows)
-
-
-def start_table(runs: list[Result]) -> str:
-    """Return steps and time by the length of the synchronous start."""
-    rows = [
-        (start, steps_cell(own), f"{mean(run['step_time'] for run in own):.2f}")
-        for (start,), own in grouped([run for run in runs if run["seed"] >= SEEDS], "start")
-    ]
-    return table(("synchronous steps", "steps", "step time in gradients"), rows)
+    return table(("task", "workers", *map(CASES.get, uneven)), rows)
 
 
 def speedup(runs: list[Result]) -> float:
@@ -82,5 +74,5 @@ def texts() -> dict[str, str]:
     """Return the tables."""
     runs = [run for run in read("server_steps")["runs"] if run["policy"] == "speculate"]
     timed = [run for run in read("uneven")["runs"] if "allreduce_s" in run]
-    tables = {"server steps table": steps_table(runs), "server start table": start_table(runs)}
+    tables = {"server steps table": steps_table(runs)}
     return tables | (speedup_texts(timed) if timed else {})
