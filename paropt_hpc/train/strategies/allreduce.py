@@ -11,7 +11,7 @@ from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.exchange import Dense, Exchange, ExchangeConfig, Sparse
 from paropt_hpc.exchange._node_top_k import for_resharding
-from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, clip, namespace
+from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, clip, namespace, on_gpu_of
 from paropt_hpc.runs.checkpoint import merge, only
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
@@ -106,6 +106,7 @@ class AllReduce(Strategy, Owner):
         """Whether the next step completes a group."""
         return self._group + 1 >= self.accumulate
 
+    @on_gpu_of("params")
     @uses_exchange
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
@@ -148,6 +149,7 @@ class AllReduce(Strategy, Owner):
         if self._group == self.accumulate:
             self._update(params, gradient)
 
+    @on_gpu_of("params")
     def end_epoch(self, params: Array, gradient: Array | None = None) -> None:
         """Exchange and apply an incomplete group of accumulated steps; collective.
 
@@ -166,6 +168,7 @@ class AllReduce(Strategy, Owner):
             self._send_bucket(params, self._sum, bucket, self.comm.size / self._samples)
         self._update(params, self._sum if gradient is None else gradient)
 
+    @on_gpu_of("params")
     def _send(
         self, params: Array, gradient: Array, samples: tuple[int, int] | None, first: int = 0
     ) -> None:
@@ -203,6 +206,7 @@ class AllReduce(Strategy, Owner):
             add_scaled(entries, params[bucket], self.weight_decay, self._scratch)
         self.exchange.send(total, bucket)
 
+    @on_gpu_of("params")
     @uses_exchange
     def _update(self, params: Array, gradient: Array) -> None:
         """Wait for the mean gradient and apply it."""
@@ -247,6 +251,7 @@ class AllReduce(Strategy, Owner):
             state["group"] = group
         return state
 
+    @on_gpu_of("state")
     @uses_exchange
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""

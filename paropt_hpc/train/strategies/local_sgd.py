@@ -10,7 +10,7 @@ from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange
 from paropt_hpc.exchange._node_top_k import NodeTopK, for_resharding
-from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.arrays import Array, on_gpu_of
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
@@ -84,6 +84,7 @@ class LocalSGD(Strategy):
         """Whether the next step ends a round."""
         return self._steps + 1 == self.round_length
 
+    @on_gpu_of("params")
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
@@ -92,6 +93,7 @@ class LocalSGD(Strategy):
         self._outer.start(params)
         self.sent_whole = self._outer.exchange.sent_whole
 
+    @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters, and synchronise them at the end of a round.
 
@@ -107,6 +109,7 @@ class LocalSGD(Strategy):
             if not isinstance(getattr(self._outer.exchange, "compressor", None), NodeTopK):
                 self._outer.anticipate(params)
 
+    @on_gpu_of("params")
     def finish(self, params: Array) -> None:
         """End the round, so that all ranks have the same parameters; collective."""
         if self._steps:
@@ -116,6 +119,7 @@ class LocalSGD(Strategy):
         elif self._outer.anticipated:
             self._outer.revert(params)
 
+    @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks; collective.
 
@@ -132,6 +136,7 @@ class LocalSGD(Strategy):
         own = {"rounds": self._rounds, "steps": self._steps}
         return super().state_dict() | self._outer.state_dict() | own
 
+    @on_gpu_of("state")
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         if "common" not in state:
