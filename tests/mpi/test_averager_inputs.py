@@ -81,14 +81,14 @@ def test_an_array_may_appear_on_one_rank(comm, n):
 @pytest.mark.medium
 @pytest.mark.parametrize("options", [*MEANS[1:3], {"bits": 2}, {"bits": 1}], ids=str)
 def test_a_later_array_loses_no_residual(comm, options):
-    """The error at the change must be made up for, so the final error is unrelated to it."""
-    average, error = Averager(comm, **options), 0
+    """The errors before the change are made up for, so the final error is unrelated to them."""
+    average, errors = Averager(comm, **options), []
     for step in range(40):
         given = drawn(comm.rank, step, {1} if step < 3 or comm.rank else ())
-        error = error + average(given)[2] - comm.allreduce(given[2], "mean")
-        if step == 2:
-            owed = error
-    assert abs(np.vdot(error, owed)) <= 0.2 * np.vdot(owed, owed) + 1e-6
+        errors.append(average(given)[2] - comm.allreduce(given[2], "mean"))
+    first = int(options == {"bits": 2})  # a quantizer keeps no residual of its first step
+    for owed in sum(errors[first:3]), sum(errors[first:4]):
+        assert abs(np.vdot(sum(errors[first:]), owed)) <= 0.2 * np.vdot(owed, owed) + 1e-6
 
 
 @every_method

@@ -87,9 +87,6 @@ def entries_of(forms: Forms) -> int:
     return sum(one.entries for one in forms.values())
 
 
-def widened(vector: Any, old: Forms, new: Forms) -> Any:
-    """Return a NumPy vector of the `old` arrays with zeros inserted for the others of `new`."""
-    is_old = np.repeat([path in old for path in new], [one.entries for one in new.values()])
-    wide = np.zeros(is_old.size, vector.dtype)
-    wide[is_old] = vector
-    return wide
+def shapes_of(forms: Forms) -> list[tuple[int, ...]]:
+    """Return the shapes for an exchange."""
+    return [one.real_shape for one in forms.values() if one.entries]

@@ -15,11 +15,11 @@ from paropt_hpc.comm.topology import from_matrices
 from paropt_hpc.compress import Compressor, TopK, why_whole
 from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import Dense, Exchange, FewBits
-from paropt_hpc.exchange._node_top_k import without_shares
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels.arrays import Array, namespace
+from paropt_hpc.train._averager import widening
 from paropt_hpc.train._averager.exact_mean import ExactMean
-from paropt_hpc.train._averager.forms import Forms, entries_of, widened
+from paropt_hpc.train._averager.forms import Forms, entries_of, shapes_of
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train.strategies._mixing_weights import default_momentum
 from paropt_hpc.train.strategies._node_gossip import named_graph
@@ -66,7 +66,7 @@ class ByExchange:
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
-        self.part.shapes = _shapes(forms)
+        self.part.shapes = shapes_of(forms)
         self.part.start(packing.size, packing.dtype, packing.xp)
         self._dense = self._is_exact or isinstance(self.part, Dense) or bool(self.part.sent_whole)
         self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
@@ -103,23 +103,9 @@ class ByExchange:
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
         """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
-        if self._top_k is not None:
-            saved = without_shares(state)["compressor"]
-            if "residual" in saved:
-                saved["residual"] = widened(saved["residual"], old, new)
-            return {"compressor": saved}
-        if not isinstance(self.part, FewBits) or self.part.bits >= 4:
-            return {}
-        # Blocks and shares have moved, so the next gradients deliver it, as on other nodes.
-        before = FewBits(self._comm, self.part.bits)
-        before.shapes = _shapes(old)
-        before.start(entries_of(old), self._packing.dtype)
-        if before._share is None:
-            return {}
-        before.load_state_dict(state)
-        before._hand_over(before._share)
-        nodes = before.state_dict()["nodes"]
-        return {"nodes": nodes | {"unsent": widened(nodes["unsent"], old, new)}}
+        if isinstance(self.part, FewBits):
+            return widening.of_few_bits(self.part, state, old, new)
+        return {} if self._top_k is None else widening.of_top_k(state, old, new)
 
     def step(self, source: Array, target: Array) -> None:
         """Average, with compression."""
@@ -223,10 +209,6 @@ class ByGossip:
 
     def _finish(self, source: Array, target: Array) -> None:
         self.part.finish(_filled(target, source))
-
-
-def _shapes(forms: Forms) -> list[tuple[int, ...]]:
-    return [one.real_shape for one in forms.values() if one.entries]
 
 
 def _filled(target: Array, source: Array) -> Array:

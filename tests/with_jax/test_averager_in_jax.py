@@ -1,0 +1,156 @@
+"""`Averager` with the real JAX, Flax and Equinox; `make test-jax` runs this on several ranks."""
+
+from functools import partial
+
+import equinox as eqx
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from flax import linen, nnx, serialization
+from flax.core import freeze
+from mpi4py import MPI
+
+from paropt_hpc import Averager
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+WORLD, RANK, SIZE = MPI.COMM_WORLD, MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
+METHODS = [{}, {"density": 0.1}, {"bits": 4}, {"bits": 1}]
+METHODS += [{"topology": "ring", "bits": 4, "overlap": True}]
+every_method = pytest.mark.parametrize("options", METHODS, ids=str)
+
+
+@jax.tree_util.register_pytree_node_class
+class Labeled(list):
+    def __init__(self, items, label=""):
+        super().__init__(items)
+        self.label = label
+
+    def tree_flatten(self):
+        return list(self), self.label
+
+    @classmethod
+    def tree_unflatten(cls, label, items):
+        return cls(items, label)
+
+
+def drawn(step):
+    x = np.random.default_rng([RANK, step]).standard_normal((600, 64), np.float32)
+    tree = {"w": x, "half": x[0].astype(jnp.bfloat16), "z": x[1].view("c8"), "frozen": None}
+    return jax.device_put(tree)
+
+
+def bits(tree):
+    found, definition = jax.tree.flatten(tree)
+    assert all(isinstance(one, jax.Array) for one in found)
+    return definition, [(one.shape, one.dtype, one.tobytes()) for one in found]
+
+
+def assert_is_mean(mean, own):
+    def compare(found, one):
+        np.testing.assert_allclose(found, WORLD.allreduce(np.array(one)) / SIZE, atol=1e-6)
+
+    jax.tree.map(compare, mean, own)
+
+
+def test_registered_trees_keep_their_types():
+    def tree(x, label):
+        x = jnp.asarray(np.full(3, x, "f4"))
+        boxed = linen.Partitioned(x, ("data",))
+        return freeze({"b": {"kernel": boxed}, "a": x}), Labeled([x, None], label)
+
+    average = Averager(WORLD)
+    for label in "first", "second":
+        result = average(tree(2 * RANK, label))
+        assert bits(result) == bits(tree(SIZE - 1, label))
+        assert list(result[0]) == ["b", "a"]
+    with pytest.raises(ConfigError, match="expected a Labeled"):
+        average((result[0], Labeled([])))
+
+
+def test_flax_nnx():
+    model, average = nnx.Sequential(nnx.Linear(3, 3, rngs=nnx.Rngs(0)), nnx.tanh), Averager(WORLD)
+
+    @nnx.jit
+    def step(model, x):
+        own = nnx.grad(lambda model: model(x).sum())(model)
+        return average(own), own
+
+    mean, own = step(model, np.full(3, RANK, "f4"))
+    assert_is_mean(mean, own)
+    assert bits(average(own)) == bits(mean)
+    assert isinstance(Averager(WORLD, topology="ring")(model.layers[0]), nnx.Linear)
+
+
+def test_equinox():
+    model = eqx.nn.MLP(3, 3, 3, 1, key=jax.random.key(0))
+    average = Averager(WORLD, like=eqx.filter(model, eqx.is_array))
+
+    @eqx.filter_jit
+    def step(model, x):
+        own = eqx.filter_grad(lambda model: model(x).sum())(model)
+        return average(own), own
+
+    mean, own = step(model, np.full(3, RANK, "f4"))
+    assert_is_mean(mean, own)
+    assert bits(average(own)) == bits(mean)
+    with pytest.raises(ConfigError, match=r"activation .* equinox.filter"):
+        average(model)
+
+
+@every_method
+def test_jit_gives_the_bits_of_plain_calls_and_flax_restores_the_state(options):
+    def step(average, tree, samples, factor):
+        mean = average(tree, samples=None if "topology" in options else samples)
+        average.note_clipping(factor)
+        return mean
+
+    plain, traced = Averager(WORLD, **options), Averager(WORLD, **options)
+    compiled = jax.jit(partial(step, traced))
+    for number, factor in enumerate([1.0, 1.0, 1.0, 0.01]):
+        # Rank 0 compiles again on its own.
+        arguments = drawn(number), 1.0 if number and not RANK else 1 + RANK, factor
+        found, expected = compiled(*arguments), step(plain, *arguments)
+        assert bits(found) == bits(expected)
+    new = Averager(WORLD, **options, like=jax.eval_shape(lambda: drawn(0)))
+    saved = serialization.to_bytes(traced.state_dict())
+    new.load_state_dict(serialization.from_bytes(new.state_dict(), saved))
+    assert bits(new(x := drawn(9))) == bits(plain(x))
+    assert bits(jax.jit(traced.finish)(x)) == bits(plain.finish(x)) == bits(new.finish(x))
+
+
+def test_scan_takes_a_step_in_each_iteration():
+    average, own = Averager(WORLD), np.arange(3.0, dtype="f4") * RANK
+    assert_is_mean(jax.lax.scan(lambda _, x: (None, average(x)), None, own)[1], own)
+    assert average.state_dict()["calls"] == 3
+
+
+def test_none_on_some_ranks():
+    given, expected = [None if RANK else jnp.full(2, float(SIZE))], bits([jnp.ones(2)])
+    assert bits(Averager(WORLD)(given)) == expected
+    compiled = jax.jit(Averager(WORLD, like=[jnp.ones(2)]))
+    assert bits(compiled(given)) == bits(compiled(given)) == expected
+
+
+def test_refuses_transformations_by_name():
+    average, x = Averager(WORLD), jnp.ones(1)
+    mesh, each = jax.sharding.Mesh(jax.devices()[:1], "i"), jax.P("i")
+    shard_map = partial(jax.shard_map, mesh=mesh, in_specs=each, out_specs=each)
+    named = {"grad": jax.jacrev, "jvp": jax.jacfwd, "vmap": jax.vmap, "pmap": jax.pmap}
+    for name, transform in (named | {"shard_map": shard_map}).items():
+        for function in average, jax.jit(average):
+            with pytest.raises(ConfigError, match=f"jax.{name}"):
+                transform(function)(x)
+    with pytest.raises(ConfigError, match="out="):
+        jax.jit(lambda x: average(x, out=x))(x)
+    assert average(x) == 1
+
+
+def test_a_mean_that_jit_has_no_place_for_is_not_dropped():
+    with Communicator(WORLD) as comm:
+        given = [jnp.ones(2), None][:: (-1) ** RANK]
+        with pytest.raises(jax.errors.JaxRuntimeError, match="like="):
+            jax.block_until_ready(jax.jit(Averager(comm))(given))
