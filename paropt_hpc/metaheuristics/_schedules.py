@@ -7,6 +7,7 @@ They never depend on the number of ranks, or the result would too.
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import fitted_cycle
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import exploration
@@ -15,40 +16,46 @@ from paropt_hpc.metaheuristics.space import Space
 #: the option of each algorithm that sets the length of its schedule
 LENGTHS = {"sa": "steps", "lshade": "budget", "tpe-cmaes": "explore", "shared-sa": "cycle"}
 _CHAINS, _STEPS = 20, 2000  # of annealing without a budget
-_MOVES_PER_NUMBER = 100
-_MOVES_PER_PAIR = 3  # of places in a permutation
+_EVALUATIONS_PER_START = 5
+_TEMPERATURES = {"start_temperature", "end_temperature"}
+#: the option that is set with each length
+_COMPANIONS = {"steps": "cooling", "budget": "restart"}
 _LAST_MEMBERS = 4  # of L-SHADE
 
 
 def open_options(names: Sequence[str], given: Mapping[str, Any]) -> set[str]:
     """Return the options of some algorithms that follow from the budget, since they are unset."""
     unset = {LENGTHS[name] for name in names if name in LENGTHS} - {*given}
+    unset |= {_COMPANIONS[key] for key in unset & {*_COMPANIONS}} - {*given}
     # Given steps were chosen for the usual chains, and all islands share `population`.
-    of_chains = {"population", "redraw"} - {*given}
+    of_chains = {"population", "redraw", "starts"} - {*given}  # stored runs have `redraw`
     return unset | of_chains if unset and {*names} == {"sa"} else unset
 
 
 def fitted_options(
     unset: set[str], given: Mapping[str, Any], space: Space, budget: Budget, islands: int
-) -> dict[str, int]:
+) -> dict[str, Any]:
     """Return values for those of the `open_options` that the budget determines."""
     evaluations = budget.evaluations and max(1, budget.evaluations // islands)
-    values = {}
+    values: dict[str, Any] = {}
     chains = given.get("population", _CHAINS)
     if evaluations and "population" in unset:
         # One chain that settles beats several that do not.
-        moves = min(_moves(space), evaluations, budget.generations or evaluations)
-        chains = values["population"] = min(evaluations // moves, _CHAINS)
-        if chains < _CHAINS:  # so few may all start where the function fails
-            values["redraw"] = True
+        moves = min(moves_to_settle(space), evaluations, budget.generations or evaluations)
+        most = given["starts"] if isinstance(given.get("starts"), int) else _CHAINS
+        chains = values["population"] = min(evaluations // moves, most, _CHAINS)
+        if chains < _CHAINS:  # so few may all start in the wrong region
+            values["starts"] = max(chains, min(evaluations // _EVALUATIONS_PER_START, _CHAINS))
     is_valid = isinstance(chains, int) and chains > 0  # or the algorithm refuses it
     if is_valid and (steps := _steps(space, budget, evaluations and -(-evaluations // chains))):
         values["steps"] = steps
+        if not _TEMPERATURES & {*given}:
+            values["cooling"] = "steered"
     if evaluations:
         values["explore"] = exploration(evaluations)
         # Within a number of generations, fewer members would only mean fewer evaluations.
         if (budget.generations or evaluations) * _LAST_MEMBERS >= evaluations:
-            values["budget"] = evaluations
+            values["budget"], values["restart"] = evaluations, True
     values["cycle"] = fitted_cycle(given, budget, islands)
     return {key: value for key, value in values.items() if key in unset}
 
@@ -56,6 +63,7 @@ def fitted_options(
 def own_options(name: str, names: Sequence[str], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of islands of one algorithm, without the schedules of the others."""
     others = {LENGTHS.get(one) for one in names if one != name}
+    others |= {companion for key, companion in _COMPANIONS.items() if key in others}
     return {key: value for key, value in options.items() if key not in others}
 
 
@@ -65,11 +73,4 @@ def _steps(space: Space, budget: Budget, affordable: int | None) -> int:
     if budget.target is None and budget.seconds is None:
         return steps
     # The counts may then be far beyond what the user means to wait for.
-    return min(steps, max(_STEPS, _moves(space)))
-
-
-def _moves(space: Space) -> int:
-    """Return how many moves a chain of simulated annealing needs to settle."""
-    orders = [one.size or 1 for one in space.variables.values() if one.kind == "permutation"]
-    numbers = space.dimension - sum(orders)
-    return _MOVES_PER_NUMBER * numbers + _MOVES_PER_PAIR * sum(n * n for n in orders)
+    return min(steps, max(_STEPS, moves_to_settle(space)))

@@ -14,6 +14,13 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
+from paropt_hpc.metaheuristics.algorithms._chain_moves import FIRST_STEP, ChainMoves
+from paropt_hpc.metaheuristics.algorithms._steering import (
+    Steering,
+    moves_to_settle,
+    true_rises,
+    without_penalties,
+)
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     Array,
     PopulationAlgorithm,
@@ -22,14 +29,16 @@ from paropt_hpc.metaheuristics.algorithms.algorithm import (
 )
 from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
 from paropt_hpc.metaheuristics.algorithms.permutations import ORDER_MUTATIONS
-from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION, penalty_level
+from paropt_hpc.metaheuristics.algorithms.plateaus import CONTRACTION, contracted, penalty_level
 from paropt_hpc.metaheuristics.space import Permutation, Space
 
 __all__ = ["COOLINGS", "ParallelTempering", "SimulatedAnnealing", "exchange"]
 
-COOLINGS = ("geometric", "lundy-mees", "adaptive")
-_FIRST_STEP = 0.1  # relative to the range
+COOLINGS = ("geometric", "lundy-mees", "adaptive", "steered")
 _ACCEPTED = 0.44  # target acceptance rate, optimal in one dimension (G. O. Roberts et al. 1997)
+_RACE = 0.35  # share of a schedule in which the starts are thinned out
+_JUMPS = 0.15  # share of the moves in a race that try a random point
+_PAIRS = 0.4  # share of the moves under constraints that change two variables
 
 
 class _Chains(PopulationAlgorithm):
@@ -48,7 +57,7 @@ class _Chains(PopulationAlgorithm):
         self, space: Space, *, seed: int, population: int, constraints: Constraints | None
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
-        self._step = np.full(self._size, _FIRST_STEP)
+        self._step = np.full(self._size, FIRST_STEP)
         self._temperature = np.zeros(self._size)  # zero: not known yet
         self._penalty = math.inf  # from this value on a point counts as failed
         self._numbers = np.flatnonzero(np.array(space.kinds) != "permutation")
@@ -121,13 +130,16 @@ class _Chains(PopulationAlgorithm):
         if self._violation is not None:
             violations = np.zeros(self._size) if violation is None else violation
             np.copyto(self._violation, violations, where=accepted)
-        self._step = np.clip(self._step * np.exp(0.1 * (accepted - _ACCEPTED)), 1e-12, 1.0)
+        self._adapt_steps(accepted)
         if has_values:
             self._after(accepted)
 
+    def _adapt_steps(self, accepted: Array) -> None:
+        self._step = np.clip(self._step * np.exp(0.1 * (accepted - _ACCEPTED)), 1e-12, 1.0)
+
     def _contract(self) -> bool:
         if is_lost := super()._contract():
-            self._step = np.maximum(self._step * CONTRACTION, 1e-12)
+            self._step = np.copysign(np.maximum(abs(self._step) * CONTRACTION, 1e-12), self._step)
         return is_lost
 
     def _set_temperature(self, rise: Rows) -> None:
@@ -165,19 +177,28 @@ class SimulatedAnnealing(_Chains):
         algorithm", Mathematical Programming 34, 1986), which stays longer at low
         temperatures; or ``adaptive`` (M. D. Huang, F. Romeo and A. Sangiovanni-Vincentelli, ICCAD
         1986), faster where the values of the chains differ by less than the temperature.
+        ``steered`` takes no temperatures: it accepts a falling share of the worsening moves, fewer
+        after a good start, and ends with a descent. It also exchanges bits, adapts a step to each
+        number, and heats up again if a search has budget left.
     steps : int
         Generations until the end temperature, which then stays constant. If it is not given,
-        `minimize` and ``paropt optimize`` fit it and the number of chains to their budget.
+        `minimize` and ``paropt optimize`` fit it and the number of chains to their budget, and
+        cool by ``steered`` unless a cooling or a temperature is given.
     start_temperature : float, optional
         Default: 80% of the first worsening moves are accepted.
     end_temperature : float, optional
         Default: 1e-6 times the start temperature.
     redraw : bool
-        Whether chains without a starting point jump to random points until one has a value. A
-        fitted schedule with few chains sets it.
+        Whether chains without a starting point jump to random points until one has a value.
+    starts : int, optional
+        Chains at the beginning, at least `population`. They jump to random points until one has a
+        value; then the worse ones drop out, within about a third of the schedule. A fitted schedule
+        with few chains has up to 20.
     """
 
     _redraws = False  # also of objects that earlier releases have pickled
+    _starts: int | None = None
+    _steering: Steering | None = None
 
     def __init__(
         self,
@@ -190,9 +211,12 @@ class SimulatedAnnealing(_Chains):
         start_temperature: float | None = None,
         end_temperature: float | None = None,
         redraw: bool = False,
+        starts: int | None = None,
         constraints: Constraints | None = None,
     ) -> None:
-        super().__init__(space, seed=seed, population=population, constraints=constraints)
+        if starts is not None and not 1 <= population <= starts:
+            raise ConfigError(f"population must be from 1 to starts, {starts}, got {population}")
+        super().__init__(space, seed=seed, population=starts or population, constraints=constraints)
         if cooling not in COOLINGS:
             raise ConfigError(f"cooling must be one of {', '.join(COOLINGS)}, got {cooling!r}")
         if steps < 1:
@@ -208,36 +232,169 @@ class SimulatedAnnealing(_Chains):
         self._cooling, self._steps = cooling, steps
         self._start, self._end = start_temperature, end_temperature
         self._first, self._redraws = 0.0, redraw
+        self._starts, self._chains = starts, population
+        self._raced = 0  # moves since the first value, as long as chains drop out
+        if cooling == "steered":
+            if start_temperature or end_temperature:
+                raise ConfigError(
+                    "cooling 'steered' finds its own temperatures; remove them, or use 'geometric'"
+                )
+            self._moves = ChainMoves(space)
+            self._steering = Steering(space, self._moves.numbers, steps * population, population)
+            self._step = np.full(self._x.shape, FIRST_STEP)
 
     _state: ClassVar[dict[str, str]] = {
         **_Chains._state,
         "first_temperature": "_first",
     }
 
+    def _names(self) -> dict[str, str]:
+        race = {"chains": "_chains", "raced": "_raced"} if self._starts else {}
+        return super()._names() | race | ({"steering": "_steering_state"} if self._steering else {})
+
+    @property
+    def _steering_state(self) -> Rows:
+        assert self._steering is not None
+        return self._steering.packed()
+
+    @_steering_state.setter
+    def _steering_state(self, numbers: Rows) -> None:
+        assert self._steering is not None
+        self._steering.unpack(numbers)
+
+    def _check_state(self, name: str, value: Any) -> None:
+        is_resized = self._starts and name in _Chains._state
+        mine = getattr(self, self._names()[name])
+        if not is_resized or np.shape(value)[1:] != np.shape(mine)[1:]:
+            super()._check_state(name, value)
+
+    def _loaded(self) -> None:
+        self._size = len(self._x)
+
+    @property
+    def _ends_on_repeats(self) -> bool:
+        return bool(self._starts or self._steering)
+
+    @property
+    def _is_racing(self) -> bool:
+        return self._starts is not None and self._size > self._chains
+
     def _ask(self) -> Rows:
+        if self.generation == 0:
+            return self._x
         may_jump = self._redraws and self._guess is None and self._earlier is None
-        if may_jump and self.generation and not np.isfinite(self._keys()).any():
-            self._step[:] = _FIRST_STEP
+        if may_jump and not self._steering and not np.isfinite(self._keys()).any():
+            self._step[:] = FIRST_STEP
             return self.space.sample(self._size, self._rng("move"))
-        return super()._ask()
+        trial = super()._ask()
+        if (self._starts or self._steering) and self.best_x is None:
+            return self._redrawn()
+        if self._is_racing:  # no move of one variable may lead to the best region
+            rng = self._rng("jump")
+            jumps = rng.random(self._size) < _JUMPS
+            trial[jumps] = self.space.sample(self._size, rng)[jumps]
+        return trial
+
+    def _redrawn(self) -> Rows:
+        """Return random points; half of them near the guess, which may fail only narrowly."""
+        rng = self._rng("jump")
+        rows = self.space.sample(self._size, rng)
+        if self._guess is not None:
+            for i in np.flatnonzero(rng.random(self._size) < 0.5):
+                near = contracted(self.space, rows[i], self._guess, 1e-3 ** rng.random())
+                rows[i] = self.space.clip(near)
+        return rows
+
+    def _move_numbers(self, trial: Rows, chains: Array, rng: np.random.Generator) -> None:
+        if self._steering is None:
+            super()._move_numbers(trial, chains, rng)
+            return
+        wide, pairs = self._steering.wide, 0.0 if self._violation is None else _PAIRS
+        self._moved = self._moves.move(trial, chains, self._step, rng, wide=wide, pairs=pairs)
+
+    def _adapt_steps(self, accepted: Array) -> None:
+        if self._steering is None:
+            super()._adapt_steps(accepted)
+        elif self.best_x is not None:
+            self._moves.adapt(self._step, self._moved, accepted)
+
+    def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
+        super()._tell(x, f, violation)
+        if self._steering and self.generation == 0 and self.best_x is not None:
+            drawn = x[self._guess is not None :]
+            self._steering.is_cool = not (drawn == self.best_x).all(axis=1).any()
+        if self._steering and self._steering.advance(len(x)):
+            self._return_to_best()
+        if self._is_racing and self.best_x is not None:
+            self._thin_out()
+
+    def _thin_out(self) -> None:
+        """Drop the worst chains, so that each halving takes the same number of moves.
+
+        Z. Karnin, T. Koren and O. Somekh, "Almost optimal exploration in multi-armed bandits", ICML
+        2013. Early values tell little about chains that need far more moves than they get.
+        """
+        assert self._starts is not None
+        self._raced += self._size
+        moves = self._steps * self._chains
+        share = _RACE * min(1.0, moves / moves_to_settle(self.space)) * (not self._orders)
+        done = min(1.0, self._raced / max(1.0, share * moves))
+        size = math.ceil(self._chains * (self._starts / self._chains) ** (1 - done))
+        if size < self._size:
+            self._keep(np.sort(np.argsort(self._keys(), kind="stable")[:size]))
+
+    def _keep(self, chains: Array) -> None:
+        self._x, self._f, self._step = self._x[chains], self._f[chains], self._step[chains]
+        self._temperature, self._size = self._temperature[chains], len(chains)
+        if self._violation is not None:
+            self._violation = self._violation[chains]
+
+    def _return_to_best(self) -> None:
+        """Put the worst chain at the best point, unless one is there."""
+        feasible = self._f if self._violation is None else self._f[self._violation == 0]
+        if self.best_x is not None and not self.best_violation and self.best_f not in feasible:
+            self.inject(self.best_x[None], [self.best_f], [self._keys().argmax()])
+
+    def _fit_to_budget(self, evaluations: int, rows: int) -> None:
+        """Begin another schedule after the end of one, with as many chains as the rest allows."""
+        if self._steering is None or not (moves := self._steering.next_length(rows)):
+            return
+        old = self._size
+        self._chains = max(old, min(self._starts or old, moves // moves_to_settle(self.space)))
+        self._keep(np.arange(self._chains) % old)
+        self._x[old:] = self.space.sample(self._chains, self._rng("restart"))[old:]
+        self._f[old:], self._step[:], self._asked = math.inf, FIRST_STEP, None
+        self._steering.reheat(moves, self._chains)
 
     def _set_temperature(self, rise: Rows) -> None:
-        if self._first == 0:
-            known = self._start is not None
-            self._first = float(self._start) if known else self._start_temperature(rise, 0.8)  # type: ignore[arg-type]
-            self._temperature = np.full(self._size, self._first)
+        if self._steering is not None:
+            wide = rise.copy()
+            wide[self._moved.chains] = 0
+            self._steering.add(true_rises(wide, self._keys()))
+            # Heat would blur the ranking of a race.
+            self._temperature[:] = 0 if self._is_racing else self._steering.temperature
+        elif self._first == 0:
+            if self._starts and self._start is None:
+                rise = without_penalties(true_rises(abs(rise), self._keys()))
+            if rise.size:
+                self._first = float(self._start or self._start_temperature(rise, 0.8))
+                self._temperature = np.full(self._size, self._first)
 
     def _after(self, accepted: Array) -> None:
+        if self._first == 0:
+            return
+        # More chains spend the budget in fewer generations.
+        steps = self._steps * self._chains / self._size if self._starts else self._steps
         last = self._end if self._end is not None else 1e-6 * self._first
         now = float(self._temperature[0])
         if self._cooling == "geometric":
-            now *= (last / self._first) ** (1 / self._steps)
+            now *= (last / self._first) ** (1 / steps)
         elif self._cooling == "lundy-mees":
-            now /= 1 + now * (1 / last - 1 / self._first) / self._steps
+            now /= 1 + now * (1 / last - 1 / self._first) / steps
         else:
             finite = self._f[np.isfinite(self._f)]
             spread = float(finite.std()) if finite.size > 1 else now
-            slowest = (last / self._first) ** (1 / self._steps)
+            slowest = (last / self._first) ** (1 / steps)
             now *= min(slowest, max(0.5, math.exp(-0.7 * now / spread))) if spread else slowest
         self._temperature = np.full(self._size, max(now, last))
 

@@ -25,6 +25,7 @@ __all__ = ["LSHADE"]
 _CURRENT_TO_BEST = 2
 _MEMORY = 6  # H of the paper
 _MANY = 100_000  # members, from which on the archive is smaller
+_EVALUATIONS_PER_MEMBER = 40  # that a restart needs to converge
 
 
 @register("lshade")
@@ -45,6 +46,9 @@ class LSHADE(PopulationAlgorithm):
     archive : float, optional
         Size of the archive of replaced members, relative to the population; default: 2.6, as in the
         paper, but 1, as in JADE, from 100,000 members on, to save memory.
+    restart : bool
+        Whether a search with a larger budget than `budget` refills the shrunken population with
+        random members, and shrinks it again over the rest. A fitted schedule sets it.
     """
 
     _state: ClassVar[dict[str, str]] = {
@@ -55,6 +59,8 @@ class LSHADE(PopulationAlgorithm):
         "next": "_next",
     }
     _min_population = 4
+    _restarts = False
+    _begun = 0  # evaluations before the last restart
 
     def __init__(
         self,
@@ -65,6 +71,7 @@ class LSHADE(PopulationAlgorithm):
         budget: int | None = None,
         greediness: float = 0.11,
         archive: float | None = None,
+        restart: bool = False,
         constraints: Constraints | None = None,
     ) -> None:
         members = max(4, 18 * space.dimension) if population is None else population
@@ -78,6 +85,8 @@ class LSHADE(PopulationAlgorithm):
         if not archive >= 0:
             raise ConfigError(f"archive must be at least 0, got {archive}")
         self._start_size, self._budget = self._size, budget
+        self._restarts, self._full_size = restart, self._size
+        self._planned = budget or 0  # the budget of the search that the schedules cover
         self._greediness, self._archive_share = greediness, archive
         self._archive_buffer = np.empty((0, space.dimension))
         self._archive = self._archive_buffer  # a view of the rows in use
@@ -85,6 +94,38 @@ class LSHADE(PopulationAlgorithm):
         self._weights, self._rates = np.full(_MEMORY, 0.5), np.full(_MEMORY, 0.5)
         self._next = 0
         self._streams = self._key()
+
+    def _names(self) -> dict[str, str]:
+        schedule = ("begun", "budget", "planned", "start_size") if self._restarts else ()
+        return super()._names() | {name: f"_{name}" for name in schedule}
+
+    @property
+    def _ends_on_repeats(self) -> bool:
+        return self._budget is not None and self.evaluations >= self._begun + self._budget
+
+    def _fit_to_budget(self, evaluations: int, rows: int) -> None:
+        """Restart after the end of the schedule, if the budget has grown enough for that."""
+        if not (self._restarts and self._ends_on_repeats):
+            return
+        added = evaluations - self._planned
+        size = min(self._full_size, added // _EVALUATIONS_PER_MEMBER)
+        if size <= self._size:
+            return
+        # Only the best stays: more of the collapsed members would attract all new ones.
+        best, others = int(self._keys().argmin()), size - 1
+        self._x = np.vstack([self._x[best], self.space.sample(others, self._rng("restart"))])
+        self._f = np.append(self._f[best], np.full(others, np.inf))
+        if self._violation is not None:
+            self._violation = np.append(self._violation[best], np.zeros(others))
+        self._weights, self._rates = np.full(_MEMORY, 0.5), np.full(_MEMORY, 0.5)
+        self._archive, self._asked = self._archive[:0], None
+        self._begun, self._budget = self.evaluations, added
+        self._planned, self._start_size = evaluations, size
+        self._loaded()
+
+    @property
+    def _is_starting(self) -> bool:
+        return self.generation == 0 or 0 < self._begun == self.evaluations
 
     def _loaded(self) -> None:
         self._size = len(self._x)
@@ -109,7 +150,7 @@ class LSHADE(PopulationAlgorithm):
         return np.minimum(weight, 1), rate
 
     def _ask(self) -> Rows:
-        if self.generation == 0:
+        if self._is_starting:
             return self._x
         kernel = implementation()
         best = max(2, round(self._greediness * self._size))
@@ -131,7 +172,7 @@ class LSHADE(PopulationAlgorithm):
         return trial
 
     def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
-        if self.generation > 0:
+        if not self._is_starting:
             mine, theirs = self._keys(), self.constraints.key(f, violation)
             better = theirs < mine
             if better.any():
@@ -177,7 +218,7 @@ class LSHADE(PopulationAlgorithm):
         """Drop the worst members, in proportion to the used budget."""
         if self._budget is None:
             return
-        used = min(1.0, evaluations / self._budget)
+        used = min(1.0, (evaluations - self._begun) / self._budget)
         size = round(self._start_size + (4 - self._start_size) * used)
         if size >= self._size:
             return

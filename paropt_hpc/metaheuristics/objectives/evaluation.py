@@ -391,7 +391,8 @@ class Vectorised:
         shape = (len(x),) if self._width == 1 else (len(x), self._width)
         try:
             f = np.array(self.function(read_only(x)), np.float64)
-            if f.shape not in (shape, (len(x), self._width)):
+            is_squeezed = len(x) == 1 and f.size == self._width
+            if f.shape not in (shape, (len(x), self._width)) and not is_squeezed:
                 raise ValueError(f"the function returned shape {f.shape}, expected {shape}")
         except (Exception, SystemExit):
             return self._single(x)
