@@ -74,7 +74,9 @@ def main() -> None:
         job = {"dtype": dtype, "seconds": options.seconds}
         rows += launch(time_calls, ranks=2, link=None, with_torch=False, **job)
     for row in rows:
-        print(f"{row['case']}, {row['dtype']}: {row['baseline_s'] / row['own_s']:.2f} times as fast")
+        print(
+            f"{row['case']}, {row['dtype']}: {row['baseline_s'] / row['own_s']:.2f} times as fast"
+        )
     write(options.json, {"tensors": TENSORS, "side": SIDE, "rows": rows}, 2)
 
 

@@ -117,7 +117,7 @@ def test_gossip_ends_if_an_array_appears_on_one_rank(world):
     with Communicator(world, check=False) as comm:
         gossip = Averager(comm, topology="ring")
         gossip(drawn(0, 0, {1}))
-        with pytest.raises(RankFailed, match="steps" if comm.rank else "like="):
+        with pytest.raises(RankFailed, match="like="):
             gossip.finish(gossip(drawn(0, 0, {1} if comm.rank else ())))
 
 

@@ -71,7 +71,8 @@ class Averager:
     like : arrays as in a call, or a PyTorch module, optional
         Gives the shapes and dtypes before the first call; the values do not matter. `state_dict`
         then has all its arrays at once, so that ``torch.distributed.checkpoint`` and Flax can fill
-        them in. Pass the same to the `Averager` that saves and to the one that loads.
+        them in. Pass the same to the `Averager` that saves and to the one that loads. A module stands
+        for the parameters that require a gradient now, so unfreeze as the saved run had.
 
     Attributes
     ----------

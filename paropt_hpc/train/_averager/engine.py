@@ -19,12 +19,12 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import note_interruption, refuse
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.train._averager import leaves
 from paropt_hpc.train._averager import state as states
 from paropt_hpc.train._averager.agreement import Samples, agree, completed, tally
 from paropt_hpc.train._averager.forms import Forms, form_of, lines_of
-from paropt_hpc.train._averager.methods import ByExchange, ByGossip, Step
+from paropt_hpc.train._averager.methods import IN_THE_SAME_CALL, ByExchange, ByGossip, Step
 from paropt_hpc.train._averager.packing import Packing
 from paropt_hpc.train._averager.slots import Slots
 from paropt_hpc.train._averager.structure import Structure
@@ -151,6 +151,9 @@ class Engine:
             step(source, target)
         except BaseException as error:
             note_interruption(self.comm, error)
+            is_suspect = self._may_grow and isinstance(self.method, ByGossip)
+            if is_suspect and isinstance(error, RankFailed):
+                error.add_note(f"a possible cause: {IN_THE_SAME_CALL}")
             raise
 
     def start(self, structure: Structure, given: Leaves) -> None:

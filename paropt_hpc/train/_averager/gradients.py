@@ -22,22 +22,16 @@ class Gradients:
     def __init__(self, engine: Engine) -> None:
         self._engine, self._comm = engine, engine.comm
         self._structure: Structure | None = None
+        self._usual_type: type | None = None  # of a module that does not override `parameters`
         # Whether every rank has always had all gradients. If not, attempts would mostly be wasted.
         self._is_regular = True
 
     def average(self, model: Any, samples: Samples) -> None:
         """Replace each gradient that any rank has by the mean; collective."""
-        engine, strided = self._engine, getattr(sys.modules.get("torch"), "strided", None)
+        engine = self._engine
         structure, params = self._parameters(model)
         grads = [one.grad for one in params]
-        missing = [i for i, one in enumerate(grads) if one is None or one.layout is not strided]
-        sparse = [i for i in missing if grads[i] is not None]
-        for i in sparse:
-            grads[i] = None
-        # Copies spare the engine its loop over all arrays, and on a GPU the way through the host.
-        copied = [i for i, one in enumerate(grads) if one is not None and not one.is_contiguous()]
-        for i in copied:
-            grads[i] = grads[i].detach().contiguous()
+        missing, sparse, copied = _make_plain(grads)
         is_done = False
         if engine.started and self._is_regular:
             objects = bool(sparse) or missing != engine.slots.vacant
@@ -63,7 +57,8 @@ class Gradients:
         engine = self._engine
         structure = engine.slots.structure if engine.started else self._structure
         try:
-            params = _listed(model)
+            is_usual = type(model) is self._usual_type
+            params = list(_registered([model], {}).values()) if is_usual else _listed(model)
             if structure is not None and len(structure.leaves(params, "parameters")) != len(params):
                 raise ConfigError("this Averager has averaged other arrays; make one for the model")
         except Exception as error:
@@ -73,6 +68,7 @@ class Gradients:
             lines = [f"parameter {i} of shape {tuple(one.shape)}" for i, one in enumerate(params)]
             agree(self._comm, lines, "have the same parameters")
             self._structure = Structure(params)
+            self._usual_type = type(model) if _has_only_registered(model, params) else None
         return self._structure, params
 
     def _average_dense(self, structure: Structure, grads: list[Any], samples: Samples) -> bool:
@@ -122,6 +118,43 @@ def _listed(model: Any) -> list[Any]:
             "for other arrays, call the Averager itself"
         )
     return params
+
+
+def _registered(modules: Iterable[Any], found: dict[int, Any]) -> dict[int, Any]:
+    """Collect parameters by id. `Module.parameters` builds names, which outlasts a small mean."""
+    for module in modules:
+        if module is not None:
+            for one in module._parameters.values():
+                if one is not None:
+                    found[id(one)] = one
+            if children := module._modules:
+                _registered(children.values(), found)
+    return found
+
+
+def _has_only_registered(model: Any, params: list[Any]) -> bool:
+    try:
+        return list(_registered([model], {})) == list(map(id, params))
+    except (AttributeError, RecursionError):
+        return False
+
+
+def _make_plain(grads: list[Any]) -> tuple[list[int], list[int], list[int]]:
+    """Leave only C-ordered tensors and None; return which are None, were sparse, and are copies.
+
+    The copies spare the engine its loop over all arrays, and on a GPU the way through the host.
+    """
+    strided, missing, sparse, copied = sys.modules["torch"].strided, [], [], []
+    for i, one in enumerate(grads):
+        if one is None or one.layout is not strided:
+            grads[i] = None
+            missing.append(i)
+            if one is not None:
+                sparse.append(i)
+        elif not one.is_contiguous():
+            grads[i] = one.detach().contiguous()
+            copied.append(i)
+    return missing, sparse, copied
 
 
 def _dense_gradient(param: Any) -> Any:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.topology import from_matrices
@@ -28,9 +29,14 @@ from paropt_hpc.train.strategies.gossip import Gossip
 # From a vector to another one, or to itself; collective.
 Step = Callable[[Array, Array], None]
 
+IN_THE_SAME_CALL = (
+    "in gossip, what has always been None must become an array on all ranks in the same call; "
+    "otherwise give the Averager all arrays in advance, by like="
+)
 _CHEAP_COPY = 1 << 16  # entries, which take about as long to copy as a message between nodes
 
 
+@added_attributes(_is_exact=False, saved_options=lambda old: old.options)
 class ByExchange:
     """The mean over all ranks in every step.
 
@@ -190,10 +196,7 @@ class ByGossip:
             self.part._compare_steps()
             self.part.comm.barrier()
         except RankFailed as error:
-            raise RankFailed(
-                "in gossip, what has always been None must become an array on all ranks in the "
-                f"same call; otherwise give the Averager all arrays in advance, by like= ({error})"
-            ) from None
+            raise RankFailed(f"{IN_THE_SAME_CALL} ({error})") from None
 
     def step(self, source: Array, target: Array) -> None:
         """Mix with the neighbors."""

@@ -1,8 +1,10 @@
 """Nested lists, tuples, dicts and JAX's trees as a flat list of their leaves, and back."""
 
 import sys
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from copy import copy
+from itertools import count
 from typing import Any
 
 from paropt_hpc.errors import ConfigError
@@ -31,7 +33,7 @@ class Structure:
         self.children = children
         self._is_flat = all(child.is_leaf for child in children.values())
         below = [path for child in children.values() for path in child.paths]
-        self.paths: list[str] = [self._path] if self.is_leaf else below
+        self.paths: list[str] = [self._path] if self.is_leaf else _distinct(below)
 
     def leaves(self, tree: Any, name: str) -> list[Any]:
         """Return the leaves of a tree with this structure; `name` is for errors."""
@@ -121,6 +123,12 @@ def structure_of(tree: Any, path: str = "") -> Structure:
         return plain if _flattened(twin)[1] == registered._definition else registered
     except (AttributeError, TypeError, ValueError):  # a constructor with other arguments
         return registered
+
+
+def _distinct(paths: list[str]) -> list[str]:
+    """Number repeated paths: keys such as tensors can differ although they print alike."""
+    seen: defaultdict[str, Iterator[int]] = defaultdict(count)
+    return [f"{path}#{number}" if (number := next(seen[path])) else path for path in paths]
 
 
 def _flattened(tree: Any) -> Any:

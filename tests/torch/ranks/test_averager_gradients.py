@@ -152,6 +152,17 @@ def test_small_tensors_are_checked_and_copied_without_views(mpi, dtype, monkeypa
         assert_close(average(own, out=out), tensors(mpi.size - 1))
 
 
+def test_parameters_may_be_tied_replaced_or_keys(mpi):
+    model, average = nn.Sequential(nn.LayerNorm(2), nn.LayerNorm(2)), Averager(mpi)
+    for _ in range(2):
+        model[0].weight = model[1].weight = nn.Parameter(torch.ones(2))
+        for one in model.parameters():
+            one.grad = torch.full((2,), 2.0 * mpi.rank)
+        means = Averager(mpi)({one: one.grad for one in model.parameters()})
+        average.gradients(model)
+        assert_close([one.grad for one in means], list(means.values()))
+
+
 def test_gradients_refuses(mpi):
     with pytest.raises(ConfigError, match="module or its parameters, got list"):
         Averager(mpi).gradients([torch.ones(2)])
