@@ -130,6 +130,9 @@ from paropt_hpc.metaheuristics.record import (
     Columns,
     Record,
 )
+from paropt_hpc.metaheuristics.samplers._steady_cmaes import (
+    SteadyCMAES,
+)
 from paropt_hpc.metaheuristics.samplers.catcma import (
     CatCMA,
 )
@@ -257,6 +260,7 @@ __all__ = [
     "Sobol",
     "Space",
     "Status",
+    "SteadyCMAES",
     "SteadyState",
     "Tour",
     "Trial",
