@@ -1,4 +1,4 @@
-"""The warning that a generation is too small for the ranks and cores that share it.
+"""The warnings that a search does not fit the ranks and cores that share it.
 
 The default population does not follow from their number, or the result would depend on it.
 """
@@ -6,30 +6,96 @@ The default population does not follow from their number, or the result would de
 import logging
 import math
 from collections.abc import Sequence
+from dataclasses import dataclass
 
+from paropt_hpc.metaheuristics._parallel import CHAIN, MAX_MEMBERS, Sizes, has_asynchronous_form
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
+from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
+from paropt_hpc.metaheuristics.space import Space
 
 _log = logging.getLogger("paropt_hpc.metaheuristics.run")
 _MAX_IDLE = 1 / 3  # share of the time
+_CROWDED = 4  # workers for each member of a sampler
 
 
-def warn_of_idle_ranks(
-    objective: Objective, algorithms: Sequence[Algorithm], ranks: int, *, is_call: bool
-) -> None:
-    """Warn with the population that helps, as an argument of `minimize` if it `is_call`."""
-    if isinstance(objective, Vectorised) and objective.repeatable:
-        return  # evaluated all at once, mostly by native code
-    at_once = ranks * getattr(objective, "threads", 1) * getattr(objective, "workers", 1)
-    points = sum(one.population_size for one in algorithms)
-    slots = math.ceil(points / at_once) * at_once
-    if points < at_once or slots - points > _MAX_IDLE * slots:
-        size = math.ceil(slots / len(algorithms))
-        setting = (
-            f"options={{'population': {size}}}" if is_call else f"algorithm.population = {size}"
-        )
+@dataclass
+class Advice:
+    """Warns with the settings that help, as arguments of `minimize` if the search `is_call`."""
+
+    config: SearchConfig
+    space: Space
+    is_call: bool
+
+    def __post_init__(self) -> None:
+        self._name = self.config.algorithm.name
+        self._sizes = Sizes(self.config.algorithm, self.space, self.config.islands.count)
+
+    def for_generations(
+        self, objective: Objective, algorithms: Sequence[Algorithm], ranks: int
+    ) -> None:
+        """Warn if a generation is too small for ``run.parallel``, or for the ranks."""
+        # Annealing begins with more chains than it keeps.
+        points = sum(getattr(one, "_chains", one.population_size) for one in algorithms)
+        if points + len(algorithms) <= (self.config.run.parallel or 0):
+            self._below_parallel(points)
+            return
+        if isinstance(objective, Vectorised) and objective.repeatable and self._name != "mmas":
+            return  # evaluated all at once, mostly by native code
+        at_once = ranks * getattr(objective, "threads", 1) * getattr(objective, "workers", 1)
+        slots = math.ceil(points / at_once) * at_once
+        is_idle = points < at_once or slots - points > _MAX_IDLE * slots
+        if is_idle and at_once != self.config.run.parallel:
+            remedy = self._remedy(at_once, slots)
+            if len(algorithms) == 1 and has_asynchronous_form(self._name):
+                remedy += f"; if their durations vary, add {self._set('run.asynchronous', True)}"
+            _log.warning(
+                "%d evaluations can run at the same time, but a generation of %r has only %d, so "
+                "ranks and cores wait %.0f%% of the time; %s",
+                at_once, self._name, points, 100 * (1 - points / slots), remedy,
+            )  # fmt: skip
+
+    def for_sampler(self, population: int | None, at_once: int | None, workers: int) -> None:
+        """Warn if a sampler runs fewer evaluations `at_once` than it could, or far too many."""
+        if at_once and at_once != self.config.run.parallel:
+            self._below_parallel(at_once)
+        elif at_once and at_once < workers:
+            _log.warning(
+                "%d evaluations can run at the same time, but the search is sized for %d; %s",
+                workers, at_once, self._remedy(workers, workers),
+            )  # fmt: skip
+        elif not at_once and population and population < min(workers / _CROWDED, MAX_MEMBERS):
+            _log.warning(
+                "%d evaluations run at the same time, but %r has only %d members, so it learns "
+                "from outdated points; %s",
+                workers, self._name, population, self._remedy(workers, workers),
+            )  # fmt: skip
+
+    def _below_parallel(self, usable: int) -> None:
+        parallel, budget = self.config.run.parallel or 0, self.config.budget.evaluations
+        enough = self._sizes.enough(parallel)
+        cause, remedy = "with its population", "set no population"
+        if budget and budget < enough:
+            cause = "with its population and budget"
+            remedy += f", and {self._set('budget.evaluations', enough)} to leave enough generations"
         _log.warning(
-            "%d evaluations can run at the same time, but a generation of %r has only %d; "
-            "set %s to use all ranks and cores, which now wait %.0f%% of the time",
-            at_once, algorithms[0].name, points, setting, 100 * (1 - points / slots),
+            "%s, %r can use only %d of %d ranks or workers; for all, %s%s",
+            cause, self._name, usable, parallel, remedy, self._afterwords(),
         )  # fmt: skip
+
+    def _remedy(self, workers: int, points: int) -> str:
+        text, budget = f"set {self._set('run.parallel', workers)}", self.config.budget.evaluations
+        if self._sizes.has_population and budget and budget < self._sizes.enough(points):
+            text += f" and {self._set('budget.evaluations', self._sizes.enough(points))} or more"
+        return text + ", and no population" * self._sizes.has_population + self._afterwords()
+
+    def _afterwords(self) -> str:
+        text = " (a resumed run keeps its size)" * self.config.run.resume
+        if self._name == "sa":
+            is_shared = self.space.is_only("permutation") or self.space.is_only("binary")
+            better = CHAIN if is_shared and len(self.space.variables) == 1 else "auto"
+            text += f"; but more chains hardly help, so prefer the algorithm {better!r}"
+        return text
+
+    def _set(self, key: str, value: int) -> str:
+        return f"{key.partition('.')[2]}={value}" if self.is_call else f"{key} = {value}".lower()

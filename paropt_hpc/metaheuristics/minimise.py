@@ -166,7 +166,9 @@ def _schedule(
     """Run the scheduler of a method, then the repeats of a noisy objective and the fit."""
     trial = training if objective is None else trial_objective(objective)
     assert trial is not None
-    threads = getattr(objective, "threads", 1)
+    threads = getattr(objective, "threads", 1) if run.comm.size == 1 else 1
+    if run.config.run.asynchronous or run.config.run.parallel:
+        threads *= getattr(objective, "workers", 1)  # each waits for a process of `minimize`
     try:
         if run.config.algorithm.is_least_squares:
             ended = run.nothing()
@@ -192,7 +194,8 @@ def _summary(run: Run, ended: Ended) -> dict[str, Any]:
     summary = summary_of(ended.outcome, columns.space, run.comm.size, ended.before)
     summary |= {"maximize": (columns.signs < 0).tolist(), "earlier": len(run.problem.earlier)}
     if run.config.algorithm.is_sampler:
-        summary["pruned"] = sum(record.status == Status.PRUNED for record in ended.found)
+        pruned = sum(record.status == Status.PRUNED for record in ended.found)
+        summary["pruned"] = int(run.comm.gather_scalars(pruned)[0])
     if run.config.algorithm.is_sampler or run.config.folder is not None:
         summary["kept"] = ended.kept
     return summary

@@ -1,5 +1,6 @@
 """A search from its settings on either scheduler, with its table and checkpoints."""
 
+import json
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -7,15 +8,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+import numpy as np
+
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import StoppedError, is_on_every_rank
-from paropt_hpc.metaheuristics._idle_ranks import warn_of_idle_ranks
+from paropt_hpc.metaheuristics._idle_ranks import Advice
+from paropt_hpc.metaheuristics._parallel import Sizes
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.calibration.stage import Calibration
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.folder import SearchFolder
-from paropt_hpc.metaheuristics.front import pareto_front
+from paropt_hpc.metaheuristics.front import extended_front, pareto_front
 from paropt_hpc.metaheuristics.islands.evaluators import RowSplit
 from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
@@ -29,6 +33,7 @@ from paropt_hpc.metaheuristics.progress import (
     Watch,
     count_failures,
     is_constant,
+    plain,
 )
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
@@ -37,9 +42,9 @@ from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.table import Table
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.repeats import Listed, Repeats
-from paropt_hpc.metaheuristics.trials.scheduler import run_trials
+from paropt_hpc.metaheuristics.trials.scheduler import Crew, Manager, run_trials
 from paropt_hpc.metaheuristics.trials.trial import Trial, TrialObjective
-from paropt_hpc.runs import Checkpoints, stopped
+from paropt_hpc.runs import Checkpoints, StopRequest, stopped
 
 __all__ = ["Ended", "Observer", "Run"]
 
@@ -53,7 +58,7 @@ class Ended(NamedTuple):
     """What a scheduler leaves."""
 
     outcome: Outcome
-    #: all evaluations of a sampler; of islands their members, if the objective is noisy
+    #: all evaluations of a sampler, on rank 0; of islands their members, if the objective is noisy
     found: list[Record]
     #: evaluations of the run that this one has resumed
     before: int
@@ -79,8 +84,7 @@ class Run:
         """Search by generations."""
         config, place = self.config, self.config.folder
         if self.comm.rank == 0:
-            is_call = self.problem.exact_budget
-            warn_of_idle_ranks(objective, algorithms, self.comm.size, is_call=is_call)
+            self._advice().for_generations(objective, algorithms, self.comm.size)
         search = Search(
             self.comm,
             algorithms,
@@ -111,6 +115,9 @@ class Run:
         found = search.members() if config.objective.noisy else []
         search.free()
         return Ended(self._with_earlier(outcome), found, sum(done.values()), kept)
+
+    def _advice(self) -> Advice:
+        return Advice(self.config, self.problem.columns.space, is_call=self.problem.exact_budget)
 
     def _would_repeat(self, objective: Objective, algorithms: list[Algorithm]) -> bool:
         """Return whether islands on their own ranks would evaluate the same points needlessly.
@@ -197,38 +204,58 @@ class Run:
                 table = TrialTable(columns, path, resume=True, by_number=True)
         before = 0 if table is None else len(table.records)
         self._begin([] if table is None else table.records)
-        records = run_trials(
-            self.comm,
-            objective,
-            sampler,
-            self.budget,
-            pruner=pruner,
-            table=table,
-            part=(run.part, run.parts),
-            ranks_per_trial=1 if training is None else int(self.config.objective.ranks),
-            threads=threads,
-            max_failures=run.max_failures,
-            observer=self._reporting(started),
-            problem=self.problem,
-            should_end=lambda: bool(self._halt),
-        )
-        outcome = self._outcome(records, time.perf_counter() - started)
+        ranks = 1 if training is None else int(self.config.objective.ranks)
+        crew = Crew(self.comm, ranks, threads)
+
+        def manager(request: StopRequest) -> Manager:
+            return Manager(
+                sampler, self.budget, pruner, table or TrialTable(self.problem.columns),
+                (run.part, run.parts), run.max_failures, self._reporting(started), request,
+                self.problem, lambda: bool(self._halt), self._at_once(sampler, crew.size),
+            )  # fmt: skip
+
+        records = crew.run(objective, sampler, manager)
+        outcome = self._of_rank_0(self._outcome(records, time.perf_counter() - started))
         if self.watch is not None:
             outcome = replace(
                 outcome, reason=self.comm.gather_texts(self._halt)[0] or outcome.reason
             )
-        return Ended(outcome, records, before, len(records))
+        return Ended(outcome, records, before, outcome.evaluations)
+
+    def _at_once(self, sampler: Sampler, workers: int) -> int | None:
+        """Return the limit of running evaluations, if any; warn if it does not suit the workers."""
+        at_once, population = self.config.run.parallel, getattr(sampler, "population", None)
+        population = population if isinstance(population, int) else None
+        if at_once and population:
+            sizes = Sizes(self.config.algorithm, sampler.space)
+            at_once = sizes.at_once(at_once, population, self.config.budget.evaluations)
+        self._advice().for_sampler(population, at_once, workers)
+        return at_once
+
+    def _of_rank_0(self, outcome: Outcome) -> Outcome:
+        """Return the outcome of rank 0; a copy of its records on each rank could fill a node."""
+        text = json.dumps(vars(outcome), default=plain) if self.comm.rank == 0 else ""
+        fields, columns = json.loads(self.comm.gather_texts(text)[0]), self.problem.columns
+        if fields["best_x"] is not None:
+            fields["best_x"] = np.array(fields["best_x"])
+        if fields["front"] is not None:
+            x, f = map(np.array, fields["front"])
+            fields["front"] = x.reshape(-1, columns.space.dimension), f.reshape(-1, columns.outputs)
+        return Outcome(**fields)
 
     def _reporting(self, started: float) -> Callable[[list[Record], int], None]:
         """Return what passes the progress of trials to the observer; it sees each record once."""
         columns = self.problem.columns
         best, seen = columns.best(self.problem.earlier), 0
+        front = pareto_front(self.problem.earlier, columns) if columns.outputs > 1 else None
 
         def tell(records: list[Record], running: int) -> None:
-            nonlocal best, seen
-            best, seen = columns.best(records[seen:] + ([best] if best else [])), len(records)
+            nonlocal best, seen, front
+            new, seen = records[seen:], len(records)
+            best = columns.best(new + ([best] if best else []))
             if self.watch is not None and self.watch.is_active and not self._halt:
-                self._halt = self.watch(self._standing(records, best))
+                front = front and extended_front(front, new, columns)
+                self._halt = self.watch(self._standing(records, best, front))
             if self.observer is not None:
                 value = math.nan if best is None or any(best.values[1:]) else best.values[0]
                 moment = Moment(0, seen, value, math.nan, math.nan)
@@ -236,11 +263,9 @@ class Run:
 
         return tell
 
-    def _standing(self, records: list[Record], best: Record | None) -> Standing:
-        columns = self.problem.columns
-        front = None
-        if columns.outputs > 1:
-            front = pareto_front([*self.problem.earlier, *records], columns)
+    def _standing(
+        self, records: list[Record], best: Record | None, front: tuple[Rows, Rows] | None
+    ) -> Standing:
         row, (value, *violation) = (None, [math.inf]) if best is None else (best.row, best.values)
         misshapen = records[-1].status == Status.SHAPE
         return Standing(0, len(records), row, value, sum(violation), front, None, misshapen)
@@ -328,7 +353,8 @@ class Run:
             return [staged(record) for record in records]
 
         repeats = Repeats(columns, broadcast_records(self.comm, done), evaluate)
-        found = [*self.problem.earlier, *ended.found]
+        found = repeats.candidates([*self.problem.earlier, *ended.found])
+        found = broadcast_records(self.comm, found)
         outcome = repeats.settle(ended.outcome, found, self.config.repeats)
         outcome = replace(outcome, seconds=outcome.seconds + time.perf_counter() - started)
         added = (outcome.evaluations - ended.outcome.evaluations) * self.config.keeps_evaluations

@@ -21,7 +21,7 @@ __all__ = [
     "options_of",
 ]
 
-_MAX_ISLANDS = 10_000
+_MAX_ISLANDS, _MAX_PARALLEL = 10_000, 1_000_000
 LEAST_SQUARES = "least-squares"
 
 
@@ -105,6 +105,9 @@ class SearchRunConfig(Section):
 
     dir: str | None = None  # run folder; default: `runs/NAME` for `NAME.toml`
     seed: Annotated[int, Field(ge=0)] = 0  # the same seed gives the same result
+    # evaluations at a time: sizes the population, and the default budget; a resumed run keeps it
+    parallel: Annotated[int, Field(ge=1, le=_MAX_PARALLEL)] | None = None
+    asynchronous: bool = False  # no rank waits for a slow evaluation; the result depends on timing
     evaluator: Literal["rows", "manager"] = "rows"  # `manager` is for evaluations of unequal length
     max_failures: Positive = 1000  # failures in a row that end the run
     checkpoint_every: Positive | None = None  # generations; default: saving takes 1% of the time

@@ -57,6 +57,7 @@ class CatCMA(Sampler):
         n = len(self._real) + len(self._whole)
         check_memory(5 * 8 * n * n, f"algorithm.name = 'catcma' with {n} variables", "use 'ga'")
         self._cma = self._new_cma()
+        self.population = self._cma.population_size
         self._has_guess = False
         self._asked: dict[int, tuple[Any, Rows]] = {}
         self._told: list[tuple[Any, Record]] = []
@@ -128,6 +129,8 @@ class CatCMA(Sampler):
         if record.number not in self._asked:
             self.suggest(record.number)
         solution, row = self._asked.pop(record.number)
+        if record.failed and len(self._asked) >= self._cma.population_size:
+            return  # quick failures would fill whole generations before the others are back
         if not self._is_same(row, record.row):  # others had ended in between
             solution = self._solution(solution, record.row)
         self._told.append((solution, record))

@@ -97,6 +97,8 @@ class Refining(Parzen):
         if record.number not in self._suggested:
             self.suggest(record.number)
         share = self._suggested.pop(record.number)
+        if record.failed and len(self._suggested) >= self.population:
+            return  # quick failures would fill whole generations before the others are back
         low, span = self.space.lower, self.space.upper - self.space.lower
         suggested = self.space.encode(self.space.decode(self._row(share)))
         if not self._is_same(suggested, record.row):  # of several ranks, or another `explore`

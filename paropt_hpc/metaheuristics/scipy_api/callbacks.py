@@ -15,6 +15,7 @@ __all__ = ["Callbacks"]
 
 _TOL = 0.01  # SciPy's default
 _COLLAPSED = 1e-8  # share of the first spread; at a minimum of 0 no relative tolerance is met
+_MIN_MEMBERS = 4  # the values of fewer chains of annealing meet by chance, and one has no spread
 _FLAT = 1e-3  # share of their distance to the best value by which penalties may differ
 
 
@@ -66,7 +67,7 @@ class Callbacks:
         has_point = standing.best_x is not None or standing.is_feasible
         if not has_point or not self.is_active:
             return ""
-        spread, size = _spread(standing)
+        spread, size = _spread(standing, 2 if self.has_tolerance else _MIN_MEMBERS)
         tol = _TOL if self.tol is None else self.tol
         result, eps = self.describe(standing), float(np.finfo(float).eps)
         result["convergence"] = tol / (spread / (size + eps) + eps)
@@ -99,10 +100,10 @@ class Callbacks:
             return True
 
 
-def _spread(standing: Standing) -> tuple[float, float]:
+def _spread(standing: Standing, members: int) -> tuple[float, float]:
     """Return deviation and size of a generation's values; infinite and 0 if they tell nothing."""
     values = np.array([math.inf]) if standing.population is None else standing.population[1]
-    if values.ndim != 1 or not np.isfinite(values).all():
+    if values.ndim != 1 or len(values) < members or not np.isfinite(values).all():
         return math.inf, 0.0
     spread, mean = float(values.std()), float(values.mean())
     distance = abs(mean - standing.best_f)

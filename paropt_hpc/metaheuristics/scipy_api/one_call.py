@@ -13,6 +13,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator, SerialCommunicator, world
 from paropt_hpc.comm.core._arrival import is_in_pool
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics.scipy_api._stalls import explaining_stalls
 from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
 from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings
 from paropt_hpc.metaheuristics.scipy_api.call import Call, OptimizeResult, described, known_outputs
@@ -253,7 +254,8 @@ def minimize(
                 agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
         check_agreement(ranks, agreed)
         call = Call(function, settings, guess, workers, watch, ranks, objects)
-        return call.result(outputs or 1 + (method == "nsga2"), polish)
+        with explaining_stalls(function, ranks, forks=workers != 1):
+            return call.result(outputs or 1 + (method == "nsga2"), polish)
 
 
 def _ranks(comm: Any) -> AbstractContextManager[Communicator]:

@@ -38,6 +38,8 @@ class TrialTable:
         If a file cannot be written or read, or if there are records without `resume`.
     """
 
+    _saved: frozenset[Record] = frozenset()
+
     def __init__(
         self,
         columns: Columns,
@@ -73,5 +75,11 @@ class TrialTable:
         """Append a record; it is on the disk when this returns."""
         self.records.append(record)
         self._numbers.add(record.number)
-        if self._table is not None:
+        if self._table is not None and record not in self._saved:
             self._table.append([record], sync=True)
+
+    def _save_together(self, records: list[Record]) -> None:
+        """Write the records that `add` gets next, and wait for the disk only once."""
+        if self._table is not None and records:
+            self._table.append(records, sync=True)
+            self._saved = frozenset(records)

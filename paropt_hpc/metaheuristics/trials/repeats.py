@@ -62,6 +62,10 @@ class Repeats:
         self._records = list(done)
         self._number = max((record.number + 1 for record in done), default=0)
 
+    def candidates(self, found: Sequence[Record]) -> list[Record]:
+        """Return the points that `settle` can select, each with its mean."""
+        return self._ranked(found)[:_MAX_CANDIDATES] if self._columns.outputs == 1 else []
+
     def settle(self, outcome: Outcome, found: Sequence[Record], count: int) -> Outcome:
         """Return the outcome of a search after `count` repeats of the best that it has `found`."""
         # Samplers count from 0, islands from 1.

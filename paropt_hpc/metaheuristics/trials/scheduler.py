@@ -9,7 +9,9 @@ import json
 import logging
 import math
 import time
+from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,7 @@ from numpy.typing import NDArray
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm.inbox import Inbox
+from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
 from paropt_hpc.errors import (
@@ -30,11 +32,13 @@ from paropt_hpc.errors import (
 )
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.last_results import LastResults
-from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
+from paropt_hpc.metaheuristics.objectives.evaluation import Status, Tally
 from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.samplers.optuna_samplers import Pruner
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.trials._failures import Failures
+from paropt_hpc.metaheuristics.trials._relay import AllThreads, relay
 from paropt_hpc.metaheuristics.trials.recording import TrialTable
 from paropt_hpc.metaheuristics.trials.suggestions import Suggestions
 from paropt_hpc.metaheuristics.trials.threads import Channel, run_in_threads
@@ -42,6 +46,7 @@ from paropt_hpc.metaheuristics.trials.trial import (
     CONTINUE,
     PRUNE,
     TrialObjective,
+    as_in_table,
     longest_silence,
     try_out,
 )
@@ -56,6 +61,10 @@ Payload = NDArray[np.uint8]
 
 
 _HEARTBEAT = 30.0  # seconds between messages without content, so that no wait times out
+_INTERVAL = 0.1  # seconds between two looks at all workers
+_REFRESH = 5.0  # seconds between two looks for other tables, if the search has no other parts
+_BATCH = 256  # messages that are handled together, at most
+_FIRST_FAILURES = 0.05  # share of the budget that may fail before a first result is awaited
 
 
 def run_trials(
@@ -127,43 +136,89 @@ def run_trials(
         On rank 0, if an evaluation no longer responds; on the others, if rank 0 does not.
     """
     comm = as_communicator(comm)
-    if ranks_per_trial < 1 or (comm.size > 1 and comm.size - 1 < ranks_per_trial):
-        raise on_every_rank(
-            ConfigError(
-                f"an evaluation can have 1 to {max(1, comm.size - 1)} ranks, got "
-                f"{ranks_per_trial}; rank 0 only manages"
-            )
-        )
-    manager = None
     problem = problem or Problem(Columns(sampler.space, sampler.outputs))
-    with StopRequest("the running evaluations") as request:
-        with comm.raise_on_all_ranks():
-            if comm.rank == 0:
-                table = table or TrialTable(problem.columns)
-                parts = sampler, budget, pruner, table, part, max_failures, observer, request
-                manager = Manager(*parts, problem, should_end)
-        if comm.size == 1:
-            assert manager is not None
-            if threads > 1:
-                patience = Patience(comm)
-                run_in_threads(
-                    lambda channel, leaders: manager.serve(
-                        channel, leaders, patience, _heartbeat(comm)
-                    ),
-                    objective,
-                    sampler,
-                    threads,
+
+    def manager(request: StopRequest) -> Manager:
+        parts = sampler, budget, pruner, table or TrialTable(problem.columns), part, max_failures
+        return Manager(*parts, observer, request, problem, should_end)
+
+    crew = Crew(comm, ranks_per_trial, threads if comm.size == 1 else 1)
+    return broadcast_records(comm, crew.run(objective, sampler, manager))
+
+
+@dataclass
+class Crew:
+    """The groups of ranks, or the threads of all ranks, that evaluate; creation is collective."""
+
+    comm: Communicator
+    ranks_per_trial: int = 1
+    #: of this rank
+    threads: int = 1
+
+    def __post_init__(self) -> None:
+        ranks, size = self.ranks_per_trial, self.comm.size
+        if ranks < 1 or 0 < size - 1 < ranks:
+            raise on_every_rank(
+                ConfigError(
+                    f"an evaluation can have 1 to {max(1, size - 1)} ranks, got {ranks}; "
+                    "rank 0 only manages"
                 )
-            else:
+            )
+        self._counts = [int(count) for count in self.comm.gather_scalars(self.threads)]
+
+    @property
+    def size(self) -> int:
+        """How many evaluations can run at the same time."""
+        if max(self._counts) > 1:
+            return sum(self._counts)
+        return max(1, (self.comm.size - 1) // self.ranks_per_trial)
+
+    def run(
+        self, objective: TrialObjective, sampler: Sampler, make: "Callable[[StopRequest], Manager]"
+    ) -> list[Record]:
+        """Work as `run_trials` does for a new manager; only rank 0 gets the records."""
+        comm, manager = self.comm, None
+        with StopRequest("the running evaluations") as request:
+            with comm.raise_on_all_ranks():
+                if comm.rank == 0:
+                    manager = make(request)
+            if max(self._counts) > 1:
+                self._in_threads(manager, objective, sampler, request)
+            elif manager is not None and comm.size == 1:
                 manager.alone(comm, objective)
-        else:
-            _spread(comm, manager, objective, sampler, ranks_per_trial, request)
-    records = broadcast_records(comm, [] if manager is None else manager.table.records)
-    signal = int(comm.gather_scalars(0 if manager is None else manager.signal)[0])
-    if signal:
-        folder = table.path.parent if table is not None and table.path is not None else None
-        raise stopped(signal, _so_far(records, problem.columns), folder)
-    return records
+            else:
+                _spread(comm, manager, objective, sampler, self.ranks_per_trial, request)
+        if signal := int(comm.gather_scalars(0 if manager is None else manager.signal)[0]):
+            path = manager.table.path if manager else None
+            where = comm.gather_texts(manager._so_far() if manager else "")[0]
+            raise stopped(signal, where, path.parent if path else None)
+        return [] if manager is None else manager.table.records
+
+    def _in_threads(
+        self,
+        manager: "Manager | None",
+        objective: TrialObjective,
+        sampler: Sampler,
+        request: StopRequest,
+    ) -> None:
+        comm, patience = self.comm, Patience(self.comm)
+        inbox = Inbox(comm) if comm.size > 1 else None
+
+        def serve(own: Channel, _: list[int]) -> None:
+            if manager is not None:
+                channel = own if inbox is None else AllThreads(own, inbox, self._counts)
+                manager.serve(channel, [*range(1, channel.size)], patience, _heartbeat(comm))
+            elif inbox is not None:
+                relay(own, inbox, request, longest_silence(comm.timeout or math.inf))
+
+        if inbox is None:
+            run_in_threads(serve, objective, sampler, self.threads)
+            return
+        run_in_threads(
+            lambda *given: patience.raise_on_all_ranks(lambda: serve(*given)),
+            objective, sampler, self.threads,
+        )  # fmt: skip
+        inbox.flush()
 
 
 def _spread(
@@ -197,18 +252,10 @@ def _spread(
     group.free()
 
 
-def _so_far(records: list[Record], columns: Columns) -> str:
-    best = columns.best(records)
-    found = ""
-    if best is not None:
-        found = (
-            f", the best value so far is {best.values[0]:.6g} at {columns.space.decode(best.row)}"
-        )
-    return f"after {len(records)} evaluations{found}"
-
-
 class Manager:
     """Suggests, prunes and records; on rank 0.
+
+    Its work for an evaluation grows neither with the workers nor with the length of the search.
 
     Attributes
     ----------
@@ -228,8 +275,13 @@ class Manager:
         request: StopRequest,
         problem: Problem,
         should_end: Callable[[], bool] | None = None,
+        at_once: int | None = None,
     ) -> None:
         self._tally = Tally(max_failures, doubts_names=problem.doubts_names)
+        # A guess that is still running may show the only region in which the objective works.
+        waits = problem.guess is not None and sampler.follows_start and not table.records
+        spare = _FIRST_FAILURES * budget.evaluations if waits and budget.evaluations else math.inf
+        self._failures = Failures(self._tally, spare)
         self._should_end = should_end
         first, step = part
         if not 0 <= first < step:
@@ -240,6 +292,10 @@ class Manager:
         self._columns, self._observer, self._request = problem.columns, observer, request
         self._best = problem.columns.best(problem.earlier)
         self._running: dict[int, tuple[int, Rows]] = {}  # number and row by leader
+        self._idle: deque[int] = deque()
+        self._at_once = at_once or math.inf
+        self._refresh_interval = _REFRESH if step == 1 else 0.0
+        self._refreshed = self._looked = -math.inf
         self._stopwatch = Stopwatch(max_interval=1.25)  # `_listen` waits for a second
         self._heard: dict[int, float] = {}  # its reading at each leader's last message
         # Heartbeats follow the clock, since the stopwatch also leaves out a slow sampler.
@@ -271,7 +327,7 @@ class Manager:
             if "signal" in message:
                 self.signal = message["signal"]
                 return
-            self._record(number, row, message)
+            self._record([(number, row, message)])
             try:
                 self._check()
             except EvaluationError as error:
@@ -281,8 +337,9 @@ class Manager:
         self, channel: Channel, leaders: list[int], patience: Patience, heartbeat: float
     ) -> None:
         """Hand out trials to groups, until all have ended."""
+        self._idle = deque(leaders)
         try:
-            while self._hand_out(channel, leaders) or self._running:
+            while self._hand_out(channel) or self._running:
                 self._listen(channel, leaders, patience, heartbeat)
             self._check()
         except CollectiveTimeout:
@@ -296,17 +353,18 @@ class Manager:
             for leader in leaders:
                 _post(channel, leader, {"end": True})
 
-    def _hand_out(self, channel: Channel, leaders: list[int]) -> bool:
+    def _hand_out(self, channel: Channel) -> bool:
         """Give every idle group a trial; return whether any was given."""
         given = False
-        if any(leader not in self._running for leader in leaders):
+        if self._idle and time.monotonic() >= self._refreshed + self._refresh_interval:
             self._learn(self.table.refresh())
-        for leader in leaders:
-            if leader in self._running or self._is_over():
-                continue
+            self._refreshed = time.monotonic()
+        while self._idle and len(self._running) < self._at_once:
+            if self._is_over() or self._failures.pauses:
+                break
             if (taken := self._suggestions.take()) is None:
                 break
-            number, row = taken
+            leader, (number, row) = self._idle.popleft(), taken
             _post(channel, leader, {"number": number, "row": row.tolist()})
             self._running[leader] = (number, row)
             self._heard[leader] = self._stopwatch.read()
@@ -316,16 +374,39 @@ class Manager:
     def _listen(
         self, channel: Channel, leaders: list[int], patience: Patience, heartbeat: float
     ) -> None:
-        """Handle a message, if one arrives within a second; raise if a group no longer responds."""
-        received = channel.take(1.0)
+        """Handle the messages that have arrived, or wait a second for one."""
+        ended = []
+        try:
+            for count in range(_BATCH):
+                if (received := channel.take(0.0 if count else 1.0)) is None:
+                    break
+                message, leader = self._read(received, patience), received.source
+                if "status" in message:
+                    ended.append((*self._running.pop(leader), message))
+                    self._idle.append(leader)
+                else:
+                    self._answer(channel, leader, message)
+        finally:
+            if not self._ends:
+                self._record(ended)
+        if time.monotonic() >= self._looked + min(_INTERVAL, heartbeat / 4):
+            self._look_after(channel, leaders, longest_silence(patience.seconds), heartbeat)
+
+    def _read(self, received: Received, patience: Patience) -> dict[str, Any]:
+        message: dict[str, Any] = json.loads(received.payload.tobytes())
+        now = self._stopwatch.read()
+        is_infeasible = sum(message.get("values", [])[self.sampler.outputs :]) > 0
+        if not (message.get("status") or is_infeasible):  # these may be far quicker than a success
+            patience.learn(now - self._heard.get(received.source, now))
+        self._heard[received.source], self._contact[received.source] = now, time.monotonic()
+        return message
+
+    def _look_after(
+        self, channel: Channel, leaders: list[int], limit: float, heartbeat: float
+    ) -> None:
+        """Send heartbeats to idle groups; raise if one is silent for `limit` seconds."""
         now, clock = self._stopwatch.read(), time.monotonic()
-        if received is not None:
-            message = json.loads(received.payload.tobytes())
-            if not message.get("status"):  # a failure does not tell how long a success takes
-                patience.learn(now - self._heard.get(received.source, now))
-            self._heard[received.source], self._contact[received.source] = now, clock
-            self._answer(channel, received.source, message)
-        limit = longest_silence(patience.seconds)
+        self._looked = clock
         for leader, after in zip(leaders, [*leaders[1:], channel.size], strict=True):
             silent = now - self._heard.setdefault(leader, now)
             unattended = clock - self._contact.setdefault(leader, clock)
@@ -334,6 +415,8 @@ class Manager:
                 self._heard[leader], self._contact[leader] = now, clock
             elif leader in self._running and silent > limit:
                 where = ranks_text(tuple(range(leader, after)))
+                if isinstance(channel, AllThreads):
+                    where = str(channel.places[leader - 1][0])
                 raise CollectiveTimeout(
                     f"evaluation {self._running[leader][0]} on rank {where} has not responded for "
                     f"{silent:.0f} s; {HOW_TO_WAIT}"
@@ -343,10 +426,6 @@ class Manager:
         if "signal" in message:  # the trial has no result and will be repeated
             self.signal = message["signal"]
             self._running.pop(leader, None)
-        elif "status" in message:
-            trial = self._running.pop(leader)
-            if not self._ends:
-                self._record(*trial, message)
         elif "step" in message:
             answer = PRUNE
             try:
@@ -370,11 +449,11 @@ class Manager:
         good, spent = self._columns.reaches(best, budget.target), self._suggestions.spent
         return late or good or spent or self._tally.exhausted or self._stop_signal() > 0
 
-    def _learn(self, records: list[Record]) -> None:
+    def _learn(self, records: list[Record], running: int = 0) -> None:
         """Pass finished trials to sampler and pruner, those of other searches included."""
         if not records:
             return
-        self._suggestions.tell(records)
+        self._suggestions.tell(records, running)
         self._best = self._columns.best(records + ([self._best] if self._best else []))
         if self.pruner is not None:
             for record in records:
@@ -385,26 +464,35 @@ class Manager:
         pruned = self.pruner is not None and self.pruner.prunes(number, step, value)
         return PRUNE if pruned or self._tally.exhausted or self._ends else CONTINUE
 
-    def _record(self, number: int, row: Rows, message: dict[str, Any]) -> None:
-        failed = message["status"] not in (Status.OK, Status.PRUNED)
-        if failed and self._stop_signal():
-            return  # perhaps it was stopped as well; the next search repeats it
-        record = self._as_record(number, row, message)
-        self.table.add(record)
-        if len(self.table.records) == 1 and self.table.path is not None:
-            _log.info("first evaluation saved in %s; %s", self.table.path, how_to_resume())
-        self._learn([record])
-        status = np.array([record.status if failed else Status.OK], np.uint8)
-        self._tally.add(Results(np.zeros(1), status, {0: record.cause}, record.seconds))
-        if self._observer is not None:
-            self._observer(self.table.records, len(self._running))
+    def _record(self, ended: list[tuple[int, Rows, dict[str, Any]]]) -> None:
+        """Save trials, each given by number, row and message, and learn from them."""
+        records = [self._as_record(*one) for one in ended]
+        if self._stop_signal():  # perhaps a failure was stopped as well; the next search repeats it
+            records = [record for record in records if not record.failed]
+        self.table._save_together(records)
+        for done, record in enumerate(records, 1):
+            self.table.add(record)
+            if len(self.table.records) == 1 and self.table.path is not None:
+                _log.info("first evaluation saved in %s; %s", self.table.path, how_to_resume())
+            running = len(self._running) + len(records) - done
+            self._failures.add(record, running)
+            if self._observer is not None:
+                self._observer(self.table.records, running)
+        self._learn(records, len(self._running) + len(records) - 1)
 
     def _as_record(self, number: int, row: Rows, message: dict[str, Any]) -> Record:
         space, values = self.sampler.space, message["values"]
         if self.sampler.constrained and values:
             values[-1] = max(0.0, values[-1])  # a constraint that holds by far is no better
-        # The row as a resumed run reads it from the table.
-        return Record(number, space.encode(space.decode(row)), **message)
+        row = np.array(message.pop("row")) if "row" in message else as_in_table(space, row)
+        return Record(number, row, **message)
+
+    def _so_far(self) -> str:
+        text = f"after {len(self.table.records)} evaluations"
+        if (best := self._columns.best(self.table.records)) is not None:
+            point = self._columns.space.decode(best.row)
+            text += f", the best value so far is {best.values[0]:.6g} at {point}"
+        return text
 
     def _recover(self, last: LastResults) -> None:
         """Add the results that have not reached rank 0 of a killed search."""

@@ -19,6 +19,7 @@ _DRAWS = 64  # random points at a time
 _MAX_DRAWS = 5_000_000  # without a new point, after which the space counts as exhausted
 _NEARER, _FARTHER = 0.8, 1.5  # after a point on a plateau and off it: a third is off it in the end
 _NEAR = 0.5  # so that a few failures change nothing
+_FEW = 4  # running evaluations, beyond which each moves the leash less: its effect shows later
 
 
 class _Leash:
@@ -29,7 +30,7 @@ class _Leash:
         self._best = problem.columns.best(problem.earlier)
         self._worst = [-math.inf, 0.0]  # value and violation
 
-    def tell(self, record: Record) -> None:
+    def tell(self, record: Record, running: int) -> None:
         """Shorten or lengthen the leash."""
         self._best = self._columns.best([record, *filter(None, [self._best])])
         if self._best is None or not (record.failed or record.values):
@@ -37,7 +38,8 @@ class _Leash:
         best, own = ([*self._columns.minimized(one).values, 0.0] for one in (self._best, record))
         f, violation = np.array([self._worst, [math.inf, 0.0] if record.failed else own[:2]]).T
         lost = on_plateau(f, violation, best[0], best[1])[1]
-        self._length = min(1.0, self._length * (_NEARER if lost else _FARTHER))
+        factor = (_NEARER if lost else _FARTHER) ** (_FEW / max(_FEW, running))
+        self._length = min(1.0, self._length * factor)
         if record.values and own[1::-1] > self._worst[::-1]:
             self._worst = own[:2]
 
@@ -90,14 +92,14 @@ class Suggestions:
         """Whether there are no further points."""
         return self.exhausted or self._next >= self._limit
 
-    def tell(self, records: Sequence[Record]) -> None:
-        """Pass on evaluations that have ended."""
+    def tell(self, records: Sequence[Record], running: int = 0) -> None:
+        """Pass on evaluations that have ended, while some others are running."""
         if self._problem.distinct:
             self._see(rows_of(records, self._space))
         for record in records:
             self._sampler.tell(self._problem.columns.minimized(record))
             if self._leash is not None:
-                self._leash.tell(record)
+                self._leash.tell(record, running)
 
     def take(self) -> tuple[int, Rows] | None:
         """Return a number and its row; None if `spent`, or if the sampler waits for results."""
@@ -110,9 +112,9 @@ class Suggestions:
             if self._leash is not None and row is not self._problem.guess:
                 row = self._leash.pulled(row)
             self._next = next(self._numbers)
-            if not self._is_new(row):
-                row = self._instead_of(number, row) if self._sampler.limit is None else None
-            if row is not None:
+            if self._claim(row):
+                return number, row
+            if self._sampler.limit is None and (row := self._instead_of(number, row)) is not None:
                 self._see(row[None])
                 return number, row
         return None
@@ -121,6 +123,12 @@ class Suggestions:
         if self._problem.distinct and len(rows):
             self._seen.update(point_keys(self._space, rows))
             self.exhausted |= len(self._seen) >= self._space.count
+
+    def _claim(self, row: Rows) -> bool:
+        """Mark a point as handed out; return whether it may be evaluated."""
+        known = len(self._seen)
+        self._see(row[None])
+        return len(self._seen) > known or not self._problem.distinct
 
     def _is_new(self, row: Rows) -> bool:
         return not self._seen or point_keys(self._space, row[None])[0] not in self._seen

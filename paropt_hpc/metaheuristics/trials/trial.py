@@ -22,6 +22,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 )
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
+from paropt_hpc.metaheuristics.space import Rows, Space
 from paropt_hpc.runs import stopped
 from paropt_hpc.runs.signals import stop_signal
 
@@ -143,7 +144,17 @@ def try_out(
     message: dict[str, Any] = ranks[worst]
     if len({*faults}) > 1:
         message["cause"] = f"rank {worst} of the evaluation: {message['cause']}"
-    return message | {"reports": trial.reports, "seconds": time.perf_counter() - start}
+    message |= {"reports": trial.reports, "seconds": time.perf_counter() - start}
+    if not sampler.space.is_plain:  # rank 0 has no time for it
+        message["row"] = as_in_table(sampler.space, row).tolist()
+    return message
+
+
+def as_in_table(space: Space, row: Rows) -> Rows:
+    """Return a row as a resumed run reads it from the table."""
+    if space.is_plain:
+        return np.clip(row, space.lower, space.upper)
+    return space.encode(space.decode(row))
 
 
 def _outcome(objective: TrialObjective, trial: Trial, width: int) -> dict[str, Any]:

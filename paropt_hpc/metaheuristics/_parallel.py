@@ -1,0 +1,157 @@
+"""What ``run.parallel`` and ``run.asynchronous`` mean for each algorithm.
+
+A larger population needs fewer generations, but more evaluations. So it grows only as far as the
+budget leaves enough *rounds*, in each of which every rank evaluates one point. Nothing here depends
+on the number of ranks, or the result would too.
+"""
+
+import math
+from collections.abc import Sequence
+from inspect import signature
+from typing import Any, NamedTuple
+
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics._schedules import fitted_options
+from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, make
+from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
+from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, make_sampler
+from paropt_hpc.metaheuristics.sections import AlgorithmConfig, options_of
+from paropt_hpc.metaheuristics.space import Space
+
+#: evaluations by default, without `parallel`
+PER_VARIABLE = 1000
+#: evaluations that a sampler can run for each member; with more, it learns from too old points
+MAX_LAG = 8
+#: of a sampler; a larger generation was slower even on 1,024 ranks
+MAX_MEMBERS = 128
+CHAIN = "shared-sa"
+_CHAIN_ROUNDS = 200
+_CMA_ROUNDS, _ROUNDS = 50, 100  # times the root of the dimension
+_CMA_GROWTH = 0.75  # exponent by which the evaluations of CMA-ES grow with its population
+_RESERVE = 1.25  # for polishing, or the repeats of a noisy objective
+_STEADY: dict[str, dict[str, Any]] = {
+    **{name: {"name": "steady-cmaes"} for name in ("cmaes", "ipop-cmaes", "bipop-cmaes")},
+    "sep-cmaes": {"name": "steady-cmaes", "separable": True},
+    "ga": {"name": "steady-ga"},
+    "nsga2": {"name": "steady-ga"},
+}
+
+
+def default_sampler(
+    space: Space, evaluations: int | None, outputs: int
+) -> tuple[dict[str, Any], str]:
+    """Return the settings of the default of an asynchronous search, and the reason."""
+    kinds = {*space.kinds}
+    settings, reason = default_algorithm(
+        kinds, space.dimension, evaluations=evaluations, outputs=outputs,
+        samplers=outputs > 1 or not kinds <= {"real", "integer"},
+    )  # fmt: skip
+    if settings["name"] not in SAMPLERS:
+        settings = dict(_STEADY.get(settings["name"], _STEADY["ga"]))
+    return settings, f"the search is asynchronous, and {reason}"
+
+
+def has_asynchronous_form(name: str | list[str]) -> bool:
+    """Return whether a sampler can take the place of a population algorithm."""
+    return isinstance(name, str) and name in _STEADY
+
+
+def asynchronous_form(name: str | list[str]) -> dict[str, Any]:
+    """Return the settings of the sampler that takes the place of a population algorithm."""
+    if not has_asynchronous_form(name):
+        raise ConfigError(
+            f"run.asynchronous needs an algorithm that can do without generations, got {name!r}; "
+            f"remove it, or set algorithm.name to one of {', '.join(sorted([*_STEADY, *SAMPLERS]))}"
+        )
+    return _STEADY[str(name)]
+
+
+class Sizes(NamedTuple):
+    """The rules for an algorithm in a space."""
+
+    algorithm: AlgorithmConfig
+    space: Space
+    islands: int = 1
+
+    @property
+    def _names(self) -> Sequence[str]:
+        name = self.algorithm.name
+        return [name] if isinstance(name, str) else name
+
+    @property
+    def has_population(self) -> bool:
+        """Whether there is anything to size."""
+        return {"population" in options_of(name) for name in self._names} == {True}
+
+    @property
+    def _is_cma(self) -> bool:
+        return all("cma" in name for name in self._names)
+
+    @property
+    def rounds(self) -> int:
+        """The rounds in which the algorithm converges on an easy problem."""
+        if {*self._names} == {CHAIN}:
+            return _CHAIN_ROUNDS
+        if {"sa", "tempering"} & {*self._names}:  # a chain gains nothing from the others
+            return moves_to_settle(self.space)
+        return round((_CMA_ROUNDS if self._is_cma else _ROUNDS) * math.sqrt(self.space.dimension))
+
+    def usual(self, evaluations: int | None) -> int:
+        """Return the population without `parallel`."""
+        given = self.algorithm.model_extra or {}
+        if {*self._names} == {"sa"} and evaluations and "steps" not in given:
+            fitted = fitted_options(
+                {"population"}, given, self.space, Budget(evaluations), self.islands
+            )
+            return int(fitted["population"])
+        return max(_default_population(name, self.space) for name in self._names)
+
+    def population(
+        self, parallel: int, usual: int, evaluations: int | None, generations: int | None = None
+    ) -> int:
+        """Return the population of each island for `parallel` evaluations at a time."""
+        share = max(1, parallel // self.islands)
+        if self.algorithm.is_sampler:
+            wanted = min(share // 2, MAX_MEMBERS)
+        elif {*self._names} == {CHAIN}:  # the fewer moves it tries at once, the fewer it wastes
+            wanted, usual = share, min(usual, share)
+        else:
+            wanted = math.ceil(usual / share) * share
+        if evaluations:
+            rounds = min(self.rounds, generations or self.rounds)
+            # A sampler has two generations running.
+            ways = 2 if self.algorithm.is_sampler else self.islands
+            wanted = min(wanted, evaluations // (rounds * ways))
+        return max(usual, wanted)
+
+    def budget(self, parallel: int, population: int) -> int:
+        """Return the default budget, in which a population gets as far as the usual one."""
+        default = PER_VARIABLE * self.space.dimension
+        points = population * self.islands
+        if self.algorithm.is_sampler:
+            points = self.at_once(parallel, population, None)
+        growth = max(1, points / self.usual(default)) ** (_CMA_GROWTH if self._is_cma else 1)
+        return round(max(default * growth, self.enough(min(points, parallel))))
+
+    def enough(self, parallel: int) -> int:
+        """Return a budget that allows this number of evaluations at a time."""
+        return math.ceil(_RESERVE * self.rounds * parallel)
+
+    def at_once(self, parallel: int, population: int, evaluations: int | None) -> int:
+        """Return how many evaluations a sampler with a population runs at a time."""
+        if population < MAX_MEMBERS:
+            parallel = min(parallel, MAX_LAG * population)
+        if evaluations:
+            parallel = min(parallel, max(2 * population, evaluations // self.rounds))
+        return parallel
+
+
+def _default_population(name: str, space: Space) -> int:
+    default = signature(ALGORITHMS.get(name) or SAMPLERS[name]).parameters["population"].default
+    if isinstance(default, int):
+        return default
+    if name in ALGORITHMS:
+        return make(name, space).population_size
+    return getattr(make_sampler(name, space), "population", None) or 1

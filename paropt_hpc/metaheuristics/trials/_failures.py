@@ -1,0 +1,45 @@
+"""Decides when failures end an asynchronous search.
+
+A failure is often quicker than a success, so many may arrive in a row although the objective works.
+They count only once no evaluation is left that could still succeed.
+"""
+
+import numpy as np
+
+from paropt_hpc.metaheuristics.objectives.evaluation import Results, Status, Tally
+from paropt_hpc.metaheuristics.record import Record
+
+
+class Failures:
+    """Feeds a tally, and holds back the failures that would exhaust it too early.
+
+    Parameters
+    ----------
+    tally : Tally
+    first : float
+        Failures before the first success, after which the running evaluations are awaited.
+    """
+
+    def __init__(self, tally: Tally, first: float) -> None:
+        self._tally, self._tolerated = tally, min(first, tally.limit)
+        self._in_a_row = 0
+        self._held: list[Results] = []
+
+    @property
+    def pauses(self) -> bool:
+        """Whether no evaluation should start before a running one has succeeded, or all failed."""
+        return bool(self._held)
+
+    def add(self, record: Record, running: int) -> None:
+        """Count an evaluation, beside which some others are still running."""
+        if not record.failed:
+            self._tally.add_successes(1)
+            self._in_a_row, self._tolerated, self._held = 0, self._tally.limit, []
+            return
+        self._in_a_row += 1
+        status = np.array([record.status], np.uint8)
+        self._held.append(Results(np.zeros(1), status, {0: record.cause}, record.seconds))
+        if not running or self._in_a_row < self._tolerated or record.status == Status.FATAL:
+            for results in self._held:
+                self._tally.add(results)
+            self._held = []
