@@ -52,7 +52,14 @@ def examples() -> dict[str, str]:
             words=Words(subject='python "$@"'),
             max_nodes=4,
         ),
-        _example("islands", "search.toml [--set KEY=VALUE ...]", ntasks_per_node=2),
+        _example(
+            "islands",
+            "search.toml --set run.parallel=4 [--set KEY=VALUE ...]",
+            "run.parallel sizes the search for that many ranks; a resumed job keeps the stored value.",
+            "If evaluations differ in length, add --set run.asynchronous=true; rank 0 then only manages.",
+            title="A parallel search",
+            ntasks_per_node=2,
+        ),
         _example(
             "tune",
             "tune.toml [--set KEY=VALUE ...]",

@@ -28,6 +28,7 @@ MAX_LAG = 8
 MAX_MEMBERS = 128
 CHAIN = "shared-sa"
 _CHAIN_ROUNDS = 200
+_BATCHES = 20  # rounds of a sampler without a population
 _CMA_ROUNDS, _ROUNDS = 50, 100  # times the root of the dimension
 _CMA_GROWTH = 0.75  # exponent by which the evaluations of CMA-ES grow with its population
 _RESERVE = 1.25  # for polishing, or the repeats of a noisy objective
@@ -126,9 +127,11 @@ class Sizes(NamedTuple):
             wanted = min(wanted, evaluations // (rounds * ways))
         return max(usual, wanted)
 
-    def budget(self, parallel: int, population: int) -> int:
+    def budget(self, parallel: int, population: int | None) -> int:
         """Return the default budget, in which a population gets as far as the usual one."""
         default = PER_VARIABLE * self.space.dimension
+        if not isinstance(population, int):
+            return max(default, _BATCHES * parallel)
         points = population * self.islands
         if self.algorithm.is_sampler:
             points = self.at_once(parallel, population, None)

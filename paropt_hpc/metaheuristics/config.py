@@ -4,6 +4,7 @@ import logging
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,12 @@ from pydantic import Field, model_validator
 
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.errors import ConfigError, install_hint
+from paropt_hpc.metaheuristics._parallel import (
+    PER_VARIABLE,
+    Sizes,
+    asynchronous_form,
+    default_sampler,
+)
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm, for_own_operators
@@ -77,6 +84,10 @@ class SearchConfig(Section):
         if self.islands.asynchronous and self.run.checkpoint_every:
             raise ValueError(
                 "run.checkpoint_every needs synchronous islands; others save on their own"
+            )
+        if self.run.asynchronous and self.islands != IslandsConfig():
+            raise ValueError(
+                "run.asynchronous is for one population; with [islands] set islands.asynchronous"
             )
         if self.algorithm.is_sampler:
             if idle := self.run.only_for_populations():
@@ -234,15 +245,63 @@ class SearchConfig(Section):
     def _is_built_in(self) -> bool:
         return self.objective.benchmark is not None or self.objective.tsplib is not None
 
-    def resolved(
-        self, folder: Path | None = None, *, samplers: bool = True, chain: bool = True
-    ) -> "SearchConfig":
-        """Return `with_algorithm` of the run that is resumed, in ``run.dir`` or else `folder`."""
+    def resolved(self, folder: Path | None = None, *, samplers: bool = True, chain: bool = True) -> "SearchConfig":
+        """Return `with_algorithm` of the run that is resumed, in ``run.dir`` or else `folder`.
+
+        Algorithm, population and default budget then suit ``run.parallel`` and ``asynchronous``.
+        """
         folder, saved = self.folder or folder, None
         resumes = self.run.resume and self.algorithm.name == "auto"
         if resumes and folder is not None and (folder / "config.toml").exists():
             saved = load_saved(folder).algorithm
-        return self.with_algorithm(saved, samplers=samplers, chain=chain)
+        if self.run.resume and folder is not None and (stored := stored_search(folder)):
+            config = self._sized_as(stored)
+        else:
+            config = self
+        is_open = saved is None and "population" not in (config.algorithm.model_extra or {})
+        config = config.with_algorithm(saved, samplers=samplers, chain=chain)
+        return config._without_generations()._for_parallel(sizes_population=is_open)
+
+    def _sized_as(self, stored: "SearchConfig") -> "SearchConfig":
+        """Return these settings with `parallel` and `asynchronous` of the run that they resume."""
+        kept = stored.run.model_dump(include={"parallel", "asynchronous"})
+        for key, value in kept.items():
+            if getattr(self.run, key) not in (None, False, value):
+                _LOG.info("the resumed run keeps run.%s, which is %s", key, value or "not set")
+        config = self.model_copy(update={"run": self.run.model_copy(update=kept)})
+        config = config._without_generations()
+        size = stored.algorithm.model_dump(include={"population"})
+        if stored.run.parallel and stored.algorithm.name == config.algorithm.name:
+            return config._with(size | config.algorithm.model_dump())
+        return config
+
+    def _without_generations(self) -> "SearchConfig":
+        """Return these settings with a sampler, if the search is asynchronous."""
+        about = self.algorithm
+        if not self.run.asynchronous or about.is_sampler or about.name == "auto":
+            return self
+        settings = asynchronous_form(about.name)
+        _LOG.info("algorithm %r, the asynchronous form of %r", settings["name"], about.name)
+        return self._with(about.model_dump() | settings)
+
+    def _for_parallel(self, *, sizes_population: bool) -> "SearchConfig":
+        """Return these settings with the population and the default budget of ``run.parallel``."""
+        parallel, budget, algorithm = self.run.parallel, self.budget, self.algorithm
+        if not parallel or not (self.space or self._is_built_in) or algorithm.is_least_squares:
+            return self
+        sizes = Sizes(algorithm, self._space(), self.islands.count)
+        default, size = PER_VARIABLE * sizes.space.dimension, None
+        if sizes.has_population:
+            size = (algorithm.model_extra or {}).get("population")
+            size = usual = sizes.usual(budget.evaluations or default) if size is None else size
+            if sizes_population:
+                size = sizes.population(parallel, usual, budget.evaluations, budget.generations)
+                # The schedule of `sa` chooses more than its usual chains, and stores them itself.
+                if size != usual or algorithm.name != "sa":
+                    algorithm = algorithm.model_copy(update={"population": size})
+        if budget == BudgetConfig() and algorithm.name != "grid":
+            budget = BudgetConfig(evaluations=sizes.budget(parallel, size))
+        return self.model_copy(update={"algorithm": algorithm, "budget": budget})
 
     def with_algorithm(
         self, saved: AlgorithmConfig | None = None, *, samplers: bool = True, chain: bool = True
@@ -280,6 +339,8 @@ class SearchConfig(Section):
             chain=chain,
         )
         options.discard("start")
+        if self.run.asynchronous:
+            settings, reason = default_sampler(space, self.budget.evaluations, about.outputs)
         if about.tsplib is not None and options <= options_of("mmas"):
             settings, reason = {"name": "mmas"}, "the objective is a tour"
         if options - options_of(settings["name"]) and options <= options_of("de"):
@@ -497,6 +558,13 @@ def load_search(path: Path, assignments: Iterable[str] = ()) -> SearchConfig:
         With the key, the expected and the actual value.
     """
     return load(SearchConfig, path, assignments).resolved(Path("runs") / path.stem)
+
+
+def stored_search(folder: Path) -> SearchConfig | None:
+    """Return `load_saved`, or None for a fault, which the search reports if it matters."""
+    with suppress(ConfigError):
+        return load_saved(folder)
+    return None
 
 
 def load_saved(folder: Path) -> SearchConfig:

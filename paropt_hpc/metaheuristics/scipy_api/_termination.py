@@ -8,6 +8,7 @@ import atexit
 import multiprocessing as mp
 import signal
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
@@ -41,7 +42,8 @@ class _Abandonable:
     def __call__(self, x: Rows) -> Results:
         with suppress(_Terminated):
             try:
-                self._is_running = True
+                # A signal handler can interrupt only the main thread.
+                self._is_running = threading.current_thread() is threading.main_thread()
                 if not self._is_abandoned:
                     return self._objective(x)
             finally:
@@ -55,6 +57,8 @@ class _Abandonable:
         if self._is_running:
             self._is_running = False
             raise _Terminated
+        if kill := getattr(self._objective, "kill", None):
+            kill()
 
 
 @contextmanager

@@ -23,6 +23,7 @@ from paropt_hpc.metaheuristics.scipy_api._termination import ending_at_sigterm
 from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.polishing import polished
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
+from paropt_hpc.metaheuristics.sections import BudgetConfig
 from paropt_hpc.metaheuristics.space import Rows
 from paropt_hpc.metaheuristics.table import has_values
 from paropt_hpc.settings import validate
@@ -33,12 +34,13 @@ _log = logging.getLogger(__name__)
 _MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
 _SAMPLE = 32  # evaluations of each rank that show the spread of the values
 _SHAPE = Status.SHAPE.label
-_BUDGETS = ("generations", "evaluations")
+_BUDGETS = ("generations", "evaluations", "seconds")
 _UNCONVERGED = ", but the values have not converged; raise maxiter or evaluations, or tol"
 _MESSAGES = {
     "generations": "maxiter generations have run",
     "callback": "callback function requested stop early",
     "evaluations": "the budget of evaluations is spent",
+    "seconds": "the time is up",
     "target": "the target is reached",
     "convergence": "the algorithm has converged",
     "exhausted": "all points have been evaluated",
@@ -92,6 +94,7 @@ class Call:
     #: options of the algorithm that the settings hold only as text
     objects: dict[str, Any]
     _wasted: int = 0  # evaluations that have shown how many objectives there are
+    _budget: float = math.inf  # evaluations of the last search, with those for polishing
 
     def result(self, outputs: int, polish: Any) -> OptimizeResult:
         """Search, and search anew if the function has another number of objectives."""
@@ -119,7 +122,10 @@ class Call:
             calls = self._budget - outcome.evaluations + outcome.reused
             sign = float(config.columns(function.space).signs[0])
             method = polish if callable(polish) else None
-            outcome = polished(outcome, function, method, self.comm, calls=calls, sign=sign)
+            seconds = (self.settings["budget"].get("seconds") or math.inf) - outcome.seconds
+            outcome = polished(
+                outcome, function, method, self.comm, calls=calls, sign=sign, seconds=seconds
+            )
         if (fault := fault or outcome.fault) and self.comm.rank == 0:
             _log.warning("%s", fault)
         skipped = int(self.comm.gather_scalars(function.skipped).sum())
@@ -136,10 +142,6 @@ class Call:
         return bool(is_unconverged and has_spread and outcome.reason in _BUDGETS)
 
     @property
-    def _budget(self) -> int:
-        return int(self.settings["budget"]["evaluations"] - self._wasted)
-
-    @property
     def _is_noisy(self) -> bool:
         return bool(self.settings["objective"]["noisy"])
 
@@ -150,14 +152,11 @@ class Call:
             with self.comm.raise_on_all_ranks():
                 if polish and (outputs > 1 or self._is_noisy):
                     raise ConfigError("polish needs one objective without noise; remove it")
-                validate(SearchConfig, settings, "minimize")  # before the budget is divided
-                reserved = self._budget // 10 if polish else 0
-                settings["budget"]["evaluations"] = self._budget - reserved
-                chain = self.watch.callback is None and not self.watch.has_tolerance
-                config = validate(SearchConfig, settings, "minimize")
-                config = config.resolved(samplers=False, chain=chain)
+                config = self._config(settings, polishes=bool(polish))
                 objective = held.enter_context(
-                    function.objective(self.workers, noisy=self._is_noisy)
+                    function.objective(
+                        self.workers, noisy=self._is_noisy, at_once=self._at_once(config)
+                    )
                 )
             if not config.folder:
                 objective = held.enter_context(ending_at_sigterm(objective))
@@ -175,6 +174,44 @@ class Call:
             except EvaluationError as error:
                 raise error from function.first_error
         return config, outcome
+
+    def _config(self, settings: dict[str, Any], *, polishes: bool) -> SearchConfig:
+        """Return the settings of a search, which leaves a tenth of each limit for polishing."""
+        config = validate(SearchConfig, settings, "minimize")
+        budget = config.budget
+        total = budget.evaluations
+        if (
+            total is None and budget.seconds is None
+        ):  # it follows from `parallel`, also with a target
+            config = self._resolved(config.model_copy(update={"budget": BudgetConfig()}))
+            total = config.budget.evaluations
+        limits: dict[str, float] = {}
+        if total is not None:
+            self._budget = left = total - self._wasted
+            limits["evaluations"] = left - left // 10 * polishes
+        if budget.seconds is not None and polishes:
+            limits["seconds"] = 0.9 * budget.seconds
+        settings = settings | {
+            "algorithm": config.algorithm.model_dump(),
+            "budget": budget.model_dump() | limits,
+        }
+        return self._resolved(validate(SearchConfig, settings, "minimize"))
+
+    def _resolved(self, config: SearchConfig) -> SearchConfig:
+        chain = self.watch.callback is None and not self.watch.has_tolerance
+        return config.resolved(samplers=False, chain=chain)
+
+    def _at_once(self, config: SearchConfig) -> int | None:
+        """Return this rank's share of `parallel` if threads call the workers, as for a sampler."""
+        run = config.run
+        if not (config.algorithm.is_sampler and (run.parallel or run.asynchronous)):
+            return None
+        if callable(self.workers) and not run.parallel:
+            raise ConfigError(
+                "asynchronous cannot tell how many evaluations a function like map runs at a time; "
+                "set parallel to that number"
+            )
+        return math.ceil((run.parallel or 1) / self.comm.size)
 
     def _check(self, outcome: Outcome) -> None:
         """Raise with the function's first traceback if no call has returned a value."""

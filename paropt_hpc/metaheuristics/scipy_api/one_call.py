@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import fields
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -13,6 +14,8 @@ import numpy as np
 from paropt_hpc.comm import Communicator, SerialCommunicator, world
 from paropt_hpc.comm.core._arrival import is_in_pool
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.metaheuristics._parallel import PER_VARIABLE
+from paropt_hpc.metaheuristics.config import SearchConfig, stored_search
 from paropt_hpc.metaheuristics.scipy_api._stalls import explaining_stalls
 from paropt_hpc.metaheuristics.scipy_api._wording import as_arguments
 from paropt_hpc.metaheuristics.scipy_api.bounds import space_of, warn_of_other_readings
@@ -21,16 +24,17 @@ from paropt_hpc.metaheuristics.scipy_api.callbacks import Callbacks
 from paropt_hpc.metaheuristics.scipy_api.scipy_arguments import readings_of, takes_scipys_order
 from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.scipy_api.user_function import UserFunction
+from paropt_hpc.metaheuristics.sections import SearchRunConfig
 from paropt_hpc.metaheuristics.space import Space
 from paropt_hpc.metaheuristics.variable_config import guess_row
 from paropt_hpc.runs import check_agreement
+from paropt_hpc.settings import validate
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 __all__ = ["OptimizeResult", "minimize"]
 
-_PER_VARIABLE = 1000  # evaluations by default
 _MEMBERS = 15  # for each variable, in a generation of SciPy
 _MAXITER, _TOL = 1000, 0.01  # SciPy's defaults
 _CLASSIC = "classic-de"
@@ -50,6 +54,9 @@ def minimize(
     args: Any = (),
     options: Mapping[str, Any] | None = None,
     target: float | None = None,
+    seconds: float | None = None,
+    parallel: int | None = None,
+    asynchronous: bool = False,
     maximize: bool | Sequence[bool] = False,
     noisy: bool = False,
     earlier: PathLike | Sequence[PathLike] = (),
@@ -91,7 +98,8 @@ def minimize(
     x0 : array_like or mapping, optional
         A starting guess, which is evaluated first.
     evaluations : int, optional
-        The most calls of `f`; default: 1,000 for each variable.
+        The most calls of `f`; default: 1,000 for each variable, more with `parallel`, and no limit
+        with `seconds`.
     method : str
         The name of an algorithm or a sampler, such as ``"de"``, ``"cmaes"`` or ``"tpe"``. ``auto``
         takes a population algorithm, whose result is the same on any number of ranks.
@@ -104,6 +112,17 @@ def minimize(
         The arguments of the method's class, such as ``{"population": 50}``.
     target : float, optional
         End at this value or a better one.
+    seconds : float, optional
+        Start no generation, or no evaluation of a sampler, after this time.
+    parallel : int, optional
+        The number of evaluations at a time, usually that of all ranks or workers. It sizes the
+        population, and the default of `evaluations`; the result is still the same on any number of
+        ranks. If a given budget leaves too few generations, the population stays smaller, and a
+        warning says how many ranks it can use. A resumed search keeps its stored value.
+    asynchronous : bool
+        Give each rank or worker a new point as soon as it is free; the result then depends on
+        timing. CMA-ES becomes ``steady-cmaes``, and ``ga`` and ``nsga2`` become ``steady-ga``.
+        Without `workers`, rank 0 of several only dispatches. Not with `maxiter`, `tol` or `atol`.
     maximize : bool or sequence of bool
         Search for the largest value, of all objectives or of each.
     noisy : bool
@@ -197,6 +216,12 @@ def minimize(
                 raise ConfigError("resume needs the folder of the search")
             if updating not in ("immediate", "deferred"):
                 raise ConfigError(f"updating must be immediate or deferred, got {updating!r}")
+            sizing = _sizing(parallel, asynchronous, folder if resume else None)
+            if sizing.asynchronous and (maxiter, tol, atol) != (None, None, None):
+                raise ConfigError(
+                    "maxiter, tol and atol need generations, which an asynchronous search lacks; "
+                    "use evaluations, seconds or target"
+                )
             if ranks.rank == 0:
                 warn_of_other_readings(bounds, integrality)
             space, takes_vectors = space_of(bounds, integrality)
@@ -221,7 +246,11 @@ def minimize(
             if np.ndim(init) == 2:
                 options["population"] = len(init)
             if evaluations is None and maxiter is not None:
-                evaluations = (maxiter + 1) * options.get("population", _MEMBERS * space.dimension)
+                members = _MEMBERS * space.dimension
+                members += -members % (sizing.parallel or 1)
+                evaluations = (maxiter + 1) * options.get("population", members)
+            if evaluations is None and seconds is None and not sizing.parallel:
+                evaluations = PER_VARIABLE * space.dimension
             paths = [earlier] if isinstance(earlier, str | os.PathLike) else earlier
             settings = {
                 "objective": {
@@ -231,13 +260,15 @@ def minimize(
                 "space": {name: _settings(space, name) for name in space.names},
                 "algorithm": {**options, "name": method},
                 "budget": {
-                    "evaluations": _budget(evaluations, space), "target": _plain(target),
+                    "evaluations": _budget(evaluations), "target": _plain(target),
                     "generations": _plain(1 if maxiter == 0 else maxiter),
+                    "seconds": _plain(seconds),
                 },
                 "run": {
                     "dir": None if folder is None else os.fspath(folder),
                     "seed": _seed(seed if rng is None else rng),
                     "resume": resume,
+                    "parallel": sizing.parallel, "asynchronous": sizing.asynchronous,
                     "earlier": [os.fspath(path) for path in paths],
                 },
             }  # fmt: skip
@@ -292,9 +323,15 @@ def _seed(seed: Any) -> Any:
     )
 
 
-def _budget(evaluations: float | None, space: Space) -> Any:
-    if evaluations is None:
-        return _PER_VARIABLE * space.dimension
+def _sizing(parallel: Any, asynchronous: Any, resumed: PathLike | None) -> SearchRunConfig:
+    """Return these two settings, checked; those of a resumed search win."""
+    run = {"parallel": _plain(parallel), "asynchronous": _plain(asynchronous)}
+    given = validate(SearchConfig, {"run": run}, "minimize")
+    stored = None if resumed is None else stored_search(Path(resumed).expanduser())
+    return (stored or given).run
+
+
+def _budget(evaluations: Any) -> Any:
     whole = isinstance(evaluations, float) and evaluations.is_integer()
     return int(evaluations) if whole else _plain(evaluations)
 

@@ -2,6 +2,7 @@
 
 import json
 import math
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -30,8 +31,9 @@ def polished(
     method: Callable[..., Any] | None,
     comm: Communicator,
     *,
-    calls: int,
+    calls: float,
     sign: float,
+    seconds: float = math.inf,
 ) -> Outcome:
     """Return an outcome with the best feasible point that at most `calls` find; collective.
 
@@ -40,7 +42,7 @@ def polished(
     found = None
     with comm.patience(_WEEK), comm.raise_on_all_ranks():
         if comm.rank == 0:
-            found = _Polish(function, outcome, calls, sign).run(method)
+            found = _Polish(function, outcome, calls, sign, seconds).run(method)
     count, row, value, violation = json.loads(comm.gather_texts(json.dumps(found))[0])
     return replace(
         outcome, evaluations=outcome.evaluations + count,
@@ -59,10 +61,13 @@ def _tightened(lower: Any, upper: Any) -> tuple[Rows, Rows]:
 class _Polish:
     """Follows the calls of a local method, which works on the vectors of the function."""
 
-    def __init__(self, function: UserFunction, outcome: Outcome, calls: int, sign: float) -> None:
+    def __init__(
+        self, function: UserFunction, outcome: Outcome, calls: float, sign: float, seconds: float
+    ) -> None:
         assert outcome.best_x is not None
         self._function, self._space = function, function.space
         self._calls, self._count, self._sign = calls, 0, sign
+        self._deadline = time.monotonic() + seconds
         self._best = outcome.best_violation, sign * outcome.best_f, outcome.best_x.tolist()
         self._start = self._space.vectors(outcome.best_x)
         ends = self._space.vectors(np.array([self._space.lower, self._space.upper]))
@@ -105,7 +110,7 @@ class _Polish:
         return NonlinearConstraint(g, lower, upper)
 
     def _value(self, vector: Rows) -> float:
-        if self._count >= self._calls:
+        if self._count >= self._calls or time.monotonic() > self._deadline:
             raise _Ended
         self._count += 1
         row = self._row(vector)

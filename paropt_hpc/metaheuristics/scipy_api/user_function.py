@@ -1,6 +1,7 @@
 """The function of `minimize` as an objective: row by row, all at once, or in worker processes."""
 
 import multiprocessing as mp
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
@@ -110,8 +111,13 @@ class UserFunction:
         return [one[0] for one in self.constraints.excesses(self._points(row[None]), vectors)]
 
     @contextmanager
-    def objective(self, workers: Any, *, noisy: bool = False) -> Iterator[Objective]:
-        """Return the objective; `workers` is a number of processes, or a function like `map`."""
+    def objective(
+        self, workers: Any, *, noisy: bool = False, at_once: int | None = None
+    ) -> Iterator[Objective]:
+        """Return the objective; `workers` is a number of processes, or a function like `map`.
+
+        With `at_once`, that many threads may call it.
+        """
         shape: dict[str, Any] = {"outputs": self.outputs, "constrained": bool(self.constraints)}
         self.sample.clear()
         # Not repeatable: no two ranks call it for the same point, however cheap it is.
@@ -121,7 +127,7 @@ class UserFunction:
             return
         single = self.single()
         if callable(workers):
-            yield _Mapped(self, partial(workers, single))
+            yield _Mapped(self, partial(workers, single), at_once or 1)
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
@@ -129,12 +135,18 @@ class UserFunction:
         # Forked processes need no importable function, and do not start MPI again.
         inherited = single, (self.f, self.args, self.constraints.each), noisy
         pool = ProcessPoolExecutor(count, mp.get_context("fork"), adopt, inherited)
+
+        def kill() -> None:
+            for process in [*pool._processes.values()]:
+                process.kill()
+
         with WORKERS.shielding(), pool:
             try:
-                yield _Mapped(self, partial(pool.map, evaluate), count)
+                if at_once:  # fork before these threads exist
+                    pool.submit(int)
+                yield _Mapped(self, partial(pool.map, evaluate), count, kill)
             except BaseException:  # Ctrl-C does not reach the workers, and the pool waits for them
-                for process in [*pool._processes.values()]:
-                    process.kill()
+                kill()
                 raise
 
     def note(self, rows: Iterable[Rows], returned: Iterable[Any]) -> None:
@@ -193,9 +205,14 @@ class _Mapped:
     repeatable = False
 
     def __init__(
-        self, function: UserFunction, map_rows: Callable[[Any], Iterable[Results]], workers: int = 1
+        self,
+        function: UserFunction,
+        map_rows: Callable[[Any], Iterable[Results]],
+        workers: int = 1,
+        kill: Callable[[], None] | None = None,
     ) -> None:
         self._function, self._map, self.workers = function, map_rows, workers
+        self.kill, self._counting = kill, threading.Lock()
         self.outputs, self.constrained = function.outputs, bool(function.constraints)
 
     def __call__(self, x: Rows) -> Results:
@@ -205,14 +222,15 @@ class _Mapped:
         except BrokenExecutor:
             each += [self._lost()] * (len(x) - len(each))
         seconds = sum(one.seconds for one in each)
-        self._function.seconds += seconds
-        self._function.calls += len(each)
         columns = np.reshape([one.columns() for one in each], (-1, self.outputs + self.constrained))
         status = np.array([one.status[0] for one in each], np.uint8)
         texts = {i: one.texts[0] for i, one in enumerate(each) if one.texts}
-        self._function.note(x, columns)
-        if self.constrained and self._function.skips:
-            self._function.skipped += int((columns[:, -1] > 0).sum())
+        with self._counting:
+            self._function.seconds += seconds
+            self._function.calls += len(each)
+            self._function.note(x, columns)
+            if self.constrained and self._function.skips:
+                self._function.skipped += int((columns[:, -1] > 0).sum())
         return from_columns(columns, status, texts, seconds, self)
 
     def _lost(self) -> Results:
