@@ -22,9 +22,8 @@
 # module load python openmpi
 # source ~/paropt/bin/activate
 
-# Fill the smallest node with ranks, unless sbatch was given --ntasks or --ntasks-per-node.
+# Fill the smallest node with ranks, unless sbatch was given --ntasks-per-node.
 cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)
-ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}
-if [[ -n ${SLURM_NTASKS:-} && -z ${SLURM_NTASKS_PER_NODE:-} ]]; then ranks=--ntasks=$SLURM_NTASKS; fi
+ranks=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
-exec paropt run "$ranks" -- paropt bench "$@"
+exec paropt run --ntasks-per-node="$ranks" -- paropt bench "$@"

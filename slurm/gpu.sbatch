@@ -24,9 +24,5 @@
 # module load python openmpi
 # source ~/paropt/bin/activate
 
-# SITE: send between the GPUs by NCCL. Otherwise their data crosses the host, unless MPI is
-# CUDA-aware. Try it first, with `srun paropt selftest` below this line.
-# export PAROPT_NCCL=1
-
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
 exec paropt run -- paropt train --set train.device=gpu "$@" --resume

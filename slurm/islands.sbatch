@@ -1,6 +1,8 @@
 #!/usr/bin/env bash
-# Metaheuristic islands.
-#   sbatch slurm/islands.sbatch search.toml [--set KEY=VALUE ...]
+# A parallel search.
+#   sbatch slurm/islands.sbatch search.toml --set run.parallel=4 [--set KEY=VALUE ...]
+# run.parallel sizes the search for that many ranks; a resumed job keeps its value.
+# For unequal durations, add --set run.asynchronous=true; rank 0 then only manages.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
 #SBATCH --nodes=2

@@ -55,8 +55,8 @@ def examples() -> dict[str, str]:
         _example(
             "islands",
             "search.toml --set run.parallel=4 [--set KEY=VALUE ...]",
-            "run.parallel sizes the search for that many ranks; a resumed job keeps the stored value.",
-            "If evaluations differ in length, add --set run.asynchronous=true; rank 0 then only manages.",
+            "run.parallel sizes the search for that many ranks; a resumed job keeps its value.",
+            "For unequal durations, add --set run.asynchronous=true; rank 0 then only manages.",
             title="A parallel search",
             ntasks_per_node=2,
         ),

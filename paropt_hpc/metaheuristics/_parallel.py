@@ -11,8 +11,7 @@ from inspect import signature
 from typing import Any, NamedTuple
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.metaheuristics._schedules import fitted_options
-from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
+from paropt_hpc.metaheuristics._schedules import _moves as moves_to_settle, fitted_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, make
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm

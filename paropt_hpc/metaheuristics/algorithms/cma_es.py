@@ -402,7 +402,7 @@ class CMAES(Algorithm):
         The criteria are those of N. Hansen, "Benchmarking a BI-population CMA-ES on the BBOB-2009
         function testbed", GECCO 2009.
         """
-        n, r = self.space.dimension, self._recent
+        r = self._recent
         try:
             root = self._root()
         except np.linalg.LinAlgError:
@@ -418,9 +418,14 @@ class CMAES(Algorithm):
             return True
         if self._run_budget and self._age * self._samples >= self._run_budget:
             return True
-        if self._age > 100 + 50 * (n + 3) ** 2 / math.sqrt(self._samples):
+        if self._age > self._max_age:
             return True
         return self._is_flat(keys, size) or (self._age % 10 == 0 and self._stagnates(r))
+
+    @property
+    def _max_age(self) -> float:
+        """The generations after which a run ends."""
+        return 100 + 50 * (self.space.dimension + 3) ** 2 / math.sqrt(self._samples)
 
     def _is_flat(self, keys: Rows, step: float) -> bool:
         """Return whether recent best values and the better half of sorted `keys` hardly differ."""

@@ -47,6 +47,7 @@ class _Distribution(IpopCMAES):
 
     #: the row at which the last run has ended
     minimum: Rows
+    _lag = 1.0  # generations until a sample returns
     _follows = False  # the points of another search, which has decided when a run ends
 
     @property
@@ -68,9 +69,10 @@ class _Distribution(IpopCMAES):
         rows: Rows = np.minimum(self.space.lower + reflected * self._range, self.space.upper)
         return rows
 
-    def learn(self, members: Sequence[_Member]) -> None:
+    def learn(self, members: Sequence[_Member], running: int) -> None:
         """Update the distribution; pruned and missing members rank last."""
         size, count, n = self._samples, len(members), self.space.dimension
+        self._lag = max(1.0, running / size)
         x = np.resize([one.row for one in members], (size, n))
         z = self._whiten(((x - self.space.lower) / self._range - self._mean) / self._sigma)
         lengths = np.maximum(np.linalg.norm(z, axis=1), 1e-300)
@@ -83,19 +85,25 @@ class _Distribution(IpopCMAES):
         values[:count] = [[*(one.record.values or [math.inf] * 2), 0.0][:2] for one in members]
         self.tell(x, values[:, 0], values[:, 1] if values[:count, 1].any() else None)
 
-    def _loaded(self) -> None:
-        super()._loaded()
-        # A late point is bad because the mean has moved on. A negative weight for it would shorten
-        # the steps in just that direction.
-        self._rates = replace(self._rates, weights=np.maximum(self._rates.weights, 0))
-
     def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
-        rates = self._rates
+        rates = usual = self._rates
         if succeeded < len(order):  # select, and learn as slowly, as a generation of that size
-            small = _Rates.of(self.space.dimension, max(4, succeeded), self._separable)
-            self._rates = replace(small, weights=np.maximum(small.weights, 0))
-        super()._update(order[: len(self._rates.weights)], succeeded)
-        self._rates = rates
+            rates = _Rates.of(self.space.dimension, max(4, succeeded), self._separable)
+        self._rates = replace(
+            rates,
+            # A late point is bad because the mean has moved on. A negative weight for it would
+            # shorten the steps in just that direction.
+            weights=np.maximum(rates.weights, 0),
+            # A distribution that adapts faster than its samples return collapses.
+            c_mu=min(rates.c_mu, 1 / self._lag),
+            d_sigma=max(rates.d_sigma, self._lag / 2),
+        )
+        super()._update(order[: len(rates.weights)], succeeded)
+        self._rates = usual
+
+    @property
+    def _max_age(self) -> float:
+        return super()._max_age * self._lag
 
     def _is_flat(self, keys: Rows, step: float) -> bool:
         return not self._follows and super()._is_flat(keys, step)
@@ -203,5 +211,5 @@ class SteadyCMAES(Sampler):
     def _end_generation(self) -> None:
         self._is_lost, self._failures = not self._members, 0
         if self._members:
-            self._cma.learn(self._members)
+            self._cma.learn(self._members, len(self._running))
             self._members, self._block = [], {}
