@@ -201,7 +201,7 @@ def test_an_earlier_result_with_a_misspelled_choice_is_named(tmp_path, caplog):
 @pytest.mark.parametrize(("population", "warnings"), [(5, 1), (7, 0), (8, 0)])
 def test_idle_workers_are_pointed_out_once(population, warnings, caplog):
     minimize(np.sum, [(0, 1)], None, 20, options={"population": population}, workers=4)
-    assert caplog.text.count("options={'population': 8}") == warnings
+    assert caplog.text.count("set parallel=4 and evaluations=") == warnings
 
 
 @pytest.mark.medium

@@ -1,0 +1,49 @@
+"""`parallel` and `asynchronous` of `minimize` on several ranks."""
+
+import os
+from functools import partial
+
+import pytest
+
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import EvaluationError
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+BOX = [(-5, 5)] * 2
+
+
+def bowl(x):
+    return float(((x - 1) ** 2).sum())
+
+
+def test_the_result_is_that_of_one_rank(comm):
+    run = partial(minimize, bowl, BOX, parallel=32, target=1e-6)
+    shared, alone = run(comm=comm), run(comm=SerialCommunicator())
+    assert (shared.x.tolist(), shared.nfev) == (alone.x.tolist(), 32 * alone.nit)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("noisy", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("workers", [1, 2])
+def test_all_ranks_get_the_asynchronous_result(comm, workers, noisy):
+    keys = {"parallel": 8, "workers": workers, "noisy": noisy}
+    result = minimize(bowl, BOX, None, 200, asynchronous=True, comm=comm, **keys)
+    assert (result.nfev, result.fun) == (200, pytest.approx(bowl(result.x)))
+    assert result.fun < 0.5
+    assert len({*comm.gather_texts(str(result))}) == 1
+
+
+@pytest.mark.slow
+def test_the_workers_of_every_rank_evaluate(comm):
+    def f(x):
+        return os.getppid(), -os.getppid()
+
+    result = minimize(f, BOX, None, 20, outputs=2, asynchronous=True, workers=2, comm=comm)
+    assert os.getpid() in result.fun
+
+
+@pytest.mark.slow
+def test_a_dead_worker_ends_all_ranks(comm):
+    with pytest.raises(EvaluationError, match="a worker process has died"):
+        minimize(lambda _: os._exit(1), BOX, asynchronous=True, workers=2, comm=comm)
