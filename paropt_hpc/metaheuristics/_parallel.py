@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._schedules import fitted_options
+from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, make
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
@@ -95,7 +96,7 @@ class Sizes(NamedTuple):
         if {*self._names} == {CHAIN}:
             return _CHAIN_ROUNDS
         if {"sa", "tempering"} & {*self._names}:  # a chain gains nothing from the others
-            return _ROUNDS * self.space.dimension
+            return moves_to_settle(self.space)
         return round((_CMA_ROUNDS if self._is_cma else _ROUNDS) * math.sqrt(self.space.dimension))
 
     def usual(self, evaluations: int | None) -> int:

@@ -245,7 +245,9 @@ class SearchConfig(Section):
     def _is_built_in(self) -> bool:
         return self.objective.benchmark is not None or self.objective.tsplib is not None
 
-    def resolved(self, folder: Path | None = None, *, samplers: bool = True, chain: bool = True) -> "SearchConfig":
+    def resolved(
+        self, folder: Path | None = None, *, samplers: bool = True, chain: bool = True
+    ) -> "SearchConfig":
         """Return `with_algorithm` of the run that is resumed, in ``run.dir`` or else `folder`.
 
         Algorithm, population and default budget then suit ``run.parallel`` and ``asynchronous``.

@@ -7,7 +7,8 @@ from functools import partial
 import numpy as np
 import pytest
 
-from paropt_hpc import minimize
+import paropt_hpc
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
 from paropt_hpc.metaheuristics._idle_ranks import Advice
@@ -16,6 +17,7 @@ from paropt_hpc.metaheuristics.minimise import with_schedule
 from paropt_hpc.settings import validate
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
 BOX = [(-5, 5)] * 2
 REALS = {"low": -5.0, "high": 5.0, "size": 10}
 ORDER, BITS = {"kind": "permutation", "size": 10}, {"kind": "binary", "size": 10}
