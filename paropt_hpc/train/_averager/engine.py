@@ -20,7 +20,10 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import note_interruption, refuse
 from paropt_hpc.errors import ConfigError, RankFailed
-from paropt_hpc.train._averager import leaves
+from paropt_hpc.exchange import Dense
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.train._averager import leaves, on_device
 from paropt_hpc.train._averager import state as states
 from paropt_hpc.train._averager.agreement import Samples, agree, completed, tally
 from paropt_hpc.train._averager.forms import Forms, form_of, lines_of
@@ -51,6 +54,7 @@ class Engine:
 
     slots: Slots
     packing: Packing
+    _gpu: int | None = None  # of the arrays; CuPy and Numba allocate on the current one
 
     def __init__(self, comm: Communicator, method: ByExchange | ByGossip) -> None:
         self.comm, self.method, self.calls = comm, method, 0
@@ -114,6 +118,9 @@ class Engine:
         objects: bool | None = None,
     ) -> Leaves:
         """Pack, take the step and unpack; with `objects`, as an `attempt`."""
+        if self._gpu is not None and self._gpu != device.required().current_device():
+            with device.on(self._gpu):
+                return self.transfer(step, given, out, samples, objects)
         slots, packing, (own, total) = self.slots, self.packing, samples
         assert total is not None
         weight = own * self.comm.size / total
@@ -158,6 +165,12 @@ class Engine:
 
     def start(self, structure: Structure, given: Leaves) -> None:
         """Lay out the vector for the arrays of all ranks, if there is any; collective."""
+        if (near := on_device.first_on_gpu(given)) is not None:
+            self._gpu = device.gpu_of(near)
+        with device.on(self._gpu):
+            self._start(structure, given)
+
+    def _start(self, structure: Structure, given: Leaves) -> None:
         comm, state = self.comm, self.state_dict() if self.started else self._loaded
         saved = states.outline(state)
         slots = Slots(structure, self._known(structure, given))
@@ -169,11 +182,14 @@ class Engine:
             return
         with comm.raise_on_all_ranks():
             arrays = slots.real(slots.arrays(given), "arrays")
-            packing = Packing(arrays, list(slots.forms), on_host=isinstance(self.method, ByGossip))
-        agree(comm, [f"{packing.dtype} in {packing.xp.__name__}"], "pass the same kind of arrays")
+            packing = Packing(arrays, list(slots.forms))
+        agree(comm, [str(packing.dtype)], "pass the same kind of arrays")
         agree(comm, [f"{self.calls} earlier calls"], "load states of the same step")
         self._may_grow = bool(comm.gather_scalars(len(slots.vacant)).any())
         self._stop()
+        gossips = isinstance(self.method, ByGossip)
+        compresses = not (gossips or isinstance(self.method.part, Dense))
+        packing = on_device.placed(comm, packing, arrays, compresses=compresses, gossips=gossips)
         self.method.start(packing, arrays, slots.forms)
         if state and saved.forms and not saved.is_template:
             own, self.held = states.contents(state)
@@ -250,7 +266,9 @@ class Engine:
 
 @np.errstate(over="ignore")
 def _weigh(vector: Any, weight: float) -> None:
-    if weight:
+    if not weight:  # the mean over no samples is NaN
+        memory_of(vector).clear(vector)
+    elif device.is_device(vector):
+        memory_of(vector).kernels().scale(vector, weight)
+    else:
         vector *= weight
-    else:  # the mean over no samples is NaN
-        vector[:] = 0

@@ -111,20 +111,9 @@ def check_writable(leaf: Any, view: Any, name: str) -> None:
         )
 
 
-def is_packed_on_gpu(view: Any) -> bool:
-    """Return whether it is contiguous on the current GPU, and our CUDA kernels can run."""
-    if not device.is_device(view) or device.why_none():
-        return False
-    found, module = device.view(view), device.required()
-    here = not found.pointer or module.device_of(found.pointer) == module.current_device()
-    return found.contiguous and here
-
-
 def read(view: Any, part: Array) -> None:
     """Copy a result of `viewed` to a part of our vector."""
-    if not isinstance(part, np.ndarray):
-        device.copy(device.view(view), device.view(part))
-    elif is_tensor(view):
+    if is_tensor(view):
         part[...] = host_array(view.cpu(), "tensor")
     else:
         part[...] = view if isinstance(view, np.ndarray) else device.as_host(view)
@@ -132,9 +121,7 @@ def read(view: Any, part: Array) -> None:
 
 def write(part: Array, view: Any) -> None:
     """Copy a part of our vector to a result of `viewed`."""
-    if not isinstance(part, np.ndarray):
-        device.copy(device.view(part), device.view(view))
-    elif is_tensor(view):
+    if is_tensor(view):
         view.copy_(sys.modules["torch"].from_numpy(part))
     elif isinstance(view, np.ndarray):
         view[...] = part
@@ -146,7 +133,7 @@ def like(part: Array, leaf: Any) -> Any:
     """Return a part of a new vector as an array of the library, dtype and device of `leaf`."""
     if isinstance(leaf, np.ndarray):
         return part.astype(leaf.dtype, copy=False).view(type(leaf))
-    if is_tensor(leaf) and isinstance(part, np.ndarray):
+    if is_tensor(leaf):
         tensor = sys.modules["torch"].from_numpy(part)
         is_ready = leaf.is_cpu and tensor.dtype is leaf.dtype
         return tensor if is_ready else tensor.to(leaf.device, leaf.dtype)
@@ -155,6 +142,5 @@ def like(part: Array, leaf: Any) -> Any:
     if is_jax(leaf):
         place = leaf.sharding if leaf.committed else None  # or jit would compile again
         return sys.modules["jax"].device_put(part.astype(leaf.dtype, copy=False), place)
-    view = device.view(leaf)
-    write(part, made := device.empty(view.size, view.dtype, leaf))
-    return made if len(view.shape) == 1 else made.reshape(view.shape)
+    write(part, made := device.empty_like(leaf))
+    return made

@@ -77,12 +77,12 @@ class ByExchange:
         self._dense = self._is_exact or isinstance(self.part, Dense) or bool(self.part.sent_whole)
         self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
         self.takes_lists = self._exact.takes_lists or not self._dense
-        if not self.takes_lists and packing.xp is np and len(packing.forms) > 1:
+        if not self.takes_lists and packing.is_on_host and len(packing.forms) > 1:
             packing.allocate(self._comm.empty)  # for a zero-copy all-reduce
         self._index = self._counts.add(self._comm._transport)
         is_whole = isinstance(self.part, Dense) or bool(why_whole(packing.size, self._comm.size))
         copies = packing.always_copies(self.takes_lists) or packing.size < _CHEAP_COPY
-        self.is_repeatable = is_whole and copies and packing.xp is np and packing.size > 0
+        self.is_repeatable = is_whole and copies and packing.is_on_host and packing.size > 0
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
         has_scalars = any(not one.shape for one in forms.values())
         if has_scalars and not self._dense and self._comm.rank == 0 and not self._has_warned:

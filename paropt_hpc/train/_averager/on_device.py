@@ -1,7 +1,5 @@
 """The user's arrays on one GPU as a vector there: one kernel packs them, and one unpacks them."""
 
-import math
-from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
@@ -14,57 +12,57 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.device import DeviceArray, View
 from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.train._averager import leaves
+from paropt_hpc.train._averager.packing import Packed, Packing
 from paropt_hpc.train._placement import on_any_rank, stays_on_gpu
-
-Forms = Sequence[tuple[tuple[int, ...], np.dtype[Any]]]
 
 _COMPRESSION_VECTORS = 4  # about: the packed one, the residual, messages and scratch memory
 
 
-class DevicePacking:
-    """A vector on the GPU of the array `near`, from the allocator of its library.
+class DevicePacking(Packing):
+    """Packs on the GPU of the arrays, which must be the current one.
 
-    Attributes
-    ----------
-    gpu : int
-    xp : module
-        In which an exchange keeps its state. Exact means and gossip need no CuPy.
+    Exact means and gossip take the vector as it is. A compressor needs it as an array of CuPy, or
+    else `via_host`.
     """
 
-    def __init__(self, near: Any, forms: Forms, dtype: Any, xp: Any, *, via_host: bool) -> None:
-        self.gpu, self.xp = device.gpu_of(near), xp
-        self._forms, self._kernels = list(forms), memory_of(near).kernels()
-        self._size, self._dtype = _size_of(forms), np.dtype(dtype)
-        self._model = device.empty(1, dtype, near)  # keeps no array of the user alive
-        self._host = device.pinned(self._size, dtype, device.view(near)) if via_host else None
+    is_on_host = False
+
+    def __init__(self, given: list[Any], paths: list[str], xp: Any, *, via_host: bool) -> None:
+        super().__init__(given, paths)
+        near = first_on_gpu(given)
+        self.xp, self._gpu, self._kernels = xp, device.gpu_of(near), memory_of(near).kernels()
+        self._near = device.empty(1, self.dtype, near)  # keeps no array of the user alive
+        self._host = device.pinned(self.size, self.dtype) if via_host else None
 
     @cached_property
     def _memory(self) -> DeviceArray:
-        memory = device.vector(device.empty(self._size, self._dtype, self._model))
+        """From the library of the arrays, whose pool may hold all that is free."""
+        memory = device.vector(device.empty(self.size, self.dtype, self._near))
         device.synchronize(device.view(memory))  # a pool orders its reuse on this stream only
         return memory
 
-    def joined(self, given: list[Any]) -> DeviceArray:
+    def direct(self, array: Any, out: Any) -> None:
+        """Return None: an array of the host must take the way of the other ranks."""
+
+    def joined(self, arrays: Any) -> DeviceArray:
         """Return the values of the first call's arrays as one vector to read."""
-        if len(given) == 1 and self._forms[0][1] == self._dtype:
-            return device.vector(given[0])
-        self._kernels.pack(given, self._memory)
+        if len(arrays) == 1 and self._is_uniform:
+            return device.vector(arrays[0])
+        self._kernels.pack(arrays, self._memory)
         return self._memory
 
     def pack(
-        self, given: list[Any], out: list[Any] | None
-    ) -> tuple[Array, Callable[[], list[Any]]] | None:
-        """Return the vector, and a function that copies it to `out` or to new arrays.
-
-        The result is None unless all arrays are contiguous on this GPU, and of the known forms.
-        """
-        if (sources := self._views(given)) is None:
-            return None
+        self, given: list[Any], out: list[Any] | None, lists: bool = False, copy: bool = False
+    ) -> Packed:
+        """Return one vector as source and target; the function waits for the GPU, once."""
+        if not (sources := self._fitting(given)):
+            return self._pack_on_host(given, out)
         results = list(map(device.empty_like, given)) if out is None else out
-        targets = sources if out is given else self._views(results)
-        if targets is None or not all(one.writable for one in targets):
-            return None
-        in_place = len(given) == 1 and self._can_work_in(targets[0], sources[0])
+        targets = sources if out is given else self._fitting(results)
+        if not (targets and all(one.writable for one in targets)):
+            return self._pack_on_host(given, out)
+        in_place = len(given) == 1 and not copy and self._can_work_in(targets[0], sources[0])
         vector = device.vector(results[0] if in_place else self._memory, targets[0].stream)
         if not (in_place and sources == targets):
             self._kernels.pack(sources, vector)
@@ -77,26 +75,28 @@ class DevicePacking:
             device.synchronize(device.view(vector))
             return results
 
-        return working, unpack
+        return working, working, unpack
 
-    def through_host(self, source: Array, target: Array) -> tuple[Array, Callable[[], object]]:
-        """As `pack`, for the host's vectors of other arrays; the other ranks notice nothing."""
+    def _pack_on_host(self, given: list[Any], out: list[Any] | None) -> Packed:
+        """Refuse wrong arrays, and copy those that are only elsewhere than in the first call."""
+        source, target, scatter = super().pack(given, out)
         device.put(source, vector := device.vector(self._memory, 0))
         working = self._lend(vector)
 
-        def unpack() -> None:
+        def unpack() -> Any:
             self._take_back(working, vector)
             device.as_host(vector, target)
+            return scatter and scatter()
 
-        return working, unpack
+        return working, working, unpack
 
-    def _views(self, arrays: list[Any]) -> list[View] | None:
-        views = _views_on(self.gpu, arrays)
-        return views if [(one.shape, one.dtype) for one in views] == self._forms else None
+    def _fitting(self, arrays: list[Any]) -> list[View]:
+        views = _views_on(self._gpu, arrays)
+        return views if [(one.shape, one.dtype) for one in views] == self.forms else []
 
     def _can_work_in(self, target: View, source: View) -> bool:
-        is_apart = abs(target.pointer - source.pointer) >= self._size * self._dtype.itemsize
-        return target.dtype == self._dtype and (is_apart or target == source)
+        is_apart = abs(target.pointer - source.pointer) >= self.size * self.dtype.itemsize
+        return self._is_uniform and (is_apart or target == source)
 
     def _lend(self, vector: DeviceArray) -> Array:
         """Return the vector as an array of the kind that the exchange takes."""
@@ -104,10 +104,8 @@ class DevicePacking:
             return device.as_host(vector, self._host)
         if self.xp is np:
             return vector
-        with device.on(self.gpu):  # CuPy would copy it to another GPU, and wait for a named stream
-            working = self.xp.asarray(device.vector(vector, 0))
-        lent = device.view(working)
-        device.order(lent, lent.stream, device.view(vector).stream)
+        working = self.xp.asarray(device.vector(vector, 0))  # CuPy would wait for a named stream
+        device.order(lent := device.view(working), lent.stream, device.view(vector).stream)
         return working
 
     def _take_back(self, working: Array, vector: DeviceArray) -> None:
@@ -117,44 +115,45 @@ class DevicePacking:
             device.order(own := device.view(vector), own.stream, device.view(working).stream)
 
 
-def device_packing(
-    comm: Communicator,
-    given: list[Any],
-    forms: Forms,
-    dtype: np.dtype[Any],
-    *,
-    compresses: bool,
-    gossips: bool,
-) -> DevicePacking | None:
-    """Return None, on all ranks, if the arrays of any must be packed on the host; collective."""
-    near = next((one for one, (shape, _) in zip(given, forms, strict=True) if 0 not in shape), None)
+def placed(
+    comm: Communicator, host: Packing, given: list[Any], *, compresses: bool, gossips: bool
+) -> Packing:
+    """Return a packing on the GPU if all ranks can have one, and otherwise `host`; collective."""
+    near = first_on_gpu(given)
     if not _views_on(device.gpu_of(near), given):
         near = None
     xp: Any = np
     if compresses and near is not None:
         with suppress(ConfigError):
             xp = device.cupy()
-    nbytes = _size_of(forms) * dtype.itemsize * (1 if xp is np else _COMPRESSION_VECTORS)
+    nbytes = host.size * host.dtype.itemsize * (1 if xp is np else _COMPRESSION_VECTORS)
     in_pool = xp is not np or device.library_of(near) == "cupy"
-    if in_pool and not gossips and all(one == dtype for _, one in forms):
-        nbytes = 0  # such a mean always runs on the GPU, and CuPy's pool may hold the free memory
+    if in_pool and host._is_uniform and not gossips:
+        nbytes = 0  # such a mean always runs on the GPU, since a pool may hold the free memory
     if not stays_on_gpu(comm, near, nbytes, "the Averager"):
-        return None
+        return host
     via_host = compresses and on_any_rank(comm, xp is np)
-    return DevicePacking(near, forms, dtype, np if via_host else xp, via_host=via_host)
+    return DevicePacking(given, host._paths, np if via_host else xp, via_host=via_host)
 
 
-def _size_of(forms: Forms) -> int:
-    return sum(math.prod(shape) for shape, _ in forms)
+def first_on_gpu(given: list[Any]) -> Any:
+    """Return the first leaf that has entries on a GPU, or None."""
+    return next((one for one in given if (view := _view(one)) and view.size), None)
+
+
+def _view(leaf: Any) -> View | None:
+    """JAX's arrays cannot be written. For all that fails, the host's packing has the message."""
+    try:
+        return None if leaves.is_jax(leaf) else device.view(leaf)
+    except (AttributeError, KeyError, TypeError, RuntimeError):
+        return None
 
 
 def _views_on(gpu: int | None, arrays: list[Any]) -> list[View]:
-    """Return no views unless all arrays are contiguous on this GPU; JAX's cannot be written."""
-    if gpu is None or any(device.library_of(one).startswith("jax") for one in arrays):
-        return []
-    try:
-        views = list(map(device.view, arrays))
-    except (AttributeError, TypeError, RuntimeError):  # the packing on the host says what it is
-        return []
-    fit = (one.contiguous and (0 in one.shape or device.number_of(one) == gpu) for one in views)
-    return views if all(fit) else []
+    """Return no views unless all arrays are contiguous on this GPU."""
+    views = []
+    for view in map(_view, arrays if gpu is not None else ()):
+        if not (view and view.contiguous) or (view.size and device.number_of(view) != gpu):
+            return []
+        views.append(view)
+    return views

@@ -3,7 +3,6 @@
 import math
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from functools import cached_property, partial
 from itertools import accumulate, pairwise
 from typing import Any
@@ -11,7 +10,6 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.train._averager import leaves
@@ -31,15 +29,20 @@ class Packing:
 
     Attributes
     ----------
-    size, dtype, xp
-        Of the vector. It is float64 if any array is, and CuPy's if the arrays allow that.
+    size, dtype
+        Of the vector. It is float64 if any array is.
+    xp : module
+        In which an exchange keeps its state.
     forms : list of (shape, dtype)
         Of the arrays.
     has_lost_layout : bool
         Whether the new result of a tensor has had its axes in another order.
     """
 
-    def __init__(self, given: list[Any], paths: list[str], *, on_host: bool) -> None:
+    xp: Any = np
+    is_on_host = True  # then arrays on a GPU are copied one by one
+
+    def __init__(self, given: list[Any], paths: list[str]) -> None:
         self._paths, self.has_lost_layout = paths, False
         names = [f"arrays{path}" for path in self._paths]
         views = list(map(leaves.viewed, given, names))
@@ -53,15 +56,11 @@ class Packing:
         ends = list(accumulate((math.prod(shape) for shape, _ in self.forms), initial=0))
         self.size, self._places = ends[-1], [slice(*pair) for pair in pairwise(ends)]
         uniform = all(dtype == self.dtype for _, dtype in self.forms)
-        self.xp: Any = np
-        if uniform and not on_host and all(map(leaves.is_packed_on_gpu, views)):
-            with suppress(ConfigError):  # without CuPy they pass through the host
-                self.xp = device.cupy()
-        native = native_module() if uniform and self.xp is np else None
+        native = native_module() if uniform else None
         self._are_like = native.are_like if native else lambda *_: False
         self._try_copy = native.try_copy_arrays if native else lambda *_: False
         self._are_apart = native.are_apart if native else lambda *_: False
-        converts = self.xp is np and (uniform or self.dtype == np.float32)
+        converts = uniform or self.dtype == np.float32
         self._native, self._is_uniform = native_module() if converts else None, uniform
         # The shapes and the dtypes of the arrays, without their memory.
         self._models = [np.broadcast_to(dtype.type(0), shape) for shape, dtype in self.forms]
@@ -75,7 +74,7 @@ class Packing:
 
     @cached_property
     def _vector(self) -> Array:
-        return self.xp.empty(self.size, self.dtype)
+        return np.empty(self.size, self.dtype)
 
     @cached_property
     def _parts(self) -> list[Array]:
@@ -114,7 +113,7 @@ class Packing:
         lists = lists and plain and self._are_large
         if out is None:
             self.has_lost_layout |= not plain and any(map(leaves.is_permuted, given))
-            parts = self._cut(fresh := self.xp.empty(self.size, self.dtype))
+            parts = self._cut(fresh := np.empty(self.size, self.dtype))
             unpack = partial(list, parts if sources is given else map(leaves.like, parts, given))
             if lists:
                 return _pieces(sources), _pieces(parts), unpack
@@ -208,8 +207,6 @@ class Packing:
                     f"{path} has the shape {found[0]} and {found[1]}, expected {expected[0]} and "
                     f"{expected[1]} {SAME_AS_FIRST}"
                 )
-            if self.xp is not np and not leaves.is_packed_on_gpu(view):
-                raise ConfigError(f"{path} must be contiguous on the current GPU {SAME_AS_FIRST}")
             if writable:
                 leaves.check_writable(leaf, view, path)
         return views, plain
