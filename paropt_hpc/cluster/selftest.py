@@ -84,9 +84,9 @@ def _on_gpu_arrays(comm: Communicator) -> list[tuple[str, Callable[[], None]]]:
         if comm.gather_scalars(_has_cupy()).any():
             checks["CuPy: a kernel, cuBLAS"] = _check_cupy
         by_nccl = comm.gather_scalars(os.environ.get(_nccl.VARIABLE) == "1").any()
-        checks["allreduce on GPUs"] = _check_gpu_allreduce
         if comm.size > 1:
             checks["messages between GPUs" + (" by NCCL" if by_nccl else "")] = _check_gpu_messages
+        checks["allreduce on GPUs"] = _check_gpu_allreduce
         return [(name, partial(check, comm)) for name, check in checks.items()]
     if comm.gather_scalars(cuda_driver.has_gpu()).any() and comm.rank == 0:
         rank = next(rank for rank, reason in enumerate(reasons) if reason)

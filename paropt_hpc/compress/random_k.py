@@ -10,6 +10,7 @@ from paropt_hpc.compress.compressor import Training
 from paropt_hpc.compress.topk import Density, Sparsifier, SparsifierConfig, check_density
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import topk
+from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.device import array_module
 
 __all__ = ["RandomK", "RandomKConfig"]
@@ -71,6 +72,7 @@ class RandomK(Sparsifier):
         """Whether `take` and `put` can be used: values are not quantised."""
         return self._values.type is None
 
+    @on_gpu_of("gradient")
     def take(self, gradient: NDArray[Any]) -> NDArray[Any]:
         """Add `gradient` to the residual, then remove and return the entries to send.
 
@@ -84,6 +86,7 @@ class RandomK(Sparsifier):
         self._indices, values = self._take(gradient)
         return values
 
+    @on_gpu_of("dense")
     def put(self, values: NDArray[Any], dense: NDArray[Any]) -> None:
         """Set `dense` to `values` at the positions of the last `take`, and to 0 elsewhere."""
         dense[:] = 0

@@ -54,7 +54,7 @@ class Nccl(Route):
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
         with self._aborting():
             if not pairs <= self._connected:  # NCCL would block until these peers arrive
-                batch.compare_sizes()
+                batch.await_peers()
                 self._connected |= pairs
             self._pending[batch] = self._launch(sends, receives)
         return batch
@@ -89,6 +89,7 @@ class Nccl(Route):
         """Wait for a batch, with the timeout."""
         if batch in self._pending:
             with self._aborting(), device.on(self._number):
+                batch.await_peers()
                 batch.compare_sizes()
                 self._transport.wait_until(lambda: self.has_ended(batch), f"{operation} by NCCL")
                 del self._pending[batch]
@@ -133,9 +134,12 @@ class _Batch(Message):
         answers = post(route._transport, Tag.NCCL_READY, *ways)
         super().__init__(route._transport, *sizes._parts, *answers._parts)
 
-    def compare_sizes(self) -> None:
-        """Wait until all peers have posted their side; raise if one sends another size."""
+    def await_peers(self) -> None:
+        """Wait until all peers have posted their side."""
         super().complete("")
+
+    def compare_sizes(self) -> None:
+        """Raise if a peer sends another size; only after the launch, for which others may block."""
         for (rank, data), (size,) in zip(self._receives, self._sizes, strict=True):
             if size != data.size:
                 raise RuntimeError(
