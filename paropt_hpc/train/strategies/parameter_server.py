@@ -36,6 +36,7 @@ from paropt_hpc.kernels.arrays import (
     copy_to_device,
     like,
     namespace,
+    on_gpu_of,
     pinned_like,
     placed,
     to_host,
@@ -228,6 +229,7 @@ class ParameterServer(Asynchronous):
         self._watch = LoopWatch(self.optimizer, comm.size == 1)
         self._waiting = False  # for an answer; it stays so if that has failed
 
+    @on_gpu_of("params")
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         if self._torch is not None and not self._torch.tensors:
@@ -266,6 +268,7 @@ class ParameterServer(Asynchronous):
         self._in_user_loop, self._dealt = True, False
         self._watch.end_phase()
 
+    @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Push a gradient and pull the newest parameters into `params`; on workers only.
 
@@ -321,6 +324,7 @@ class ParameterServer(Asynchronous):
             self._torch.kinds[:] = 0
         self._arrive(params, params[:0], 0)
 
+    @on_gpu_of("params")
     def _end_phase(self, params: Array) -> None:
         """Close a phase with tasks; a worker that still has one ends it early for all."""
         if self._task is not None:
@@ -569,6 +573,7 @@ class ParameterServer(Asynchronous):
         mail.send(worker, _PARAMETERS, values)
         self._sent += values.nbytes
 
+    @on_gpu_of("params")
     def _close(self, params: Array) -> None:
         """End a phase: all ranks get the same parameters and counters; collective."""
         sequencer = self.sequencer
@@ -629,6 +634,7 @@ class ParameterServer(Asynchronous):
             state["compressor"] = _joined(states)
         return state
 
+    @on_gpu_of("state")
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local."""
         state = placed(state, to_host)
