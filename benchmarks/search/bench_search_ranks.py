@@ -1,87 +1,96 @@
-"""Time a complete search on 1 to 16 ranks, with evaluations that sleep.
+"""Check the simulated clock: time `minimize` on 32 real ranks, with evaluations that sleep.
 
     python benchmarks/search/bench_search_ranks.py --json FILE
 
-Sleeping lets the ranks outnumber the cores. Evaluations take either a constant time, or one that
-varies with the point. Static and dynamic scheduling alternate within one job per rank count, and
-all runs must find the same best value. Starting the ranks is not timed.
+Sleeping lets the ranks outnumber the cores. Each search for the minimum of a sphere also runs on
+the simulated clock. Starting the ranks is not timed.
 """
 
-import argparse
-import json
+import logging
+import math
 import sys
-import tempfile
 import time
-from functools import partial
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
-from harness.launching import run_ranks
+from harness.launching import launch
 from harness.results import Result, options_parser, write
+from search import simulated_clock as clock
 
+from paropt_hpc import minimize
 from paropt_hpc.comm import Communicator, world
-from paropt_hpc.metaheuristics import Budget, ManagerWorker, RowSplit, Search, Space, make
 
-RANKS = [1, 2, 4, 8, 16]
-POPULATION, GENERATIONS, VARIABLES, MEAN_S, REPEATS = 64, 2, 10, 0.02, 3
-SPREADS = 0.0, 0.9  # the largest deviation of an evaluation from the mean time, as a fraction
-EVALUATORS = {"static": RowSplit, "dynamic": ManagerWorker}
-
-
-def objective(spread: float, row: np.ndarray) -> float:
-    """Sleep for a time that depends only on the point, and return its sum of squares."""
-    value = float(row @ row)
-    uniform = 1e6 * value % 1
-    time.sleep(MEAN_S * (1 + spread * (2 * uniform - 1)))
-    return value
+TARGET = 1e-2
+CASES = [
+    *((clock.CONSTANT, solver) for solver in ("default", "parallel")),
+    *((clock.LOG_NORMAL, solver) for solver in ("default", "asynchronous")),
+]
 
 
-def time_search(comm: Communicator, spread: float, scheduling: str) -> Result:
-    """Run one search, and return its time on the slowest rank; collective."""
-    algorithm = make("de", Space.box([-1] * VARIABLES, [1] * VARIABLES), population=POPULATION)
-    search = Search(comm, algorithm, partial(objective, spread), evaluator=EVALUATORS[scheduling])
+def sphere(x: np.ndarray) -> np.ndarray:
+    """Return the squared distances of points from (1, ..., 1)."""
+    return ((x - 1) ** 2).sum(axis=-1)
+
+
+def real(comm: Communicator, task: clock.Task, solver: str, mean_s: float) -> float:
+    """Return the time of a search until the target, in mean evaluations; collective."""
+    rng, reached = np.random.default_rng([task.seed, comm.rank]), []
+
+    def f(x: np.ndarray) -> float:
+        time.sleep(mean_s * task.duration(x[0], rng))
+        if (value := float(sphere(x))) <= TARGET:
+            reached.append(time.perf_counter())
+        return value
+
     comm.barrier()
     began = time.perf_counter()
-    outcome = search.run(Budget(generations=GENERATIONS))
-    seconds = float(comm.gather_scalars(time.perf_counter() - began).max())
-    search.free()
-    case = {"ranks": comm.size, "spread": spread, "scheduling": scheduling}
-    return case | {"seconds": seconds, "best": float(outcome.best_f)}
+    minimize(
+        f, [(-clock.BOUND, clock.BOUND)] * clock.VARIABLES, seed=task.seed, target=TARGET,
+        parallel=None if solver == "default" else comm.size,
+        asynchronous=solver == "asynchronous", comm=comm,
+    )  # fmt: skip
+    return float(comm.gather_scalars(min(reached, default=math.inf) - began).min()) / mean_s
 
 
-def measure(path: Path) -> None:
-    """Write the rows of this job's ranks to a file; a single rank hardly varies."""
+def simulated(task: clock.Task, solver: str, ranks: int) -> float | None:
+    """Return the same on the simulated clock."""
+    if solver == "asynchronous":
+        course = clock.asynchronous(task, ranks)
+    else:
+        search = clock.generations(task, None if solver == "default" else ranks)
+        course = clock.waiting(task, search, ranks)
+    return clock.time_to([course], [TARGET], 1, math.inf)
+
+
+def measure(seeds: int, mean_s: float) -> list[Result]:
+    """Return the rows of all cases, which are complete on rank 0; collective."""
+    logging.disable(logging.WARNING)  # of the default's idle ranks
+    rows = []
     with world() as comm:
-        rows = [
-            time_search(comm, spread, scheduling)
-            for _ in range(REPEATS if comm.size > 1 else 1)
-            for spread in SPREADS
-            for scheduling in EVALUATORS
-        ]
-        if comm.rank == 0:
-            path.write_text(json.dumps(rows))
+        minimize(sphere, [(0, 1)], evaluations=10, comm=comm)  # imports the modules
+        for seed in range(seeds):
+            for durations, solver in CASES:
+                task = clock.Task(sphere, 1.0, durations, seed)
+                rows.append({"solver": solver, "durations": durations, "seed": seed})
+                rows[-1]["real"] = real(comm, task, solver, mean_s)
+                if comm.rank == 0:
+                    rows[-1]["simulated"] = simulated(task, solver, comm.size)
+    return rows
 
 
 def main() -> None:
-    """Start a job for each number of ranks."""
+    """Start the job, and print its rows."""
     parser = options_parser(__doc__)
-    parser.add_argument("--job", type=Path, help=argparse.SUPPRESS)
-    options, rows = parser.parse_args(), []
-    if options.job:
-        measure(options.job)
-        return
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "rows.json")
-        for ranks in RANKS:
-            run_ranks([sys.executable, "-m", "mpi4py", __file__, f"--job={path}"], ranks)
-            rows += json.loads(path.read_text())
+    parser.add_argument("--ranks", type=int, default=32)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=0.1, help="of a mean evaluation")
+    options = parser.parse_args()
+    about = {"seeds": options.seeds, "mean_s": options.seconds}
+    rows = launch(measure, options.ranks, with_torch=False, **about)
     print(*rows, sep="\n")
-    if len({row["best"] for row in rows}) > 1:
-        sys.exit("the searches have found different best values")
-    about = {"population": POPULATION, "generations": GENERATIONS, "mean_s": MEAN_S}
-    write(options.json, about | {"repeats": REPEATS, "rows": rows}, RANKS)
+    write(options.json, about | {"target": TARGET, "rows": rows}, options.ranks)
 
 
 if __name__ == "__main__":

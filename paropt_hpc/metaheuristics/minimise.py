@@ -154,6 +154,14 @@ def with_schedule(
         if needs_spread or given.get("cooling") == "adaptive":  # both compare many chains
             unset -= {"population"}
         options = fitted_options(unset, given, space, config.limits(), config.islands.count)
+        chains = given.get("population")
+        if config.run.parallel and "starts" in unset and isinstance(chains, int):
+            # So few chains may all start in the wrong region, just as those without `parallel`.
+            parts = given, space, config.limits(), config.islands.count
+            if (
+                starts := fitted_options({"population", "starts"}, *parts).get("starts", 0)
+            ) > chains:
+                options["starts"] = starts
     return config.model_copy(update={"algorithm": config.algorithm.model_copy(update=options)})
 
 
