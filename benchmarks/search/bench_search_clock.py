@@ -3,7 +3,8 @@
     python benchmarks/search/bench_search_clock.py --baselines PYTHON --json FILE
 
 PYTHON and the targets are those of bench_bbob.py. The algorithms run, but the clock is simulated,
-so the machine's load does not matter. `steady-cmaes` was tuned on instance 1.
+so the machine's load does not matter. `steady-cmaes` was tuned on instance 1. The baselines run only
+on the first of the instances.
 """
 
 import itertools
@@ -85,8 +86,8 @@ def timed(
         yield name, durations, count, courses
 
 
-def cases_of(instance: int) -> Iterator[Case]:
-    """Yield all that is measured on an instance."""
+def of_table(instance: int) -> Iterator[Case]:
+    """Yield our searches on many ranks."""
     for durations in clock.FAILING, clock.SLOW:
         tasks = tasks_of(instance, durations)
         for name, size in ("default", None), ("parallel", COMPARED):
@@ -96,12 +97,24 @@ def cases_of(instance: int) -> Iterator[Case]:
         yield "asynchronous", durations, COMPARED, courses
     tasks = tasks_of(instance, clock.LOG_NORMAL)
     yield from timed("default", partial(clock.generations, parallel=None), tasks, RANKS)
+    for ranks in RANKS[2:]:
+        yield from timed("parallel", partial(clock.generations, parallel=ranks), tasks, (ranks,))
+    courses = [clock.asynchronous(task, COMPARED) for task in tasks]
+    yield "asynchronous", clock.LOG_NORMAL, COMPARED, courses
+
+
+def of_chart(instance: int) -> Iterator[Case]:
+    """Yield the baselines, and our searches on the other numbers of ranks."""
+    tasks = tasks_of(instance, clock.LOG_NORMAL)
     yield from timed("scipy", scipy, tasks, RANKS)
     for ranks in RANKS:
-        yield from timed("parallel", partial(clock.generations, parallel=ranks), tasks, (ranks,))
         yield from timed("pycma", partial(pycma, ranks=ranks), tasks, (ranks,))
-        courses = [clock.asynchronous(task, ranks) for task in tasks]
-        yield "asynchronous", clock.LOG_NORMAL, ranks, courses
+        if ranks < COMPARED:
+            sized = partial(clock.generations, parallel=ranks)
+            yield from timed("parallel", sized, tasks, (ranks,))
+        if ranks != COMPARED:
+            courses = [clock.asynchronous(task, ranks) for task in tasks]
+            yield "asynchronous", clock.LOG_NORMAL, ranks, courses
 
 
 def main() -> None:
@@ -113,7 +126,8 @@ def main() -> None:
     options, rows = parser.parse_args(), []
     if options.baselines:
         import_from(options.baselines)
-    for instance in options.instances:
+    parts = [*itertools.product([of_table], options.instances), (of_chart, options.instances[0])]
+    for cases_of, instance in parts:
         for solver, durations, ranks, courses in cases_of(instance):
             case = {"instance": instance, "solver": solver, "durations": durations, "ranks": ranks}
             time = clock.time_to(courses, TARGETS.tolist(), options.share, _LIMIT)
