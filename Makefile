@@ -60,7 +60,7 @@ FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py 
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
-        test-release wheel test-wheel
+        test-release wheel test-wheel test-cupy test-jax
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -89,10 +89,13 @@ test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: e
 	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
 	$$part test-mpi NP="1 4" CHECK=1 || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
+	if sample=$$(echo $$samples | grep -o '$(CUPY_TESTS)/:[0-9]*'); then \
+	  $$part test-cupy SAMPLES=$$sample MARKS="not full" NP=4 WORKERS=0 || status=1; \
+	fi; \
 	exit $$status
 
 FULL_PARTS := test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize portable \
-              fuzz test-cuda test-slurm lint-workflow
+              fuzz test-cuda test-jax test-slurm lint-workflow
 test-all:  ## every check but the quick and medium tests, `lint` and `docs`: the targets below, or PARTS="..."
 	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
 	  echo "==== $$part"; $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
@@ -134,9 +137,23 @@ test-wheel: wheel $(VENV)/.pytest  ## install the wheel without a compiler; run 
 	@$(BIN)/python $(PYTEST) tests/wheel
 
 # The oldest and the newest GPU architecture; each further one takes as long to compile.
-test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as PTX, and on a GPU if there is one
-	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$(or $(PAROPT_CUDA_ARCH),75,90) $(MAKE) -k test-unit test-ptx LEAN=1 \
-	  NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
+test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as PTX, and on a GPU if there is one; then test-cupy
+	@$(if $(PYPI_CUDA),$(MAKE) $(PYPI_CUDA))
+	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$(or $(PAROPT_CUDA_ARCH),75,90) $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") \
+	  $(MAKE) -k test-unit test-ptx test-cupy LEAN=1 NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
+
+# tests/cuda/runtime installs CuPy and Numba's CUDA target into a folder that only these tests see.
+CUPY_TESTS := tests/cuda/libraries
+WITH_CUPY  := $(BIN)/python tests/cuda/runtime
+test-cupy: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools  ## the real CuPy and Numba, on this machine's GPUs or on GPUs in software, on 1 to 4 ranks
+	@$(WITH_CUPY) true
+	@$(CROWDED) failed=0; \
+	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) || failed=1; \
+	($(call on_ranks,$(or $(NP),1 2 3 4),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
+	exit $$failed
+
+test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
+	@$(CROWDED) $(call on_ranks,$(or $(NP),2),tests/with_jax)
 
 # What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
 # a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
@@ -150,16 +167,17 @@ WORKERS ?= auto
 # $(call in_workers,MARKER,MOST WORKERS)
 in_workers = $(BIN)/python $(PYTEST) -n $(WORKERS) --maxprocesses=$(2) --dist worksteal \
   -m "($(1))$(if $(NVCC),, and not nvcc)$(if $(MARKS), and ($(MARKS)))"
-# $(call on_ranks,NUMBERS,PATHS). Every rank must run the same tests in the same order: no cache.
+# $(call on_ranks,NUMBERS,PATHS[,WRAPPER]). Every rank must run the same tests in the same order: no cache.
 # A rank that waits inside MPI runs no signal handler, so the timeout needs a thread.
 on_ranks = status=0 && for n in $(1); do \
     echo "== $(patsubst tests/mpi/test_%.py,%,$(2)), $(MPI), $$n rank(s)$${check:+, PAROPT_CHECK=$$check}"; \
-    $(MPIEXEC) -n $$n $(BIN)/python -m mpi4py $(PYTEST) --color=no -m "$(MARKS)" \
+    $(3) $(MPIEXEC) -n $$n $(BIN)/python -m mpi4py $(PYTEST) --color=no -m "$(MARKS)" \
       --with-mpi --timeout-method=thread -p no:cacheprovider $(2) || status=1; \
   done; exit $$status
 
 # More ranks than cores: a waiting rank yields its core. Not for benchmarks.
-YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos test-wheel sanitize
+YIELDING := test-unit test-scripts test-mpi test-torch-scripts test-torch-ranks test-release chaos test-wheel \
+            sanitize test-cupy test-jax
 $(YIELDING): export MPIR_CVAR_POLLS_BEFORE_YIELD = 1
 $(YIELDING): export MPIR_CVAR_ENABLE_HEAVY_YIELD = 1
 $(YIELDING): export OMPI_MCA_mpi_yield_when_idle = 1
@@ -215,15 +233,14 @@ test-torch-ranks: build $(VENV)/.torch
 	@$(CROWDED) $(call on_ranks,$(or $(NP),$(TORCH_NP)),tests/torch/ranks)
 
 # The newest commit that has a folder of fixtures.
-RELEASE ?= $(shell git rev-list --no-walk $(notdir $(wildcard tests/fixture/releases/*)) | head -c 7)
+RELEASE ?= $(shell git rev-list --no-walk $(notdir $(wildcard tests/fixture/releases/*)) 2>/dev/null | head -c 7)
 test-release: MARKS = not slow
 test-release: private BIN := $(CURDIR)/$(BIN)
 # A new warning breaks no program. The tests of PyTorch get processes of their own: once one has
 # started MPI, a test of a failing command would abort that process.
 test-release: PYTEST += -p expected_failures -W ignore -rfE --continue-on-collection-errors
 test-release: $(if $(MARKS),$(FRAMEWORKS) $(NVRTC))
-test-release: build $(VENV)/.torch  ## the last release's quick and medium tests on today's package; also RELEASE=b1666b2, MARKS=slow
-	@git cat-file -e "$(RELEASE)^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
+test-release: build $(VENV)/.torch $(VENV)/release/package-$(RELEASE)  ## the last release's quick and medium tests on today's package; also RELEASE=b1666b2, MARKS=slow
 	@rm -rf $(VENV)/release/$(RELEASE) && mkdir -p $(VENV)/release/$(RELEASE)
 	@git archive $(RELEASE) | tar -xC $(VENV)/release/$(RELEASE) --anchored --exclude=paropt_hpc
 	@$(CROWDED) cd $(VENV)/release/$(RELEASE) && export PYTHONPATH="$(CURDIR)/tests/release" NP=2 || exit; \
@@ -231,7 +248,16 @@ test-release: build $(VENV)/.torch  ## the last release's quick and medium tests
 	$(call in_workers,not torch,3) tests/guide tests/unit || failed=1; \
 	$(call in_workers,torch,3) $(OWN_TARGETS) tests/torch tests/guide tests/unit || failed=1; \
 	for tests in tests/mpi tests/torch/ranks; do ($(call on_ranks,2,$$tests)) || failed=1; done; \
+	PYTHONPATH= $(BIN)/python "$(CURDIR)/tests/release/compare_programs.py" ../package-$(RELEASE) || failed=1; \
 	exit $$failed
+
+# A release, installed in a folder of its own.
+$(VENV)/release/package-%: | $(VENV)/.build-tools
+	@git cat-file -e "$*^{commit}" || { echo "RELEASE must be a commit; try git fetch --unshallow"; exit 1; }
+	@echo "building the release $*"
+	@rm -rf $@.source && mkdir -p $@.source && git archive $* | tar -xC $@.source
+	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_BINDING_FLAGS=-O0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(MPICXX) \
+	  $(INSTALL) --no-deps --no-build-isolation --target $@ ./$@.source
 
 test-tools: build $(VENV)/.finetune-tools $(NVRTC) $(OTHER_MPI)
 
@@ -272,6 +298,11 @@ PINNED_TORCH := torch==$(or $(TORCH),2.13.0) expecttest
 $(VENV)/.torch: $(VENV)/.test-tools
 	@echo "installing PyTorch"
 	@$(INSTALL) $(PINNED_TORCH)
+	@touch $@
+
+$(VENV)/.jax: $(VENV)/.test-tools
+	@echo "installing JAX, Flax and Equinox"
+	@$(INSTALL) jax==0.10.2 flax==0.12.8 equinox==0.13.8
 	@touch $@
 
 FRAMEWORK_EXTRAS := extra["finetune"] + extra["accelerate"] + extra["lightning"]

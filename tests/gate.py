@@ -14,6 +14,7 @@ from collections.abc import Iterable
 SUITES = {
     "chaos/": 7,
     "cuda/": 24,
+    "cuda/libraries/": 48,
     "guide/": 4,
     "mpi/": 24,
     "torch/ranks/": 24,
@@ -30,29 +31,33 @@ SUITES = {
     "unit/test_": 6,
     "unit/train/": 8,
 }
+# With the real CuPy, which takes minutes to set up: only for code that handles arrays on a GPU.
+CUPY = "cuda/libraries/"
 GRADIENTS = ["unit/exchange/", "mpi/", "torch/ranks/", "torch/test_"]
-KERNELS = ["unit/kernels/", "unit/compress/", "cuda/", *GRADIENTS]
+KERNELS = ["unit/kernels/", "unit/compress/", "cuda/", CUPY, *GRADIENTS]
 COLLECTIVES = ["unit/comm/", "chaos/", *GRADIENTS]
 SEARCH = ["unit/metaheuristics/", "unit/cli/", "mpi/"]
 TRAINING = ["unit/train/", "unit/cli/", "chaos/", "mpi/", "torch/ranks/"]
+CLUSTER = ["unit/cluster/", "unit/cli/", "chaos/", "mpi/"]
 PAGES = ["guide/", "unit/test_"]
 # The suites that exercise a folder. Any other path, such as setup.py, selects all.
 FOLDERS = {
     "csrc/collectives/": COLLECTIVES,
-    "csrc/cuda/": ["cuda/", "torch/test_"],
+    "csrc/cuda/": ["cuda/", CUPY, "torch/test_"],
     "csrc/kernels/": KERNELS,
     "csrc/search/": SEARCH,
     "paropt_hpc/cli/": ["unit/cli/", "guide/"],
-    "paropt_hpc/cluster/": ["unit/cluster/", "unit/cli/", "chaos/", "mpi/"],
-    "paropt_hpc/comm/": COLLECTIVES,
-    "paropt_hpc/compress/": ["unit/compress/", *GRADIENTS],
-    "paropt_hpc/exchange/": GRADIENTS,
+    "paropt_hpc/cluster/selftest.py": [*CLUSTER, CUPY],
+    "paropt_hpc/cluster/": CLUSTER,
+    "paropt_hpc/comm/": [*COLLECTIVES, CUPY],
+    "paropt_hpc/compress/": ["unit/compress/", *GRADIENTS, CUPY],
+    "paropt_hpc/exchange/": [*GRADIENTS, CUPY],
     "paropt_hpc/experiments/": ["unit/experiments/", "unit/cli/", "mpi/"],
     "paropt_hpc/kernels/": KERNELS,
     "paropt_hpc/metaheuristics/": SEARCH,
     "paropt_hpc/runs/": ["unit/runs/", *SEARCH, *TRAINING],
     "paropt_hpc/torch/": ["torch/ranks/", "torch/test_", "guide/"],
-    "paropt_hpc/train/": TRAINING,
+    "paropt_hpc/train/": [*TRAINING, CUPY],
     "benchmarks/": ["unit/test_"],
     "docs/": PAGES,
     "examples/": [*PAGES, "torch/test_"],
@@ -61,6 +66,7 @@ FOLDERS = {
     "CHANGELOG.md": ["unit/test_"],
     "CONTRIBUTING.md": ["unit/test_"],
     **{f"tests/{suite}": [suite] for suite in SUITES},
+    "tests/cuda/": ["cuda/", CUPY],
 }
 
 

@@ -1,4 +1,4 @@
-"""A fake GPU, for tests of the code around the kernels.
+"""A fake GPU, for PyTorch's tensors: its CUDA build cannot run on tests/cuda/runtime.
 
 `install` provides a module ``cupy`` whose arrays wrap those of NumPy:
 
@@ -15,12 +15,8 @@ from collections import defaultdict
 from types import ModuleType, SimpleNamespace
 
 import numpy as np
-import pytest
 
 from paropt_hpc.kernels import device, memory, reference
-from paropt_hpc.kernels.reference import few_bits as reference_few_bits
-
-GPUS = 2
 
 
 def on_host(pointer, shape, dtype):
@@ -128,27 +124,21 @@ class Cuda:
     """The module ``_cuda``, without kernels."""
 
     def __init__(self):
-        self.memory, self.queues, self.log = {}, defaultdict(list), []
-        self.device, self.streams = 0, 100
+        self.memory, self.queues, self.streams = {}, defaultdict(list), 100
 
     PinnedMemory = staticmethod(bytearray)
 
     def device_count(self):
-        return GPUS
+        return 1
 
     def device_info(self, number):
-        return "fake", 9, 0, 1 << 30, f"{self.device_uuid + number:032x}"
-
-    device_uuid = 0
+        return "fake", 9, 0, 1 << 30, "0" * 32
 
     def current_device(self):
-        return self.device
-
-    def set_device(self, number):
-        self.device = number
+        return 0
 
     def device_of(self, address):
-        return self.device
+        return 0
 
     def allocate(self, nbytes, number):
         made = np.empty(nbytes, np.uint8)
@@ -171,15 +161,12 @@ class Cuda:
             ctypes.memmove(*move)
 
     def begin_copy(self, to, address, nbytes, stream):
-        self.log.append(nbytes)
         self.queues[stream].append((to, address, nbytes))
 
     def copy_to_device(self, to, array, stream):
-        self.log.append(array.nbytes)
         ctypes.memmove(to, array.ctypes.data, array.nbytes)
 
     def copy_to_host(self, array, address, stream):
-        self.log.append(array.nbytes)
         ctypes.memmove(array.ctypes.data, address, array.nbytes)
 
     def copy(self, to, address, nbytes, stream):
@@ -191,9 +178,6 @@ class Cuda:
     def divide(self, letter, address, divisor, n, stream):
         on_host(address, (n,), letter)[:] /= divisor
 
-    def why_no_device(self):
-        return "the driver is too old"
-
 
 class Kernels:
     """The reference kernels, for arrays on the GPU."""
@@ -201,7 +185,7 @@ class Kernels:
     _as_bytes = ("encode_message", "encode_full_message")
 
     def __getattr__(self, name):
-        kernel = getattr(reference_few_bits if name.startswith("few_bits") else reference, name)
+        kernel = getattr(reference, name)
 
         def call(*arguments):
             given = [self._host(name, one) for one in arguments]
@@ -230,44 +214,6 @@ def wrap_arrays(result):
     return result
 
 
-class Nccl(SimpleNamespace):
-    """All-reduce by MPI, in place of NCCL's."""
-
-    available = True
-    NCCL_SUM, NCCL_MIN, NCCL_MAX = "SUM", "MIN", "MAX"
-    NCCL_FLOAT32, NCCL_FLOAT64, NCCL_INT32, NCCL_INT64 = "f4", "f8", "i4", "i8"
-
-    @staticmethod
-    def get_unique_id():
-        return ("name", 1)
-
-    class NcclCommunicator:
-        def __init__(self, size, name, rank):
-            assert name == ("name", 1)
-
-        def allReduce(self, source, target, count, kind, op, stream):
-            from mpi4py import MPI
-
-            values = on_host(target, (count,), kind)
-            MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, values, getattr(MPI, op))
-
-
-class Device:
-    used = None
-
-    def __init__(self, number):
-        self.number = number
-
-    def use(self):
-        Device.used = self.number
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_):
-        return None
-
-
 def _proxy(of):
     class Proxy:
         def __getattr__(self, name):
@@ -291,9 +237,7 @@ def _module():
     cupy.asnumpy = lambda array: array.get() if isinstance(array, ndarray) else np.asarray(array)
     cupy.asarray = _asarray
     cupy.array = lambda given, dtype=None: _asarray(given, dtype).copy()
-    cupy.cuda = SimpleNamespace(
-        Device=Device, runtime=SimpleNamespace(runtimeGetVersion=lambda: 12080)
-    )
+    cupy.cuda = SimpleNamespace()
     return cupy
 
 
@@ -306,62 +250,12 @@ def _asarray(given, dtype=None):
     return ndarray(np.array(given, dtype))
 
 
-def install(monkeypatch, uuid=0):
+def install(monkeypatch):
     """Install the GPU for a test; return its module ``cupy``, whose ``fake`` is the `Cuda`."""
     cupy, cuda = _module(), Cuda()
-    cuda.device_uuid = uuid
     cupy.fake = cuda
     monkeypatch.delenv("PAROPT_BACKEND", raising=False)
     monkeypatch.setitem(sys.modules, "cupy", cupy)
-    monkeypatch.setitem(sys.modules, "cupy.cuda.nccl", Nccl())
     monkeypatch.setattr(device, "cuda_module", lambda: cuda)
     monkeypatch.setattr(memory._Device, "kernels", lambda self: Kernels())
     return cupy
-
-
-class DeviceNDArray:
-    """An array of Numba: memory and a stream, without arithmetic, `get` or `copy`."""
-
-    __module__ = "numba.cuda.cudadrv.devicearray"
-
-    def __init__(self, host, stream=None):
-        self._host, self._stream = host, stream
-        for name in "shape", "size", "ndim", "dtype", "nbytes":
-            setattr(self, name, getattr(host, name))
-
-    @property
-    def __cuda_array_interface__(self):
-        return self._host.__array_interface__ | {"stream": self._stream}
-
-    def copy_to_host(self):
-        return self._host.copy()
-
-    def __getitem__(self, key):
-        return DeviceNDArray(self._host[key], self._stream)
-
-    def __setitem__(self, key, value):
-        self._host[key] = getattr(value, "_host", value)
-
-    def __len__(self):
-        return len(self._host)
-
-
-def install_numba(monkeypatch):
-    """Install the GPU without CuPy; return ``numba.cuda``, whose ``fake`` is the `Cuda`."""
-    cuda = SimpleNamespace(
-        fake=install(monkeypatch).fake,
-        to_device=lambda host, stream=None: DeviceNDArray(host.copy(), stream),
-        device_array=lambda size, dtype: DeviceNDArray(np.empty(size, dtype)),
-    )
-    for name, module in ("cupy", None), ("numba", ModuleType("numba")), ("numba.cuda", cuda):
-        monkeypatch.setitem(sys.modules, name, module)
-    return cuda
-
-
-def real_or_fake(kind, monkeypatch):
-    """Return the array module for a test: CuPy if there is a GPU, or the fake one."""
-    if kind == "fake":
-        return install(monkeypatch)
-    if device.count() == 0:
-        pytest.skip(f"no GPU can be used here: {device.why_none()}")
-    return pytest.importorskip("cupy", reason="CuPy is not installed")

@@ -4,7 +4,6 @@ import pickle
 import tracemalloc
 from collections import OrderedDict, namedtuple
 
-import fake_gpu
 import ml_dtypes
 import numpy as np
 import pytest
@@ -247,21 +246,3 @@ def test_one_step_more_ends_all(comm, options):
     x = average(np.ones(5))
     with pytest.raises(RankFailed, match="equally many steps"):
         average.finish(x if comm.rank else average(x))
-
-
-@pytest.mark.parametrize("dtype", ["f4", "f2"])
-@pytest.mark.parametrize("options", METHODS, ids=str)
-def test_arrays_on_a_gpu_give_the_results_of_the_host(comm, monkeypatch, options, dtype):
-    cupy = fake_gpu.install(monkeypatch)
-    here, there = Averager(comm, **options), Averager(comm, **options)
-    for step in range(3):
-        arrays = [one.astype(dtype) for one in drawn(comm.rank, step, SHAPES[:2])]
-        moved = list(map(cupy.asarray, arrays))
-        result = there(moved, out=moved if step == 1 else None)
-        for one, expected in zip(result, here(arrays), strict=True):
-            assert (one.shape, one.dtype) == (expected.shape, expected.dtype)
-            np.testing.assert_allclose(one.get(), expected, atol=1e-6)
-        there.load_state_dict(there.state_dict())
-    here.finish(arrays)
-    with pytest.raises(ConfigError, match=r"arrays\[0\] is on a GPU and must be C-contiguous"):
-        there([moved[0][:, ::2], moved[1]])

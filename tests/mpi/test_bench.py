@@ -1,6 +1,5 @@
 """All ranks of `paropt bench` measure the same cases."""
 
-import fake_gpu
 import pytest
 
 from paropt_hpc.comm import Communicator, world
@@ -112,14 +111,3 @@ def test_chosen_sizes_are_all_measured_and_nothing_else():
         rows = run_bench(comm, 1e-9, ["gossip_4bit", "barrier"], (1, 2, 5000), kernels=False).rows
     cases = [row.case for row in rows if row.baseline]
     assert cases == ["4-bit gossip, 4,096", "4-bit gossip, 5,000", "barrier, 0"]
-
-
-@pytest.mark.mpi(min_size=2)
-def test_on_a_gpu_only_the_all_reduce_is_timed_and_gets_no_advice(comm, monkeypatch):
-    fake_gpu.install(monkeypatch, uuid=10 * comm.rank)
-    timer = Scripted("", slowest=lambda seconds: 1.0)
-    sweeps = Sweeps(comm, timer, gpu=True)
-    (subject,) = sweeps.subjects()
-    subject(100)
-    assert {row.case for row in timer.rows} == {"GPU all-reduce, 100"}
-    assert not sweeps.losses

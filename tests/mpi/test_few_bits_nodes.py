@@ -4,7 +4,6 @@ import runpy
 from copy import deepcopy
 from pathlib import Path
 
-import fake_gpu
 import numpy as np
 import placed_ranks
 import pytest
@@ -13,7 +12,6 @@ from mpi4py import MPI
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange import FewBits
-from paropt_hpc.kernels.arrays import placed, to_host
 from paropt_hpc.runs.checkpoint import unflatten
 from paropt_hpc.train import Config, train
 
@@ -43,10 +41,10 @@ def nodes(request):
         yield comm
 
 
-def started(comm, bits, state=None, dtype=np.float32, xp=np):
+def started(comm, bits, state=None, dtype=np.float32):
     exchange = FewBits(comm, bits, start_steps=2)
     exchange.shapes = SHAPES
-    exchange.start(N, np.dtype(dtype), xp)
+    exchange.start(N, np.dtype(dtype))
     exchange.load_state_dict(deepcopy(state or {}))
     return exchange
 
@@ -59,11 +57,11 @@ def exact(size, steps):
     return np.mean([[gradient_of(rank, step) for step in steps] for rank in range(size)], 0)
 
 
-def means(exchange, steps, dtype=np.float32, xp=np):
-    found = [xp.asarray(gradient_of(exchange.comm.rank, step).astype(dtype)) for step in steps]
+def means(exchange, steps, dtype=np.float32):
+    found = [gradient_of(exchange.comm.rank, step).astype(dtype) for step in steps]
     for gradient in found:
         assert exchange.finish(gradient, check=True)
-    return np.array([to_host(one) for one in found])
+    return np.array(found)
 
 
 def error(found, expected):
@@ -98,15 +96,6 @@ def test_other_dtypes_are_summed_without_overflow(nodes, dtype):
     assert error(found.astype(np.float32), exact(nodes.size, [0])) < 0.02
     large = np.linspace(60000, 65504, N).astype(dtype)
     assert started(nodes, 4, dtype=dtype).finish(large, check=True)
-
-
-@pytest.mark.parametrize("bits", [1, 2])
-def test_a_gpu_gives_the_result_of_the_host(nodes, bits, monkeypatch):
-    cupy = fake_gpu.install(monkeypatch, uuid=10 * nodes.rank)
-    here, there = started(nodes, bits), started(nodes, bits, xp=cupy)
-    means(here, [0])
-    there.load_state_dict(placed(here.state_dict(), cupy.asarray))
-    assert np.array_equal(means(here, [1, 2]), means(there, [1, 2], xp=cupy))
 
 
 @pytest.mark.parametrize("bits", [1, 2, 4])

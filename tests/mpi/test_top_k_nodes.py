@@ -3,7 +3,6 @@
 from copy import deepcopy
 from functools import reduce
 
-import fake_gpu
 import numpy as np
 import placed_ranks
 import pytest
@@ -14,7 +13,6 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange._node_sparse import link_bytes
 from paropt_hpc.exchange.sparse import SparseConfig
-from paropt_hpc.kernels.arrays import placed, to_host
 from paropt_hpc.train import AllReduce, Averager, Config, LocalSGD, train
 
 pytestmark = pytest.mark.mpi(min_size=3)
@@ -56,10 +54,10 @@ def peers(nodes):
     part.Free()
 
 
-def started(comm, state=None, *, by_nodes=True, scheme="auto", dtype="f4", xp=np, n=N, **options):
+def started(comm, state=None, *, by_nodes=True, scheme="auto", dtype="f4", n=N, **options):
     config = SparseConfig(scheme=scheme, hierarchical=by_nodes)
     exchange = config.build(comm, TopK(**{"density": 0.05} | options))
-    exchange.start(n, np.dtype(dtype), xp)
+    exchange.start(n, np.dtype(dtype))
     if state:
         exchange.load_state_dict(state)
     return exchange
@@ -74,11 +72,11 @@ def gradient_of(rank, step, dtype="f4"):
 
 def mean_of(exchange, gradient):
     exchange.finish(gradient)
-    return to_host(gradient)
+    return gradient
 
 
-def means(exchange, steps, dtype="f4", xp=np):
-    gradients = (xp.asarray(gradient_of(exchange.comm.rank, step, dtype)) for step in steps)
+def means(exchange, steps, dtype="f4"):
+    gradients = (gradient_of(exchange.comm.rank, step, dtype) for step in steps)
     return np.array([mean_of(exchange, gradient) for gradient in gradients])
 
 
@@ -188,15 +186,6 @@ def test_a_nan_reaches_all_ranks_or_skips_the_step(nodes):
     assert not exchange.finish(gradient.copy(), check=True)
     assert np.array_equal(means(exchange, [2]), means(started(nodes), [2]))
     assert np.isnan(mean_of(exchange, gradient)[-1])
-
-
-@pytest.mark.parametrize("layout", ["pairs", "unequal", "single"])
-def test_a_gpu_gives_the_result_of_the_host(world, comms, layout, monkeypatch):
-    cupy = fake_gpu.install(monkeypatch, uuid=10 * world.rank)
-    means(first := started(comms["unequal"]), [2])
-    here = started(comms[layout], first.state_dict())
-    there = started(comms[layout], placed(first.state_dict(), cupy.asarray), xp=cupy)
-    np.testing.assert_allclose(means(here, [3, 4]), means(there, [3, 4], xp=cupy), atol=1e-4)
 
 
 def test_the_estimate_is_near_the_bytes_sent(world, nodes):

@@ -83,10 +83,25 @@ def test_without_a_base_all_folders_count(branch: Path) -> None:
     assert chosen(branch) == ALL
 
 
+def test_only_code_for_gpus_brings_in_cupy() -> None:
+    for path in "csrc/cuda/", "csrc/bindings/cuda", "paropt_hpc/comm/gpu/", "tests/cuda/runtime/":
+        assert GATE["CUPY"] in GATE["suites_of"](path)
+    for path in "csrc/search/", "csrc/collectives/", "paropt_hpc/torch/", "docs/gpu.md":
+        assert GATE["CUPY"] not in GATE["suites_of"](path)
+
+
 def test_the_tables_follow_the_tree() -> None:
     assert [start for start in GATE["FOLDERS"] if not any(ROOT.glob(f"{start}*"))] == []
     assert {suite for suites in GATE["FOLDERS"].values() for suite in suites} == {*GATE["SUITES"]}
     # The first always runs; the others have targets of their own, or are data.
-    starts = ("compat/", "slurm/", "torch/cuda/", "wheel/", "fixture/", *GATE["SUITES"])
+    starts = (
+        "compat/",
+        "slurm/",
+        "torch/cuda/",
+        "wheel/",
+        "with_jax/",
+        "fixture/",
+        *GATE["SUITES"],
+    )
     files = [str(file.relative_to(SCRIPT.parent)) for file in SCRIPT.parent.rglob("test_*.py")]
     assert [file for file in files if not file.startswith(starts)] == []

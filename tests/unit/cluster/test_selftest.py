@@ -1,4 +1,4 @@
-"""The self-test fits any number of ranks, and reaches the threads and the GPU."""
+"""The self-test fits any number of ranks, and reaches the threads."""
 
 import subprocess
 import sys
@@ -7,12 +7,10 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 
-import fake_gpu
 import numpy as np
 import pytest
 
 from paropt_hpc.cluster import selftest
-from paropt_hpc.comm import SerialCommunicator
 
 
 @dataclass
@@ -61,28 +59,6 @@ def test_a_wrong_result_is_found_in_the_same_memory_on_many_ranks(monkeypatch, n
             tracemalloc.stop()
 
     assert peak(4) + 2**20 > peak(1024)
-
-
-def test_the_gpu_is_checked_without_pytorch(monkeypatch):
-    def faults():
-        checks = selftest.run_selftest(SerialCommunicator())
-        return [one.fault for one in checks if one.name.startswith("CUDA")]
-
-    fake_gpu.install(monkeypatch)
-    monkeypatch.setattr(selftest, "SIZES", (0, 64))
-    monkeypatch.setattr(selftest.cuda_driver, "has_gpu", lambda: False)
-    assert faults() == [""]
-    monkeypatch.setattr(fake_gpu.Kernels, "scatter_add", lambda *_: None, raising=False)
-    assert "sum differs" in faults()[0]
-
-
-def test_a_gpu_that_cannot_be_checked_is_reported(monkeypatch, caplog):
-    fake_gpu.install(monkeypatch)
-    monkeypatch.setattr(fake_gpu, "GPUS", 0)
-    for has_gpu in False, True:
-        monkeypatch.setattr(selftest.cuda_driver, "has_gpu", lambda answer=has_gpu: answer)
-        assert not selftest._on_gpu_arrays(SerialCommunicator())
-        assert ("the driver is too old" in caplog.text) == has_gpu
 
 
 THREADS = """

@@ -1,10 +1,10 @@
 """A kernel is in order on the streams of all its arrays, as the CUDA Array Interface demands."""
 
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
-from fake_gpu import DeviceNDArray
 
 from paropt_hpc.kernels import cuda, device
 
@@ -20,13 +20,18 @@ CALLS = {
 }
 
 
+def array_on(stream):
+    interface = np.zeros(8, "f4").__array_interface__ | {"stream": stream}
+    return SimpleNamespace(__cuda_array_interface__=interface)
+
+
 @pytest.mark.parametrize("kernel", CALLS)
 @pytest.mark.parametrize("other", [7, 8])
 def test_only_a_second_stream_costs_waits(monkeypatch, kernel, other):
     module = MagicMock()
     monkeypatch.setattr(device, "cuda_module", lambda: module)
     monkeypatch.setattr(device, "workspace", lambda *_: 0)
-    CALLS[kernel](*(DeviceNDArray(np.zeros(8, "f4"), stream) for stream in (7, other)))
+    CALLS[kernel](*(array_on(stream) for stream in (7, other)))
     names = (kernel, "synchronize")
     calls = [(name, args[-1]) for name, args, _ in module.method_calls if name in names]
     expected = [("synchronize", 8), (kernel, 7), ("synchronize", 7)]

@@ -1,6 +1,5 @@
 """`message.encode` with the indices that other libraries select."""
 
-import fake_gpu
 import numpy as np
 import pytest
 
@@ -20,12 +19,6 @@ def test_any_order_and_integer_type_give_the_same_message(path, dtype):
         values = X[indices]
         indices.flags.writeable = values.flags.writeable = False
         assert message.encode(indices, values, X.size).tobytes() == expected()
-
-
-def test_on_a_gpu(monkeypatch):
-    cupy = fake_gpu.install(monkeypatch)
-    encoded = message.encode(cupy.asarray(CHOSEN), cupy.asarray(X[CHOSEN]), X.size)
-    assert encoded.get().tobytes() == expected()
 
 
 @pytest.mark.parametrize(("indices", "n"), [([], 5), ([2, 0, 1], 3), ([2**35, 7], 2**36)])
