@@ -180,6 +180,14 @@ def test_thresholds_equal_those_of_an_exhaustive_search(tmp_path):
 
 
 @pytest.mark.slow
+def test_a_compiled_move_shortens_the_walks_between_departments():
+    summary, *plan = mpiexec(2, "-m", "mpi4py", EXAMPLES / "assignment.py").splitlines()
+    before, after = map(int, re.findall(r"\d+", summary))
+    assert after < 0.65 * before
+    assert sorted(map(int, re.findall(r"\d+", " ".join(plan)))) == [*range(36)]
+
+
+@pytest.mark.slow
 def test_some_features_are_better_than_all():
     command = ["-m", "mpi4py", EXAMPLES / "feature_selection.py", "--generations", "4"]
     output = mpiexec(2, *command).splitlines()

@@ -28,7 +28,7 @@ def temperature_for(share: float, rises: Rows, last: float) -> float:
     if not rises.size:
         return 0.0
     # Below `low` even the least rise passes too seldom; above `high` the small ones alone suffice.
-    low = float(rises[0]) / -math.log(share)
+    low = max(float(rises[0]) / -math.log(share), math.ulp(0))
     high = float(rises[int(2 * share * len(rises))]) / math.log(2)
     temperature = last
     for _ in range(_MAX_STEPS):  # Newton's method on the logarithms

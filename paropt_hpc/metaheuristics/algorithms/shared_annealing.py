@@ -86,7 +86,8 @@ class SharedAnnealing(PopulationAlgorithm):
         the move. With a starting guess, all points derive from it by moves.
     walk : int, optional
         For a move that returns its change: the Metropolis steps that lead to each point, without
-        an evaluation. The ranks divide these walks. Default: 1,000 if it is compiled, and else 10.
+        an evaluation. The move must then keep to the bounds itself. The ranks divide these walks.
+        Default: 1,000 if it is compiled, and else 10.
     """
 
     _state: ClassVar[dict[str, str]] = {
@@ -142,7 +143,7 @@ class SharedAnnealing(PopulationAlgorithm):
         self._combined = np.zeros((min(_MAX_COMBINED, population // 4), space.dimension))
         self._combined_count = 0
         self._reach = 1.0  # share of the full length of a walk
-        self._has_warned = False
+        self._may_warn = True
 
     def _ask(self) -> Rows:
         key = implementation().generation_key(self._streams, self.generation)
@@ -188,6 +189,7 @@ class SharedAnnealing(PopulationAlgorithm):
         """Return all walks, of which this rank takes some; an error of one is raised on all."""
 
         def guarded(begin: int, end: int) -> Rows:
+            self._may_warn &= begin == 0 < end  # one rank speaks for all
             try:
                 return walks(begin, end)
             except Exception:
@@ -228,7 +230,8 @@ class SharedAnnealing(PopulationAlgorithm):
             if not self.generation and self._has_good_start:
                 self._skipped = _GOOD_START
         else:
-            self._step(x, f, violation)
+            with np.errstate(over="ignore", invalid="ignore"):  # a penalty may be the largest float
+                self._step(x, f, violation)
             self._cool()
 
     @property
@@ -307,8 +310,8 @@ class SharedAnnealing(PopulationAlgorithm):
         claimed, found = walked[is_usable, 0], f[is_usable] - self._point_f
         scale = np.abs(found) + abs(self._point_f) + self._temperature
         wrong = np.abs(claimed - found) > 1e-4 * scale  # float32 is no mistake
-        if wrong.any() and not self._has_warned:
-            self._has_warned = True
+        if wrong.any() and self._may_warn:
+            self._may_warn = False
             _log.warning(
                 "the changes that move has returned add up to %g, but the objective has changed by "
                 "%g; it should return the new value minus the old one",
