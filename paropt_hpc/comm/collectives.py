@@ -442,6 +442,7 @@ class Collectives(Messages):
             if known is not None and self._fast.neighbor_exchange(buffer, result, known):
                 return result
         if device.is_device(buffer):
+            neighbor_exchange._checked_neighbors(self._transport, topology, step)
             gpu_collectives.neighbor_exchange(self._transport, buffer, out, topology, step)
             return result
         return neighbor_exchange.mix(self._transport, buffer, topology, step, out)

@@ -69,7 +69,7 @@ def split(call: Sum, *, reselect: bool) -> SparseResult:
     if reselect:
         sums = _take_largest(call, owned, union)
     message = encoder.encode(sums.indices, sums.values, owned)
-    dropped = encoder.dropped() if reselect else exact(call, "split")[1:3]
+    indices, values = encoder.dropped() if reselect else exact(call, "split")[1:3]
     load = sum(messages.Header(*row).k for row in headers.tolist())
     records = gathered(comm, np.array([len(message), load, union, *messages.header(message)]))
     results = allgather_bytes(comm._transport, message, records[:, 0].tolist())
@@ -78,7 +78,7 @@ def split(call: Sum, *, reselect: bool) -> SparseResult:
         _add([result], header[None], part, call.scale)
     memory.union = float(records[:, 2].sum())
     return SparseResult(
-        "reselect" if reselect else "split", *dropped, rebalance(memory, records[:, 1])
+        "reselect" if reselect else "split", indices, values, rebalance(memory, records[:, 1])
     )
 
 

@@ -113,6 +113,7 @@ def _agree(
             checked_header(given.message, given.dense)
     if not (records[:, 3:_FIELDS] == own[3:_FIELDS]).all():
         raise on_every_rank(ValueError(_difference(records[:, 3:_FIELDS])))
+    assert head is not None  # else all ranks have raised
     return head, records
 
 

@@ -17,10 +17,11 @@ from paropt_hpc.kernels import device
 
 
 class Routes:
-    """The routes of one communicator: the one that all ranks have agreed on, and a local choice."""
+    """The routes of one communicator, each made at its first use."""
 
-    agreed: Route | None = None
-    local: Route | None = None
+    agreed: Route | None = None  # by all ranks
+    local: Route | None = None  # this rank's own choice
+    library: Nccl | None = None  # for ``algorithm="nccl"``
 
     @property
     def pinned_bytes(self) -> int:
@@ -29,9 +30,9 @@ class Routes:
 
     def close(self, *, collective: bool = False) -> None:
         """Free connections and buffers; see `Route.close`."""
-        if self.agreed is not None:
-            self.agreed.close(collective=collective)
-        self.agreed = self.local = None
+        for route in filter(None, (self.agreed, self.library)):
+            route.close(collective=collective)
+        self.agreed = self.local = self.library = None
 
 
 def wants_nccl() -> bool:

@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -34,10 +35,16 @@ _open: list["Nccl"] = []
 class Nccl(Route):
     """An NCCL communicator with a stream of its own on GPU `number`; creation is collective."""
 
-    def __init__(self, transport: Transport, number: int) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        number: int,
+        asker: str = f"{VARIABLE}=1",
+        remedy: str = "unset it",
+    ) -> None:
         super().__init__(transport)
-        self._number = number
-        self._comm = join(transport, number, f"{VARIABLE}=1", "unset it")
+        self._number, self._on_gpu = number, partial(device._on, device.required(), number)
+        self._comm = _join(transport, number, asker, remedy)
         self._stream = device.Stream(number)
         self._connected: set[tuple[int, int]] = set()  # senders and receivers
         self._pending: dict[_Batch, Any] = {}  # with the event behind each
@@ -76,11 +83,18 @@ class Nccl(Route):
         cuda.runtime.eventRecord(event.ptr, stream)
         return event
 
+    def allreduce(self, view: device.View, kind: int, op: int) -> None:
+        """Run NCCL's own all-reduce in place, and wait without a timeout."""
+        with device.selected(view):
+            self._comm.allReduce(view.pointer, view.pointer, view.size, kind, op, view.stream)
+        device.synchronize(view)
+        self._ended = time.monotonic()
+
     def has_ended(self, batch: "_Batch") -> bool:
         """Return whether the GPU has finished a batch; raise NCCL's errors."""
         if batch not in self._pending:
             return True
-        with device.on(self._number):
+        with self._on_gpu():
             done = bool(self._pending[batch].done)
             self._comm.check_async_error()
         return done
@@ -88,7 +102,7 @@ class Nccl(Route):
     def complete(self, batch: "_Batch", operation: str) -> None:
         """Wait for a batch, with the timeout."""
         if batch in self._pending:
-            with self._aborting(), device.on(self._number):
+            with self._aborting(), self._on_gpu():
                 batch.await_peers()
                 batch.compare_sizes()
                 self._transport.wait_until(lambda: self.has_ended(batch), f"{operation} by NCCL")
@@ -111,9 +125,9 @@ class Nccl(Route):
             return
         _open.remove(self)
         is_sound = not (self._transport.failed or self._pending)
-        with device.on(self._number):
+        with self._on_gpu():
             if is_sound and collective:
-                self._comm.destroy()
+                self._comm = None  # CuPy destroys it
                 return
             if is_sound and self._transport.shape.nodes > 1:
                 time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
@@ -159,7 +173,7 @@ def gpu_name(number: int) -> tuple[str, str]:
     return platform.node(), device.required().device_info(number)[-1]
 
 
-def join(transport: Transport, number: int, asker: str, remedy: str) -> Any:
+def _join(transport: Transport, number: int, asker: str, remedy: str) -> Any:
     """Return an NCCL communicator of all ranks; collective. The texts are for errors."""
     transport.barrier("allreduce")
     gpus, faults = zip(*transport.mpi.allgather((gpu_name(number), _why_missing())), strict=True)

@@ -33,7 +33,7 @@ def ring(transport: Transport, array: Any, op: str) -> None:
         segment = min(chunks[0].size, SEGMENT_BYTES // flat.dtype.itemsize)
         (room,) = _rows(transport, flat[:segment], 1, flat)
         for item in schedule(flat.size, rank, size, segment, lag=1):
-            own = flat[item.incoming]
+            own: Any = flat[item.incoming]
             route.exchange("allreduce", [(right, flat[item.outgoing])], [(left, room[: own.size])])
             if own.size:
                 add(own, room[: own.size])

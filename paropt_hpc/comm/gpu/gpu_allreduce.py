@@ -18,7 +18,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.comm.core._watchdog import blocking
-from paropt_hpc.comm.gpu._nccl import join
+from paropt_hpc.comm.gpu._device_transport import Routes
+from paropt_hpc.comm.gpu._nccl import Nccl
 from paropt_hpc.kernels import device
 
 if TYPE_CHECKING:
@@ -117,13 +118,12 @@ def _cut(n: int, itemsize: int) -> list[slice]:
 
 
 class Gpu:
-    """Buffers and connections of one communicator for arrays on a GPU."""
+    """Buffers of one communicator for arrays on a GPU."""
 
     def __init__(self) -> None:
         self.staging = Staging()
         self._below = np.empty(0, np.uint8)  # pinned
         self._above: dict[int | str, device.DeviceArray] = {}
-        self._nccl: Any = None
 
     def copy_to_host(self, message: Any) -> NDArray[np.uint8]:
         """Copy a message from a GPU to pinned memory, which the next call overwrites."""
@@ -174,13 +174,11 @@ class Gpu:
             raise TypeError(
                 f"algorithm 'nccl' takes {', '.join(_TYPES)}, got {v.dtype}; use 'auto'"
             )
-        if self._nccl is None:
-            self._nccl = join(transport, device.number_of(v), "algorithm 'nccl'", "use 'auto'")
+        routes = transport.cached(Routes)
+        if routes.library is None:
+            routes.library = Nccl(transport, device.number_of(v), "algorithm 'nccl'", "use 'auto'")
         nccl = device.nccl()
-        with device.selected(v):
-            kind, reduction = getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op])
-            self._nccl.allReduce(v.pointer, v.pointer, v.size, kind, reduction, v.stream)
-        device.synchronize(v)
+        routes.library.allreduce(v, getattr(nccl, _TYPES[v.dtype.name]), getattr(nccl, _OPS[op]))
         if op == "mean":
             device.divide(array, transport.size)
         return "nccl", 0

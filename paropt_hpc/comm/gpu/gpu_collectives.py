@@ -16,7 +16,6 @@ from paropt_hpc.comm.allreduce.ring_allreduce import check_op, ring_volume
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import FLOATS, numbers_on_gpu, pair_on_gpu
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.gossip.neighbor_exchange import NeighborMessage, _checked_neighbors
 from paropt_hpc.comm.gpu import _sums
 from paropt_hpc.comm.gpu._device_transport import Routes, agreed_route, connect, local_route
 from paropt_hpc.comm.gpu._route import AwareMpi, bytes_of
@@ -63,10 +62,9 @@ def broadcast(transport: Transport, buffer: Any, root: int, on_host: OnHost) -> 
 def neighbor_exchange(
     transport: Transport, buffer: Any, out: Any, topology: Any, step: int
 ) -> None:
-    """Carry out :meth:`.Communicator.neighbor_exchange`."""
+    """Carry out :meth:`.Communicator.neighbor_exchange`, with a checked topology."""
     began = transport.begin()
     source, _ = pair_on_gpu(buffer, out, FLOATS)
-    _checked_neighbors(transport, topology, step)
     detail = f"{source.size} {source.dtype} on a GPU, {topology.name}, step {step}"
     with transport.collective("neighbor_exchange", detail):
         _mix(transport, began, (buffer, buffer if out is None else out), topology, step)
@@ -92,9 +90,9 @@ def neighbor_exchange_bytes(
     transport: Transport,
     payload: Any,
     targets: Callable[[], Sequence[int]],
-    on_host: Callable[[NDArray[np.uint8]], list[NeighborMessage]],
-) -> list[NeighborMessage]:
-    """Carry out :meth:`.Communicator.neighbor_exchange_bytes`."""
+    on_host: Callable[[NDArray[np.uint8]], list[Any]],
+) -> list[Any]:
+    """Carry out :meth:`.Communicator.neighbor_exchange_bytes`; `on_host` does so for NumPy."""
     view = numbers_on_gpu(payload, "payload", writable=False, dtypes=(np.dtype(np.uint8),))
     route = agreed_route(transport, payload)
     if route is not None and not route.is_staged:

@@ -26,7 +26,7 @@ for options in {}, {"bits": 4}, {"density": 0.1, "hierarchical": True}:
 """
 ROUTES = {
     "pinned": {"PAROPT_NCCL": "0"},
-    "mpi": {"PAROPT_GPU_MPI": "1", "EMULATED_AWARE_MPI": "1"},
+    "aware": {"PAROPT_GPU_MPI": "1", "EMULATED_AWARE_MPI": "1"},
     "nccl": {"PAROPT_NCCL": "1"},
 }
 

@@ -199,6 +199,16 @@ def test_a_damaged_message_raises_on_all_ranks(route, scheme, comm):
             sparse_allreduce(comm, cupy.asarray(data), cupy.empty(600, "f4"), scheme)
 
 
+@only("nccl")
+def test_the_dense_scheme_stays_on_the_gpu(route, comm, runtime):
+    data, here, there = sparse(comm.rank, 600, 90), np.empty(600, "f4"), cupy.empty(600, "f4")
+    sparse_allreduce(comm, data, here, "dense")
+    with runtime.counted() as counts:
+        sparse_allreduce(comm, cupy.asarray(data), there, "dense")
+    np.testing.assert_allclose(there.get(), here, atol=1e-6)
+    assert counts.to_host < 256
+
+
 def counted_step(runtime, comm, n, **options):
     average, gradient = Averager(comm, **options), cupy.asarray(values(comm.rank, n))
     for _ in range(2):
