@@ -109,14 +109,19 @@ def test_select_at_any_address(dtype):
     check_select(gradient, 4000, put=offset)
 
 
+@pytest.mark.parametrize("k", [99, 100, 101])
+def test_select_around_a_bound_that_most_entries_equal(k):
+    gradient = np.zeros(33_001, np.float32)
+    gradient[7::330] = np.random.default_rng(3).standard_normal(100)
+    check_select(gradient, k, gradient)
+
+
 def test_select_where_the_sample_misleads():
     n = 40_000
     gradient = np.random.default_rng(2).standard_normal(n).astype(np.float32)
-    lines = 512
-    line = np.arange(lines, dtype=np.uint64)
-    hashed = (line + 1) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
-    first = line * np.uint64(n // lines) + hashed % np.uint64(n // lines - 15)
-    sampled = (first[:, None] + np.arange(16, dtype=np.uint64)).reshape(-1)
+    strata = np.arange(8192, dtype=np.uint64)
+    hashed = (strata + 1) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
+    sampled = strata * n // strata.size + (hashed * (n // strata.size) >> 32)
     for factor in (1e3, 1e-3):
         misleading = gradient.copy()
         misleading[sampled] *= np.float32(factor)

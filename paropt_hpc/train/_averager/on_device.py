@@ -38,7 +38,10 @@ class DevicePacking(Packing):
     @cached_property
     def _memory(self) -> DeviceArray:
         """From the library of the arrays, whose pool may hold all that is free."""
-        memory = device.vector(device.empty(self.size, self.dtype, self._near))
+        try:
+            memory = device.vector(device.empty(self.size, self.dtype, self._near))
+        except (MemoryError, RuntimeError):  # the pool has a limit, which `placed` has not seen
+            return DeviceArray(self.size, self.dtype, self._gpu)
         device.synchronize(device.view(memory))  # a pool orders its reuse on this stream only
         return memory
 

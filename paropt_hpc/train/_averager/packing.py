@@ -114,7 +114,9 @@ class Packing:
         if out is None:
             self.has_lost_layout |= not plain and any(map(leaves.is_permuted, given))
             parts = self._cut(fresh := np.empty(self.size, self.dtype))
-            unpack = partial(list, parts if sources is given else map(leaves.like, parts, given))
+            unpack: Unpack = partial(
+                list, parts if sources is given else map(leaves.like, parts, given)
+            )
             if lists:
                 return _pieces(sources), _pieces(parts), unpack
             return self._gathered(sources, plain), fresh, unpack
@@ -159,7 +161,7 @@ class Packing:
         torch = sys.modules["torch"]
         if self._is_uniform:
             return list(map(torch.from_numpy, self._cut(fresh)))
-        made = [torch.empty_like(one, memory_format=torch.contiguous_format) for one in given]
+        made = list(map(torch.empty_like, given))
         self._locate(made, True).scatter(fresh)
         return made
 

@@ -1,6 +1,7 @@
 """An `Averager` packs arrays on a GPU by one kernel, on their GPU and in order on their streams."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import cupy
 import numpy as np
@@ -116,6 +117,35 @@ def test_samples_complex_numbers_and_missing_arrays(comm, options, put):
         moved, samples = [one if one is None else put(one) for one in arrays], int(comm.rank != 1)
         results, expected = there(moved, samples=samples), here(arrays, samples=samples)
         assert_same(results[: 2 + step], expected[: 2 + step])
+
+
+@pytest.mark.parametrize("options", [*METHODS[1:], {"bits": 1}], ids=str)
+def test_a_state_moves_between_cpu_and_gpu(comm, options):
+    here, state = Averager(comm, **options), Averager(comm, **options).state_dict()
+    for step, put in enumerate([np.array, cupy.asarray, np.array]):
+        arrays, moving = drawn([comm.rank, step]), Averager(comm, **options)
+        moving.load_state_dict(state)
+        assert_same(moving(list(map(put, arrays))), here(arrays))
+        state = moving.state_dict()
+
+
+def test_gossip_needs_no_room_in_the_pool_of_cupy(comm):
+    arrays, pool = drawn(comm.rank), cupy.cuda.MemoryPool()
+    moved = list(map(cupy.asarray, arrays))
+    pool.set_limit(1024)
+    with cupy.cuda.using_allocator(pool.malloc):
+        Averager(comm, topology="ring", bits=4)(moved, out=moved)
+    assert_same(moved, Averager(comm, topology="ring", bits=4)(arrays))
+
+
+def test_arrays_pass_through_the_host_if_our_kernels_do_not_run(comm, monkeypatch, caplog):
+    monkeypatch.setattr(
+        device.required(), "keep_finite", Mock(side_effect=RuntimeError("no image"))
+    )
+    monkeypatch.delattr(device.required(), "pack")
+    arrays = drawn(comm.rank)
+    assert_same(Averager(comm)(list(map(cupy.asarray, arrays))), Averager(comm)(arrays))
+    assert ("our kernels do not run (no image)" in caplog.text) == (comm.rank == 0)
 
 
 def test_out_may_overlap_the_array(comm):

@@ -1,0 +1,21 @@
+"""The example in CuPy and Numba, on two nodes of two GPUs."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "cupy_training.py"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("nccl", ["0", "1"])
+def test_it_trains_to_the_loss_of_the_cpu(launch, nccl):
+    done = launch("-m", "mpi4py", EXAMPLE, ranks=4, nodes=2, env={"PAROPT_NCCL": nccl})
+    assert (done.returncode, done.stderr) == (0, "")
+    losses = re.findall(r"(\S+): loss (\S+) on GPUs, (\S+) on CPUs", done.stdout)
+    assert [name for name, _, _ in losses] == ["Top-k", "gossip"]
+    for _, on_gpus, on_cpus in losses:
+        assert float(on_gpus) == pytest.approx(float(on_cpus), rel=0.005)
+        assert float(on_gpus) < 0.5  # guessing gives 2.3
+    assert losses[0][1] != losses[1][1]  # on one node, both would be the exact mean
