@@ -49,7 +49,7 @@ def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> 
 
 
 class Samples(NamedTuple):
-    """Behind the arrays of this rank, and of all; the total is None until the ranks have counted."""
+    """The samples of this rank and of all; the total is None until the ranks have counted."""
 
     own: float
     total: float | None = None

@@ -71,8 +71,8 @@ class Averager:
     like : arrays as in a call, or a PyTorch module, optional
         Gives the shapes and dtypes before the first call; the values do not matter. `state_dict`
         then has all its arrays at once, so that ``torch.distributed.checkpoint`` and Flax can fill
-        them in. Pass the same to the `Averager` that saves and to the one that loads. A module stands
-        for the parameters that require a gradient now, so unfreeze as the saved run had.
+        them in. Pass the same to the `Averager` that saves and to the one that loads. A module
+        stands for the parameters that require a gradient now, so unfreeze as the saved run had.
 
     Attributes
     ----------
@@ -153,8 +153,7 @@ class Averager:
         engine = self._engine
         if traced.has_callbacks:
             traced.await_callbacks()
-        if engine.is_single and samples is None and (pair := engine.packing.direct(arrays, out)):
-            engine.run(self._method.step, *pair)
+        if samples is None and engine.try_shortcut(arrays, out):
             engine.calls += 1
             return out
         return self._apply(arrays, out, samples, False)

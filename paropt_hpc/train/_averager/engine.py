@@ -4,7 +4,7 @@ The vector has a part for each leaf that any rank has passed as an array. When a
 appears, the method starts again on a longer vector, and takes its residual along. So all ranks must
 learn of that in the same call, by one of three ways:
 
-- An uncompressed mean carries the news at no cost, as a NaN in its first entry. It is then repeated.
+- An uncompressed mean carries the news at no cost, as a NaN in its first entry, and is repeated.
 - A compressed mean cannot be repeated, so a short all-reduce precedes it while any leaf is vacant.
 - Gossip must not wait for all ranks, and requires that they bring the array in the same call.
 """
@@ -59,7 +59,7 @@ class Engine:
     def __init__(self, comm: Communicator, method: ByExchange | ByGossip) -> None:
         self.comm, self.method, self.calls = comm, method, 0
         self.equal_shards = Samples(1, comm.size)
-        self.started = self.is_single = self._may_grow = False
+        self.started = self._is_single = self._is_list = self._may_grow = False
         self.held: dict[str, Any] = {}
         self._loaded: dict[str, Any] | None = None  # a state that waits for the first call
         self._warnings: set[str] = set()
@@ -74,6 +74,23 @@ class Engine:
         if text not in self._warnings:
             self._warnings.add(text)
             logging.getLogger(__name__).warning("paropt: %s", text)
+
+    def try_shortcut(self, arrays: Any, out: Any) -> bool:
+        """Take a usual step into `out` without the general checks, which a short one would notice.
+
+        Return False if nothing was done. Other ranks may call `average` in the same step.
+        """
+        if self._is_single and (pair := self.packing.direct(arrays, out)):
+            self.run(self.method.step, *pair)
+            return True
+        is_list = self._is_list and out is arrays and type(out) is list
+        if is_list and (packed := self.packing._pack_natively(out, out)):
+            source, target, unpack = packed
+            assert unpack
+            self.run(self.method.step, source, target)
+            unpack()
+            return True
+        return False
 
     def average(
         self, step: Step, structure: Structure, given: Leaves, out: Leaves | None, samples: Samples
@@ -144,7 +161,8 @@ class Engine:
             return []
         results = unpack and unpack()
         if out is not None:
-            assert targets and written
+            assert targets
+            assert written
             is_done = targets is out and slots.are_plain
             return out if is_done else slots.written(written, targets, out)
         assert results
@@ -197,7 +215,14 @@ class Engine:
                 own = self.method.widened(own, saved.forms, slots.forms)
             self.method.part.load_state_dict(states.converted(own, packing.xp.asarray))
         self.slots, self.packing, self.started, self._loaded = slots, packing, True, None
-        self.is_single = structure.is_leaf and slots.are_plain
+        self._is_single = structure.is_leaf and slots.are_plain
+        self._is_list = (
+            structure.paths == [f"[{i}]" for i in range(len(given))]
+            and slots.are_plain
+            and not self._may_grow
+            and packing.is_on_host
+            and packing.always_copies(self.method.takes_lists)
+        )
 
     def _known(self, structure: Structure, given: Leaves) -> Forms:
         with self.comm.raise_on_all_ranks():
@@ -214,7 +239,7 @@ class Engine:
         if self.started:
             self.method.stop()
             del self.slots, self.packing
-        self.started = self.is_single = False
+        self.started = self._is_single = self._is_list = False
 
     def prepare(self, structure: Structure, like: Leaves) -> None:
         """Get a state of the final shapes, but let the first call start as usual; collective."""

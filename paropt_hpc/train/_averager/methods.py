@@ -187,7 +187,7 @@ class ByGossip:
         return True
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
-        """Return the fresh state at the old step. Gossip owes nothing: the mean is in the arrays."""
+        """Return the fresh state at the old step. Gossip has no residual to take along."""
         return self.part.state_dict() | {name: state[name] for name in ("step", "optimizer")}
 
     def await_all(self) -> None:

@@ -126,7 +126,7 @@ def structure_of(tree: Any, path: str = "") -> Structure:
 
 
 def _distinct(paths: list[str]) -> list[str]:
-    """Number repeated paths: keys such as tensors can differ although they print alike."""
+    """Add a number to repeated paths: keys such as tensors can differ, yet print alike."""
     seen: defaultdict[str, Iterator[int]] = defaultdict(count)
     return [f"{path}#{number}" if (number := next(seen[path])) else path for path in paths]
 

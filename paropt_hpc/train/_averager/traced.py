@@ -106,8 +106,8 @@ def _dropped(engine: Engine, path: str, mean: Any) -> Any:
 
 
 def _is_mapped(jax: Any) -> bool:
-    """JAX before 0.6 cannot tell, but refuses an ordered callback there itself."""
-    mesh = getattr(jax.sharding, "get_abstract_mesh", tuple)()
+    """Return whether this is inside `shard_map`, on which `pmap` builds; False for an old JAX."""
+    mesh: Any = getattr(jax.sharding, "get_abstract_mesh", tuple)()
     return bool(getattr(mesh, "manual_axes", ()))
 
 
