@@ -1,5 +1,8 @@
 """`Averager` with the real JAX, Flax and Equinox; `make test-jax` runs this on several ranks."""
 
+import os
+import subprocess
+import sys
 from functools import partial
 
 import equinox as eqx
@@ -126,6 +129,29 @@ def test_scan_takes_a_step_in_each_iteration():
     average, own = Averager(WORLD), np.arange(3.0, dtype="f4") * RANK
     assert_is_mean(jax.lax.scan(lambda _, x: (None, average(x)), None, own)[1], own)
     assert average.state_dict()["calls"] == 3
+
+
+ON_ONE_CORE = """
+import os
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+import jax, numpy as np
+from paropt_hpc import Averager
+from paropt_hpc.comm import SerialCommunicator
+
+average, mesh = Averager(SerialCommunicator()), jax.sharding.Mesh(jax.devices(), "i")
+x = jax.device_put(np.eye(600, dtype="f4"), jax.NamedSharding(mesh, jax.P("i")))
+step = jax.jit(lambda x: average(x @ x))
+assert np.array_equal(step(step(x)), x) and average.state_dict()["calls"] == 2
+"""
+
+
+@pytest.mark.parametrize("devices", ["1", "2"])
+def test_large_arrays_do_not_deadlock_on_one_core(devices):
+    if RANK == 0:
+        variables = os.environ | {"JAX_NUM_CPU_DEVICES": devices, "JAX_PLATFORMS": "cpu"}
+        command = [sys.executable, "-c", ON_ONE_CORE]
+        done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0 if devices == "1" else "over 2 devices" in done.stderr
 
 
 def test_none_on_some_ranks():

@@ -11,6 +11,7 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import _module_state, replica
 from paropt_hpc.train._averager import traced
@@ -122,7 +123,8 @@ class Averager:
     def __call__(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
         """Return the mean over all ranks or, with `topology`, take a step of gossip.
 
-        It works inside ``jax.jit``, but not under ``grad``, ``vmap``, ``pmap`` or ``shard_map``.
+        It works inside a ``jax.jit`` on one device, but not under ``grad``, ``vmap``, ``pmap`` or
+        ``shard_map``.
 
         Parameters
         ----------
@@ -217,7 +219,7 @@ class Averager:
             return
         note = self._method.part.note_clipping
         if traced.is_traced([factor]):
-            traced.call_later(lambda value: note(np.asarray(value).item()), None, factor)
+            traced.call_later(lambda value: note(value.item()), None, factor)
         else:
             traced.await_callbacks()
             note(float(factor))
@@ -234,7 +236,8 @@ class Averager:
 
     def __setstate__(self, attributes: dict[str, Any]) -> None:
         vars(self).update(attributes)
-        if "_engine" not in attributes:  # pickled by release 0.7.0, before its first call
+        if "_engine" not in attributes:  # pickled by 0.7.0, on one rank and before its first call
+            vars(self._method)["_counts"] = StepCounts()
             self._engine = Engine(self.comm, self._method)
             if attributes["_loaded"]:
                 self.load_state_dict(attributes["_loaded"])

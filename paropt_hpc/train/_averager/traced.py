@@ -5,27 +5,16 @@ Tracing never communicates: a rank may compile again on its own, as for a shorte
 
 import sys
 from collections.abc import Callable
-from functools import partial
-from importlib import import_module
 from types import NoneType
-from typing import Any, NoReturn
+from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm._refusal import refuse
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.train._averager import jax_callback
 from paropt_hpc.train._averager.engine import Engine, Leaves
 from paropt_hpc.train._averager.forms import form_of
-
-_DIFFERENTIATED = (
-    "an Averager cannot run under jax.grad, jax.jvp or jax.vjp; differentiate first, and average "
-    "the gradients"
-)
-_BATCHED = "an Averager cannot run under jax.vmap; call it afterwards, on the batched arrays"
-_MAPPED = (
-    "an Averager cannot run under jax.pmap or jax.shard_map; take jax.lax.pmean over this rank's "
-    "devices there, and call the Averager afterwards"
-)
 
 has_callbacks = False  # of any Averager, since several may share a communicator
 
@@ -50,16 +39,8 @@ def is_traced(given: Leaves, samples: Any = None) -> bool:
 def call_later(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
     """Let the compiled function call this one, and return results of these shapes."""
     global has_callbacks
-    jax = sys.modules["jax"]
-    if _is_mapped(jax):
-        raise ConfigError(_MAPPED)
-    # An identity with rules of its own also notices a transformation outside of `jit`.
-    unbatched = jax.custom_batching.custom_vmap(lambda values: values)
-    unbatched.def_vmap(partial(_refuse, _BATCHED))
-    guard = jax.custom_jvp(lambda values: unbatched(values))
-    guard.defjvp(partial(_refuse, _DIFFERENTIATED))
-    has_callbacks, io_callback = True, import_module("jax.experimental").io_callback
-    return io_callback(function, shapes, *guard(arguments), ordered=True)
+    has_callbacks = True
+    return jax_callback.call(function, shapes, *arguments)
 
 
 def average_later(
@@ -82,8 +63,8 @@ def average_later(
         shapes.append(form and jax.ShapeDtypeStruct(form.shape, canonical(form.dtype)))
 
     def on_host(values: Leaves, counts: Any) -> Leaves:
-        # JAX's operations can deadlock in a callback, so it must not make the zeros either.
-        (values, counts), known = jax.tree.map(np.asarray, (values, counts)), engine.forms
+        # JAX's operations can deadlock in a callback, so it must not make the zeros.
+        known = engine.forms
         for i, path in enumerate(paths):
             if values[i] is None and path in known:
                 values[i] = np.zeros(known[path].shape, known[path].dtype)
@@ -103,13 +84,3 @@ def _dropped(engine: Engine, path: str, mean: Any) -> Any:
         refuse(engine.comm, error)
         raise error
     return None
-
-
-def _is_mapped(jax: Any) -> bool:
-    """Return whether this is inside `shard_map`, on which `pmap` builds; False for an old JAX."""
-    mesh: Any = getattr(jax.sharding, "get_abstract_mesh", tuple)()
-    return bool(getattr(mesh, "manual_axes", ()))
-
-
-def _refuse(text: str, *_: Any) -> NoReturn:
-    raise ConfigError(text)

@@ -1,0 +1,74 @@
+"""An ordered callback of JAX that gets NumPy's arrays.
+
+`io_callback` first copies its arguments into arrays of JAX, large ones in a pool of threads. On a
+rank that is bound to one core, the callback occupies the only such thread, and would wait for ever.
+"""
+
+from collections.abc import Callable
+from functools import cache, partial
+from importlib import import_module
+from typing import Any, NoReturn
+
+import numpy as np
+
+from paropt_hpc.errors import ConfigError
+
+
+_DIFFERENTIATED = (
+    "an Averager cannot run under jax.grad, jax.jvp or jax.vjp; differentiate first, and average "
+    "the gradients"
+)
+_BATCHED = "an Averager cannot run under jax.vmap; call it afterwards, on the batched arrays"
+_MAPPED = (
+    "an Averager cannot run under jax.pmap or jax.shard_map; take jax.lax.pmean over this rank's "
+    "devices there, and call the Averager afterwards"
+)
+
+
+def call(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
+    """Return the traced results of the function, which must not keep its arguments."""
+    jax = import_module("jax")
+    mesh: Any = getattr(jax.sharding, "get_abstract_mesh", tuple)()
+    if getattr(mesh, "manual_axes", ()):  # `pmap` builds on `shard_map`
+        raise ConfigError(_MAPPED)
+    (given, inputs), (results, outputs) = jax.tree.flatten(arguments), jax.tree.flatten(shapes)
+
+    def flat(*values: Any) -> tuple[Any, ...]:
+        return tuple(jax.tree.leaves(function(*inputs.unflatten(map(np.asarray, values)))))
+
+    avals = tuple(jax.core.ShapedArray(one.shape, one.dtype) for one in results)
+    return outputs.unflatten(_primitive().bind(*given, function=flat, avals=avals))
+
+
+def _lower(effect: Any, context: Any, *values: Any, function: Any, avals: Any) -> Any:
+    if (devices := getattr(context.module_context.axis_context, "num_devices", 1)) > 1:
+        raise ConfigError(
+            f"an Averager cannot run in a jax.jit that is sharded over {devices} devices; start a "
+            "rank for each device, or call it outside of jit"
+        )
+    mlir = import_module("jax.interpreters.mlir")
+    token = context.tokens_in.get(effect)
+    results, token, _ = mlir.emit_python_callback(
+        context, function, token, list(values), context.avals_in, avals, has_side_effect=True
+    )
+    context.set_tokens_out(context.tokens_in.update_tokens(mlir.TokenSet({effect: token})))
+    return results
+
+
+def _refuse(text: str, *_: Any, **__: Any) -> NoReturn:
+    raise ConfigError(text)
+
+
+@cache
+def _primitive() -> Any:
+    jax, io_callback = import_module("jax"), import_module("jax.experimental").io_callback
+    # The effect has no public name. It also orders our calls among the program's own callbacks.
+    (effect,) = jax.make_jaxpr(lambda: io_callback(lambda: None, None, ordered=True))().effects
+    made = import_module("jax.extend.core").Primitive("paropt_average")
+    made.multiple_results = True
+    made.def_impl(lambda *values, function, avals: jax.device_put(function(*values)))
+    made.def_effectful_abstract_eval(lambda *_, function, avals: (avals, {effect}))
+    import_module("jax.interpreters.mlir").register_lowering(made, partial(_lower, effect))
+    import_module("jax.interpreters.ad").primitive_jvps[made] = partial(_refuse, _DIFFERENTIATED)
+    import_module("jax.interpreters.batching").primitive_batchers[made] = partial(_refuse, _BATCHED)
+    return made
