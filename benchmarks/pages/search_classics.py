@@ -5,37 +5,69 @@ from statistics import median
 from harness.layout import table, wrapped
 from harness.results import Result, read
 
+MISS = 0.01
+
 
 def beats(run: Result, other: Result) -> bool:
     """Return whether a solver's worst seed is better than another's best."""
     return max(run["best"]) < min(other["best"])
 
 
+def is_ours(run: Result) -> bool:
+    """Return whether a run is of this package."""
+    return run["solver"].startswith("paropt")
+
+
+def label(run: Result) -> str:
+    """Return the name of a run's row."""
+    return run["solver"].replace("paropt", f"our `{run['family']}`").replace("`auto`", "default")
+
+
+def small_budgets(result: Result) -> dict[str, str]:
+    """Return the texts on the bad seeds of short searches."""
+    problems = result["small"]["problems"]
+    runs = [run for run in result["rows"] if run["problem"] in problems]
+    rows: dict[str, list[str]] = {}
+    for run in runs:
+        misses = sum(value > MISS for value in run["best"])
+        rows.setdefault(label(run), [label(run)]).append(f"{max(run['best']):.2g} ({misses})")
+    return {
+        "search small budgets": wrapped(
+            f"An expensive search runs only once, so bad seeds matter. This is the worst of "
+            f"{len(runs[0]['best'])} seeds after {runs[0]['budget']} evaluations of "
+            f"{result['small']['variables']} variables. Each minimum is 0, and the parentheses "
+            f"count the seeds that end above {MISS}."
+        ),
+        "search small budgets table": table(["algorithm", *problems], [*rows.values()]),
+    }
+
+
 def texts() -> dict[str, str]:
     """Return the text under each marker."""
     result = read("classics")
-    optima, runs = result["optima"], result["rows"]
+    optima = result["optima"]
+    runs = [run for run in result["rows"] if run["problem"] not in result["small"]["problems"]]
     budgets = {run["problem"]: run["budget"] for run in runs}
     cells: dict[str, dict[str, str]] = {}
     behind, ahead = [], 0
     for run in runs:
         name, family, value = run["problem"], run["family"], median(run["best"])
         rivals = [one for one in runs if (one["problem"], one["family"]) == (name, family)]
-        is_best = all(beats(run, one) for one in rivals if one is not run)
+        rivals = [one for one in rivals if is_ours(one) != is_ours(run)]
+        is_best = bool(rivals) and all(beats(run, one) for one in rivals)
         text = f"{value / optima[name] - 1:.1%}" if name in optima else f"{value:.3g}"
-        solver = run["solver"].replace("paropt", f"our `{family}`")
-        cells.setdefault(solver, {})[name] = f"**{text}**" if is_best else text
-        if run["solver"] == "paropt":
+        cells.setdefault(label(run), {})[name] = f"**{text}**" if is_best else text
+        if is_ours(run) and rivals:
             behind.append(any(beats(one, run) for one in rivals))
             ahead += is_best
     rows = [[solver, *(own.get(name, "") for name in budgets)] for solver, own in cells.items()]
-    return {
+    return small_budgets(result) | {
         "search classics": wrapped(
             f"Below are medians of {len(result['seeds'])} seeds: the best value of "
             f"{result['variables']} variables after {budgets['sphere']:,} evaluations, or a tour's "
             f"excess length after {budgets['berlin52']:,}. A bold entry's worst seed beats every "
-            f"other run of its family. By that rule, we win {ahead} of {len(behind)} comparisons "
-            f"and lose {sum(behind)}."
+            f"run of the other side in its family. By that rule, we win {ahead} of {len(behind)} "
+            f"comparisons and lose {sum(behind)}; the default belongs to no family."
         ),
         "search classics table": table(["algorithm", *budgets], rows),
     }

@@ -1,14 +1,16 @@
-"""Annealing, the genetic algorithm and particle swarm beside SciPy, simanneal and pymoo.
+"""The default, annealing, the genetic algorithm and particle swarm beside other libraries.
 
     python benchmarks/search/bench_classics.py --baselines PYTHON --json FILE
 
 PYTHON is the interpreter of an environment with the baselines (`make bench-search`). The objective
 counts its calls, and the result of a run is its best value within the budget. Nothing is timed.
 
-Our algorithms run through `minimize` with their defaults. The number of annealing chains was chosen
-on these kinds of problems, except Ackley and eil101, with other seeds.
+Our algorithms run through `minimize` with their defaults. Annealing was developed on these kinds of
+problems, with other seeds; `sa` has not seen Ackley or eil101. Small budgets get more seeds, since
+their bad runs matter. ``--only`` repeats some families of our algorithms, and keeps the other rows.
 """
 
+import json
 import random
 import sys
 from collections.abc import Callable
@@ -21,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
 from bench_bbob import import_from
-from harness.results import options_parser, write
+from harness.results import Result, options_parser, write
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
@@ -32,6 +34,20 @@ from paropt_hpc.metaheuristics.objectives.tsplib import read_tsplib
 FUNCTIONS = {"sphere": 5.12, "rastrigin": 5.12, "rosenbrock": 5.12, "ackley": 32.768}  # half widths
 TOURS = {"berlin52": 7542, "eil101": 629}  # optimal lengths
 VARIABLES = 10
+SMALL_VARIABLES, SMALL_BUDGET, SMALL_SEEDS = 3, 500, range(200, 220)
+
+
+def bowl(x: np.ndarray, center: float = 1) -> np.ndarray:
+    """Return the squared distances of rows from a point on the diagonal."""
+    return ((x - center) ** 2).sum(axis=1)
+
+
+#: for the small budget, in [-5, 5]; the minimum of each is 0
+SMALL = {
+    "bowl": bowl,
+    "bowl with a penalty": lambda x: np.where(x.sum(axis=1) > 4, 1e10, bowl(x)),
+    "two wells": lambda x: np.minimum(bowl(x, 2.5), 2 + bowl(x, -2.5)),
+}
 
 
 @dataclass
@@ -54,10 +70,10 @@ class Task:
         return values
 
 
-def ours(method: str, task: Task, seed: int) -> None:
+def ours(method: str, task: Task, seed: int, *, polish: bool = False) -> None:
     """Run one of our algorithms."""
     space = [task.bounds] * task.size if task.bounds else Space(Permutation(task.size))
-    keys = {"vectorized": True, "comm": SerialCommunicator()}
+    keys = {"vectorized": True, "comm": SerialCommunicator(), "polish": polish}
     minimize(lambda x: task(x.T), space, None, task.budget, method, seed, **keys)
 
 
@@ -117,8 +133,10 @@ def pymoo(method: str, task: Task, seed: int) -> None:
 
 #: family, name, the solver, and its problems; ours come first
 SOLVERS = [
-    ("sa", "paropt", partial(ours, "sa"), FUNCTIONS | TOURS),
-    ("sa", "SciPy's `dual_annealing`", scipy_annealing, FUNCTIONS),
+    ("auto", "paropt", partial(ours, "auto"), FUNCTIONS | TOURS | SMALL),
+    ("sa", "paropt", partial(ours, "sa"), FUNCTIONS | TOURS | SMALL),
+    ("sa", "paropt with `polish`", partial(ours, "sa", polish=True), FUNCTIONS),
+    ("sa", "SciPy's `dual_annealing`", scipy_annealing, FUNCTIONS | SMALL),
     (
         "sa",
         "the same without local search",
@@ -136,6 +154,8 @@ SOLVERS = [
 
 def task_of(name: str) -> Task:
     """Return a problem; the optimum of a function is not at the center of its bounds."""
+    if name in SMALL:
+        return Task(SMALL[name], SMALL_VARIABLES, SMALL_BUDGET, (-5, 5))
     if name in FUNCTIONS:
         bounds = -1.25 * FUNCTIONS[name], 0.75 * FUNCTIONS[name]
         return Task(function(name), VARIABLES, 10_000, bounds)
@@ -143,26 +163,38 @@ def task_of(name: str) -> Task:
     return Task(tour, tour.space.dimension, 20_000)
 
 
+def measured(solve: Callable[[Task, int], None], name: str, seeds: list[int]) -> Result:
+    """Return what a solver finds on a problem with each seed."""
+    tasks = {seed: task_of(name) for seed in (SMALL_SEEDS if name in SMALL else seeds)}
+    for seed, task in tasks.items():
+        solve(task, seed)
+    best, calls = zip(*((one.best, one.calls) for one in tasks.values()), strict=True)
+    return {"budget": task.budget, "best": best, "calls": calls}
+
+
 def main() -> None:
     """Run each solver on its problems, and print the medians."""
     parser = options_parser(__doc__)
     parser.add_argument("--baselines", help="interpreter of the environment with the baselines")
     parser.add_argument("--seeds", type=int, nargs="+", default=[11, 12, 13, 14, 15])
+    parser.add_argument("--only", nargs="+", choices=sorted({one[0] for one in SOLVERS}))
     options, rows = parser.parse_args(), []
     if options.baselines:
         import_from(options.baselines)
+    old = json.loads(options.json.read_text("utf-8")) if options.only and options.json else {}
+    if options.only and old.get("seeds") != options.seeds:
+        parser.error("--only needs --json with earlier results of the same seeds")
+    versions = old.get("versions") or {one: version(one) for one in ("scipy", "simanneal", "pymoo")}
     for family, solver, solve, problems in SOLVERS:
+        is_repeated = not options.only or (family in options.only and "paropt" in solver)
         for name in problems:
-            tasks = [task_of(name) for _ in options.seeds]
-            for task, seed in zip(tasks, options.seeds, strict=True):
-                solve(task, seed)
-            best, calls = [one.best for one in tasks], [one.calls for one in tasks]
-            case = {"family": family, "solver": solver, "problem": name, "budget": tasks[0].budget}
-            rows.append(case | {"best": best, "calls": calls})
-            print(f"{family}, {solver}, {name}: {np.median(best):.4g}", flush=True)
-    versions = {name: version(name) for name in ("scipy", "simanneal", "pymoo")}
+            case = {"family": family, "solver": solver, "problem": name}
+            kept = [] if is_repeated else [r for r in old["rows"] if case.items() <= r.items()]
+            rows += kept or [case | measured(solve, name, options.seeds)]
+            print(f"{family}, {solver}, {name}: {np.median(rows[-1]['best']):.4g}", flush=True)
     about = {"seeds": options.seeds, "variables": VARIABLES, "optima": TOURS, "versions": versions}
-    write(options.json, about | {"rows": rows})
+    about["small"] = {"problems": [*SMALL], "variables": SMALL_VARIABLES}
+    write(options.json, about | {"rows": rows}, adds=bool(options.only))
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ S. Kirkpatrick, C. D. Gelatt and M. P. Vecchi, "Optimization by simulated anneal
 exchange their points (parallel tempering). A move changes one variable of a chain: a number by a
 Cauchy step (H. Szu and R. Hartley, "Fast simulated annealing", Physics Letters A 122, 1987) whose
 size adapts to the chain's acceptance rate, a permutation by an inversion, swap or insertion.
+Steered cooling has its own moves of numbers and bits; see `_chain_moves` and `_steering`.
 """
 
 import math
@@ -38,6 +39,7 @@ COOLINGS = ("geometric", "lundy-mees", "adaptive", "steered")
 _ACCEPTED = 0.44  # target acceptance rate, optimal in one dimension (G. O. Roberts et al. 1997)
 _RACE = 0.35  # share of a schedule in which the starts are thinned out
 _JUMPS = 0.15  # share of the moves in a race that try a random point
+_GROWTH = 4  # of the chains from one schedule to the next, if their points repeat
 _PAIRS = 0.4  # share of the moves under constraints that change two variables
 
 
@@ -360,7 +362,9 @@ class SimulatedAnnealing(_Chains):
         if self._steering is None or not (moves := self._steering.next_length(rows)):
             return
         old = self._size
-        self._chains = max(old, min(self._starts or old, moves // moves_to_settle(self.space)))
+        # Chains that mostly propose known points have settled early, so more of them fit.
+        least = old * _GROWTH if self.evaluations + rows > 2 * evaluations else old
+        self._chains = min(self._starts or old, max(least, moves // moves_to_settle(self.space)))
         self._keep(np.arange(self._chains) % old)
         self._x[old:] = self.space.sample(self._chains, self._rng("restart"))[old:]
         self._f[old:], self._step[:], self._asked = math.inf, FIRST_STEP, None

@@ -167,8 +167,8 @@ def make_islands(
     seed : int
         Determines the seeds of all islands.
     options
-        Options of every algorithm, as for :func:`.make`. The `steps` of ``sa`` and the `budget` of
-        ``lshade`` go to their own islands only.
+        Options of every algorithm, as for :func:`.make`. Those of a schedule, such as `steps` and
+        `cooling` of ``sa`` or `budget` and `restart` of ``lshade``, go to their own islands only.
     """
     if count < 1:
         raise ConfigError(f"there must be at least 1 island, got {count}")

@@ -3,6 +3,8 @@ import copy
 import numpy as np
 import pytest
 
+from paropt_hpc import minimize
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics import Permutation, Real, Space, make
 
@@ -114,3 +116,33 @@ def test_the_way_back_is_rewarded_only_if_it_is_as_long(is_symmetric):
     tour, trails = x[0].astype(int), colony.state_dict()["pheromones"]
     gain = (trails - trails.T)[tour, np.roll(tour, -1)]
     assert gain == pytest.approx(0 if is_symmetric else 1)
+
+
+def test_without_distances_no_city_is_near_except_in_an_old_state():
+    def share_in_order():
+        return (np.diff(colony.ask()) == 1).mean()
+
+    colony = make("mmas", Space(Permutation(80)))
+    assert share_in_order() < 0.03
+    state = colony.state_dict()
+    del state["all_near"]
+    colony.load_state_dict(state)
+    assert share_in_order() > 0.7
+
+
+def test_a_range_of_ants_builds_the_same_tours(path):
+    colony = make("mmas", Space(Permutation(12)), population=5, distances=circle(12), kicks=2)
+    parts = [colony._tours(*ants) for ants in [(0, 2), (2, 2), (2, 5)]]
+    np.testing.assert_array_equal(np.vstack(parts), colony.ask())
+
+
+@pytest.mark.medium
+def test_known_tours_are_bounded_by_the_budget():
+    cities = np.random.default_rng(1).random((30, 2)) @ [1, 1j]
+    distances = abs(cities[:, None] - cities)
+    keys = {"options": {"distances": distances}, "comm": SerialCommunicator()}
+    result = minimize(
+        lambda tour: lengths(distances)(tour[None]), Permutation(30), None, 300, "mmas", **keys
+    )
+    assert result.message == "the algorithm has converged"
+    assert 25 * result.nit <= 10 * result.nfev + 2025

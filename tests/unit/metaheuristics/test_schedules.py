@@ -7,11 +7,13 @@ import pytest
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.metaheuristics import Integer
 from paropt_hpc.metaheuristics.config import SearchConfig, load_saved
 from paropt_hpc.metaheuristics.minimise import minimise, with_schedule
 from paropt_hpc.settings import validate
 
-FEW = {"redraw": True}
+STEERED = {"cooling": "steered"}
+FEW = {"starts": 20, **STEERED}
 BERLIN = Path(__file__).parents[3] / "benchmarks/search/tsplib/berlin52.tsp"
 
 
@@ -28,16 +30,22 @@ def run(name, budget, **tables):
     ("name", "given", "budget", "added"),
     [
         ("sa", {}, {"evaluations": 1000}, {"population": 5, "steps": 200, **FEW}),
-        ("sa", {}, {"evaluations": 7}, {"population": 1, "steps": 7, **FEW}),
-        ("sa", {}, {"evaluations": 10**6}, {"population": 20, "steps": 50_000}),
-        ("sa", {}, {"evaluations": 10**9, "target": 1.0}, {"population": 20, "steps": 2000}),
+        ("sa", {}, {"evaluations": 7}, {"population": 1, "steps": 7, "starts": 1, **STEERED}),
+        ("sa", {}, {"evaluations": 10**6}, {"population": 20, "steps": 50_000, **STEERED}),
+        (
+            "sa",
+            {},
+            {"evaluations": 10**9, "target": 1.0},
+            {"population": 20, "steps": 2000, **STEERED},
+        ),
         ("sa", {}, {"evaluations": 500, "generations": 50}, {"population": 10, "steps": 50, **FEW}),
-        ("sa", {}, {"generations": 50}, {"steps": 50}),
+        ("sa", {}, {"generations": 50}, {"steps": 50, **STEERED}),
         ("sa", {}, {"seconds": 5.0}, {}),
-        ("sa", {"population": 8}, {"evaluations": 1000}, {"steps": 125}),
+        ("sa", {"population": 8}, {"evaluations": 1000}, {"steps": 125, **STEERED}),
+        ("sa", {"population": 8, "end_temperature": 1.0}, {"evaluations": 1000}, {"steps": 125}),
         ("sa", {"cooling": "adaptive"}, {"evaluations": 1000}, {"steps": 50}),
         ("sa", {"steps": 70}, {"evaluations": 1000}, {}),
-        ("lshade", {}, {"evaluations": 1000}, {"budget": 1000}),
+        ("lshade", {}, {"evaluations": 1000}, {"budget": 1000, "restart": True}),
         ("lshade", {}, {"evaluations": 1000, "generations": 20}, {}),
         ("tpe-cmaes", {}, {"evaluations": 60}, {"explore": 24}),
     ],
@@ -50,7 +58,12 @@ def test_only_unset_options_follow_from_the_budget(name, given, budget, added):
 def test_islands_of_several_algorithms_fit_their_shares(tmp_path):
     keys = {"islands": {"count": 3}, "run": {"dir": str(tmp_path)}}
     run(["sa", "lshade", "de"], {"evaluations": 600}, **keys)
-    assert load_saved(tmp_path).algorithm.options() == {"steps": 10, "budget": 200}
+    assert load_saved(tmp_path).algorithm.options() == {
+        "steps": 10,
+        "budget": 200,
+        "restart": True,
+        **STEERED,
+    }
 
 
 @pytest.mark.medium
@@ -64,6 +77,7 @@ def test_a_resumed_search_keeps_its_schedule_or_its_lack_of_one(name, first, tmp
     resumed = run(name, {"evaluations": 120}, run=folder)
     _, (whole,) = settings(saved.model_dump(), first).build()
     while whole.evaluations < 120:
+        whole._fit_to_budget(120, 120 - whole.evaluations)
         whole.tell(x := whole.ask(), (x**2).sum(axis=1))
     assert resumed["best_row"] == whole.best_x.tolist()
 
@@ -102,3 +116,44 @@ def test_a_single_chain_leaves_a_start_that_fails(seed):
 
     keys = {"method": "sa", "comm": SerialCommunicator(), "evaluations": 300, "seed": seed}
     assert minimize(f, [(-5, 5)] * 3, **keys).fun < 0.5
+
+
+def valley(x):
+    return (100 * (x[1:] - x[:-1] ** 2) ** 2 + (1 - x[:-1]) ** 2).sum()
+
+
+def raised(method, bounds, folder, budget=300, **keys):
+    """Resume a short search with ten times its budget."""
+    keys |= {"method": method, "folder": folder, "resume": True, "comm": SerialCommunicator()}
+    minimize(valley, bounds, evaluations=budget, **keys)
+    return minimize(valley, bounds, evaluations=10 * budget, **keys)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("method", "bounds", "generations"),
+    [
+        ("lshade", [(-5, 5)] * 3, 300),
+        ("sa", [(-5, 5)] * 3, 600),
+        ("sa", Integer(-9, 9, size=3), 2000),
+    ],
+)
+def test_a_raised_budget_gets_another_schedule(method, bounds, generations, tmp_path):
+    whole = raised(method, bounds, tmp_path / "whole")
+    assert whole.nit < generations
+    assert whole.fun < 0.5
+
+    def interrupt(intermediate_result):
+        return intermediate_result.nit == whole.nit - 100
+
+    assert not raised(method, bounds, tmp_path / "cut", callback=interrupt).success
+    keys = {"folder": tmp_path / "cut", "resume": True, "comm": SerialCommunicator()}
+    resumed = minimize(valley, bounds, None, 3000, method, **keys)
+    assert (resumed.x.tolist(), resumed.nit) == (whole.x.tolist(), whole.nit)
+
+
+@pytest.mark.slow
+def test_collapsed_members_that_may_not_restart_have_converged(tmp_path):
+    result = raised("lshade", [(-5, 5)] * 3, tmp_path, 540, options={"restart": False})
+    assert result.message == "the algorithm has converged"
+    assert result.nit < 5400
