@@ -83,6 +83,7 @@ SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo simanneal cma coco-experime
 SEARCH       := $(VENV)/search/bin/python
 bench-search: build $(VENV)/.search-baselines  ## compare what our metaheuristics and other libraries find
 	@$(BIN)/python benchmarks/search/bench_bbob.py --baselines $(SEARCH) --json benchmarks/results/bbob.json
+	@$(BIN)/python benchmarks/search/bench_search_clock.py --baselines $(SEARCH) --json benchmarks/results/search_clock.json
 	@$(BIN)/python benchmarks/search/bench_classics.py --baselines $(SEARCH) --json benchmarks/results/classics.json
 	@$(BIN)/python benchmarks/report.py
 

@@ -3,8 +3,8 @@
     python benchmarks/search/bench_search_clock.py --baselines PYTHON --json FILE
 
 PYTHON and the targets are those of bench_bbob.py. The algorithms run, but the clock is simulated,
-so the machine's load does not matter. `steady-cmaes` was tuned on instance 1. The baselines run only
-on the first of the instances.
+so the machine's load does not matter. `steady-cmaes` was tuned on instance 1. The baselines run
+only on the first of the instances.
 """
 
 import itertools

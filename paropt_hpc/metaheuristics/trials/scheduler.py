@@ -446,6 +446,7 @@ class Manager:
             return True
         budget, best = self._budget, self._best
         late = budget.seconds is not None and time.monotonic() - self._started > budget.seconds
+        late &= bool(self._running or self.table.records)  # any result is better than none
         good, spent = self._columns.reaches(best, budget.target), self._suggestions.spent
         return late or good or spent or self._tally.exhausted or self._stop_signal() > 0
 

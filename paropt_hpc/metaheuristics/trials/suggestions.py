@@ -36,12 +36,17 @@ class _Leash:
         if self._best is None or not (record.failed or record.values):
             return
         best, own = ([*self._columns.minimized(one).values, 0.0] for one in (self._best, record))
-        f, violation = np.array([self._worst, [math.inf, 0.0] if record.failed else own[:2]]).T
-        lost = on_plateau(f, violation, best[0], best[1])[1]
+        lost = record.failed or self._is_penalty(own[:2], best[:2])
         factor = (_NEARER if lost else _FARTHER) ** (_FEW / max(_FEW, running))
         self._length = min(1.0, self._length * factor)
         if record.values and own[1::-1] > self._worst[::-1]:
             self._worst = own[:2]
+
+    def _is_penalty(self, own: list[float], best: list[float]) -> bool:
+        if not (own[1] or self._worst[1]) and own[0] - best[0] < self._worst[0] - own[0]:
+            return False  # the usual case, for which arrays would cost as much as the sampler
+        f, violation = np.array([self._worst, own]).T
+        return bool(on_plateau(f, violation, best[0], best[1])[1])
 
     def pulled(self, row: Rows) -> Rows:
         """Return a suggestion within the leash."""

@@ -95,7 +95,7 @@ def test_bad_arguments(keys, text):
         minimize(bowl, BOX, **keys)
 
 
-@pytest.mark.medium
+@pytest.mark.slow
 @pytest.mark.parametrize(("asynchronous", "usable"), [(False, 13), (True, 26)])
 def test_a_small_budget_still_converges_and_names_its_ranks(asynchronous, usable, caplog):
     assert minimize(bowl, BOX * 3, None, 1000, parallel=64, asynchronous=asynchronous).fun < 1e-4
@@ -152,7 +152,7 @@ def test_no_worker_waits_for_a_slow_evaluation():
 @pytest.mark.medium
 @pytest.mark.parametrize("keys", [{}, {"polish": True}, {"parallel": 30}, {"asynchronous": True}])
 def test_seconds_are_the_only_limit(tmp_path, keys):
-    result = minimize(bowl, BOX, seconds=0.05, folder=tmp_path, **keys)
+    result = minimize(bowl, BOX, seconds=1e-6, folder=tmp_path, **keys)
     assert result.message == "the time is up"
     assert np.isfinite(result.fun)
     assert load_saved(tmp_path).budget.evaluations is None

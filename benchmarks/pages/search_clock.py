@@ -1,0 +1,60 @@
+"""The time of a search to its targets against the number of ranks, on a simulated clock."""
+
+from statistics import mean
+
+from harness.layout import save, span, table
+from harness.results import Result, read
+from matplotlib.figure import Figure
+
+_LINES = {
+    "scipy": ("SciPy's DE with workers", "tab:gray", "s--"),
+    "pycma": ("pycma, the population of parallel", "tab:purple", "s--"),
+    "default": ("minimize", "tab:green", "o-"),
+    "parallel": ("minimize, parallel", "tab:blue", "o-"),
+    "asynchronous": ("minimize, parallel and asynchronous", "tab:orange", "o-"),
+}
+_ROWS = (
+    ("constant", 128), ("constant", 1024),
+    ("log-normal", 128), ("slow optimum", 128), ("quick failures", 128),
+)  # fmt: skip
+
+
+def _rows(result: Result, **case: object) -> list[Result]:
+    return [row for row in result["rows"] if case.items() <= row.items()]
+
+
+def texts() -> dict[str, str]:
+    """Return the mean times over the instances, and the speedup of the last column."""
+    result, lines = read("search_clock"), []
+    for durations, ranks in _ROWS:
+        default, parallel, steady = times = [
+            [row["time"] for row in _rows(result, solver=solver, durations=durations, ranks=ranks)]
+            for solver in ("default", "parallel", "asynchronous")
+        ]
+        last = steady or parallel
+        each = span(slow / fast for slow, fast in zip(default, last, strict=True))
+        cells = (f"{mean(one):,.0f}" if one else "" for one in times)
+        lines.append(
+            (durations, f"{ranks:,}", *cells, f"{mean(default) / mean(last):.1f} ({each})")
+        )
+    heads = "durations", "ranks", "default", "`parallel`", "and `asynchronous`", "speedup (range)"
+    return {"search clock": table(heads, lines)}
+
+
+def draw() -> None:
+    """Draw a line for each solver, on the instance that all have run."""
+    result = read("search_clock")
+    case = {"instance": result["rows"][0]["instance"], "durations": "log-normal"}
+    figure = Figure(figsize=(8, 3.8), layout="constrained")
+    axis = figure.add_subplot(xlabel="ranks", ylabel="time, in mean evaluations")
+    for solver, (label, color, style) in _LINES.items():
+        rows = _rows(result, solver=solver, **case)
+        ranks, times = zip(*sorted((row["ranks"], row["time"]) for row in rows), strict=True)
+        axis.loglog(ranks, times, style, color=color, label=label, markersize=4)
+    axis.set_xticks(ranks, [f"{count:,}" for count in ranks])
+    axis.set_xticks([], minor=True)
+    axis.yaxis.set_major_formatter("{x:,.0f}")
+    axis.set_title("Time to half of BBOB's targets (simulated clock)", fontsize="medium")
+    axis.grid(alpha=0.3)
+    figure.legend(loc="outside right center", frameon=False, fontsize="small")
+    save(figure, "search-ranks")
