@@ -11,10 +11,10 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core._watchdog import creation_seconds, deadline
@@ -43,7 +43,7 @@ class Nccl(Route):
         remedy: str = "unset it",
     ) -> None:
         super().__init__(transport)
-        self._number, self._on_gpu = number, partial(device._on, device.required(), number)
+        self._number = number
         self._comm = _join(transport, number, asker, remedy)
         self._stream = device.Stream(number)
         self._connected: set[tuple[int, int]] = set()  # senders and receivers
@@ -60,8 +60,9 @@ class Nccl(Route):
         batch, own = _Batch(self, tag, sends, receives), self._transport.rank
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
         with self._aborting():
-            if not pairs <= self._connected:  # NCCL would block until these peers arrive
-                batch.await_peers()
+            # NCCL would block until new peers arrive, and a swap is awaited at once anyway.
+            if tag == Tag.SWAP or not pairs <= self._connected:
+                sends, receives = batch.matching()  # peers may block for these; the rest raises
                 self._connected |= pairs
             self._pending[batch] = self._launch(sends, receives)
         return batch
@@ -94,7 +95,7 @@ class Nccl(Route):
         """Return whether the GPU has finished a batch; raise NCCL's errors."""
         if batch not in self._pending:
             return True
-        with self._on_gpu():
+        with device.on(self._number):
             done = bool(self._pending[batch].done)
             self._comm.check_async_error()
         return done
@@ -102,8 +103,7 @@ class Nccl(Route):
     def complete(self, batch: "_Batch", operation: str) -> None:
         """Wait for a batch, with the timeout."""
         if batch in self._pending:
-            with self._aborting(), self._on_gpu():
-                batch.await_peers()
+            with self._aborting(), device.on(self._number):
                 batch.compare_sizes()
                 self._transport.wait_until(lambda: self.has_ended(batch), f"{operation} by NCCL")
                 del self._pending[batch]
@@ -125,39 +125,60 @@ class Nccl(Route):
             return
         _open.remove(self)
         is_sound = not (self._transport.failed or self._pending)
-        with self._on_gpu():
+        with device.on(self._number):
             if is_sound and collective:
-                self._comm = None  # CuPy destroys it
+                self._comm.destroy()
                 return
             if is_sound and self._transport.shape.nodes > 1:
                 time.sleep(max(0.0, self._ended + _LINGER_SECONDS - time.monotonic()))
             self._comm.abort()
 
 
+class _Transfer(NamedTuple):
+    """A send or a receive."""
+
+    peer: int
+    data: device.DeviceArray
+    sizes: NDArray[np.int64]  # in bytes: this rank's, then the peer's
+
+
+def _post_sizes(
+    transport: Transport, tag: int, told: list[_Transfer], asked: list[_Transfer]
+) -> Message:
+    """Send this rank's sizes of some transfers, and receive the peers' sizes of others."""
+    outgoing = [(one.peer, one.sizes[:1].view(np.uint8)) for one in told]
+    incoming = [(one.peer, one.sizes[1:].view(np.uint8)) for one in asked]
+    return post(transport, tag, outgoing, incoming)
+
+
 class _Batch(Message):
     """The messages with the sizes of a group of transfers, whose arrays it keeps alive."""
 
     def __init__(self, route: Nccl, tag: int, sends: Addressed, receives: Addressed) -> None:
-        self._route, self._sends, self._receives = route, sends, receives
-        self._sizes = np.empty((len(receives), 1), np.int64)
-        outgoing = [(rank, np.array([data.size], np.int64).view(np.uint8)) for rank, data in sends]
-        rows = zip(receives, self._sizes.view(np.uint8), strict=True)
-        sizes = post(route._transport, tag, outgoing, [(rank, row) for (rank, _), row in rows])
-        # A receiver answers with an empty message, which shows that it has arrived.
-        ways = ([(rank, np.empty(0, np.uint8)) for rank, _ in way] for way in (receives, sends))
-        answers = post(route._transport, Tag.NCCL_READY, *ways)
-        super().__init__(route._transport, *sizes._parts, *answers._parts)
+        self._route, transport = route, route._transport
+        self._sends, self._receives = (
+            [_Transfer(rank, data, np.array([data.size, -1], np.int64)) for rank, data in way]
+            for way in (sends, receives)
+        )
+        offers = _post_sizes(transport, tag, self._sends, self._receives)
+        answers = _post_sizes(transport, Tag.NCCL_READY, self._receives, self._sends)
+        super().__init__(transport, *offers._parts, *answers._parts)
 
-    def await_peers(self) -> None:
-        """Wait until all peers have posted their side."""
+    def matching(self) -> list[Addressed]:
+        """Wait for the peers; return the sends and the receives whose sizes they share."""
         super().complete("")
+        return [
+            [(rank, data) for rank, data, (own, other) in way if own == other]
+            for way in (self._sends, self._receives)
+        ]
 
     def compare_sizes(self) -> None:
-        """Raise if a peer sends another size; only after the launch, for which others may block."""
-        for (rank, data), (size,) in zip(self._receives, self._sizes, strict=True):
-            if size != data.size:
+        """Wait for the peers; raise if one has another size."""
+        super().complete("")
+        for rank, _, (own, other) in (*self._sends, *self._receives):
+            if own != other:
                 raise RuntimeError(
-                    f"rank {rank} sent {size} bytes where {data.size} were expected; both ranks "
+                    f"rank {rank} passed {other} bytes where {own} were expected; both ranks "
                     "must pass buffers of one size"
                 )
 

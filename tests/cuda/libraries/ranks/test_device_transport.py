@@ -251,8 +251,8 @@ def test_a_missing_rank_is_a_timeout(route, is_connected, world):
     comm.allreduce(array) if is_connected else connect(comm._transport, array)
     comm.timeout = 0.3
     if world.rank == 0:
-        with pytest.raises(CollectiveTimeout, match=r"rank \d"):
-            comm.allreduce(array)
+        with pytest.raises(CollectiveTimeout, match="rank 1"):
+            connect(comm._transport, array).post(Tag.GOSSIP, [(1, array)], []).wait("swap")
         cupy.cuda.Device().synchronize()  # no kernel is left waiting
     world.Barrier()
     comm.abandon()
