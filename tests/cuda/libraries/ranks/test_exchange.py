@@ -49,7 +49,8 @@ def test_a_vector_goes_to_the_host_once_for_all_neighbors(comm, runtime):
     vector = cupy.asarray(values(comm.rank, 333))
     with runtime.counted() as counts:
         comm.neighbor_exchange(vector, topology.make("complete", comm.size))
-    assert (counts.to_host, counts.pageable) == (vector.nbytes, 0)
+    assert counts.to_host == vector.nbytes
+    assert counts.pageable == 24 * (comm.size - 1)  # the kernel's table of the neighbors
 
 
 def test_messages_arrive_on_the_gpu(comm):
