@@ -22,8 +22,9 @@
 # module load python openmpi
 # source ~/paropt/bin/activate
 
-# Fill the smallest node with ranks, unless sbatch was given --ntasks-per-node.
+# Fill the smallest node with ranks, unless sbatch was given --ntasks or --ntasks-per-node.
 cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)
-ranks=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}
+ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}
+[[ -z ${SLURM_NTASKS:-} || -n ${SLURM_NTASKS_PER_NODE:-} ]] || ranks=--ntasks=$SLURM_NTASKS
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
-exec paropt run --ntasks-per-node="$ranks" -- paropt bench "$@"
+exec paropt run "$ranks" -- paropt bench "$@"

@@ -14,9 +14,10 @@ __all__ = ["examples"]
 # The sizes are small, so that any cluster runs the files as they are.
 _JOB = Job(Path(), Path(), nodes=2, mpi="", site={"hint": "nomultithread"})
 _FILL = (
-    "# Fill the smallest node with ranks, unless sbatch was given --ntasks-per-node.",
+    "# Fill the smallest node with ranks, unless sbatch was given --ntasks or --ntasks-per-node.",
     r"""cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)""",
-    "ranks=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}",
+    "ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}",
+    "[[ -z ${SLURM_NTASKS:-} || -n ${SLURM_NTASKS_PER_NODE:-} ]] || ranks=--ntasks=$SLURM_NTASKS",
 )
 
 
@@ -76,7 +77,7 @@ def examples() -> dict[str, str]:
             "[--collectives allreduce,gossip] [--sizes 1K:4M] [--seconds 60]",
             "The nodes are exclusive, because other jobs would change the timings.",
             title="The microbenchmarks: collectives and kernels beside MPI and NumPy",
-            words=Words(subject='paropt bench "$@"', ranks_per_node='"$ranks"', preamble=_FILL),
+            words=Words(subject='paropt bench "$@"', ranks_option='"$ranks"', preamble=_FILL),
             cpus_per_task=2,
             seconds=600,
             site={**_JOB.site, "exclusive": ""},

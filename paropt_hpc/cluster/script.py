@@ -65,6 +65,7 @@ class Words(NamedTuple):
     working_folder: str = ""
     ranks_per_node: str = ""  # if only the running job knows them
     preamble: tuple[str, ...] = ()  # lines that set the variables of these words
+    ranks_option: str = ""  # a whole option of ``paropt run``, in place of `ranks_per_node`
 
 
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
@@ -113,7 +114,7 @@ def _size(job: Job, words: Words) -> Iterator[str]:
         yield f"#SBATCH --nodes={job.nodes}"
         if job.ntasks:
             yield f"#SBATCH --ntasks={job.ntasks}"
-        if not words.ranks_per_node:
+        if not (words.ranks_per_node or words.ranks_option):
             yield f"#SBATCH --ntasks-per-node={job.ntasks_per_node}"
     yield f"#SBATCH --cpus-per-task={job.cpus_per_task}"
     if job.gpus_per_node:
@@ -188,7 +189,9 @@ def _run(job: Job, words: Words) -> Iterator[str]:
 def _options(job: Job, words: Words) -> Iterator[str]:
     if job.mpi:
         yield f"--mpi={shlex.quote(job.mpi)}"
-    if job.max_nodes or words.ranks_per_node:
+    if words.ranks_option:
+        yield words.ranks_option
+    elif job.max_nodes or words.ranks_per_node:
         yield f"--ntasks-per-node={words.ranks_per_node or job.ntasks_per_node}"
     if job.signal_seconds != signal_seconds(job.seconds):
         yield f"--signal-before={job.signal_seconds}"

@@ -72,6 +72,7 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         ("bench", {}, "--ntasks-per-node=32 -- paropt bench x"),
         ("bench", {"SLURM_JOB_CPUS_PER_NODE": "128,48(x2),64"}, "--ntasks-per-node=24 "),
         ("bench", {"SLURM_NTASKS_PER_NODE": "1"}, "--ntasks-per-node=1 "),
+        ("bench", {"SLURM_NTASKS": "3"}, "run --ntasks=3 --"),
         ("gpu", {}, "paropt train --set train.device=gpu x"),
     ],
 )
