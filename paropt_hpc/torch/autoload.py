@@ -59,9 +59,12 @@ def _rendezvous(
 ) -> Iterator[tuple[dist.Store, int, int]]:
     """Let the ranks meet by torch's own handler, or over MPI if they have no address."""
     query = dict(parse_qsl(urlparse(url).query))
+    ours = "paropt" in _private.requested_backend()
+    if ours and "rank" not in query:  # what PAROPT_TORCH_ENV=0 has put off
+        for name, value in launcher.ranks(os.environ).items():
+            os.environ.setdefault(name, value)
     rank = query.get("rank", os.environ.get("RANK"))
     size = query.get("world_size", os.environ.get("WORLD_SIZE"))
-    ours = "paropt" in _private.requested_backend()
     if not ours and not _are_launched(size):
         return by_address(url, **options)
     only_mpi_knows = size is None and launchers.find(os.environ) is not None

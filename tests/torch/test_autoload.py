@@ -10,6 +10,7 @@ from paropt_hpc.launchers import LAUNCHERS
 from paropt_hpc.metaheuristics.objectives.isolated import without_launcher
 from paropt_hpc.torch import autoload
 from paropt_hpc.torch.backend import ending, launcher, rendezvous
+from paropt_hpc.torch.integrations.driver import check_processes
 
 LAUNCHED = {"PMI_RANK": "0", "PMI_SIZE": "2", "RANK": "0", "WORLD_SIZE": "2"}
 
@@ -94,12 +95,20 @@ def test_rank_0_says_once_that_the_variables_were_set(start, rest, variables, ra
 
 
 @pytest.mark.slow
-def test_the_backend_works_without_the_variables(start):
+@pytest.mark.parametrize(("ranks", "totals"), [(1, ["1"]), (2, ["3", "3"])])
+def test_the_backend_works_without_the_variables(start, ranks, totals):
     done = start("""
 import os, torch
 assert not {"RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"} & {*os.environ}
 torch.distributed.init_process_group("paropt")
 torch.distributed.all_reduce(total := torch.tensor(1 + int(os.environ["RANK"])))
 print(total.item())
-""", ranks=2, environment={"PAROPT_TORCH_ENV": "0"})  # fmt: skip
-    assert (done.stdout.split(), done.stderr) == (["3", "3"], "")
+""", ranks=ranks, environment={"PAROPT_TORCH_ENV": "0"})  # fmt: skip
+    assert (done.stdout.split(), done.stderr) == (totals, "")
+
+
+@pytest.mark.parametrize("size", ["1", "2"])
+def test_an_integration_warns_if_tasks_train_alone_without_the_variables(monkeypatch, caplog, size):
+    monkeypatch.setattr(os, "environ", {"PMI_RANK": "0", "PMI_SIZE": size})
+    check_processes(1, "")
+    assert ("PAROPT_TORCH_ENV=1" in caplog.text) == (size == "2")

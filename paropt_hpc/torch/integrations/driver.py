@@ -16,6 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.torch.backend import launcher
 from paropt_hpc.torch.hooks.plan import wrapper_in
 from paropt_hpc.torch.integrations.stages import Stages
 from paropt_hpc.torch.periodic_sync import PeriodicSync, Report
@@ -52,6 +53,13 @@ def check_processes(processes: int, remedy: str) -> None:
     started = dist.get_world_size() if dist.is_initialized() else os.environ.get("WORLD_SIZE") or 1
     if processes == 1 < int(started):
         raise ConfigError(f"{started} ranks were started, but each would train alone; {remedy}")
+    ranks = {} if "WORLD_SIZE" in os.environ else launcher.ranks(os.environ)
+    if processes == 1 and ranks.get("RANK") == "0" and ranks["WORLD_SIZE"] != "1":
+        _log.warning(
+            "paropt: each of %s tasks trains alone, since WORLD_SIZE is not set; to join them, set "
+            "PAROPT_TORCH_ENV=1 in the job",
+            ranks["WORLD_SIZE"],
+        )
 
 
 class Driver:
