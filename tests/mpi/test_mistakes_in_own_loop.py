@@ -204,6 +204,39 @@ def test_what_a_loop_assigns_to_its_exchange_reaches_all_models(comm, kind, make
     assert make is WeightedDense or shared.calls == 7
 
 
+class Carrying(Weighted):
+    share, residual = 1, None
+
+    def start(self, n, dtype, xp=np):
+        super().start(n, dtype, xp)
+        self.residual, self.last = np.zeros((2, n))
+
+    def finish(self, gradient, *, check=False):
+        self.last += gradient
+        self.residual += self.last
+        gradient[:] = self.residual / self.comm.size
+        return super().finish(gradient)
+
+
+def test_a_model_keeps_its_state_while_later_owners_come_and_go(comm):
+    first = Replica(AllReduce(comm, exchange=(shared := Carrying(comm))), [np.zeros(2)])
+    for expected in 1, 3, 6:
+        Replica(AllReduce(comm, exchange=shared), [np.zeros(2)]).step([np.full(2, 7.0)])
+        shared.residual = np.zeros(2)
+        first.step([gradient := np.ones(2)])
+        np.testing.assert_allclose(gradient, expected)
+
+
+def test_what_is_assigned_through_each_strategy_stays_apart(comm):
+    shared = Weighted(comm)
+    replicas = [Replica(AllReduce(comm, exchange=shared), [np.zeros(1)]) for _ in range(2)]
+    for shares in (1, 2), (1, 3):
+        replicas[0].strategy.exchange.share, replicas[1].strategy.exchange.share = shares
+        for replica, share in zip(replicas, shares, strict=True):
+            replica.step([gradient := np.ones(1)])
+            assert gradient == share * comm.size
+
+
 def test_a_strategy_need_not_be_hashable(comm):
     kind = dataclasses.dataclass(type("Compared", (AllReduce,), {}), init=False)
     Replica(kind(comm), [np.zeros(2)]).step([gradient := np.full(2, 2.0 * comm.rank)])

@@ -77,6 +77,7 @@ class StepCounts:
             for source in sources:
                 self._awaited = source
                 transport.complete([self, *sent], _OPERATION, source)
+                sent = []
         for source in sources:
             which, steps = self._arrived[source].popleft()
             self._check(source, which, steps)

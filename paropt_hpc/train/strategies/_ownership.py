@@ -19,6 +19,7 @@ from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.exchange.quantized import QuantizedMean
 
 _Method = TypeVar("_Method", bound=Callable[..., Any])
+_PARTS = Exchange, Compressor, QuantizedMean, ValueEncoder, Whole
 
 
 class _Shared:
@@ -27,6 +28,7 @@ class _Shared:
     def __init__(self, original: Any) -> None:
         self.original, self.seen = original, dict(vars(original))
         self.assigned: dict[str, list[Any]] = {}  # a new list for each assignment
+        self.given: dict[int, Any] = {}  # to later owners; kept, so that their ids stay unique
         self.is_stateless = all(
             getattr(type(original), name, None) is getattr(Exchange, name)
             for name in ("start", "residual", "state_dict")
@@ -35,8 +37,12 @@ class _Shared:
     def look(self) -> None:
         """Note what the program has assigned."""
         for name, value in _changes(self.original, self.seen).items():
-            if name not in ("shapes", "span"):  # an owner sets these for itself
+            # An owner sets the first two for itself, and a loaded residual is that of one model.
+            if name not in ("shapes", "span") and not self._is_residual(value):
                 self.assigned[name], self.seen[name] = [value], value
+
+    def _is_residual(self, value: Any) -> bool:
+        return value is not None and value is getattr(self.original, "residual", None)
 
 
 class _View:
@@ -44,13 +50,16 @@ class _View:
 
     def __init__(self, shared: _Shared, own: Any) -> None:
         self.shared, self.own, self._applied = shared, own, dict(shared.assigned)
+        self._apart: set[str] = set()  # what the program has assigned to this copy itself
         self._before = dict(vars(own))
 
     def enter(self) -> None:
         """Bring a copy up to date."""
         self.shared.look()
+        if self.own is not self.shared.original:
+            self._apart.update(_changes(self.own, self._before))
         for name, assignment in self.shared.assigned.items():
-            if self._applied.get(name) is not assignment:
+            if self._applied.get(name) is not assignment and name not in self._apart:
                 self._applied[name], vars(self.own)[name] = assignment, assignment[0]
         self._before = dict(vars(self.own))
 
@@ -61,6 +70,11 @@ class _View:
                 vars(self.shared.original)[name] = value
             elif self.own is self.shared.original:
                 self.shared.seen[name] = value
+        self._before = dict(vars(self.own))
+
+    def move_to(self, made: Any) -> None:
+        """Continue with a copy."""
+        self.own, self._before = made, dict(vars(made))
 
 
 class Owner:
@@ -73,6 +87,7 @@ class Owner:
 
 # By the id of an exchange or a compressor, since a user's may not be hashable.
 _owners: "weakref.WeakValueDictionary[int, Owner]" = weakref.WeakValueDictionary()
+_shared: "weakref.WeakValueDictionary[int, _Shared]" = weakref.WeakValueDictionary()
 
 
 def claim_exchange(owner: Owner) -> None:
@@ -80,8 +95,9 @@ def claim_exchange(owner: Owner) -> None:
     for part in _parts(owner):
         earlier = _owners.get(part, owner)
         if earlier is not owner and part in _parts(earlier):
-            _hand_over(earlier, owner)
+            _hand_over(earlier)
         _owners[part] = owner
+    _watch(owner, owner.exchange, set())
     owner._shapes = getattr(owner.exchange, "shapes", ())
 
 
@@ -101,7 +117,7 @@ def uses_exchange(method: _Method) -> _Method:
     return cast(_Method, call)
 
 
-def _hand_over(earlier: Owner, owner: Owner) -> None:
+def _hand_over(earlier: Owner) -> None:
     copies: dict[int, tuple[Any, Any]] = {}
     earlier.exchange = _copied(earlier.exchange, copies)
     earlier.exchange.shapes = earlier._shapes
@@ -109,10 +125,21 @@ def _hand_over(earlier: Owner, owner: Owner) -> None:
     for original, made in copies.values():
         if not type(original).__module__.startswith("paropt_hpc."):
             view = views.setdefault(id(original), _View(_Shared(original), original))
-            view.shared.look()
-            view.own = made
-            owner._views = [*owner._views, _View(view.shared, original)]
+            view.move_to(made)
+            _shared[id(original)], view.shared.given[id(original)] = view.shared, original
     earlier._views = list(views.values())
+
+
+def _watch(owner: Owner, part: Any, visited: set[int]) -> None:
+    """Give an owner a view of each part that has copies, even if its last owner is gone."""
+    visited.add(id(part))
+    shared = _shared.get(id(part))
+    if shared is not None and all(view.own is not part for view in owner._views):
+        shared.look()
+        owner._views = [*owner._views, _View(shared, part)]
+    for value in getattr(part, "__dict__", {}).values():
+        if isinstance(value, _PARTS) and id(value) not in visited:
+            _watch(owner, value, visited)
 
 
 def _changes(part: Any, before: dict[str, Any]) -> dict[str, Any]:
@@ -129,6 +156,6 @@ def _copied(part: Any, copies: dict[int, tuple[Any, Any]]) -> Any:
     if id(part) not in copies:
         _, made = copies[id(part)] = part, copy.copy(part)
         for name, value in vars(part).items():
-            if isinstance(value, Exchange | Compressor | QuantizedMean | ValueEncoder | Whole):
+            if isinstance(value, _PARTS):
                 setattr(made, name, _copied(value, copies))
     return copies[id(part)][1]
