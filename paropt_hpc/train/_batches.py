@@ -2,6 +2,8 @@
 
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sized
+from contextlib import suppress
+from itertools import islice
 from numbers import Integral
 from typing import Any
 
@@ -10,6 +12,8 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train._objects import broadcast_object
+
+_SPOTS = 8
 
 
 def _is_loader(source: Any) -> bool:
@@ -62,6 +66,8 @@ class Batches:
     ----------
     sizes : list of int
         The samples of each batch.
+    differs : bool
+        Whether a spot check has found other data than on rank 0.
     """
 
     def __init__(self, comm: Communicator, source: Any) -> None:
@@ -80,7 +86,11 @@ class Batches:
         dataset = getattr(source, "dataset", None)
         count = len(dataset) if isinstance(dataset, Sized) else sum(own)
         indices = self._batches if self._load else None
-        indices, self.sizes, expected = broadcast_object(comm, (indices, own, count), 0)
+        sums = list(_spot_sums(dataset if self._load else self._batches[:1] + self._batches[-1:]))
+        indices, self.sizes, expected, first = broadcast_object(
+            comm, (indices, own, count, sums), 0
+        )
+        self.differs = len(sums) != len(first) or not np.allclose(sums, first, equal_nan=True)
         with comm.raise_on_all_ranks():
             if count != expected or (self._load is None and own != self.sizes):
                 raise ConfigError(
@@ -109,6 +119,21 @@ def _reader(loader: Any) -> Callable[[list[Any]], Any]:
         return next(batches)
 
     return read
+
+
+def _spot_sums(data: Any) -> Iterator[float]:
+    """Yield sums of a few rows of batches, a Subset or a TensorDataset; loads no sample."""
+    datasets = sys.modules.get("torch.utils.data")
+    if datasets and isinstance(data, datasets.Subset):
+        yield from _spot_sums([np.asarray(data.indices[:_SPOTS]), data.dataset])
+    elif datasets and isinstance(data, datasets.TensorDataset):
+        yield from _spot_sums(data.tensors)
+    elif isinstance(data, Mapping | list | tuple):
+        for one in islice(data.values() if isinstance(data, Mapping) else data, _SPOTS):
+            yield from _spot_sums(one)
+    elif getattr(data, "ndim", 0):
+        with suppress(TypeError, ValueError, RuntimeError):  # strings, or sparse tensors
+            yield np.abs(np.asarray(data[:_SPOTS]), dtype=float).sum()
 
 
 def _listed(batch: Any) -> list[Any]:

@@ -17,6 +17,26 @@ from paropt_hpc.train.strategies._server_warnings import Finding
 from paropt_hpc.train.strategies.parameter_server import ParameterServer
 
 _Loop = Generator[Any, None, None]
+_dealing: dict[int, ParameterServer] = {}  # those inside an epoch, by their id
+
+
+def check_not_busy(server: ParameterServer) -> None:
+    """Raise ConfigError if the ranks of this server are dealing out the batches of another."""
+    for other in list(_dealing.values()):
+        if other is not server and server.comm.size > 1 and _have_same_ranks(server, other):
+            raise ConfigError(
+                "a rank serves one ParameterServer at a time, got a step of a second one inside "
+                "the loop over the batches; give one optimizer a parameter group for each model, "
+                "or use Averager"
+            )
+
+
+def _have_same_ranks(one: ParameterServer, other: ParameterServer) -> bool:
+    if one.comm.size != other.comm.size:
+        return False
+    from mpi4py import MPI
+
+    return one.comm._transport.mpi.Compare(other.comm._transport.mpi) in (MPI.IDENT, MPI.CONGRUENT)
 
 
 class Epochs:
@@ -52,7 +72,6 @@ class Dealer:
     ) -> None:
         self._server, self._flat, self._after_epoch = server, flat, after_epoch
         self._loop: weakref.ref[_Loop] | None = None  # weak, so that `break` closes it
-        self._dealing = False
         self._owed: tuple[int, int] | None = None  # the samples of a task that awaits its step
 
     def tasks(self, steps: int) -> Epochs:
@@ -74,7 +93,7 @@ class Dealer:
     def take_step(self) -> tuple[int, int] | None:
         """Note a step, and return the samples of its task, if it has one."""
         samples, self._owed = self._owed, None
-        if self._dealing and samples is None:
+        if id(self._server) in _dealing and samples is None:
             raise ConfigError(
                 "expected one step for each batch that the server deals out, got a second; add up "
                 "the gradients, and call step once"
@@ -103,6 +122,8 @@ class Dealer:
 
     def _over_batches(self, source: Any, min_samples: int) -> _Loop:
         workers, batches = self._server.workers, Batches(self._server.comm, source)
+        if batches.differs:
+            self._server._watch.found |= Finding.OTHER_DATA
         parts = [min(workers, size, max(1, size // min_samples)) for size in batches.sizes]
 
         def load(number: int, part: int) -> tuple[Any, tuple[int, int] | None]:
@@ -120,7 +141,7 @@ class Dealer:
             server._watch.found |= Finding.GROUP
         with self._flat() as params:
             server._begin_phase(params, range(tasks), last=True)
-        self._dealing = True
+        _dealing[id(server)] = server
         try:
             while (task := server._task) is not None:
                 item, self._owed = load(*divmod(task, server.workers))
@@ -136,7 +157,8 @@ class Dealer:
             if sys.is_finalizing() or transport.failed or transport.freed or server._waiting:
                 return
         finally:
-            self._dealing, self._owed, self._loop = False, None, None
+            del _dealing[id(server)]
+            self._owed = self._loop = None
         with self._flat() as params:
             server._end_phase(params)
         self._after_epoch()

@@ -16,7 +16,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.train import _module_state
-from paropt_hpc.train._dealing import Dealer
+from paropt_hpc.train._dealing import Dealer, check_not_busy
 from paropt_hpc.train._loop_warnings import SharedState, UnchangedParameters
 from paropt_hpc.train.optimizers import NoOptimizer
 from paropt_hpc.train.strategies import Strategy
@@ -205,6 +205,8 @@ class Replica:
         if in_step and isinstance(self.strategy, Mixing):
             self.strategy._begin_step()  # the first step waits for all ranks before it mixes
         arrays = self._agreed(gradients, in_step and (self._first or self.strategy.synchronizes))
+        if isinstance(self.strategy, ParameterServer):
+            check_not_busy(self.strategy)
         if self._dealer is not None:
             dealt = self._dealer.take_step()
             samples = dealt if samples is None else samples

@@ -88,6 +88,17 @@ def test_a_second_step_for_one_task_is_refused(comm):
             replica.step([w])
 
 
+@pytest.mark.mpi(min_size=2)
+def test_a_step_of_another_server_inside_the_loop_is_refused(comm):
+    (_, replica, w), (_, other, _) = served(comm), served(MPI.COMM_WORLD)
+    for _ in replica.tasks(1):
+        with pytest.raises(ConfigError, match="at a time"):
+            other.step([w])
+        replica.step([w])
+    for _ in other.tasks(1):
+        other.step([w])
+
+
 def test_what_cannot_be_dealt_is_refused(comm):
     _, replica, w = served(comm)
     refused = [(itertools.count(), "make a list"), (range(5), "tasks"), ([(w, w[1:])], "one row")]

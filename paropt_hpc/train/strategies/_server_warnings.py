@@ -33,15 +33,16 @@ class Finding(IntFlag):
     GROUP = auto()
     LOADER = auto()
     CHECKPOINT = auto()
+    OTHER_DATA = auto()
 
 
 _TEXTS = {
     Finding.PARAMETERS: "a worker has changed its parameters, which the server overwrites; call no "
     "optimizer.step() in the loop, clamp inside the optimizer (in PyTorch by "
     "register_step_post_hook), and make other changes between epochs on all ranks",
-    Finding.SETTINGS: "a worker has changed the learning rate or another setting of its optimizer, "
-    "but only the server's counts; give the server the schedule (in PyTorch by scheduler=), or "
-    "make the change between epochs on all ranks",
+    Finding.SETTINGS: "a worker has changed the learning rate, another setting or the state of its "
+    "optimizer, but only the server's counts; give the server the schedule (in PyTorch by "
+    "scheduler=), and make other changes and load checkpoints between epochs on all ranks",
     Finding.SCHEDULER: "the loop steps a scheduler that the server also steps after each update; "
     "remove scheduler.step(), or leave out scheduler= if it counts epochs",
     Finding.NEW_PARAMETERS: "the server does not train parameters that were unfrozen or added to "
@@ -62,6 +63,9 @@ _TEXTS = {
     "num_workers and any __iter__ of its own are not used; if loading is slow, start more ranks",
     Finding.CHECKPOINT: "a worker's state_dict lacks the server's updates of the current epoch; "
     "save it after the loop over the batches, or after finish",
+    Finding.OTHER_DATA: "the ranks seem to have different data, or batches in different orders, so "
+    "an epoch repeats some samples and misses others; give every rank all of the data, split it by "
+    "the same seed, and pass the DataLoader itself or batches of indices",
 }
 
 
@@ -118,7 +122,7 @@ class LoopWatch:
         if torch and torch.unbound():
             self.found |= Finding.NEW_PARAMETERS
         if self.fingerprint is None:
-            settings = repr(torch and torch.settings())
+            settings = repr(torch and (torch.settings(), torch.count_states()))
             self.fingerprint = checksum(params), zlib.crc32(settings.encode())
 
     def compare_ranks(self, comm: Communicator, leader: int) -> None:

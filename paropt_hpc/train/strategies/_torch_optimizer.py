@@ -8,6 +8,7 @@ import copy
 import inspect
 import warnings
 from collections.abc import Iterator, Sequence
+from numbers import Real
 from types import MethodType
 from typing import Any
 
@@ -72,6 +73,7 @@ class TorchOptimizer(Optimizer):
         self.tensors: list[Any] = []
         self.kinds: NDArray[Any] = np.zeros(0)
         self._predicts = False
+        self._attributes: list[dict[str, Any]] = []  # of the tensors, in a prediction
 
     @property
     def lr(self) -> float:
@@ -101,13 +103,19 @@ class TorchOptimizer(Optimizer):
             (name, np.float32(value).tolist())  # the last bits may differ between processors
             for group in self.inner.param_groups
             for name, value in sorted(group.items())
-            if name == "betas" or isinstance(value, float) or getattr(value, "ndim", 1) == 0
+            if name == "betas" or isinstance(value, Real) or getattr(value, "ndim", 1) == 0
         ]
+
+    def count_states(self) -> int:
+        """Return how many parameters have a state, such as momentum."""
+        return len(self.inner.state_dict().get("state", ()))
 
     def densified(self, gradients: Sequence[Any]) -> Iterator[Any]:
         """Yield a worker's gradients as dense arrays, and note their `kinds`."""
+        # The gradients of other tensors pile up, since `zero_grad` skips them, and must not clip.
+        trained = set(map(id, self._parameters()))
         for number, (gradient, tensor) in enumerate(zip(gradients, self.tensors, strict=True)):
-            if gradient is None:
+            if gradient is None or id(tensor) not in trained:
                 self.kinds[number] = _NONE
                 yield tensor.new_zeros(()).expand_as(tensor)
             elif getattr(gradient, "is_sparse", False):
@@ -131,11 +139,19 @@ class TorchOptimizer(Optimizer):
                 tensor.grad = torch.empty_like(tensor).copy_(part)  # fused steps need its layout
             else:
                 tensor.grad = None
+        self._swap_attributes()
         self.inner.step()
+        self._swap_attributes()
         self._schedule()
         for tensor, value, own in zip(self.tensors, values, before, strict=True):
             value.copy_(tensor.detach())
             tensor.grad = own
+
+    def _swap_attributes(self) -> None:
+        """Keep a prediction away from state that an optimizer stores on the tensors themselves."""
+        for number, attributes in enumerate(self._attributes):
+            tensor = self.tensors[number]
+            self._attributes[number], tensor.__dict__ = tensor.__dict__, attributes
 
     def _split(self, vector: NDArray[Any]) -> list[Any]:
         import torch
@@ -154,6 +170,7 @@ class TorchOptimizer(Optimizer):
         """Return a copy for a prediction, with a state of its own and without the user's hooks."""
         other, copies = copy.copy(self), {id(one): one for one in self._parameters()}
         other.inner, other.scheduler = _copied((self.inner, self.scheduler), copies)
+        other._attributes = [_copied(vars(one), copies) for one in self.tensors]
         other._predicts = True
         return other
 
@@ -170,8 +187,19 @@ class TorchOptimizer(Optimizer):
         inner, schedule = copy.deepcopy(state["torch"])
         if self.scheduler is not None:
             self.scheduler.load_state_dict(self.scheduler.state_dict() | schedule)
-        self.inner.load_state_dict(inner)
+        _load_in_place(self.inner, inner)
         self.inner._opt_called = True  # or a scheduler of epochs warns that no step was taken
+
+
+def _load_in_place(optimizer: Any, state: dict[str, Any]) -> None:
+    """Load a state but keep the objects of the groups, which a wrapper or a script refers to."""
+    groups, nested = optimizer.param_groups, filter(_is_stateful, vars(optimizer).values())
+    holders = [one for one in (*nested, optimizer) if vars(one).get("param_groups") is groups]
+    optimizer.load_state_dict(state)
+    for holder in holders:
+        for group, loaded in zip(groups, holder.param_groups, strict=True):
+            group.update(loaded)
+        holder.param_groups = groups
 
 
 def _check_step(role: str, given: Any, remedy: str) -> None:

@@ -11,7 +11,7 @@ from mpi4py import MPI
 from torch import nn, optim
 from torch.optim import lr_scheduler as schedules
 from torch.testing import assert_close
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, Subset, TensorDataset
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.train import SGD, ParameterServer, Replica
@@ -44,10 +44,27 @@ class Nested(optim.Optimizer):
         self.base, self.calls = optim.Adam(groups), 0
         self.base_step = self.base.step
         super().__init__(self.base.param_groups, {})
+        self.param_groups = self.base.param_groups
 
     def step(self):
         self.calls += 1
         self.base_step()
+
+
+class Delegating(Nested):
+    def state_dict(self):
+        return self.base.state_dict()
+
+    def load_state_dict(self, state):
+        self.base.load_state_dict(state)
+
+
+class OnTensors(optim.SGD):
+    def step(self):
+        for group in self.param_groups:
+            for one in group["params"]:
+                vars(one).setdefault("velocity", torch.zeros_like(one)).mul_(0.9).add_(one.grad)
+                one.data -= group["lr"] * one.velocity
 
 
 def warm_up_and_decay(optimizer):
@@ -94,7 +111,7 @@ def warnings_of(caplog):
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("per_update", [True, False])
-@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("method", [*METHODS, (Delegating, partial(schedules.StepLR, step_size=1))])
 def test_all_ranks_end_with_the_state_of_the_plain_script(caplog, method, per_update):
     plain = Script(*method)
     for _ in range(2):
@@ -129,7 +146,9 @@ def test_a_checkpoint_of_rank_0_resumes(caplog, by_replica):
 
 
 @pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("method", [*METHODS, (Nested, warm_up_and_decay)])
+@pytest.mark.parametrize(
+    "method", [*METHODS, (Nested, warm_up_and_decay), (OnTensors, warm_up_and_decay)]
+)
 def test_speculation_predicts_the_updates_and_leaves_the_real_state(method):
     script, hooked = Script(*method), []
     script.optimizer.register_step_post_hook(lambda *_: hooked.append(1))
@@ -189,6 +208,37 @@ def test_what_the_server_cannot_honor_gets_one_warning(caplog, text):
     }
     script.epoch(replica.step, mistakes.get(text, script.scheduler.step), deal=replica.batches)
     assert [text in line for line in warnings_of(caplog)] == [True]
+
+
+@pytest.mark.mpi(min_size=2)
+def test_an_optimizer_state_on_rank_0_alone_gets_a_warning(caplog):
+    script = Script(*METHODS[1])
+    if COMM.rank == 0:
+        script.epoch(script.optimizer.step)
+    replica = script.replica()
+    script.epoch(replica.step, deal=replica.batches)
+    assert ["load checkpoints" in line for line in warnings_of(caplog)] == [True]
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("form", ["subset", "tensors", "batches"])
+def test_own_shards_of_equal_size_get_a_warning(caplog, form):
+    rows, replica = torch.arange(6) + COMM.rank, Script(*METHODS[1]).replica()
+    loader = DataLoader(Subset(DATA, rows) if form == "subset" else TensorDataset(*DATA[rows]), 3)
+    for _ in replica.batches(list(loader) if form == "batches" else loader):
+        replica.step()
+    assert ["different data" in line for line in warnings_of(caplog)] == [True]
+
+
+def test_parameters_outside_the_optimizer_do_not_count_for_clipping():
+    nn.init.zeros_((model := nn.Linear(1, 1)).bias)
+    optimizer = optim.SGD([model.bias], 1.0)
+    replica = Replica(ParameterServer(COMM, optimizer, policy="speculate", clip_norm=2), model)
+    for _ in replica.tasks(4):
+        optimizer.zero_grad()
+        model(torch.ones(1)).backward()
+        replica.step()
+    assert model.bias.item() == pytest.approx(-4)
 
 
 def test_what_cannot_work_is_refused_at_once():
