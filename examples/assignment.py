@@ -35,8 +35,8 @@ def swap(room: np.ndarray, rng: np.random.Generator) -> float:
     return change
 
 
-# A thousand compiled moves lead to each evaluation.
-result = minimize(walking, Permutation(N), evaluations=2000, options={"move": swap})
+# Thousands of compiled moves lead to each evaluation.
+result = minimize(walking, Permutation(N), evaluations=1000, options={"move": swap})
 if MPI.COMM_WORLD.rank == 0:
     print(f"walking falls from {walking(np.arange(N)):.0f} to {result.fun:.0f} with this plan:")
     print(np.argsort(result.x).reshape(6, 6))

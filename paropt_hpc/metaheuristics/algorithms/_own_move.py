@@ -12,7 +12,7 @@ from paropt_hpc.metaheuristics.algorithms._own_operators import Operator, OwnOpe
 from paropt_hpc.metaheuristics.algorithms.algorithm import Array, Rows
 from paropt_hpc.metaheuristics.space import Space
 
-_WALK, _COMPILED_WALK = 10, 1000  # moves that outweigh the bookkeeping of an evaluation
+_WALK, _COMPILED_WALK = 10, 5000  # moves that outweigh the bookkeeping of an evaluation
 
 
 class OwnMove(OwnOperator):

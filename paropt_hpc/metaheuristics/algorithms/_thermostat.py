@@ -11,7 +11,7 @@ import numpy as np
 
 from paropt_hpc.metaheuristics.space import Rows
 
-_MAX_SHARE = 0.15
+_MAX_SHARE = 0.1
 _COOLING = 0.05  # the last share over the first
 _MAX_STEPS, _TOLERANCE = 20, 0.02  # of Newton's method
 

@@ -87,7 +87,7 @@ class SharedAnnealing(PopulationAlgorithm):
     walk : int, optional
         For a move that returns its change: the Metropolis steps that lead to each point, without
         an evaluation. The move must then keep to the bounds itself. The ranks divide these walks.
-        Default: 1,000 if it is compiled, and else 10.
+        Default: 5,000 if it is compiled, and else 10.
     """
 
     _state: ClassVar[dict[str, str]] = {
