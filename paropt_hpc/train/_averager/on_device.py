@@ -112,7 +112,7 @@ class DevicePacking(Packing):
         return working
 
     def _take_back(self, working: Array, vector: DeviceArray) -> None:
-        if working is self._host:
+        if isinstance(working, np.ndarray):
             device.put(working, vector)
         else:
             device.order(own := device.view(vector), own.stream, device.view(working).stream)
