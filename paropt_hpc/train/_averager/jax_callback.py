@@ -13,7 +13,6 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError
 
-
 _DIFFERENTIATED = (
     "an Averager cannot run under jax.grad, jax.jvp or jax.vjp; differentiate first, and average "
     "the gradients"
