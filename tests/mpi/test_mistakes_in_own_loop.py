@@ -159,6 +159,15 @@ def test_a_missing_step_with_neighbors_is_named_on_a_changing_topology(doomed, o
         take_and_finish(replica, 3 if doomed.rank == doomed.size - 1 else 5)
 
 
+@pytest.mark.mpi(min_size=3)
+def test_a_missing_step_is_named_on_a_subclass_of_topology(doomed):
+    pairs = [[(rank - 1, rank), (rank, rank - 1)] for rank in range(1, doomed.size)]
+    graph = type("Own", (Topology,), {})("pairs", doomed.size, pairs)
+    replica = Replica(Gossip(doomed, None, graph), [np.zeros(N)])
+    with pytest.raises(RankFailed, match="equally many steps"):
+        take_and_finish(replica, len(pairs) - (doomed.rank == doomed.size - 1))
+
+
 class Weighted(Exchange):
     share, calls = 0, 0
 

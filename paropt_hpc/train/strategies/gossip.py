@@ -176,6 +176,8 @@ class Mixing(Strategy):
             changes = is_periodic(self.topology) and self.topology.period > 1
             steps = range(self.topology.period if changes and self._follows_edges else 0)
             neighbors = sorted({rank for step in steps for rank in self._neighbors_in(step)})
+            if self._follows_edges and not is_periodic(self.topology):  # it may choose any edge
+                neighbors = [rank for rank in range(self.comm.size) if rank != self.comm.rank]
             shares = self._shares_messages if changes or not is_periodic(self.topology) else None
             self._index = self._counts.add(self.comm._transport, neighbors, shares)
             self._steps_taken = 0
