@@ -18,7 +18,7 @@ def texts() -> dict[str, str]:
         "search ants": wrapped(
             f"On {result['map']}, {result['generations']} generations of `mmas` take {alone:.1f} s "
             f"on one rank and {shared:.1f} s on {ranks}, a speedup of {alone / shared:.2f} with "
-            f"the same tour. These are medians of {result['repeats']} runs with one thread per rank "
+            f"the same tour. Both are medians of {result['repeats']} runs with one thread per rank "
             f"({result['provenance']['processor']})."
         )
     }

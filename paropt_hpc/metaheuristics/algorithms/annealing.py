@@ -59,7 +59,7 @@ class _Chains(PopulationAlgorithm):
         self, space: Space, *, seed: int, population: int, constraints: Constraints | None
     ) -> None:
         super().__init__(space, seed=seed, population=population, constraints=constraints)
-        self._step = np.full(self._size, FIRST_STEP)
+        self._step: Rows = np.full(self._size, FIRST_STEP)
         self._temperature = np.zeros(self._size)  # zero: not known yet
         self._penalty = math.inf  # from this value on a point counts as failed
         self._numbers = np.flatnonzero(np.array(space.kinds) != "permutation")
