@@ -146,9 +146,10 @@ test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as
 CUPY_TESTS := tests/cuda/libraries
 WITH_CUPY  := $(BIN)/python tests/cuda/runtime
 test-cupy: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools  ## the real CuPy and Numba, on this machine's GPUs or on GPUs in software, on 1 to 4 ranks
-	@$(WITH_CUPY) true
+	@$(WITH_CUPY) $(BIN)/python -c "import cupy, numba.cuda"
 	@$(CROWDED) failed=0; \
-	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) || failed=1; \
+	$(WITH_CUPY) $(call in_workers,not mpi,4) --ignore $(CUPY_TESTS)/ranks $(CUPY_TESTS) \
+	  $(patsubst %,tests/cuda/test_%.py,kernels few_bits device bench) || failed=1; \
 	($(call on_ranks,$(or $(NP),1 2 3 4),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
 	exit $$failed
 

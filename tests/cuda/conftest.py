@@ -9,8 +9,9 @@ from emulated import emulated_module
 
 from paropt_hpc.kernels import backend, device
 
-# Those need the packages and the runtime that `python tests/cuda/runtime` provides.
-collect_ignore = [] if "GPU_TEST_PACKAGES" in os.environ else ["libraries"]
+# Below `python tests/cuda/runtime` there is CuPy, and always a GPU for the module that nvcc builds.
+WITH_CUPY = "GPU_TEST_PACKAGES" in os.environ
+collect_ignore = [] if WITH_CUPY else ["libraries"]
 
 # Threads of a block, and multiprocessors, which set the number of blocks.
 EMULATED = [pytest.param(sizes, marks=pytest.mark.slow) for sizes in [(256, 1), (64, 3)]]
@@ -25,7 +26,7 @@ def pytest_itemcollected(item):
         item.add_marker(pytest.mark.full)
 
 
-@pytest.fixture(scope="session", params=[REAL, *EMULATED], ids=str)
+@pytest.fixture(scope="session", params=[REAL] if WITH_CUPY else [REAL, *EMULATED], ids=str)
 def module(request):
     """Return the module of CUDA kernels: the real one with a GPU, or an emulated one."""
     if request.param == "gpu":

@@ -1,4 +1,4 @@
-"""Tests with the real CuPy and Numba: `python tests/cuda/runtime pytest tests/cuda/libraries`."""
+"""Tests with the real CuPy and Numba, which `make test-cupy` runs; see ../runtime/README.md."""
 
 import os
 import subprocess

@@ -16,21 +16,25 @@ import building
 from paropt_hpc.kernels import device
 
 
+def prepended(variable: str, *folders: Path) -> str:
+    return os.pathsep.join(filter(None, [*map(str, folders), os.environ.get(variable)]))
+
+
 def variables() -> dict[str, object]:
     """Build what is missing, and return the environment for site/sitecustomize.py."""
     real = "EMULATED_GPUS" not in os.environ and device.count() > 0
     packages = building.installed("packages", building.PACKAGES + real * building.FOR_REAL_GPUS)
     cuda = building.toolkit()
-    paths = [str(building.HERE / "site"), str(packages), os.environ.get("PYTHONPATH")]
     common = {
-        "PYTHONPATH": os.pathsep.join(filter(None, paths)),
+        "PYTHONPATH": prepended("PYTHONPATH", building.HERE / "site", packages),
         "GPU_TEST_PACKAGES": packages,
         "CUDA_HOME": cuda,
         "CUDA_PATH": cuda,
         "NUMBA_CUDA_LOW_OCCUPANCY_WARNINGS": 0,
     }
     if real:
-        return common
+        folders = packages.glob("nvidia/*/lib")
+        return common | {"LD_LIBRARY_PATH": prepended("LD_LIBRARY_PATH", *folders)}
     return common | {
         "EMULATED_LIBRARIES": building.libraries(packages, cuda),
         "CUPY_CACHE_DIR": building.CACHE / "cupy-kernels",

@@ -40,6 +40,11 @@ UNITS = {
     "-O2": ["kernels.cpp", "cublas.cpp"],
     "-O0": ["runtime_api.cpp", "driver_api.cpp", "nccl.cpp", "mpi.cpp", "controls.cpp"],
 }
+# Likewise for nvcc. The private names of these must differ; any other source is compiled alone.
+CUDA_UNITS = [
+    ["few_bits", "gossip", "low_rank", "low_rank_messages"],
+    ["quantize", "device", "message", "pack"],
+]
 OTHER_NAMES = ["libcudart.so.13", "libcublas.so.13", "libcublasLt.so.13", "libnccl.so.2"]
 OTHER_NAMES += ["libnvJitLink.so.13"]  # without functions, or Numba would link to machine code
 
@@ -99,7 +104,8 @@ def toolkit() -> Path:
 def compiled(command: list[object], *sources: Path) -> Path:
     """Return one object file for the sources."""
     first, *others = sources
-    words = [*command, f"-I{CSRC}", *(f"-include{other}" for other in others), "-c", first, "-o"]
+    included = [word for other in others for word in ("-include", other)]
+    words = [*command, f"-I{CSRC}", *included, "-c", first, "-o"]
     folder = cached(first.name, (command, texts(sources)), lambda to: run(*words, to / "unit.o"))
     return folder / "unit.o"
 
@@ -146,7 +152,9 @@ def libraries(packages: Path, cuda: Path) -> Path:
     ]
     bindings = sorted(CSRC.glob("bindings/cuda*.cpp"))
     jobs += [([*cxx, *PYTHON_HEADERS, "-fvisibility=hidden"], source) for source in bindings]
-    jobs += [(nvcc, source) for source in sorted(CSRC.glob("cuda/*.cu"))]
+    sources = {source.stem: source for source in sorted(CSRC.glob("cuda/*.cu"))}
+    jobs += [(nvcc, *map(sources.pop, names)) for names in CUDA_UNITS]
+    jobs += [(nvcc, source) for source in sources.values()]
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
         binding = pool.submit(cupy_binding, packages, cuda)
         objects = list(pool.map(lambda job: compiled(*job), jobs))
