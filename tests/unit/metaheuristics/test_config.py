@@ -130,12 +130,7 @@ CATEGORIES = "space.k={ kind = 'categorical', choices = [1, 2] }"
         ("evaluations = 100", "", "tpe-cmaes", "only 100 evaluations"),
         ("evaluations = 100", CATEGORIES, "catcma", "and categories"),
         ("evaluations = 9999", CATEGORIES, "ga", "there are categories"),
-        (
-            "seconds = 9.0",
-            "space.k={ kind = 'permutation', size = 5 }",
-            "shared-sa",
-            "a permutation",
-        ),
+        ("seconds = 9.0", "space.k={ kind = 'permutation', size = 5 }", "ga", "a permutation"),
         ("evaluations = 100", "run.evaluator=manager", "ipop-cmaes", "all variables are numbers"),
         ("seconds = 9.0", "space.x.size=300", "sep-cmaes", "there are 300 variables"),
         ("seconds = 9.0", "objective.outputs=2", "nsga2", "there are 2 objectives"),
