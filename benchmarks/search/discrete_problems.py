@@ -8,7 +8,7 @@ from paropt_hpc.metaheuristics import read_tsplib
 
 HERE = Path(__file__).parent
 ROADS = read_tsplib(HERE / "tsplib/kroA100.tsp").distances
-DISTANCES, FLOWS = np.fromfile(HERE / "qaplib/tho40.txt", sep=" ")[1:].reshape(2, 40, 40)
+DISTANCES, FLOWS = np.fromfile(HERE / "qaplib/tho40.dat", sep=" ")[1:].reshape(2, 40, 40)
 
 
 def taillard_times(seed: int, machines: int, jobs: int) -> np.ndarray:
