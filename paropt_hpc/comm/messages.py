@@ -107,13 +107,22 @@ class Messages:
                 f"{len(outgoing)} and {len(incoming)}"
             )
         if device.is_device(incoming[0]):
-            gpu_collectives.swap(self._transport, outgoing, incoming, operation, idle)
+            self._swap_on_gpu(outgoing, incoming, operation, idle)
             return
         sent = [as_bytes(one, "outgoing", writable=False) for one in outgoing]
         filled = [as_bytes(one, "incoming") for one in incoming]
         if incoming[self.rank] is not outgoing[self.rank]:
             filled[self.rank][:] = sent[self.rank]
         self._swap_with_others(sent, filled, operation, idle)
+
+    def _swap_on_gpu(
+        self,
+        outgoing: Sequence[Any],
+        incoming: Sequence[Any],
+        operation: str,
+        idle: Callable[[], bool] | None,
+    ) -> None:
+        gpu_collectives.swap(self._transport, outgoing, incoming, operation, idle)
 
     def _swap_with_others(
         self,

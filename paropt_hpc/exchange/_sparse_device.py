@@ -39,12 +39,24 @@ def choose_scheme(load: sparse_ranges.Load) -> str:
 
 def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
     """Gather all messages on every rank, and sum them there; collective."""
-    arrived = allgather_bytes(
-        call.comm._transport, call.message, call.nbytes.tolist(), call.on_host
-    )
+    arrived = _gather(call, call.message, call.nbytes.tolist(), call.on_host)
     device.clear(call.dense)
     _add(arrived, headers, call.part(), call.scale)
     return exact(call, "allgather")
+
+
+def _gather(
+    call: Sum, message: Any, lengths: list[int], on_host: NDArray[np.uint8] | None = None
+) -> list[Any]:
+    """Return the messages of all ranks, on the GPU. Over gloo they pass through the host."""
+    transport = call.comm._transport
+    if transport.has_mpi:
+        return allgather_bytes(transport, message, lengths, on_host)
+    own = device.as_host(message) if on_host is None else on_host
+    arrived = connect(transport, message).scratch("gathered", lengths, message)
+    for one, target in zip(call.comm.allgather_bytes(own, np.array(lengths)), arrived, strict=True):
+        device.put(one, target)
+    return arrived
 
 
 def nonzero(vector: Any) -> topk.Selection:
@@ -72,7 +84,7 @@ def split(call: Sum, *, reselect: bool) -> SparseResult:
     indices, values = encoder.dropped() if reselect else exact(call, "split")[1:3]
     load = sum(messages.Header(*row).k for row in headers.tolist())
     records = gathered(comm, np.array([len(message), load, union, *messages.header(message)]))
-    results = allgather_bytes(comm._transport, message, records[:, 0].tolist())
+    results = _gather(call, message, records[:, 0].tolist())
     device.clear(call.dense)
     for result, header, part in zip(results, records[:, 3:], ranges, strict=True):
         _add([result], header[None], part, call.scale)
@@ -135,7 +147,7 @@ def _encode_parts(
 def _send_to_owners(call: Sum, parts: Sequence[Any]) -> tuple[list[Any], NDArray[np.int64]]:
     """Return the message of each rank for the range of this one, and their headers."""
     records = np.array([(len(part), *messages.header(part)) for part in parts], np.int64)
-    call.comm.alltoall(records.copy(), records)
+    call.comm.swap(list(records.copy()), list(records), "alltoall")  # gloo has only this form
     route = connect(call.comm._transport, call.message)
     arrived: list[Any] = route.scratch("parts", records[:, 0].tolist(), call.message)
     arrived[call.comm.rank] = parts[call.comm.rank]

@@ -66,7 +66,7 @@ def cached(name: str, inputs: object, make: Callable[[Path], object]) -> Path:
     with Path(f"{folder}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
-            print(f"preparing {name}", file=sys.stderr)
+            sys.stderr.write(f"preparing {name}\n")
             unfinished = Path(f"{folder}.new")
             shutil.rmtree(unfinished, ignore_errors=True)
             unfinished.mkdir()

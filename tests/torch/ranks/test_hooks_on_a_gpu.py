@@ -37,11 +37,11 @@ def test_kernels_run_on_the_device_and_stream_of_the_bucket(monkeypatch, version
         assert entered == [1, 77]
 
 
-def three_steps(comm, entries):
+def three_steps(comm, entries, scheme):
     """Return the last mean; the step before it is rolled back."""
     generator = torch.Generator().manual_seed(comm.rank)
     gradients = torch.randn(3, entries, generator=generator).bfloat16()
-    one = part.Part(Sparse(comm, TopK(0.01, momentum=0.5)), {"w": gradients[0]})
+    one = part.Part(Sparse(comm, TopK(0.01, momentum=0.5), scheme), {"w": gradients[0]})
     one.take_over({}, {"w": {"residual": torch.ones(entries)}})
     assert one.average([gradients[0]])
     one.back_up()
@@ -52,13 +52,15 @@ def three_steps(comm, entries):
     return gradients[2]
 
 
-@pytest.mark.parametrize("entries", [100, 5000])
-def test_a_part_gives_the_bits_of_the_host(monkeypatch, folder, rank, size, entries):
+@pytest.mark.parametrize(
+    ("entries", "scheme"), [(100, "auto"), (5000, "auto"), (5000, "split"), (5000, "dense")]
+)
+def test_a_part_gives_the_bits_of_the_host(monkeypatch, folder, rank, size, entries, scheme):
     mpi, gloo = connect().comm, GlooCommunicator(dist.FileStore(f"{folder}/store"), rank, size, 60)
-    expected = three_steps(mpi, entries)
+    expected = three_steps(mpi, entries, scheme)
     fake_gpu.install(monkeypatch)
     monkeypatch.setattr(part, "as_array", lambda tensor: fake_gpu.ndarray(tensor.numpy()))
     monkeypatch.setattr(torch, "as_tensor", lambda array, device: torch.from_numpy(array._host))
     with mpi.split(0) as private:
-        assert torch.equal(three_steps(private, entries), expected)
-    assert torch.equal(three_steps(gloo, entries), expected)
+        assert torch.equal(three_steps(private, entries, scheme), expected)
+    assert torch.equal(three_steps(gloo, entries, scheme), expected)
