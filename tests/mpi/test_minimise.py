@@ -113,7 +113,7 @@ def test_ranks_that_a_generation_leaves_idle(comm, here, report_faults, caplog, 
     settings = ["algorithm.name=sa", f"algorithm.population={members}", "budget.generations=2"]
     minimise(load_search(Path("sphere.toml"), settings), comm)
     idle = comm.rank == 0 and members < comm.size
-    said = f"set run.parallel = {comm.size} to use all ranks" in caplog.text
+    said = f"set run.parallel = {comm.size}, and no population" in caplog.text
     report_faults([] if said == idle else [caplog.text])
 
 

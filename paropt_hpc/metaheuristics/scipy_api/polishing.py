@@ -71,7 +71,8 @@ class _Polish:
         self._best = outcome.best_violation, sign * outcome.best_f, outcome.best_x.tolist()
         self._start = self._space.vectors(outcome.best_x)
         ends = self._space.vectors(np.array([self._space.lower, self._space.upper]))
-        self._searched = ends[0] != ends[1]  # the others are fixed
+        fixed, _ = self._space._fixed_numbers
+        self._searched = np.insert(np.ones(self._space.dimension, bool), fixed, False)
         real = self._searched.copy()
         real[self._searched] = np.isinf(self._space.levels)
         self._ends = np.where(real, ends, self._start)

@@ -236,3 +236,11 @@ def test_workers_keep_common_random_numbers():
 
     keys = {"args": (np.random.default_rng(0),), "evaluations": 30}
     assert minimize(f, [(0, 1)], workers=2, **keys).fun == minimize(f, [(0, 1)], **keys).fun
+
+
+def test_polishing_leaves_a_permutation_as_it_is():
+    bounds = {"order": {"kind": "permutation", "size": 3}, "shift": 0.3, "a": (-1, 1)}
+    result = minimize(
+        lambda x: x["order"][0] + (x["a"] - x["shift"]) ** 2, bounds, None, 100, polish=True
+    )
+    assert result.fun < 1e-12
