@@ -8,7 +8,7 @@ from matplotlib.figure import Figure
 
 _LINES = {
     "scipy": ("SciPy's DE with workers", "tab:gray", "s--"),
-    "pycma": ("pycma, the population of parallel", "tab:purple", "s--"),
+    "pycma": ("pycma, population as with parallel", "tab:purple", "s--"),
     "default": ("minimize", "tab:green", "o-"),
     "parallel": ("minimize, parallel", "tab:blue", "o-"),
     "asynchronous": ("minimize, parallel and asynchronous", "tab:orange", "o-"),
@@ -54,7 +54,9 @@ def draw() -> None:
     axis.set_xticks(ranks, [f"{count:,}" for count in ranks])
     axis.set_xticks([], minor=True)
     axis.yaxis.set_major_formatter("{x:,.0f}")
-    axis.set_title("Time to half of BBOB's targets (simulated clock)", fontsize="medium")
+    axis.set_title(
+        "Time to half of BBOB's targets, uneven durations (simulated)", fontsize="medium"
+    )
     axis.grid(alpha=0.3)
     figure.legend(loc="outside right center", frameon=False, fontsize="small")
     save(figure, "search-ranks")
