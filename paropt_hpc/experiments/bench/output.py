@@ -39,7 +39,9 @@ def save(measured: Measured, folder: Path) -> bool:
         {"case": own.case, "ours": own.candidate, "best_baseline": other.candidate, "ratio": ratio}
         for own, other, ratio in compared(measured.rows)
     ]
-    result = asdict(measured) | {"ratios": ratios} | ({"losses": []} if measured.warning else {})
+    result = asdict(measured) | {"ratios": ratios}
+    if measured.warning:
+        result["losses"] = []
     write_atomically(folder / _JSON, json.dumps(result, indent=1) + "\n")
     write_atomically(folder / _TABLE, text_of(measured) + "\n")
     return _draw(measured, folder / _CHART)
