@@ -60,7 +60,7 @@ FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py 
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
-        test-release wheel test-wheel test-cupy test-jax
+        test-release wheel test-wheel test-cupy gate-cupy test-jax
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -152,6 +152,10 @@ test-cupy: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools  ## the real CuPy and 
 	  $(patsubst %,tests/cuda/test_%.py,kernels few_bits device bench) || failed=1; \
 	($(call on_ranks,$(or $(NP),1 2 3 4),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
 	exit $$failed
+
+# Sets them up if test-gate will need them.
+gate-cupy: $(VENV)/.test-tools $(VENV)/.nvrtc-tools
+	@case $$($(BIN)/python tests/gate.py $(GATE_BASE)) in *$(CUPY_TESTS)/*) $(WITH_CUPY) true ;; esac
 
 test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
 	@$(CROWDED) $(call on_ranks,$(or $(NP),2),tests/with_jax)
