@@ -27,7 +27,8 @@ measure.race         = $(call measure,slow_links/bench_race_times,race_times) --
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
+MANUAL_PARTS := small-tensors quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
+measure.small-tensors = $(call measure,collectives/bench_small_tensors,small_tensors)
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
 measure.torch         = $(ON_TWO) $(call measure,training/bench_torch,torch) --repeats 11

@@ -4,6 +4,7 @@
 
 Its default gossip takes turns with Sendrecv and NumPy, and each method on 16 arrays with the same
 on one flat array. With --other, jobs that time 4-bit gossip alternate between the two versions.
+The calls of the README, which return new arrays, take turns with a mean by Allreduce.
 """
 
 import sys
@@ -30,6 +31,7 @@ METHODS = {
     "Top-k": {"density": 0.01},
     "gossip": {"topology": "ring"},
 }
+README = {"README's Top-k": {"density": 0.01}, "README's gossip": {"topology": "mesh", "bits": 4}}
 ARRAYS, MAX_TURNS, JOBS = 16, 2000, 3
 
 Step = tuple[Callable[[], object], list[np.ndarray]]  # a call, and the arrays that it overwrites
@@ -40,6 +42,14 @@ def averaging(comm: Communicator, n: int, pieces: int = 1, **options: object) ->
     arrays = [np.zeros(n // pieces, np.float32) for _ in range(pieces)]
     given = arrays if pieces > 1 else arrays[0]
     return partial(Averager(comm, **options), given, out=given), arrays
+
+
+def dense_mean(x: np.ndarray) -> None:
+    """Average in place by mpi4py."""
+    from mpi4py import MPI
+
+    MPI.COMM_WORLD.Allreduce(MPI.IN_PLACE, x)
+    x *= 1 / MPI.COMM_WORLD.size
 
 
 def in_turns(comm: Communicator, n: int, seconds: float, **steps: Step) -> Result:
@@ -73,6 +83,12 @@ def time_pairs(lengths: list[int], seconds: float) -> list[Result]:
                 make, case = partial(averaging, comm, n, **options), f"{name}, {ARRAYS} arrays"
                 times = pair(own_s=make(ARRAYS), baseline_s=make(1))
                 rows.append({"case": case, "baseline": "one array", "entries": n, **times})
+            # On one node, hierarchical would not compress.
+            nodes = {"hierarchical": True} if comm.shape.nodes > 1 else {}
+            for case, options in README.items():
+                own = partial(Averager(comm, **options, **nodes), x), [x]
+                times = pair(own_s=own, baseline_s=(partial(dense_mean, x), [x]))
+                rows.append({"case": case, "baseline": "Allreduce", "entries": n, **times})
     return rows
 
 

@@ -1,5 +1,7 @@
 """The speed of `Averager`'s gossip, and of its steps on lists of arrays."""
 
+from collections import defaultdict
+
 from harness.layout import hardware, table, wrapped
 from harness.results import read
 
@@ -8,6 +10,18 @@ def speedups(**case: object) -> list[float]:
     """Return those of the rows with these values."""
     rows = (row for row in read("averager")["rows"] if case.items() <= row.items())
     return [row["baseline_s"] / row["own_s"] for row in rows]
+
+
+def small_tensors() -> str:
+    """Return the speedups over flattening PyTorch's tensors by hand."""
+    result, cases = read("small_tensors"), defaultdict(list)
+    for row in result["rows"]:
+        cases[row["case"]].append(f"{row['baseline_s'] / row['own_s']:.1f} in {row['dtype']}")
+    found = "; ".join(f"`{case}`, {' and '.join(each)}" for case, each in cases.items())
+    return wrapped(
+        f"On {result['tensors']} PyTorch tensors of {result['side'] ** 2} entries and one node, "
+        f"these are the speedups over flattening them by hand around one `Allreduce`: {found}."
+    )
 
 
 def texts() -> dict[str, str]:
@@ -25,7 +39,9 @@ def texts() -> dict[str, str]:
         "averager": wrapped(
             f"Each cell gives the speedup of a step in place, on {places}, by the number of "
             f"entries. Two ranks run on {hardware(result)}; the hosts have 10 Gbit/s. Our gossip "
-            "has its default mixing momentum, while NumPy only takes a mean."
+            "has its default mixing momentum, while NumPy only takes a mean. The README's "
+            "calls return new arrays, and leave out `hierarchical` on one node."
         ),
         "averager table": table(("step", "baseline", *(f"{n:,}" for n in lengths)), rows),
+        "small tensors": small_tensors(),
     }

@@ -1,19 +1,12 @@
-"""The README's table: the worst and the best measured case of each component."""
+"""The README's table: the median and the worst measured case of each situation."""
 
 from collections.abc import Iterator
+from statistics import median
 from typing import NamedTuple
 
 from harness.layout import table
 from harness.results import Result, read
-from pages import (
-    averager,
-    collectives,
-    gossip,
-    microbenchmarks,
-    performance,
-    server,
-    sparse_allreduce,
-)
+from pages import averager, collectives, gossip, performance, search_clock, server
 
 
 class Row(NamedTuple):
@@ -29,29 +22,30 @@ class Row(NamedTuple):
 def of_collectives() -> Iterator[Row]:
     """Yield the rows of collectives, over all MPI libraries, places and sizes."""
     shares = performance.utilizations("ring")
-    yield Row("Ring all-reduce", "link bandwidth, up to 1 Gbit/s", shares, [read("ring")], "{:.0%}")
-    dense, sparse, sweep = map(read, ("collectives", "sparse_allreduce", "message_sizes"))
-    calls = [*collectives.speedups(dense["rows"]), *microbenchmarks.by_size("auto").values()]
-    yield Row("Blocking array collectives", "mpi4py, 2 ranks", calls, [dense, sweep])
-    sums = sparse_allreduce.speedups("sum by hand", "sum")
-    sums += microbenchmarks.by_size("sparse_allreduce").values()
-    yield Row("Sparse all-reduce, 1%", "`Allgather` and NumPy", sums, [sparse, sweep])
-    steps = sparse_allreduce.speedups("dense", "step")
-    yield Row("Whole Top-k step", "dense `Allreduce`", steps, [sparse])
-    mixed = averager.speedups(case="gossip")
-    yield Row("`Averager`'s gossip step", "`Sendrecv` and NumPy", mixed, [read("averager")])
+    yield Row("Ring all-reduce, up to 1 Gbit/s", "link bandwidth", shares, [read("ring")], "{:.0%}")
+    dense, places = read("collectives"), ("one node", "two hosts")
+    for place in places:
+        own = (row for row in dense["rows"] if collectives.PLACES[row["place"]].startswith(place))
+        yield Row(f"Blocking collectives, {place}", "mpi4py", collectives.speedups(own), [dense])
+    for method in "Top-k", "gossip":
+        for place in places:
+            steps = averager.speedups(case=f"README's {method}", place=place)
+            yield Row(f"A step of {method}, {place}", "`Allreduce`", steps, [read("averager")])
+    (full,) = (run["step_bytes"] for run in gossip.runs_of("nodes", part="bytes", per_host=32))
+    for name, method in ("Top-k", "Top-k"), ("gossip", "mesh"):
+        share = [full[f"{method} by nodes"] / full[f"{method} by ranks"]]
+        situation = f"Link traffic of {name}, 32 ranks per node (counted)"
+        yield Row(situation, "without `hierarchical`", share, [], "{:.1%}")
 
 
-def of_kernels() -> Iterator[Row]:
-    """Yield the rows of kernels and searches, against the fastest library in each case."""
-    measured = performance.measured()
-    for name, baseline, result in (
-        ("Top-k selection", "NumPy", "topk"),
-        ("Index codecs `rice`, `packed`", "pyfastpfor", "index_codec"),
-        ("Metaheuristics", "pygmo, time per evaluation", "metaheuristics"),
+def of_searches() -> Iterator[Row]:
+    """Yield the speedups of a search in time to its targets."""
+    for name, solver, durations in (
+        ("equal evaluation times", "parallel", "constant"),
+        ("uneven times, `asynchronous`", "asynchronous", "log-normal"),
     ):
-        cases = [one for work, each in measured.items() if work.result == result for one in each]
-        yield Row(name, baseline, cases, [read(result)])
+        cases = search_clock.speedups(solver, durations=durations, ranks=128)
+        yield Row(f"Search on 128 ranks, {name} (simulated)", "without `parallel`", cases, [])
 
 
 def of_training() -> Iterator[Row]:
@@ -59,24 +53,26 @@ def of_training() -> Iterator[Row]:
     methods = (one for ranks in gossip.PLAIN for one in gossip.measured(ranks).items())
     cases = [speedup for name, (*_, speedup) in methods if gossip.OVERLAPPED in name]
     timed = gossip.runs_of("gossip", part="times")
-    yield Row("4-bit gossip with overlap", "4-bit all-reduce, 100 Mbit/s, 50 ms", cases, timed)
+    yield Row("Training by overlapped gossip, 100 Mbit/s, 50 ms", "4-bit all-reduce", cases, timed)
     timed = gossip.runs_of("uneven", part="speculation")
     groups = server.grouped([run for run in timed if "allreduce_s" in run], "case")
     by_case = {case: server.speedup(own) for (case,), own in groups}
     equal = [by_case.pop("equal")]
-    yield Row("Parameter server, stragglers", "all-reduce, 10 Gbit/s", [*by_case.values()], timed)
-    yield Row("Parameter server, equal ranks", "the same", equal, timed)
+    yield Row(
+        "Training by a parameter server, stragglers", "all-reduce", [*by_case.values()], timed
+    )
+    yield Row("The same, equal ranks", "all-reduce", equal, timed)
 
 
 def rows() -> list[Row]:
     """Return all rows."""
-    return [*of_collectives(), *of_kernels(), *of_training()]
+    return [*of_collectives(), *of_training(), *of_searches()]
 
 
 def texts() -> dict[str, str]:
     """Return the table."""
     lines = [
-        (row.name, row.baseline, *(row.form.format(end(row.cases)) for end in (min, max)))
+        (row.name, row.baseline, *(row.form.format(end(row.cases)) for end in (median, min)))
         for row in rows()
     ]
-    return {"contents": table(("component", "baseline", "worst", "best"), lines)}
+    return {"contents": table(("situation", "compared with", "median", "worst"), lines)}

@@ -23,6 +23,12 @@ def _rows(result: Result, **case: object) -> list[Result]:
     return [row for row in result["rows"] if case.items() <= row.items()]
 
 
+def speedups(solver: str, **case: object) -> list[float]:
+    """Return those over the default, by instance."""
+    slow, fast = (_rows(read("search_clock"), solver=one, **case) for one in ("default", solver))
+    return [default["time"] / own["time"] for default, own in zip(slow, fast, strict=True)]
+
+
 def texts() -> dict[str, str]:
     """Return the mean times over the instances, and the speedup of the last column."""
     result, lines = read("search_clock"), []
