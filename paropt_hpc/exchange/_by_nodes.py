@@ -74,15 +74,26 @@ class ByNodes(Exchange):
         """Return whether the compressor can work on a GPU."""
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
-        """Allocate the state for gradients of `n` entries; collective."""
+        """Allocate the state for gradients of `n` entries."""
         super().start(n, dtype, xp)
         self._n, self._share = n, None
         self.sent_whole = why_whole(n, self.comm.size)
         if not self.sent_whole:
             self._leaders, self._xp = leaders_of(self.comm), xp
-            if len(set(self._leaders)) < self.comm.size and self._has_gpu_kernels():
-                self._xp = common_module(self.comm, xp)
-            self._arrange(self._leaders, self._xp)
+            self._must_agree = self._has_gpu_kernels()
+            self._arrange(self._leaders, xp)
+
+    def _agree_on_memory(self, peers: NodePeers) -> None:
+        """Move the state to the host unless all ranks have a GPU; collective.
+
+        This waits for the first step, since a rank may `start` alone, for example to load a state.
+        """
+        with peers.sharing_timeouts():
+            xp = common_module(self.comm, self._xp)
+        self._must_agree = False
+        if xp is not self._xp:
+            self._xp = xp
+            self.load_state_dict(self.state_dict())
 
     def _arrange(self, leaders: Sequence[int], xp: Any) -> Share:
         """Start afresh on these nodes; local."""
@@ -102,6 +113,8 @@ class ByNodes(Exchange):
         if self._share is None:
             self.comm.allreduce(gradient, "mean")
             return not check or all_finite(gradient)
+        if self._peers is not None and self._must_agree:
+            self._agree_on_memory(self._peers)
         needs_float32 = self._share.needs_host or self._peers is not None
         needs_host = self._share.needs_host or (self._peers is not None and self._xp is np)
         source = vector = to_host(gradient) if needs_host else gradient

@@ -98,6 +98,15 @@ def test_other_dtypes_are_summed_without_overflow(nodes, dtype):
     assert started(nodes, 4, dtype=dtype).finish(large, check=True)
 
 
+def test_ranks_may_take_turns_to_start_and_load(nodes):
+    means(original := started(nodes, 2), [0])
+    for rank in range(nodes.size):
+        if rank == nodes.rank:
+            resumed = started(nodes, 2, original.state_dict())
+        nodes.barrier()
+    assert np.array_equal(means(resumed, [1]), means(original, [1]))
+
+
 @pytest.mark.parametrize("bits", [1, 2, 4])
 def test_a_nan_on_one_rank_reaches_all_and_passes(nodes, bits):
     exchange, gradient = started(nodes, bits), gradient_of(nodes.rank, 0)

@@ -158,6 +158,15 @@ def test_some_ranks_have_no_gpu(route, name, layout, world):
     np.testing.assert_array_equal(found, expected)
 
 
+@only("pinned")
+def test_a_loaded_state_is_kept_if_some_ranks_have_no_gpu(route, world):
+    xp = np if world.rank == 1 else cupy
+    with on_nodes(world, "pairs") as comm:
+        means(original := started("2 bits", comm, np), np, [0])
+        (resumed := started("2 bits", comm, xp)).load_state_dict(original.state_dict())
+        np.testing.assert_array_equal(means(resumed, xp, [1, 2]), means(original, np, [1, 2]))
+
+
 @pytest.mark.parametrize("name", ["top-k", "by nodes"])
 def test_subnormal_numbers_are_kept(name, world):
     with on_nodes(world, "pairs") as comm:

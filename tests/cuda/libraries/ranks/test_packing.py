@@ -119,6 +119,19 @@ def test_samples_complex_numbers_and_missing_arrays(comm, options, put):
         assert_same(results[: 2 + step], expected[: 2 + step])
 
 
+@pytest.mark.parametrize("options", METHODS, ids=str)
+def test_like_names_the_gpu_of_a_rank_without_arrays(comm, options, own_gpu):
+    arrays = drawn(comm.rank, [(4099, "f4"), ((3, 5), "c8")])
+    moved = list(map(cupy.asarray, arrays))
+    with device.on((own_gpu + 1) % device.count()):
+        here, there = (Averager(comm, like=like, **options) for like in (arrays, moved))
+        if comm.rank == 1:
+            arrays = moved = [None, None]
+        results = there(moved)
+    assert_same(results, here(arrays))
+    assert [one.device.id for one in results] == 2 * [own_gpu]
+
+
 @pytest.mark.parametrize("options", [*METHODS[1:], {"bits": 1}], ids=str)
 def test_a_state_moves_between_cpu_and_gpu(comm, options):
     here, state = Averager(comm, **options), Averager(comm, **options).state_dict()
