@@ -20,9 +20,9 @@ from paropt_hpc.train._averager.engine import Engine, Leaves
 from paropt_hpc.train._averager.gradients import Gradients, expected_gradients
 from paropt_hpc.train._averager.methods import ByGossip, method_for
 from paropt_hpc.train._averager.packing import Packing
-from paropt_hpc.train._averager.structure import Structure, structure_of
+from paropt_hpc.train._averager.structure import Parameters, Structure, structure_of
 
-_PLAIN = (np.ndarray, list, tuple, dict, type(None))
+_PLAIN = (np.ndarray, list, tuple, dict, Parameters, type(None))
 _RETURNS_COPIES = (
     "gossip returns new arrays and leaves its input alone; to mix the parameters of a PyTorch "
     "model in place, call gossip(model, out=model)"
@@ -155,9 +155,9 @@ class Averager:
         engine = self._engine
         if traced.has_callbacks:
             traced.await_callbacks()
-        if samples is None and engine.try_shortcut(arrays, out):
+        if samples is None and (result := engine.try_shortcut(arrays, out)) is not None:
             engine.calls += 1
-            return out
+            return result
         return self._apply(arrays, out, samples, False)
 
     def gradients(self, model: Any, *, samples: Any = None) -> None:
@@ -273,7 +273,7 @@ class Averager:
         mixed = {k: one for k, one in named.items() if one.requires_grad or f"[{k!r}]" in known}
         # Frozen parameters may come and go, but the keys must stay.
         frozen = engine.slots.vacant_keys if engine.started else named
-        return dict.fromkeys(frozen) | mixed
+        return Parameters(dict.fromkeys(frozen) | mixed)
 
     def _apply(self, arrays: Any, out: Any, samples: Any, is_exact: bool) -> Any:
         if type(arrays) not in _PLAIN or type(out) not in _PLAIN:

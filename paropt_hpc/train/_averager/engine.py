@@ -75,22 +75,21 @@ class Engine:
             self._warnings.add(text)
             logging.getLogger(__name__).warning("paropt: %s", text)
 
-    def try_shortcut(self, arrays: Any, out: Any) -> bool:
-        """Take a usual step into `out` without the general checks, which a short one would notice.
+    def try_shortcut(self, arrays: Any, out: Any) -> Any:
+        """Take a usual step without the general checks, which a short one would notice.
 
-        Return False if nothing was done. Other ranks may call `average` in the same step.
+        Return the result, or None if nothing was done. Other ranks may call `average` instead.
         """
         if self._is_single and (pair := self.packing.direct(arrays, out)):
             self.run(self.method.step, *pair)
-            return True
-        is_list = self._is_list and out is arrays and type(out) is list
-        if is_list and (packed := self.packing._pack_natively(out, out)):
+            return out
+        is_list = self._is_list and type(arrays) is list and (out is None or out is arrays)
+        if is_list and (packed := self.packing._pack_natively(arrays, out)):
             source, target, unpack = packed
             assert unpack
             self.run(self.method.step, source, target)
-            unpack()
-            return True
-        return False
+            return unpack() or out
+        return None
 
     def average(
         self, step: Step, structure: Structure, given: Leaves, out: Leaves | None, samples: Samples
@@ -215,6 +214,7 @@ class Engine:
                 own = self.method.widened(own, saved.forms, slots.forms)
             self.method.part.load_state_dict(states.converted(own, packing.xp.asarray))
         self.slots, self.packing, self.started, self._loaded = slots, packing, True, None
+        structure.require(slots.forms)
         self._is_single = structure.is_leaf and slots.are_plain
         self._is_list = (
             structure.paths == [f"[{i}]" for i in range(len(given))]

@@ -2,6 +2,7 @@
 
 import math
 import sys
+from collections import Counter
 from collections.abc import Callable
 from functools import cached_property, partial
 from itertools import accumulate, pairwise
@@ -141,9 +142,11 @@ class Packing:
         if not (read := self._locate(given, out is given)):
             return None
         if out is None:
-            read.gather(self._vector)
+            read.gather(vector := self._vector)
+            if np.ndarray not in map(type, given):
+                return vector, vector, partial(self._new_tensors, given)
             fresh = np.empty(self.size, self.dtype)
-            return self._vector, fresh, partial(self._new_arrays, fresh, given)
+            return vector, fresh, partial(self._new_arrays, fresh, given)
         if not (written := read if out is given else self._locate(out, True)):
             return None
         read.gather(vector := self._vector)
@@ -156,14 +159,31 @@ class Packing:
     def _new_arrays(self, fresh: Array, given: list[Any]) -> list[Any]:
         if self._are_like(given, self._models, False):
             return self._cut(fresh)
-        if np.ndarray in map(type, given):
-            return list(map(leaves.like, self._cut(fresh), given))
+        return list(map(leaves.like, self._cut(fresh), given))
+
+    def _new_tensors(self, given: list[Any]) -> list[Any]:
+        """Copy the vector. Views of one tensor are made faster, but each would be saved whole."""
         torch = sys.modules["torch"]
         if self._is_uniform:
-            return list(map(torch.from_numpy, self._cut(fresh)))
-        made = list(map(torch.empty_like, given))
-        self._locate(made, True).scatter(fresh)
+            self._locate(parts := self._empty_parts(), True).scatter(self._vector)
+            return list(map(torch.from_numpy, parts))
+        made = [torch.empty_like(one, memory_format=torch.contiguous_format) for one in given]
+        self._locate(made, True).scatter(self._vector)
         return made
+
+    def _empty_parts(self) -> list[Array]:
+        """Return rows of a new block for each shape, which NumPy makes faster than slices."""
+        shapes, numbers = self._blocks
+        blocks = [np.empty(shape, self.dtype) for shape in shapes]
+        rows = [iter(one) if one.ndim > 1 else map(np.array, one) for one in blocks]
+        return [next(rows[i]) for i in numbers]
+
+    @cached_property
+    def _blocks(self) -> tuple[list[tuple[int, ...]], list[int]]:
+        """Their shapes, and the number of each array's block."""
+        counts = Counter(shapes := [shape for shape, _ in self.forms])
+        numbers = {shape: i for i, shape in enumerate(counts)}
+        return [(n, *shape) for shape, n in counts.items()], [numbers[one] for one in shapes]
 
     def needs_no_copy(self, arrays: list[Any]) -> bool:
         """Return whether their layout lets `pack` give lists."""

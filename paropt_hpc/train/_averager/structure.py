@@ -2,7 +2,7 @@
 
 import sys
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from copy import copy
 from itertools import count
 from typing import Any
@@ -11,6 +11,10 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.train._averager.leaves import FOR_MODULES
 
 SAME_AS_FIRST = "as in the first call; make another Averager for other arrays"
+
+
+class Parameters(dict[str, Any]):
+    """Those of a module by name, with None for frozen ones, which a later dict may leave out."""
 
 
 class Structure:
@@ -23,9 +27,13 @@ class Structure:
         different orders.
     """
 
+    _optional: frozenset[str] = frozenset()
+
     def __init__(self, tree: Any, path: str = "") -> None:
         self._path, self._keys = path, _keys_of(tree)
         self.is_leaf = self._keys is None
+        if isinstance(tree, Parameters):
+            self._optional = frozenset(key for key, one in tree.items() if one is None)
         keys = sorted(tree, key=repr) if isinstance(tree, Mapping) else self._keys or ()
         self._adopt({key: structure_of(tree[key], f"{path}[{key!r}]") for key in keys})
 
@@ -35,10 +43,16 @@ class Structure:
         below = [path for child in children.values() for path in child.paths]
         self.paths: list[str] = [self._path] if self.is_leaf else _distinct(below)
 
+    def require(self, paths: Container[str]) -> None:
+        """Refuse dicts without these from now on: an unfrozen parameter must not count as zero."""
+        self._optional = frozenset(k for k in self._optional if self.children[k]._path not in paths)
+
     def leaves(self, tree: Any, name: str) -> list[Any]:
         """Return the leaves of a tree with this structure; `name` is for errors."""
         if self.is_leaf:
             return [tree]
+        if self._optional and isinstance(tree, Mapping):
+            tree = {**dict.fromkeys(self._optional), **tree}
         if _keys_of(tree) != self._keys:
             raise self._mismatch(tree, name, _described(self._keys))
         if self._is_flat:
@@ -54,6 +68,8 @@ class Structure:
             return next(leaves)
         if self._is_flat:
             items = dict(zip(self.children, leaves, strict=False))
+            if self._optional:
+                items = {key: items[key] for key in tree}
         else:
             children = self.children.items()
             items = {key: one.rebuilt(tree[key], leaves, in_place) for key, one in children}

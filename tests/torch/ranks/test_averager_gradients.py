@@ -130,6 +130,32 @@ def test_warns_once_of_a_lost_layout(mpi, caplog, dtype):
     assert caplog.text.count("out= or call average.gradients(model)") == 1
 
 
+def test_gossip_takes_the_trained_parameters_in_place_of_their_module(mpi):
+    model, gossip = nn.Linear(1, 1), Averager(mpi, topology="ring")
+    model.bias.requires_grad_(False)
+    gossip(model, out=model)
+    own = {"weight": torch.tensor([[2.0 * mpi.rank]])}
+    for out in None, own:
+        assert_close(gossip.finish(own, out=out), {"weight": torch.tensor([[mpi.size - 1.0]])})
+    gossip.finish(model.requires_grad_(), out=model)
+    with pytest.raises(ConfigError, match="expected a dict with the keys 'bias', 'weight'"):
+        gossip(own)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_new_tensors_have_storages_of_their_own_and_plain_strides(mpi, dtype):
+    def tensors(x):
+        shapes = 2 * [(4, 3, 1, 1), (), (5,)]
+        return [torch.full(shape, x + i, dtype=dtype) for i, shape in enumerate(shapes)]
+
+    average, own = Averager(mpi), tensors(2 * mpi.rank)
+    own[0] = own[0].to(memory_format=torch.channels_last)
+    results = average(own) + average(own)
+    average(tensors(99))
+    assert_close(results, 2 * tensors(mpi.size - 1), check_stride=True)
+    assert all(one.untyped_storage().nbytes() == one.nbytes for one in results)
+
+
 def test_warns_that_a_missing_grad_is_not_written(mpi, caplog):
     grads = [torch.ones(2), None]
     Averager(mpi, like=[torch.ones(2), torch.ones(3)])(grads, out=grads)
