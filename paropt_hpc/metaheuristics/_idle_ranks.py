@@ -8,10 +8,17 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from paropt_hpc.metaheuristics._parallel import CHAIN, MAX_MEMBERS, Sizes, has_asynchronous_form
+from paropt_hpc.metaheuristics._parallel import (
+    CHAIN,
+    MAX_MEMBERS,
+    Sizes,
+    asynchronous_form,
+    has_asynchronous_form,
+)
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Vectorised
+from paropt_hpc.metaheuristics.sections import options_of
 from paropt_hpc.metaheuristics.space import Space
 
 _log = logging.getLogger("paropt_hpc.metaheuristics.run")
@@ -26,6 +33,7 @@ class Advice:
     config: SearchConfig
     space: Space
     is_call: bool
+    has_tolerance: bool = False
 
     def __post_init__(self) -> None:
         self._name = self.config.algorithm.name
@@ -47,13 +55,22 @@ class Advice:
         is_idle = points < at_once or slots - points > _MAX_IDLE * slots
         if is_idle and at_once != self.config.run.parallel:
             remedy = self._remedy(at_once, slots)
-            if len(algorithms) == 1 and has_asynchronous_form(self._name):
+            if len(algorithms) == 1 and self._may_be_asynchronous():
                 remedy += f"; if their durations vary, add {self._set('run.asynchronous', True)}"
             _log.warning(
                 "%d evaluations can run at the same time, but a generation of %r has only %d, so "
                 "ranks and cores wait %.0f%% of the time; %s",
                 at_once, self._name, points, 100 * (1 - points / slots), remedy,
             )  # fmt: skip
+
+    def _may_be_asynchronous(self) -> bool:
+        """Return whether ``run.asynchronous`` goes with the other settings."""
+        config = self.config
+        if self.has_tolerance or config.budget.generations or config.run.only_for_populations():
+            return False
+        if not has_asynchronous_form(self._name):
+            return False
+        return {*config.algorithm.options()} <= options_of(asynchronous_form(self._name)["name"])
 
     def for_sampler(self, population: int | None, at_once: int | None, workers: int) -> None:
         """Warn if a sampler runs fewer evaluations `at_once` than it could, or far too many."""

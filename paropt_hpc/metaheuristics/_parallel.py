@@ -14,6 +14,7 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._schedules import fitted_options
 from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, make
+from paropt_hpc.metaheuristics.algorithms.shared_annealing import _OWN_TRIALS, _TRIALS
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, make_sampler
@@ -28,6 +29,7 @@ MAX_LAG = 8
 MAX_MEMBERS = 128
 CHAIN = "shared-sa"
 _CHAIN_ROUNDS = 200
+_OWN_MOVE_ROUNDS = 50  # at least; each may be a walk of many moves
 _BATCHES = 20  # rounds of a sampler without a population
 _CMA_ROUNDS, _ROUNDS = 50, 100  # times the root of the dimension
 _CMA_GROWTH = 0.75  # exponent by which the evaluations of CMA-ES grow with its population
@@ -100,13 +102,15 @@ class Sizes(NamedTuple):
         return round((_CMA_ROUNDS if self._is_cma else _ROUNDS) * math.sqrt(self.space.dimension))
 
     def usual(self, evaluations: int | None) -> int:
-        """Return the population without `parallel`."""
+        """Return the population that suits a budget, whatever `parallel` is."""
         given = self.algorithm.model_extra or {}
         if {*self._names} == {"sa"} and evaluations and "steps" not in given:
             fitted = fitted_options(
                 {"population"}, given, self.space, Budget(evaluations), self.islands
             )
             return int(fitted["population"])
+        if {*self._names} == {CHAIN} and given.get("move") and evaluations:
+            return min(max(_OWN_TRIALS, evaluations // _OWN_MOVE_ROUNDS), _TRIALS)
         return max(_default_population(name, self.space) for name in self._names)
 
     def population(
@@ -152,6 +156,8 @@ class Sizes(NamedTuple):
 
 
 def _default_population(name: str, space: Space) -> int:
+    if name == CHAIN:  # in most spaces it cannot be made without the user's move
+        return _TRIALS
     default = signature(ALGORITHMS.get(name) or SAMPLERS[name]).parameters["population"].default
     if isinstance(default, int):
         return default

@@ -117,7 +117,8 @@ class Run:
         return Ended(self._with_earlier(outcome), found, sum(done.values()), kept)
 
     def _advice(self) -> Advice:
-        return Advice(self.config, self.problem.columns.space, is_call=self.problem.exact_budget)
+        problem, has_tolerance = self.problem, getattr(self.watch, "has_tolerance", False)
+        return Advice(self.config, problem.columns.space, problem.exact_budget, has_tolerance)
 
     def _would_repeat(self, objective: Objective, algorithms: list[Algorithm]) -> bool:
         """Return whether islands on their own ranks would evaluate the same points needlessly.

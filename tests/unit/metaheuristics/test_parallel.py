@@ -112,6 +112,24 @@ def test_following_the_advice_uses_all_workers_and_improves_the_result(caplog):
     assert not caplog.text
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [{"maxiter": 2}, {"tol": 0.1}, {"method": "ga", "options": {"population": 4, "elite": 2}}],
+)
+def test_the_advice_names_nothing_that_would_be_refused(keys, caplog):
+    minimize(bowl, BOX, None, 20, workers=16, **keys)
+    assert "parallel=16" in caplog.text
+    assert "asynchronous" not in caplog.text
+
+
+@pytest.mark.parametrize(("evaluations", "size"), [(100, 8), (2000, 40), (None, 128)])
+@pytest.mark.parametrize("x", [REALS, ORDER])
+def test_an_own_move_gets_enough_generations_in_any_space(x, evaluations, size):
+    config = resolved(128, x=x, evaluations=evaluations, algorithm={"move": "a:move"})
+    assert config.algorithm.population == size
+
+
 @pytest.mark.parametrize("workers", [20, 128])
 def test_catcma_recommends_it_to_many_workers(workers, caplog):
     config = resolved(None, evaluations=1000, algorithm={"name": "catcma"})
