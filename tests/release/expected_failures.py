@@ -6,12 +6,22 @@ from pathlib import Path
 import pytest
 
 LISTED = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-KINDS = ("private name", "wording", "corrected wrong result", "later release", "checkout")
+KINDS = (
+    "private name",
+    "wording",
+    "corrected wrong result",
+    "later release",
+    "checkout",
+    "addition",
+)
+BEFORE_0_7 = ("2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e", "c152d2b")
 
 
 def reasons(config: pytest.Config) -> dict[str, str]:
     """Return the reasons by test, for the release after which the root folder is named."""
-    return LISTED["all"] | LISTED.get(config.rootpath.name, {})
+    release = config.rootpath.name
+    older = LISTED["before-0-7"] if release in BEFORE_0_7 else {}
+    return LISTED["all"] | older | LISTED.get(release, {})
 
 
 def pytest_configure(config: pytest.Config) -> None:
