@@ -443,6 +443,7 @@ class Collectives(Messages):
                 return result
         if device.is_device(buffer):
             neighbor_exchange._checked_neighbors(self._transport, topology, step)
-            gpu_collectives.neighbor_exchange(self._transport, buffer, out, topology, step)
+            on_host = partial(neighbor_exchange.mix, self._transport, topology=topology, step=step)
+            gpu_collectives.neighbor_exchange(self._transport, buffer, out, topology, step, on_host)
             return result
         return neighbor_exchange.mix(self._transport, buffer, topology, step, out)

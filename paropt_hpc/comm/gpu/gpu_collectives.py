@@ -19,7 +19,7 @@ from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gpu import _sums
 from paropt_hpc.comm.gpu._device_transport import Routes, agreed_route, connect, local_route
 from paropt_hpc.comm.gpu._route import AwareMpi, bytes_of
-from paropt_hpc.comm.gpu.gpu_allreduce import Gpu
+from paropt_hpc.comm.gpu.gpu_allreduce import STAGE_BYTES, Gpu
 from paropt_hpc.comm.transfers.data_movement import check_root
 from paropt_hpc.kernels import device
 
@@ -60,11 +60,16 @@ def broadcast(transport: Transport, buffer: Any, root: int, on_host: OnHost) -> 
 
 
 def neighbor_exchange(
-    transport: Transport, buffer: Any, out: Any, topology: Any, step: int
+    transport: Transport, buffer: Any, out: Any, topology: Any, step: int, on_host: OnHost
 ) -> None:
     """Carry out :meth:`.Communicator.neighbor_exchange`, with a checked topology."""
     began = transport.begin()
-    source, _ = pair_on_gpu(buffer, out, FLOATS)
+    source, target = pair_on_gpu(buffer, out, FLOATS)
+    # One staged segment is the call of the host, so other ranks may have NumPy's arrays.
+    is_short = source.size * source.dtype.itemsize <= STAGE_BYTES
+    if is_short and agreed_route(transport, buffer) is None:
+        _through_host(transport, source, target, on_host)
+        return
     detail = f"{source.size} {source.dtype} on a GPU, {topology.name}, step {step}"
     with transport.collective("neighbor_exchange", detail):
         _mix(transport, began, (buffer, buffer if out is None else out), topology, step)

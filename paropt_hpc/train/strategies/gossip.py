@@ -676,6 +676,8 @@ class PushSum(Mixing):
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
+        if not on_any_rank(self.comm, not device.is_device(params)):
+            connect(self.comm._transport, params)
         self._biased = namespace(params).ones(params.size + 1, params.dtype)
         self._biased[:-1] = params
         self._scratch, self._outdated = namespace(params).empty_like(params), None

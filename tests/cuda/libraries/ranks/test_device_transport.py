@@ -113,6 +113,7 @@ def test_the_ring_has_the_bits_of_the_host(route, dtype, comm, monkeypatch, repo
 def test_neighbors(route, name, comm, monkeypatch):
     monkeypatch.setattr(_sums, "SEGMENT_BYTES", 512)
     graph, here = topology.make(name, comm.size), values(comm.rank, 157)
+    connect(comm._transport, cupy.asarray(here))
     there = comm.neighbor_exchange(cupy.asarray(here), graph)
     comm.neighbor_exchange(here, graph)
     arrived = comm.neighbor_exchange_bytes(cupy.asarray(np.arange(comm.rank, dtype="u1")), graph)

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import PushTopology, topology
-from paropt_hpc.comm.gpu import gpu_allreduce
+from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.compress import TopK
 from paropt_hpc.kernels import device
 from paropt_hpc.train import SGD, AsyncGossip, ChocoGossip, ParameterServer
@@ -27,7 +27,7 @@ def graphs(size):
 
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 def test_neighbor_exchange_gives_the_bits_of_the_host(dtype, comm, monkeypatch, report_faults):
-    monkeypatch.setattr(gpu_allreduce, "STAGE_BYTES", 200)
+    monkeypatch.setattr("paropt_hpc.comm.gpu.gpu_collectives.STAGE_BYTES", 200)
     faults = []
     for graph in graphs(comm.size):
         for n in (0, 1, 24, 25, 333):
@@ -47,10 +47,17 @@ def test_neighbor_exchange_gives_the_bits_of_the_host(dtype, comm, monkeypatch, 
 @pytest.mark.mpi(min_size=2)
 def test_a_vector_goes_to_the_host_once_for_all_neighbors(comm, runtime):
     vector = cupy.asarray(values(comm.rank, 333))
+    connect(comm._transport, vector)
     with runtime.counted() as counts:
         comm.neighbor_exchange(vector, topology.make("complete", comm.size))
     assert counts.to_host == vector.nbytes
     assert counts.pageable == 24 * (comm.size - 1)  # the kernel's table of the neighbors
+
+
+def test_only_some_ranks_may_have_a_short_vector_on_a_gpu(comm):
+    here, ring = values(comm.rank, 333), topology.ring(comm.size)
+    mixed = comm.neighbor_exchange(here.copy() if comm.rank else cupy.asarray(here), ring)
+    np.testing.assert_array_equal(cupy.asnumpy(mixed), comm.neighbor_exchange(here, ring))
 
 
 def test_messages_arrive_on_the_gpu(comm):
