@@ -63,7 +63,8 @@ Arrived Ragged::allgather(const char* own, const Ranges& parts) {
 
 Arrived Ragged::allgather(Span own) {
   const MessageBytes body{reinterpret_cast<const std::uint8_t*>(own.data), own.bytes};
-  const Frames& frames = frames_.announce({body.data, body, true}, 0);
+  const bool fits = kFrameWord + own.bytes <= lane_.channel().duplex_bytes(own.bytes);
+  const Frames& frames = frames_.announce({body.data, body, fits}, 0);
   // The long messages are gathered next, and the short ones, which have arrived, lie behind them.
   Ranges parts(frames.size()), long_parts(frames.size());
   std::size_t end = 0;
