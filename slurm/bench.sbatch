@@ -10,7 +10,6 @@
 # SITE: what your cluster asks for. A line counts if it begins with a single #.
 ##SBATCH --partition=NAME
 ##SBATCH --account=NAME
-#SBATCH --hint=nomultithread
 #SBATCH --exclusive
 # A stopped job starts again and appends to its log.
 #SBATCH --job-name=bench
@@ -24,6 +23,11 @@
 
 # Fill the smallest node with ranks, unless sbatch was given --ntasks or --ntasks-per-node.
 cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)
+if [[ -z ${SLURM_HINT:-} ]]; then  # as an option of sbatch, the hint would imply --ntasks
+  threads=$(sinfo -he -n "$SLURM_JOB_NODELIST" -o %Z | sort -n | tail -1)
+  cpus=$((cpus / ${threads:-1}))
+  export SLURM_HINT=nomultithread
+fi
 ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}
 [[ -z ${SLURM_NTASKS:-} || -n ${SLURM_NTASKS_PER_NODE:-} ]] || ranks=--ntasks=$SLURM_NTASKS
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.

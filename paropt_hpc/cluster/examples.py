@@ -16,6 +16,11 @@ _JOB = Job(Path(), Path(), nodes=2, mpi="", site={"hint": "nomultithread"})
 _FILL = (
     "# Fill the smallest node with ranks, unless sbatch was given --ntasks or --ntasks-per-node.",
     r"""cpus=$(tr , '\n' <<<"$SLURM_JOB_CPUS_PER_NODE" | cut -d'(' -f1 | sort -n | head -1)""",
+    "if [[ -z ${SLURM_HINT:-} ]]; then  # as an option of sbatch, the hint would imply --ntasks",
+    """  threads=$(sinfo -he -n "$SLURM_JOB_NODELIST" -o %Z | sort -n | tail -1)""",
+    "  cpus=$((cpus / ${threads:-1}))",
+    "  export SLURM_HINT=nomultithread",
+    "fi",
     "ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}",
     "[[ -z ${SLURM_NTASKS:-} || -n ${SLURM_NTASKS_PER_NODE:-} ]] || ranks=--ntasks=$SLURM_NTASKS",
 )
@@ -80,7 +85,7 @@ def examples() -> dict[str, str]:
             words=Words(subject='paropt bench "$@"', ranks_option='"$ranks"', preamble=_FILL),
             cpus_per_task=2,
             seconds=600,
-            site={**_JOB.site, "exclusive": ""},
+            site={"exclusive": ""},
         ),
     ]
     return dict(texts)

@@ -72,6 +72,7 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         ("bench", {}, "--ntasks-per-node=32 -- paropt bench x"),
         ("bench", {"SLURM_JOB_CPUS_PER_NODE": "128,48(x2),64"}, "--ntasks-per-node=24 "),
         ("bench", {"SLURM_NTASKS_PER_NODE": "1"}, "--ntasks-per-node=1 "),
+        ("bench", {"HYPERTHREADS": "2"}, "--ntasks-per-node=16 "),
         ("bench", {"SLURM_NTASKS": "3"}, "run --ntasks=3 --"),
         ("gpu", {}, "paropt train --set train.device=gpu x"),
     ],
@@ -79,6 +80,8 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
 def test_a_file_uses_what_it_reserves(tmp_path, name, variables, expected):
     (tmp_path / "paropt").write_text('#!/bin/sh\necho "$@"\n')
     (tmp_path / "paropt").chmod(0o755)
+    (tmp_path / "sinfo").write_text("#!/bin/sh\necho ${HYPERTHREADS:-1}\n")
+    (tmp_path / "sinfo").chmod(0o755)
     environ = {"SLURM_JOB_CPUS_PER_NODE": "64(x2)", "SLURM_CPUS_PER_TASK": "2"} | variables
     environ["PATH"] = f"{tmp_path}:/usr/bin:/bin"
     command = "bash", ROOT / "slurm" / f"{name}.sbatch", "x"
