@@ -139,7 +139,7 @@ test-wheel: wheel $(VENV)/.pytest  ## install the wheel without a compiler; run 
 # The oldest and the newest GPU architecture; each further one takes as long to compile.
 test-cuda:  ## compile the CUDA kernels by nvcc and NVRTC; run them emulated, as PTX, and on a GPU if there is one; then test-cupy
 	@$(if $(PYPI_CUDA),$(MAKE) $(PYPI_CUDA))
-	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$(or $(PAROPT_CUDA_ARCH),75,90) $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") \
+	@PAROPT_BUILD_CUDA=1 PAROPT_CUDA_ARCH=$${PAROPT_CUDA_ARCH:-75,90} $(PYPI_CUDA:%=CUDA_HOME="$(CURDIR)/%") \
 	  $(MAKE) -k test-unit test-ptx test-cupy LEAN=1 NVCC=1 UNIT="tests/cuda tests/unit/test_package.py"
 
 # tests/cuda/runtime installs CuPy and Numba's CUDA target into a folder that only these tests see.
