@@ -60,7 +60,7 @@ FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py 
         test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
-        test-release wheel test-wheel test-cupy gate-cupy test-jax
+        test-release wheel test-wheel test-cupy gate-cupy test-jax coverage covered-tests
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -159,6 +159,22 @@ gate-cupy: $(VENV)/.test-tools $(VENV)/.nvrtc-tools
 
 test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
 	@$(CROWDED) $(call on_ranks,$(or $(NP),2),tests/with_jax)
+
+# Each rank, and each process that a test starts, writes a file of its own. A failure still gets a report.
+coverage: export COVERAGE_FILE = $(CURDIR)/build/coverage/data
+coverage: build $(VENV)/.coverage-tools  ## list the lines of Python that no rank reaches in the quick and medium tests, or in PARTS="..."
+	@rm -rf build/coverage && mkdir -p build/coverage; status=0; \
+	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" $(MAKE) -k $(or $(PARTS),covered-tests) || status=1; \
+	for step in "combine -q" report "html -d build/coverage/html"; do $(BIN)/python -m coverage $$step || exit; done; \
+	exit $$status
+
+covered-tests:
+	@status=0; \
+	$(MAKE) test MARKS="not slow" || status=1; \
+	$(MAKE) test-mpi MARKS="not slow" NP="1 4" CHECK=1 || status=1; \
+	$(MAKE) test-cupy MARKS="not full" NP=4 || status=1; \
+	$(MAKE) test-jax || status=1; \
+	exit $$status
 
 # What these targets are made of. MARKS=slow or MARKS="not slow" selects among their tests, SHARE=1/2
 # a half of them, and K by name. With STRICT=1 a test fails if it skips for a missing tool.
