@@ -351,10 +351,12 @@ sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives und
 
 AARCH64  := aarch64-linux-gnu
 QEMU      = $(shell command -v qemu-aarch64-static || command -v qemu-aarch64)
-portable: $(VENV)/portable/here $(VENV)/portable/$(AARCH64)  ## check that the kernels compute the same bits on aarch64 (cross-compiled, run by QEMU)
+portable: $(VENV)/.created $(VENV)/portable/here $(VENV)/portable/$(AARCH64)  ## on aarch64, by QEMU: compare the kernels' bits, and run `paropt selftest` on 2 ranks
 	@here=$$($(VENV)/portable/here) && \
 	  there=$$($(QEMU) -L /usr/$(AARCH64) $(VENV)/portable/$(AARCH64)) && \
 	  echo "here $$here, aarch64 $$there" && test "$$here" = "$$there"
+	@$(call requirements,p["project"]["dependencies"] + p["build-system"]["requires"]) > $(VENV)/portable/requirements.txt
+	@tests/portable/selftest.sh $(VENV)/portable/arm $(QEMU) $(BIN)/python $(VENV)/portable/requirements.txt
 
 $(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp csrc/collectives/algorithms/fold.cpp $(KERNELS) $(wildcard csrc/*/*.hpp csrc/*/*/*.hpp tests/fake/*.hpp)
 	@command -v $(AARCH64)-g++ >/dev/null && test -n "$(QEMU)" || { \
@@ -393,7 +395,7 @@ ACTIONLINT = $(or $(shell command -v actionlint),$(VENV)/actionlint/bin/actionli
 lint-workflow:  ## check the GitHub workflow with actionlint, and the scripts of .ci with shellcheck
 	@test -x $(ACTIONLINT) || micromamba create -qy -p $(CURDIR)/$(VENV)/actionlint -c conda-forge actionlint \
 	  || { echo "actionlint is missing: put it or micromamba on PATH"; exit 1; }
-	@$(ACTIONLINT) .github/workflows/*.yml && shellcheck .ci/*
+	@$(ACTIONLINT) .github/workflows/*.yml && shellcheck .ci/* tests/portable/*.sh
 
 lint: $(VENV)/.lint-tools $(VENV)/.torch build  ## check with ruff, mypy, stubtest, clang-format, import-linter and codespell
 	@status=0; check() { $(CURDIR)/$(BIN)/"$$@" || { echo "FAILED $$1"; status=1; }; }; \

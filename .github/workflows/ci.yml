@@ -28,6 +28,8 @@ jobs:
   full:
     if: github.event_name != 'pull_request'
     runs-on: ubuntu-24.04
+    # Ubuntu's sources have no Python for arm64; Debian's do.
+    container: ${{ matrix.part == 'portable' && 'python:3.11-bookworm' || '' }}
     timeout-minutes: 120
     strategy:
       fail-fast: false
@@ -42,4 +44,4 @@ jobs:
           go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.7
           echo "$HOME/go/bin" >> "$GITHUB_PATH"
       # Slurm's daemons, and the tests of namespaces and other users, need root.
-      - run: sudo env "PATH=$PATH" make test-all PARTS=${{ matrix.part }}
+      - run: $(command -v sudo) env "PATH=$PATH" make test-all PARTS=${{ matrix.part }}
