@@ -11,23 +11,24 @@ RIVALS    := --baselines $(BASELINES)/bin/python
 measure = $(BIN)/python benchmarks/$(1).py --json benchmarks/results/$(2).json
 ON_TWO := $(MPIEXEC) -n 2
 
-README_PARTS := ring collectives sparse averager sizes topk codecs search gossip server race
+README_PARTS := ring collectives averager gossip server race
 measure.ring         = $(call measure,collectives/bench_ring,ring) $(BOTH_MPIS)
 measure.collectives  = $(call measure,collectives/bench_collectives,collectives) $(BOTH_MPIS) --mpi $(BASELINES)/intel
-measure.sparse       = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.averager     = $(call measure,collectives/bench_averager,averager)
-measure.sizes        = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
-measure.topk         = $(call measure,kernels/bench_topk,topk) --repeats 11
-measure.codecs       = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
-measure.search       = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
 measure.gossip       = $(call measure,slow_links/bench_gossip,gossip) --again --parts times
 measure.server       = $(call measure,slow_links/bench_uneven,uneven) --again --parts speculation
-measure.race         = $(call measure,slow_links/bench_race_times,race_times) --again --parts links --turns 4
+measure.race         = $(call measure,slow_links/bench_race_times,race_times) --again --parts links
 # These train for hours, and their results change only with a method's arithmetic.
 measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) --again
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
-MANUAL_PARTS := small-tensors quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
+MANUAL_PARTS := sparse sizes topk codecs search \
+                small-tensors quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
+measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
+measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
+measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
+measure.codecs        = $(call measure,kernels/bench_index_codec,index_codec) $(RIVALS)
+measure.search        = $(call measure,search/bench_metaheuristics,metaheuristics) $(RIVALS) --repeats 5 --families pso de ga cma-es
 measure.small-tensors = $(call measure,collectives/bench_small_tensors,small_tensors)
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
@@ -49,7 +50,7 @@ measure_parts = failed=; $(foreach part,$(or $(PARTS),$(1)),echo "==== $(part)";
 bench-readme: bench-tools  ## as root: time the README's table and chart again, or PARTS="..."
 	@$(call measure_parts,$(README_PARTS))
 
-bench: build $(VENV)/.torch  ## time the other figures of docs/benchmarks, or PARTS="..."; some need root
+bench: bench-tools  ## time the other figures of docs/benchmarks, or PARTS="..."; some need root
 	@$(call measure_parts,$(MANUAL_PARTS))
 
 bench-nonblocking: build $(VENV)/.torch  ## as root: time the nonblocking calls beside mpi4py's

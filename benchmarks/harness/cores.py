@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import mean, median
 
-__all__ = ["pin", "quiet_mean", "with_steal"]
+__all__ = ["pin", "quiet", "quiet_mean", "with_steal"]
 
 _STEAL = 8  # its column in /proc/stat
 
@@ -25,13 +25,18 @@ def with_steal(measure: Callable[[], float]) -> tuple[float, float]:
     return found, (_stolen_seconds() - before) / (time.perf_counter() - began)
 
 
+def quiet(turns: Sequence[Sequence[float]]) -> list[float]:
+    """Return the results of `with_steal` that have at most the median steal."""
+    limit = median(steal for _, steal in turns)
+    return [found for found, steal in turns if steal <= limit]
+
+
 def quiet_mean(turns: Sequence[Sequence[float]]) -> float:
-    """Return the mean of the results of `with_steal` that have at most the median steal.
+    """Return the mean of the `quiet` results.
 
     A median of the times would also drop the work that a method does only in some steps.
     """
-    limit = median(steal for _, steal in turns)
-    return mean(found for found, steal in turns if steal <= limit)
+    return mean(quiet(turns))
 
 
 def _stolen_seconds() -> float:

@@ -2,12 +2,12 @@
 
 from collections import defaultdict
 from collections.abc import Callable
-from statistics import mean
+from statistics import mean, stdev
 
 import numpy as np
 from harness.colours import COLOURS
-from harness.cores import quiet_mean
-from harness.layout import hardware, save, span, table, wrapped
+from harness.cores import quiet, quiet_mean
+from harness.layout import hardware, save, table, wrapped
 from harness.results import Result, read
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -23,7 +23,6 @@ NAMES = {
     "1 bits": "`compress_gradients`, 1 bit",
     "0.5 bits": "`compress_gradients`, 0.5 bits",
     "PeriodicSync": "`PeriodicSync`",
-    "PowerSGD 4": "PowerSGD, matrix rank 4",
     "PowerSGD 8": "PowerSGD, matrix rank 8",
     "PowerSGD 16": "PowerSGD, matrix rank 16",
     "float16": "DDP with float16",
@@ -33,9 +32,8 @@ LINES = {  # by colour: the label, and the settings of which the best is drawn
     "4 bits": ("compress_gradients, 4 bits", ["4 bits"]),
     "below 2 bits": ("compress_gradients, 1 or 0.5 bits", ["1 bits", "0.5 bits"]),
     "PeriodicSync": ("PeriodicSync", ["PeriodicSync"]),
-    "PowerSGD": ("PowerSGD, best matrix rank", ["PowerSGD 4", "PowerSGD 8", "PowerSGD 16"]),
-    "float16": ("DDP with float16", ["float16"]),
-    "DDP": ("DDP", ["DDP"]),
+    "PowerSGD": ("PowerSGD, best matrix rank", ["PowerSGD 8", "PowerSGD 16"]),
+    "DDP": ("DDP, best of float16 and float32", ["float16", "DDP"]),
 }
 
 SpeedUps = dict[int, dict[str, float]]  # by bandwidth or number of hosts, and by method
@@ -77,9 +75,19 @@ def seconds_of(times: Result, steps: int, first: int = FIRST) -> float:
     return times["first_s"] * bool(first) + start + (steps - WARM_UP_STEPS) * step_s
 
 
-def alone_s(run: Result) -> float:
-    """Return the step of one host, in the faster of its ways."""
-    return min(map(quiet_mean, run["alone"].values()))
+def paired_speed_up(times: Result, steps: int) -> float:
+    """Return the speedup in as many steps, with each timing relative to the host's beside it."""
+    alone_s = quiet_mean(times["alone_s"])
+    if "start_s" in times:
+        times = times | {"start_s": times["start_s"] / times["start_alone_s"] * alone_s}
+    return steps * alone_s / seconds_of(times, steps)
+
+
+def standard_error(times: Result) -> float:
+    """Return the relative standard error of `paired_speed_up`."""
+    pairs = zip(quiet(times["alone_s"]), quiet(times["step_s"]), strict=True)
+    ratios = [alone_s / step_s for alone_s, step_s in pairs]
+    return stdev(ratios) / mean(ratios) / len(ratios) ** 0.5
 
 
 def timed(part: str, key: str) -> dict[int, Result]:
@@ -93,7 +101,7 @@ def by_link() -> SpeedUps:
     losses = Losses(read("race_losses")["runs"])
     return {
         mbit: {
-            name: losses.steps / losses.price(name) * alone_s(run) / seconds_of(one, losses.steps)
+            name: paired_speed_up(one, losses.steps) / losses.price(name)
             for name, one in run["times"].items()
             if losses.of(name)
         }
@@ -102,14 +110,10 @@ def by_link() -> SpeedUps:
 
 
 def error_bar(losses: Losses, run: Result, name: str) -> Bar:
-    """Return the speedups of the worst seed in the slowest turn, and of the best in the fastest."""
-    times = run["times"][name]
-    speed_ups = [
-        losses.steps / price * alone_s(run) / seconds_of(times | {"step_s": [turn]}, losses.steps)
-        for price in losses.prices(name)
-        for turn in times["step_s"]
-    ]
-    return min(speed_ups), max(speed_ups)
+    """Return the speedups of the worst and the best seed, widened by the error of the timings."""
+    times, prices = run["times"][name], losses.prices(name)
+    speed_up, error = paired_speed_up(times, losses.steps), standard_error(times)
+    return speed_up * (1 - error) / max(prices), speed_up * (1 + error) / min(prices)
 
 
 def price_on(ranks: int, name: str) -> float:
@@ -135,9 +139,11 @@ def by_hosts() -> SpeedUps:
     return {hosts: {name: speed_up(run, name) for name in run["times"]} for hosts, run in runs}
 
 
-def compute_s(run: Result) -> float:
-    """Return the step of two hosts that do not communicate."""
-    return quiet_mean(run["times"]["no exchange"]["step_s"])
+def without_exchange() -> tuple[float, float]:
+    """Return the step of two hosts that do not communicate, and the single host's beside it."""
+    times = [run["times"]["no exchange"] for run in timed("links", "mbit").values()]
+    step_s, alone_s = (mean(quiet_mean(one[key]) for one in times) for key in ("step_s", "alone_s"))
+    return step_s, alone_s
 
 
 def texts() -> dict[str, str]:
@@ -146,18 +152,21 @@ def texts() -> dict[str, str]:
     rows = [
         (label, f"{losses.price(name):.2f}", *(f"{each[name]:.2f}" for each in found.values()))
         for name, label in NAMES.items()
+        if name in found[100]
     ]
-    alone = span(map(alone_s, runs.values()), ".2f")
-    ceiling = span(alone_s(run) / compute_s(run) for run in runs.values())
+    compute_s, alone_s = without_exchange()
+    errors = [standard_error(run["times"][name]) for run in runs.values() for name in found[100]]
     caption = (
         f"A GPT with {runs[100]['parameters'] / 1e6:.1f} million parameters trains over TCP on "
-        f"{hardware(runs[100])}. Error bars span {len(losses.of('DDP'))} seeds and all timings; "
-        "where they overlap, neither method wins."
+        f"{hardware(runs[100])}. Error bars cover {len(losses.of('DDP'))} seeds and the timings' "
+        "standard error."
     )
     setting = (
         f"Runs take {losses.steps} steps of 2,048 characters of code, with AdamW at DDP's tuned "
-        f"rate of {losses.rate:g}. A step on one host takes {alone} s. Without communication, two "
-        f"hosts reach a speedup of {ceiling}, a range that is only noise."
+        f"rate of {losses.rate:g}. A step on one host takes {alone_s:.2f} s. Even without "
+        f"communication, DDP on two hosts is only {alone_s / compute_s:.2f} times as fast. Each "
+        "timing is compared with the single host's steps just before and after it. The standard "
+        f"error of a speedup is {mean(errors):.0%} on average, and at most {max(errors):.0%}."
     )
     sleeping = timed("hosts", "hosts")[2]
     hosts = (
@@ -205,7 +214,12 @@ def draw() -> None:
     losses, runs = Losses(read("race_losses")["runs"]), timed("links", "mbit")
     label = "bandwidth between two emulated hosts (Mbit/s)"
     figure, axis = chart(by_link(), label, lambda mbit, name: error_bar(losses, runs[mbit], name))
-    bits = mean(1e6 * compute_s(run) / run["parameters"] for run in runs.values())  # of one Mbit/s
+    compute_s, alone_s = without_exchange()
+    axis.axhline(ceiling := alone_s / compute_s, color="gray", ls="--", lw=1)
+    axis.annotate("DDP without communication", (1.01, ceiling), xycoords=axis.get_yaxis_transform())
+    axis.texts[-1].set(color="dimgray", va="center", in_layout=False)
+    axis.set_ylim(0, 2)
+    bits = 1e6 * compute_s / runs[100]["parameters"]  # of one Mbit/s
     top = axis.secondary_xaxis("top", functions=(lambda x: x * bits, lambda x: x / bits))
     top.set_xlabel("link budget (bits per parameter and step)")
     top.set_xticks(ticks := [1, 2, 4, 8, 16, 32, 64, 128], map(str, ticks))

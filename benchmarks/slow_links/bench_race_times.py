@@ -5,10 +5,10 @@
 links: the GPT on two hosts, on links of several bandwidths. hosts: its parameters on 2 to 16 hosts,
 which sleep in place of computing.
 
-All methods and links take turns in one job, with one host alone among them, so that a change in the
-machine's speed meets all alike. That host reads the batch at once and in two halves, since either
-may be faster. What a method does only at first is timed apart: its first two steps, and the
-warm-up below 2 bits. Each turn is stored with the hypervisor's steal.
+All methods and links take short turns in one job. The machine's speed changes within seconds, so a
+single host takes one step before and one after each turn, and the turn is compared with those two.
+What a method does only at first is timed apart: its first two steps, and the warm-up below 2 bits.
+Each turn is stored with the hypervisor's steal.
 """
 
 import os
@@ -31,7 +31,6 @@ from slow_links.methods import (
     KEEP_MEMORY,
     METHODS,
     RACE,
-    RACED,
     Method,
     Training,
     change_link,
@@ -42,10 +41,12 @@ from slow_links.sleeping import Sleeper
 from paropt_hpc.exchange.top_k.plan import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
-TIMED = [*RACED, "no exchange"]  # which no hook of DDP can beat
+TIMED = ["4 bits", "1 bits", "PeriodicSync", "PowerSGD 8", "PowerSGD 16", "float16", "DDP"]
+TIMED += ["no exchange"]  # which no hook of DDP can beat
 FEW = ["DDP", "float16", "4 bits", "0.5 bits", "PeriodicSync"]
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
-ENOUGH_S = 15
+ENOUGH_S = 20
+ROUND = 4  # steps of `PeriodicSync`, and of a turn of our methods
 WARM_UP = 10  # timed steps, through the densities of the real warm-up
 
 Make = Callable[[Method], Training]
@@ -64,18 +65,48 @@ def seconds_alone(call: Callable[[], object]) -> float:
     return slowest(taken)
 
 
+class SingleHost:
+    """The yardstick. It reads its batch at once or in two halves, whichever is faster."""
+
+    def __init__(self, make: Make) -> None:
+        self.training = make(METHODS["alone"])
+        self.training.run(1)  # so that no method pays for PyTorch's imports
+        ways, taken = [[(0, 1)], [(0, 2), (1, 2)]], [0.0, 0.0]
+        for way in 8 * [0, 1]:
+            self.training.places = ways[way]
+            taken[way] += self.step()
+        self.training.places = ways[taken.index(min(taken))]
+
+    def step(self) -> float:
+        """Take a step, and return its time."""
+        self._last_s = seconds_alone(self.training.step)
+        return self._last_s
+
+    def around(self) -> float:
+        """Take a step; return the mean time of the two that enclose what has run since the last."""
+        return (self._last_s + self.step()) / 2
+
+
 class Runner:
     """A method after its first steps, of which `found` has the times."""
 
-    def __init__(self, name: str, make: Make, steps: int) -> None:
-        self._steps = 1 if name in ("DDP", "float16") else steps  # these are slow
+    def __init__(self, name: str, make: Make, single: SingleHost | None = None) -> None:
+        # PyTorch's hooks do the same in every step.
+        self._steps = ROUND if name.endswith(("bits", "PeriodicSync")) else 1
         method, bits = METHODS[name], {f"{one:g} bits": one for one in BITS}.get(name)
-        self._sends_late = bool(bits)
+        self._sends_late, self._single = bool(bits), single
         if bits:
             method = method._replace(join=few_bits(bits, start_steps=DENSE + WARM_UP))
         self.found: Result = {"first_s": seconds(partial(self._begin, make, method)), "step_s": []}
         if bits:
-            self.found["start_s"] = seconds(partial(self.training.run, WARM_UP)) / WARM_UP
+            self._warm_up()
+
+    def _warm_up(self) -> None:
+        if self._single:
+            self._single.step()
+        self.found["start_s"] = seconds(partial(self.training.run, WARM_UP)) / WARM_UP
+        if self._single:
+            self.found["start_alone_s"] = self._single.around()
 
     def _begin(self, make: Make, method: Method) -> None:
         self.training = make(method)
@@ -94,39 +125,31 @@ class Runner:
         """Time some more steps, unless the method is so slow that the steady link sets its pace."""
         timed = self.found["step_s"]
         if len(timed) < 3 or self._steps * sum(step_s for step_s, _ in timed) < ENOUGH_S:
-            timed.append(with_steal(self._turn))
-
-
-def race(names: list[str], make: Make, steps: int, turns: int, mbits: list[int]) -> list[Result]:
-    """Return the times of each method and of one host, for each link; a turn has so many steps."""
-    pin(dist.get_rank())
-    alone, times, own = make(METHODS["alone"]), {1: [], 2: []}, -(-steps // 2)
-    alone.run(1)  # so that no method pays for PyTorch's imports
-    runners: dict[int, dict[str, Runner]] = {}
-    for mbit in mbits:
-        change_link(mbit)
-        runners[mbit] = {name: Runner(name, make, steps) for name in names}
-    for mbit in turns * mbits:
-        for pieces, each in times.items():
-            alone.places = [(piece, pieces) for piece in range(pieces)]
-            each.append(with_steal(lambda: seconds_alone(partial(alone.run, own)) / own))
-        change_link(mbit)
-        for runner in runners[mbit].values():
-            runner.take_turn()
-    common = {
-        "alone": {"at once": times[1], "in halves": times[2]},
-        "parameters": sum(map(torch.numel, alone.model.parameters())),
-    }
-    return [
-        {"times": {name: runner.found for name, runner in each.items()}} | common
-        for each in runners.values()
-    ]
+            step_s, steal = with_steal(self._turn)
+            timed.append((step_s, steal))
+            if self._single:
+                self.found.setdefault("alone_s", []).append((self._single.around(), steal))
 
 
 def gpt(names: list[str], turns: int, mbits: list[int]) -> list[Result]:
-    """Time the GPT; a turn has a round of `PeriodicSync`."""
+    """Return the times of each method and of the single host beside it, for each link."""
+    pin(dist.get_rank())
     make = partial(Training, lr=3e-3, seed=0, text=Text.read(None), **RACE)
-    return race(names, make, 4, turns, mbits)
+    single = SingleHost(make)
+    runners: dict[int, dict[str, Runner]] = {}
+    for mbit in mbits:
+        change_link(mbit)
+        runners[mbit] = {name: Runner(name, make, single) for name in names}
+    single.step()
+    for mbit in turns * mbits:
+        change_link(mbit)
+        for runner in runners[mbit].values():
+            runner.take_turn()
+    parameters = sum(map(torch.numel, single.training.model.parameters()))
+    return [
+        {"times": {name: runner.found for name, runner in each.items()}, "parameters": parameters}
+        for each in runners.values()
+    ]
 
 
 def asleep() -> Result:
@@ -138,7 +161,7 @@ def asleep() -> Result:
         cheap = method._replace(optimizers=lambda model, lr: [torch.optim.SGD(model.parameters())])
         return Training(cheap, 0, 0, text=text, make=sleeper, **RACE)
 
-    runners = {name: Runner(name, make, 4) for name in FEW}
+    runners = {name: Runner(name, make) for name in FEW}
     for runner in runners.values():
         runner.take_turn()
     return {"times": {name: runner.found for name, runner in runners.items()}}
@@ -151,7 +174,7 @@ def main() -> None:
     parser.add_argument("--mbits", nargs="+", type=int, default=MBITS, help="of the links")
     parser.add_argument("--hosts", nargs="+", type=int, choices=HOSTS, default=HOSTS)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=TIMED, help="on the links")
-    parser.add_argument("--turns", type=int, default=10, help="on the links")
+    parser.add_argument("--turns", type=int, default=12, help="on the links")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     os.environ |= KEEP_MEMORY

@@ -131,8 +131,19 @@ def test_an_error_bar_spans_seeds_and_turns(load):
         for (method, steps), each in finals.items()
         for seed, x in enumerate(each)
     ]
-    run = {"alone": {"": [(2, 0)]}, "times": {"ours": {"first_s": 2, "step_s": [(1, 0), (4, 0)]}}}
-    assert race.error_bar(race.Losses(runs), run, "ours") == pytest.approx((0.25, 2), rel=0.01)
+    times = {"first_s": 2, "step_s": [(1, 0), (1, 0)], "alone_s": [(1.8, 0), (2.2, 0)]}
+    bar = race.error_bar(race.Losses(runs), {"times": {"ours": times}}, "ours")
+    assert bar == pytest.approx((0.9, 2.2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slowdown", [1, 3])
+def test_the_race_does_not_depend_on_the_speed_of_the_moment(load, slowdown):
+    race = load("pages.race")
+    times = {"first_s": 1 + slowdown, "start_s": 7, "start_alone_s": 10.5}
+    times |= {"step_s": [(1, 0), (slowdown, 0)], "alone_s": [(1.5, 0), (1.5 * slowdown, 0)]}
+    assert race.paired_speed_up(times, 800) == pytest.approx(1.5)
+    assert race.standard_error(times) == 0
 
 
 def test_a_larger_codec_does_not_count(load):
