@@ -11,12 +11,12 @@ def texts() -> dict[str, str]:
         if row["exact"]:
             name = f"{row['hosts']} hosts at {row['rate_mbit']:,} Mbit/s"
             networks.setdefault(name, []).append(row)
-    lost = " and ".join(f"{excess(rows):.0%} longer on {name}" for name, rows in networks.items())
+    lost = max(map(excess, networks.values()))
     ratios = span((row["predicted"] / row["measured"] for row in result["rows"]), ".2f")
     text = (
         f"Predicted step times are {ratios} times the measured ones, on {hardware(result)}. "
-        f"Compared with the best synchronous candidate, the recommended one takes {lost}. That "
-        "counts the steps that the advisor assumes."
+        f"On {' and on '.join(networks)}, the recommended method is within {lost:.0%} of the "
+        "fastest synchronous one, provided that each needs the steps that the advisor assumes."
     )
     return {"advice": wrapped(text)}
 

@@ -37,10 +37,10 @@ def texts() -> dict[str, str]:
     rows = [(case, other, *(cell(case, n) for n in lengths)) for case, other in cases.items()]
     return {
         "averager": wrapped(
-            f"Each cell gives the speedup of a step in place, on {places}, by the number of "
-            f"entries. Two ranks run on {hardware(result)}; the hosts have 10 Gbit/s. Our gossip "
-            "has its default mixing momentum, while NumPy only takes a mean. The README's "
-            "calls return new arrays, and leave out `hierarchical` on one node."
+            f"Each cell gives two speedups, on {places}, by the number of entries. Two ranks run "
+            f"on {hardware(result)}; the hosts have 10 Gbit/s. The README's calls return new "
+            "arrays, and are timed without `hierarchical` on one node. The others work in place. "
+            "Our gossip has its default `mixing_momentum`, while NumPy only takes a mean."
         ),
         "averager table": table(("step", "baseline", *(f"{n:,}" for n in lengths)), rows),
         "small tensors": small_tensors(),

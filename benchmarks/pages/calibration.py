@@ -19,9 +19,9 @@ def texts() -> dict[str, str]:
             return "more than its budget" if None in values else span(values, "d")
 
         sentences.append(
-            f"On the {key[0]} example, `{key[1]}` needs {of('baseline_needs')} evaluations to come "
-            f"within 1% of its misfit after {key[2]:,}. Least squares needs {of('needs')}, over "
-            f"{len(own)} seeds."
+            f"Least squares fits `examples/{key[0]}` in {of('needs')} evaluations, and `{key[1]}` "
+            f"in {of('baseline_needs')}, over {len(own)} seeds. The target is 1% above the misfit "
+            f"that the latter reaches in {key[2]:,}."
         )
     return {"calibration": wrapped(" ".join(sentences)), "nist table": _nist()}
 
@@ -32,7 +32,7 @@ def _nist() -> str:
         for side, name in (("paropt", "this package"), ("scipy", f"SciPy {result['scipy']}")):
             fits = [run[side] for run in result["rows"] if run["printed"] == printed]
             rows.append([
-                printed, name, len(fits),
+                printed, name,
                 sum(fit["digits"] >= 4 for fit in fits),
                 sum(fit["distance"] <= 1 for fit in fits),
                 sum(fit["error_digits"] >= 2 for fit in fits),
@@ -40,6 +40,6 @@ def _nist() -> str:
                 sum(not fit["success"] and fit["distance"] <= 1 for fit in fits),
                 f"{median(fit['evaluations'] for fit in fits):g}",
             ])  # fmt: skip
-    heads = ["printed digits", "solver", "fits", "values to 4 digits", "correct"]
-    heads += ["errors to 2 digits", "false successes", "false failures"]
+    heads = ["printed digits", "solver", "parameters to 4 digits", "correct"]
+    heads += ["standard errors to 2 digits", "false successes", "false failures"]
     return table([*heads, "median evaluations"], rows)

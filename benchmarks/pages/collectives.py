@@ -28,7 +28,7 @@ def texts() -> dict[str, str]:
     ]
     return {
         "collectives": wrapped(
-            "The baselines are mpi4py's blocking calls, from 16 bytes to 32 MB. Two ranks "
+            "These are speedups over mpi4py's blocking calls, from 16 bytes to 32 MB. Two ranks "
             f"run on {hardware(result)}, with each library at its defaults."
         ),
         "collectives table": table(("library", "ranks on", *COLUMNS), rows),

@@ -8,6 +8,8 @@ from harness.layout import table
 from harness.results import Result, read
 from pages import averager, collectives, gossip, performance, search_clock, server
 
+UNEVEN = ["log-normal", "slow optimum", "quick failures"]
+
 
 class Row(NamedTuple):
     """All cases of a comparison, and the results or runs that have timed them."""
@@ -33,19 +35,20 @@ def of_collectives() -> Iterator[Row]:
             yield Row(f"A step of {method}, {place}", "`Allreduce`", steps, [read("averager")])
     (full,) = (run["step_bytes"] for run in gossip.runs_of("nodes", part="bytes", per_host=32))
     for name, method in ("Top-k", "Top-k"), ("gossip", "mesh"):
-        share = [full[f"{method} by nodes"] / full[f"{method} by ranks"]]
-        situation = f"Link traffic of {name}, 32 ranks per node (counted)"
-        yield Row(situation, "without `hierarchical`", share, [], "{:.1%}")
+        saving = [full[f"{method} by ranks"] / full[f"{method} by nodes"]]
+        situation = f"Bytes of {name} on a link, 32 ranks per node (counted)"
+        yield Row(situation, "without `hierarchical`", saving, [], "1/{:.0f}")
 
 
 def of_searches() -> Iterator[Row]:
     """Yield the speedups of a search in time to its targets."""
     for name, solver, durations in (
-        ("equal evaluation times", "parallel", "constant"),
-        ("uneven times, `asynchronous`", "asynchronous", "log-normal"),
+        ("equal durations, `parallel`", "parallel", ["constant"]),
+        ("uneven durations, `asynchronous`", "asynchronous", UNEVEN),
     ):
-        cases = search_clock.speedups(solver, durations=durations, ranks=128)
-        yield Row(f"Search on 128 ranks, {name} (simulated)", "without `parallel`", cases, [])
+        each = (search_clock.speedups(solver, durations=one, ranks=128) for one in durations)
+        cases = [speedup for own in each for speedup in own]
+        yield Row(f"Search on 128 ranks, {name} (simulated)", "default population", cases, [])
 
 
 def of_training() -> Iterator[Row]:
@@ -53,14 +56,12 @@ def of_training() -> Iterator[Row]:
     methods = (one for ranks in gossip.PLAIN for one in gossip.measured(ranks).items())
     cases = [speedup for name, (*_, speedup) in methods if gossip.OVERLAPPED in name]
     timed = gossip.runs_of("gossip", part="times")
-    yield Row("Training by overlapped gossip, 100 Mbit/s, 50 ms", "4-bit all-reduce", cases, timed)
+    yield Row("A GPT by overlapped gossip, 100 Mbit/s, 50 ms", "4-bit all-reduce", cases, timed)
     timed = gossip.runs_of("uneven", part="speculation")
     groups = server.grouped([run for run in timed if "allreduce_s" in run], "case")
     by_case = {case: server.speedup(own) for (case,), own in groups}
     equal = [by_case.pop("equal")]
-    yield Row(
-        "Training by a parameter server, stragglers", "all-reduce", [*by_case.values()], timed
-    )
+    yield Row("A GPT by a parameter server, stragglers", "all-reduce", [*by_case.values()], timed)
     yield Row("The same, equal ranks", "all-reduce", equal, timed)
 
 

@@ -8,7 +8,7 @@ PLAIN = {4: "gossip on a ring", 16: "gossip on a mesh"}
 IN_ENGINE = ", in paropt train"
 NAMES = {"4 bits": "all-reduce in 4 bits", "PeriodicSync": "`PeriodicSync`"}
 OVERLAPPED = ", 4 bits with overlap"
-TASKS = {"gpt": "GPT, AdamW", "cnn": "CNN, SGD", "cnn-two-texts": "CNN, SGD, code or prose"}
+TASKS = {"gpt": "GPT, AdamW", "cnn": "CNN, SGD", "cnn-two-texts": "CNN, SGD, split texts"}
 TASKS["lstm"] = "LSTM, SGD"
 
 
@@ -53,18 +53,6 @@ def steps_table() -> str:
     return table(heads, list(map(steps_row, cases)))
 
 
-def lstm_text() -> str:
-    """Return what overlap costs on the LSTM."""
-    cases = [runs_of("gossip_steps", task="lstm", ranks=4, overlap=one) for one in (True, False)]
-    if not all(cases):
-        return ""
-    late, plain = (over_ddp(runs, "lstm").steps for runs in cases)
-    return wrapped(
-        "Compare the loss with and without overlap. A small LSTM with SGD at a high rate needs "
-        f"about {late:.1f} times the steps of all-reduce with it, and {plain:.1f} times without."
-    )
-
-
 def measured(ranks: int) -> dict[str, tuple[float, float, float]]:
     """Return each method's steps over DDP's, its seconds per step, and its speedup."""
     (seconds,) = (run["step_s"] for run in runs_of("gossip", part="times", ranks=ranks))
@@ -76,10 +64,16 @@ def measured(ranks: int) -> dict[str, tuple[float, float, float]]:
     return {name: (steps[name], own, baseline / own / steps[name]) for name, own in seconds.items()}
 
 
+def label(name: str) -> str:
+    """Return the name of a timed method, with the loop that gossips."""
+    loop = ", in `paropt train`" if name.endswith(IN_ENGINE) else ", by `Averager`"
+    return NAMES.get(name) or name.partition(",")[0] + loop
+
+
 def texts() -> dict[str, str]:
     """Return the method and the tables."""
     rows = [
-        (NAMES.get(name, name), ranks, f"{1e3 * seconds:.0f}", f"{speedup:.2f}")
+        (label(name), ranks, f"{1e3 * seconds:.0f}", f"{speedup:.2f}")
         for ranks in PLAIN
         for name, (_, seconds, speedup) in measured(ranks).items()
         if name != PLAIN[ranks]
@@ -87,11 +81,11 @@ def texts() -> dict[str, str]:
     text = (
         "The small GPT trains on an emulated link of 100 Mbit/s with a latency of 50 ms, on "
         f"{hardware(read('gossip')['runs'][-1])}. Ranks sleep until a gradient has taken 60 ms, "
-        "and the all-reduce starts when the gradient is complete. "
+        "and the all-reduce starts when the gradient is complete. Gossip has 4 bits and overlap."
     )
     heads = "method", "ranks", "ms per step", "speedup"
     return {
         "gossip": wrapped(text),
         "gossip table": table(heads, rows),
         "gossip steps table": steps_table(),
-    } | ({"gossip on an lstm": lstm} if (lstm := lstm_text()) else {})
+    }

@@ -1,6 +1,6 @@
 """Collectives against message size, and kernels against threads."""
 
-from harness.layout import hardware, save, span, wrapped
+from harness.layout import hardware, save, wrapped
 from harness.results import read
 from matplotlib.figure import Figure
 
@@ -15,25 +15,17 @@ def sweeps() -> list[Row]:
     return [Row(**row) for row in read("message_sizes")["rows"]]
 
 
-def by_size(candidate: str) -> dict[int, float]:
-    """Return a collective's speed over its baseline's, by bytes."""
-    theirs = {row.case: row.median_s for row in sweeps() if row.baseline}
-    return {r.bytes: theirs[r.case] / r.median_s for r in sweeps() if r.candidate == candidate}
-
-
 def texts() -> dict[str, str]:
     """Return the captions."""
     sizes = read("message_sizes")
-    names = "ring", "neighbor_exchange", "sparse_allreduce"
-    ring, gossip, sparse = (span(by_size(name).values(), ".2f") for name in names)
     swept = (
-        f"On {hardware(sizes)} with {sizes['mpi']}, the speedup over mpi4py is {ring} for the ring "
-        f"and {gossip} for `neighbor_exchange`. For the sparse sum, here with its encoding, it "
-        f"is {sparse}."
+        f"Two ranks run on {hardware(sizes)} with {sizes['mpi']}. Both sides' bandwidths count the "
+        "same uncompressed bytes, and the sparse sum includes its encoding."
     )
     threads = (
-        f"Each kernel works on 30 million floats, on {hardware(read('threads'))}. The first two "
-        "rows show what the memory allows. At 1%, most index codecs keep to one thread."
+        f"Each kernel works on 30 million floats, on {hardware(read('threads'))}. The chart's "
+        "first two rows only move memory, and so show the limit. "
+        "At 1%, most index codecs keep to one thread."
     )
     return {"message sizes": wrapped(swept), "threads": wrapped(threads)}
 

@@ -42,11 +42,10 @@ def times_texts() -> dict[str, str]:
         rows.append((f"`{name}`", *steps, f"{1e3 * seconds[name]:.0f}", speedup))
     text = (
         f"The small GPT gossips in 4 bits on a ring of {run['hosts']} nodes with {run['per_host']} "
-        "ranks each. Steps are relative to DDP, with the worst seed in parentheses. Times are with "
+        "ranks each. Times are with "
         "overlap, on hosts at 100 Mbit/s and 50 ms, for gradients that sleep for 60 ms, on "
-        f"{hardware(run)}. The speedup is to the same loss, over the 4-bit all-reduce, whose step "
-        f"takes {1e3 * seconds['4 bits']:.0f} ms. A step of gossip in `paropt train` takes "
-        f"{seconds['paropt train'] / seconds['Averager']:.2f} times as long as with `Averager`."
+        f"{hardware(run)}. The speedup is over the 4-bit all-reduce, whose step "
+        f"takes {1e3 * seconds['4 bits']:.0f} ms."
     )
     heads = "loop", "steps", "steps with overlap", "ms per step", "speedup"
     return {"node times": wrapped(text), "node times table": table(heads, rows)}

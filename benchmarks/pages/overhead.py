@@ -23,9 +23,10 @@ def texts() -> dict[str, str]:
     ]
     text = (
         f"Two ranks average {four['millions']} million parameters on {hardware(four, one, sync)}. "
-        "The plain PyTorch that a GPU falls back to takes "
+        "A GPU that cannot run our kernels falls back to plain PyTorch, which takes "
         f"{four_s['plain PyTorch'] / four_s['fused']:.0f} times as long at 4 bits, on this CPU. "
-        f"`PeriodicSync.state_dict` peaks at {sync['extra_bytes']['state_dict']:.1f} extra bytes."
+        f"`PeriodicSync.state_dict` peaks at {sync['extra_bytes']['state_dict']:.1f} extra bytes "
+        "per parameter."
     )
-    heads = "work", "seconds", "relative to a copy", "extra bytes per parameter"
+    heads = "work", "seconds", "relative to copying the model", "extra bytes per parameter"
     return {"overhead": wrapped(text), "overhead table": table(heads, rows)}

@@ -25,8 +25,8 @@ def texts() -> dict[str, str]:
     text = (
         f'Untuned, `algorithm="auto"` is within {agreement.NEAR - 1:.0%} of our fastest all-reduce '
         f"in {sum(case.ratio <= agreement.NEAR for case in cases)} of {len(cases)} cases. "
-        "The table gives the worst ratio, and in parentheses that to hierarchical variants that a "
-        "caller cannot select."
+        "The table gives its worst slowdown. In parentheses, the comparison includes every "
+        "internal variant of `hierarchical`."
     )
     text += f" In {late} cases a simulation did not finish." if late else ""
     return {

@@ -14,7 +14,7 @@ def quality(result: Result) -> str:
             budget = f"{run['maxiter']} rounds on {run['options']['population']} ranks"
         else:
             budget = f"{run['evaluations']:,} evaluations"
-        name = "default" if run["method"] == "auto" else f"`{run['method']}`"
+        name = "`shared-sa`" if run["method"] == "auto" else f"`{run['method']}`"
         cells = (f"{median(each):.1%} ({max(each):.1%})" for each in run["excess"].values())
         rows.append([budget, name, *cells])
     return table(["budget", "algorithm", *result["rows"][0]["excess"]], rows)
@@ -25,7 +25,7 @@ def own_move(result: Result) -> str:
     rows = result["rows"]
     middle = {key: median(row[key] for row in rows) for key in rows[0]}
     return wrapped(
-        f"With a swap in Numba that returns the change in cost, tho40 ends {middle['ours']:.2%} "
+        f"With a user's own move, compiled by Numba, tho40 ends {middle['ours']:.2%} "
         f"above the best known value after {middle['seconds']:.1f} s of CPU time on "
         f"{hardware(result)}. SciPy's `quadratic_assignment`, restarted for the same time, ends "
         f"{middle['scipy']:.2%} above it. These are medians of {len(rows)} seeds, of which SciPy "

@@ -36,7 +36,7 @@ def small_budgets(result: Result) -> dict[str, str]:
             f"An expensive search runs only once, so bad seeds matter. This is the worst of "
             f"{len(runs[0]['best'])} seeds after {runs[0]['budget']} evaluations of "
             f"{result['small']['variables']} variables. Each minimum is 0, and the parentheses "
-            f"count the seeds that end above {MISS}."
+            f"count the seeds that end above {MISS}. The functions are in `bench_classics.py`."
         ),
         "search small budgets table": table(["algorithm", *problems], [*rows.values()]),
     }
@@ -63,11 +63,12 @@ def texts() -> dict[str, str]:
     rows = [[solver, *(own.get(name, "") for name in budgets)] for solver, own in cells.items()]
     return small_budgets(result) | {
         "search classics": wrapped(
-            f"Below are medians of {len(result['seeds'])} seeds: the best value of "
-            f"{result['variables']} variables after {budgets['sphere']:,} evaluations, or a tour's "
-            f"excess length after {budgets['berlin52']:,}. A bold entry's worst seed beats every "
-            f"run of the other side in its family. By that rule, we win {ahead} of {len(behind)} "
-            f"comparisons and lose {sum(behind)}; the default belongs to no family."
+            f"Below are medians of {len(result['seeds'])} seeds: the best value in "
+            f"{result['variables']} dimensions after {budgets['sphere']:,} evaluations, or a "
+            f"tour's excess length after {budgets['berlin52']:,}. We compare annealing with "
+            "annealing, and so on. An entry is bold if its worst seed beats every run of the other "
+            f"side. Of our {len(behind)} entries with a rival, {ahead} wins and {sum(behind)} lose "
+            "that clearly."
         ),
         "search classics table": table(["algorithm", *budgets], rows),
     }

@@ -43,7 +43,7 @@ def texts() -> dict[str, str]:
         lines.append(
             (durations, f"{ranks:,}", *cells, f"{mean(default) / mean(last):.1f} ({each})")
         )
-    heads = "durations", "ranks", "default", "`parallel`", "and `asynchronous`", "speedup (range)"
+    heads = "durations", "ranks", "default", "`parallel`", "and `asynchronous`", "best speedup"
     return {"search clock": table(heads, lines)}
 
 

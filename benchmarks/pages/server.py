@@ -8,7 +8,6 @@ from harness.results import Result, read
 from pages.methods import SEEDS, Point, point_of
 from slow_links.curves import tuned_settings
 
-MODELS = {"gpt-adamw": "GPT, AdamW", "cnn-sgd": "CNN, SGD"}
 CASES = {"equal": "equal ranks", "slow": "one straggler", "stalls": "random stalls"}
 
 
@@ -30,20 +29,20 @@ def beside_ddp(runs: list[Result]) -> Point:
 
 def steps_cell(runs: list[Result]) -> str:
     """Return the steps over DDP's, and in parentheses those of the worst seed."""
-    if not runs:
-        return ""
     point = beside_ddp(runs)
     return f"{point.steps:.2f} ({point.spread[1]:.2f})"
 
 
-def steps_table(runs: list[Result]) -> str:
-    """Return the steps on the seeds that nothing was tuned on."""
-    rows, uneven = [], ("slow", "stalls")  # methods.py has the equal ranks
-    reported = [run for run in runs if run["seed"] < SEEDS and run["warmup"] == 60]
-    for (task, *settings), own in grouped(reported, "task", "workers"):
-        cells = (steps_cell([run for run in own if run["case"] == case]) for case in uneven)
-        rows.append((MODELS[task], *settings, *cells))
-    return table(("task", "workers", *map(CASES.get, uneven)), rows)
+def steps_text(runs: list[Result]) -> str:
+    """Return the steps of the most workers, on the seeds that nothing was tuned on."""
+    most = max(run["workers"] for run in runs)
+    own = [run for run in runs if run["seed"] < SEEDS and run["warmup"] == 60]
+    cases = dict(grouped(own, "workers", "case"))
+    slow, stalls = (steps_cell(cases[most, case]) for case in ("slow", "stalls"))
+    return wrapped(
+        f"With {most} workers on a simulated clock, the steps are {slow} with a straggler, and "
+        f"{stalls} with random stalls."
+    )
 
 
 def speedup(runs: list[Result]) -> float:
@@ -60,11 +59,11 @@ def speedup_texts(runs: list[Result]) -> dict[str, str]:
             f"{1e3 * mean(run[key] for run in own):.0f} ms" for key in ("allreduce_s", "step_s")
         )
         rows.append((CASES[case], *times, steps_cell(own), f"{speedup(own):.2f}"))
-    heads = "case", "step of all-reduce", "of the server", "steps", "speedup"
+    heads = "case", "all-reduce, per step", "server, per step", "steps", "speedup"
     text = (
         f"Four workers and a server train the small GPT on {hardware(runs[0])}, over an emulated "
-        "link of 10 Gbit/s. Sleeping pads each gradient to 60 ms. The speedup includes the "
-        "synchronous start. A step of all-reduce is calculated: the slowest gradient, plus the "
+        "link of 10 Gbit/s. Sleeping pads each gradient to 60 ms. The first 100 steps wait for "
+        "all workers. A step of all-reduce is calculated: the slowest gradient, plus the "
         "overhead measured on equal ranks."
     )
     return {"server speedup": wrapped(text), "server speedup table": table(heads, rows)}
@@ -74,5 +73,5 @@ def texts() -> dict[str, str]:
     """Return the tables."""
     runs = [run for run in read("server_steps")["runs"] if run["policy"] == "speculate"]
     timed = [run for run in read("uneven")["runs"] if "allreduce_s" in run]
-    tables = {"server steps table": steps_table(runs)}
+    tables = {"server steps": steps_text(runs)}
     return tables | (speedup_texts(timed) if timed else {})

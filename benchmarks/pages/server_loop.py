@@ -1,20 +1,19 @@
 """The parameter server in a PyTorch loop, on sorted shards with one straggler."""
 
-from harness.layout import hardware, table, wrapped
+from harness.layout import hardware, span, wrapped
 from harness.results import read
 
 
 def texts() -> dict[str, str]:
-    """Return the setup, and the accuracy and time of each seed."""
-    result, rows = read("server_loop"), []
-    for theirs, ours in zip(result["allreduce"], result["server"], strict=True):
-        cells = (f"{run['accuracy']:.1%} in {run['seconds']:.1f} s" for run in (theirs, ours))
-        rows.append((ours["seed"], *cells, f"{theirs['seconds'] / ours['seconds']:.2f}"))
+    """Return the speedups, and the largest loss of accuracy."""
+    result = read("server_loop")
+    pairs = list(zip(result["allreduce"], result["server"], strict=True))
+    speedups = span((theirs["seconds"] / ours["seconds"] for theirs, ours in pairs), ".2f")
+    lost = max(theirs["accuracy"] - ours["accuracy"] for theirs, ours in pairs)
     text = (
-        f"The loop of `examples/torch_server.py` takes {result['steps']} steps on digits whose "
-        f"shards are sorted by class. Seven workers share {hardware(result)}, and sleep "
-        f"{1e3 * result['sleep_s']:g} ms for each gradient; one is a straggler. The server is an "
-        "eighth rank. These are the test accuracy and the time:"
+        "`examples/torch_server.py` has seven workers, one of them a straggler, and digits whose "
+        f"shards are sorted by class. Gradients sleep for {1e3 * result['sleep_s']:g} ms, on "
+        f"{hardware(result)}. Over {len(pairs)} seeds, the server is {speedups} times as fast as "
+        f"all-reduce, and loses at most {100 * lost:.1f} points of accuracy."
     )
-    heads = "seed", "all-reduce", "server", "speedup"
-    return {"server loop": wrapped(text), "server loop table": table(heads, rows)}
+    return {"server loop": wrapped(text)}

@@ -3,12 +3,7 @@
 from harness.layout import hardware, span, table, wrapped
 from harness.results import read
 
-COLUMNS = {
-    "sum vs. NumPy": (("sum by hand", "sum"), {}),
-    "step vs. NumPy": (("step by hand", "step"), {}),
-    "step vs. dense, one node": (("dense", "step"), {"place": "node"}),
-    "step vs. dense, two hosts": (("dense", "step"), {"place": "hosts"}),
-}
+COLUMNS = {"sum": ("sum by hand", "sum"), "step": ("step by hand", "step")}
 
 
 def speedups(theirs: str, ours: str, **case: object) -> list[float]:
@@ -23,8 +18,8 @@ def texts() -> dict[str, str]:
     sizes = {row["n"]: row["compressed"] for row in result["rows"] if "arrays" not in row}
     rows = [
         (
-            f"{n:,}" + ("" if compressed else " (step uncompressed)"),
-            *(span(speedups(*pair, n=n, **case)) for pair, case in COLUMNS.values()),
+            f"{n:,}" + ("" if compressed else " (too few for a step to compress)"),
+            *(span(speedups(*pair, n=n)) for pair in COLUMNS.values()),
         )
         for n, compressed in sizes.items()
     ]
@@ -32,8 +27,8 @@ def texts() -> dict[str, str]:
     many = next(row for row in result["rows"] if "arrays" in row)
     return {
         "sparse": wrapped(
-            f"These speedups at a density of 1% range over {libraries}, with two ranks on one node "
-            f"or on two hosts at 10 Gbit/s, on {hardware(result)}."
+            f"These speedups over NumPy at a density of 1% range over {libraries}, with two ranks "
+            f"on one node or on two hosts at 10 Gbit/s, on {hardware(result)}."
         ),
         "sparse table": table(("entries", *COLUMNS), rows),
         "many arrays": wrapped(
