@@ -2,6 +2,14 @@
 
 mpiexec -n 2 python examples/resume.py FOLDER [STEPS]
 paropt submit --nodes 2-4 --time 2h -- python examples/resume.py FOLDER
+
+Elastic torchrun restarts all workers when a node leaves or joins. Run this on each node:
+
+export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1  # a fresh store, without the addresses of dead workers
+options="--rdzv-backend c10d --rdzv-endpoint node01:29400 --rdzv-id run --max-restarts 100"
+torchrun --nnodes 2:4 --nproc-per-node 8 $options examples/resume.py FOLDER
+
+All nodes must share FOLDER, and node01 must stay up. The backend is then gloo or NCCL.
 """
 
 import sys

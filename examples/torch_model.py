@@ -1,4 +1,16 @@
-"""A PyTorch model and its data for ``paropt train``."""
+"""A PyTorch model and its data for ``paropt train``.
+
+The model factory returns a module, which is trained with cross-entropy. For another loss, return
+``(module, loss)``, where ``loss(output, labels)`` is the mean over the samples. The factory
+receives ``model.options`` as keyword arguments, plus ``features`` and ``classes`` if it declares
+them. For regression, ``classes`` is 1.
+
+The data factory receives ``data.options``. It returns a dataset of ``(sample, label)`` items, or a
+pair for training and testing. Without it, the model gets flattened samples of any ``data.format``.
+
+``run.seed`` seeds both factories, dropout and transforms. ``load_model(FOLDER).model.module`` is
+the trained module.
+"""
 
 import torch
 from sklearn.datasets import load_digits

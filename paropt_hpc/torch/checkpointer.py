@@ -54,6 +54,14 @@ class Checkpointer:
         ``optimizer=``, and the result of `compress_gradients`, which a checkpoint may lack.
         On another number of ranks each takes those of a saved rank.
 
+    Notes
+    -----
+    Create it before the workers of a ``DataLoader`` start, so that it can shield them from Ctrl-C
+    and from the signals of ``torchrun``. Under ``torchrun``, forked workers need no shield, and
+    those of ``forkserver`` cannot get one.
+
+    If `sync` has an ``exchange``, make ``--signal-before`` longer than one round.
+
     Examples
     --------
     .. code-block:: python

@@ -40,7 +40,6 @@ ELSEWHERE = {
     r"-m mpi4py examples/": "in tests/unit/test_examples.py",
     r"python (train|examples/(layouts|slow_.*))\.py|torch_model:": "needs PyTorch: tests/torch",
     r"paropt (selftest|tune-comm|bench)": "in tests/unit/cli",
-    r"torchrun --nnodes": "needs several nodes: tests/torch",
 }
 # Settings for pages that leave them out.
 DEFAULTS = {

@@ -188,6 +188,12 @@ def test_a_compiled_move_shortens_the_walks_between_departments():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("name", "most"), [("islands", 1e-6), ("tune_own_loop", 0.01)])
+def test_a_search_in_a_script_comes_close_to_the_minimum(name, most):
+    assert float(mpiexec(2, "-m", "mpi4py", EXAMPLES / f"{name}.py").split()[-1]) <= most
+
+
+@pytest.mark.slow
 def test_some_features_are_better_than_all():
     command = ["-m", "mpi4py", EXAMPLES / "feature_selection.py", "--generations", "4"]
     output = mpiexec(2, *command).splitlines()

@@ -2,6 +2,10 @@
 
 With ``--no-kill`` Slurm keeps such an allocation, but runs nothing in it. Then the first remaining
 node supervises the job.
+
+The step is named ``paropt-standby``. It takes over within 15 s, or a multiple of that if several
+nodes have failed. With ``enable_stepmgr`` (Slurm 24.05) the job is requeued instead, because the
+step manager might reuse the lost node; that is tested only against mock commands.
 """
 
 import contextlib

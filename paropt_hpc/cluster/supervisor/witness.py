@@ -2,6 +2,9 @@
 
 ``scancel --signal``, ``#SBATCH --signal`` and a preemption reach the ranks but not the batch
 script, and the status of the ranks does not always tell.
+
+The step is named ``paropt-witness``, and needs Slurm 22.05. Without it, such a job is requeued only
+if the ranks exit with status 0 or 75.
 """
 
 import contextlib

@@ -1,4 +1,8 @@
-"""Detect whether the MPI library is GPU-aware: whether it takes addresses of GPU memory."""
+"""Detect whether the MPI library is GPU-aware: whether it takes addresses of GPU memory.
+
+Open MPI and MPICH report whether they were built with CUDA. Open MPI also needs
+``opal_cuda_support``, and UCX its CUDA transport. For the other libraries, a variable decides.
+"""
 
 from __future__ import annotations
 

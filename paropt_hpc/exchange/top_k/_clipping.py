@@ -2,6 +2,9 @@
 
 A loop clips only the part of a spike that has arrived. The rest would dominate the following steps,
 so it must shrink alike. The usual factor does not count, since it will apply to the rest anyway.
+
+`compress_gradients` measures the factor on a sample of the gradient, after the backward pass and at
+the optimizer's step, apart from a ``GradScaler``'s scale. The ranks agree on it through the flags.
 """
 
 from collections.abc import Mapping

@@ -2,6 +2,9 @@
 
 Torch calls the methods by name, from Python and from C++. The collectives are written as blocking
 functions here; :func:`_collective` makes them asynchronous and chooses the backend by device.
+
+The methods accept all of PyTorch's overloads. For CPU tensors they ignore a call's own ``timeout``,
+and use the group's. PyTorch's flight recorder does not see a Python backend such as this one.
 """
 
 from __future__ import annotations

@@ -62,6 +62,26 @@ def compress_gradients(
     GradientCompression
         The state of this rank. Save it with the model for a bitwise identical resume.
 
+    Notes
+    -----
+    The default buckets shrink to 1/32 of the model, because the last one cannot overlap the
+    backward pass. A copy or pickle of the model is plain DDP, as with any hook. On a subgroup,
+    ``"auto"`` stays at 4 bits, so that copies of a parameter in other groups are quantized alike.
+
+    Below 2 bits:
+
+    - With ``find_unused_parameters``, entries that arrive for an unused parameter are held until
+      its next use. That costs 4 bytes for each of its entries, or of the model's on a GPU. A matrix
+      counts as unused if its gradient is zero on all ranks, so accumulate inside ``no_sync()``.
+    - A layer that is first used after the warm-up gets none, and learns more slowly at first.
+    - If the gradient's magnitude changes by more than a factor of four, the residual is scaled down
+      after an isolated spike, and discarded after a drop.
+    - A model of mostly small tensors sends more than `bits`; the first step prints how many.
+    - On a GPU, orthonormalization uses float64, which is slow on consumer models, and a wrong
+      checksum appears as a device-side assertion. The fallback to PyTorch issues about 800
+      operations per chunk and shape, which can fill CUDA's launch queue. It refuses GPUs whose
+      matrix products round differently from each other.
+
     Examples
     --------
     .. code-block:: python

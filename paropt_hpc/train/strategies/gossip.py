@@ -330,6 +330,9 @@ class Gossip(Mixing):
     Parameters on a GPU are mixed there. If the copies and the momentum would take more than half of
     any GPU's free memory, they stay on the host, with a warning. The results are the same.
 
+    The first step of a resumed run sends the copies uncompressed. If the ranks of a `hierarchical`
+    run resume on other nodes, the mean is preserved, and the mixing momentum starts anew.
+
     References
     ----------
     .. [1] X. Lian et al., "Can decentralized algorithms outperform centralized algorithms?",

@@ -7,6 +7,14 @@ rows. `training` decides what each column is, and `prediction` applies that to n
 
 The rules for ambiguous input:
 
+- For a label of integers, a name such as ``class`` or ``price`` decides the task.
+- ``(12)`` and ``12-`` are -12. ``50%`` beside ``50`` or ``0.5`` gets the reading that fits the
+  other cells, and is an error if both do.
+- Dates become days, and are left out if day and month are ambiguous. Years of two digits get the
+  century in which the dates lie closest. Times are converted to the first zone of their column.
+- ``Ulm`` and ``ULM`` are one category, unless both are frequent.
+- Identifiers such as ``007``, or a column ``shop_id``, are categories. They are numbers if they
+  rarely recur and neighbors have similar labels. A dropped column keeps its frequent values.
 - A total is a last row named ``Total`` or similar, or whose label is the sum of the others. A
   ``Subtotal`` is one if it adds up, or if such rows are rare.
 - A value is frequent if it fills five cells and a twentieth of its column. Three suffice if they
