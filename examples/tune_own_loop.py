@@ -25,4 +25,5 @@ with world() as comm:
     pruner = Pruner("asha") if comm.rank == 0 else None
     records = run_trials(comm, train, sampler, Budget(evaluations=60), pruner=pruner)
     if comm.rank == 0:
-        print(f"best value {min(record.values[0] for record in records):.1e}")
+        best = min(record.values[0] for record in records if record.values)  # not if pruned
+        print(f"best value {best:.1e}")

@@ -143,11 +143,11 @@ class _Transfer(NamedTuple):
 
 
 def _post_sizes(
-    transport: Transport, tag: int, told: list[_Transfer], asked: list[_Transfer]
+    transport: Transport, tag: int, announced: list[_Transfer], awaited: list[_Transfer]
 ) -> Message:
     """Send this rank's sizes of some transfers, and receive the peers' sizes of others."""
-    outgoing = [(one.peer, one.sizes[:1].view(np.uint8)) for one in told]
-    incoming = [(one.peer, one.sizes[1:].view(np.uint8)) for one in asked]
+    outgoing = [(one.peer, one.sizes[:1].view(np.uint8)) for one in announced]
+    incoming = [(one.peer, one.sizes[1:].view(np.uint8)) for one in awaited]
     return post(transport, tag, outgoing, incoming)
 
 

@@ -135,8 +135,8 @@ def structure_of(tree: Any, path: str = "") -> Structure:
     if plain.is_leaf or len(plain.paths) != len(registered.paths):
         return registered
     try:
-        twin = plain.rebuilt(tree, iter(plain.leaves(tree, "arrays")))
-        return plain if _flattened(twin)[1] == registered._definition else registered
+        rebuilt = plain.rebuilt(tree, iter(plain.leaves(tree, "arrays")))
+        return plain if _flattened(rebuilt)[1] == registered._definition else registered
     except (AttributeError, TypeError, ValueError):  # a constructor with other arguments
         return registered
 
