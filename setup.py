@@ -64,6 +64,9 @@ CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidd
 CXX_FLAGS += ["-fno-math-errno"]  # loops with square roots vectorize
 # GCC collects its garbage less often. That changes no code.
 GCC_FLAGS = ["--param=ggc-min-heapsize=524288"]
+GCC_BINDING_FLAGS = ["--param=ggc-min-heapsize=1048576"]  # pybind11's templates fill that heap
+# A compiler chases pointers through a large heap, which is faster in huge pages.
+HUGE_PAGES = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
 EXTRA_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_FLAGS", ""))
 CXX_FLAGS += ["-Wall", "-Wextra", *EXTRA_FLAGS]
 BINDING_FLAGS = shlex.split(os.environ.get("PAROPT_BUILD_BINDING_FLAGS", ""))
@@ -376,11 +379,14 @@ class BuildExt(build_ext):
             return str(target)
         if header and not bindings:  # Python.h must precede all system headers
             command += header.result()
+        command += GCC_BINDING_FLAGS if bindings and gcc_version(*ext.cxx) else []
         # With its newline in one write, or the lines of two threads could mix.
         print(f"compiling {source} for {ext.name}\n", end="", flush=True)
         target.parent.mkdir(parents=True, exist_ok=True)
         command += [*headers, "-MMD", "-MF", f"{target}.d", "-c", source, "-o", str(target)]
-        done = subprocess.run(command, stderr=subprocess.PIPE, text=True, check=False)
+        done = subprocess.run(
+            command, stderr=subprocess.PIPE, text=True, check=False, env=HUGE_PAGES | os.environ
+        )
         if done.returncode != 0:
             target.unlink(missing_ok=True)
             raise CompileError(f"{shlex.join(command)}\n{done.stderr}")
