@@ -160,12 +160,13 @@ gate-cupy: $(VENV)/.test-tools $(VENV)/.nvrtc-tools
 test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
 	@$(CROWDED) $(call on_ranks,$(or $(NP),2),tests/with_jax)
 
-# Each rank, and each process that a test starts, writes a file of its own. A failure still gets a report.
+# Each rank, and each process that a test starts, writes a file of its own. A killed one may leave it unreadable.
 coverage: export COVERAGE_FILE = $(CURDIR)/build/coverage/data
 coverage: build $(VENV)/.coverage-tools  ## list the lines of Python that no rank reaches in the quick and medium tests, or in PARTS="..."
 	@rm -rf build/coverage && mkdir -p build/coverage; status=0; \
 	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" $(MAKE) -k $(or $(PARTS),covered-tests) || status=1; \
-	for step in "combine -q" report "html -d build/coverage/html"; do $(BIN)/python -m coverage $$step || exit; done; \
+	$(BIN)/python -W ignore -m coverage combine -q && rm -f build/coverage/data.*; \
+	for step in report "html -d build/coverage/html"; do $(BIN)/python -m coverage $$step || exit; done; \
 	exit $$status
 
 covered-tests:

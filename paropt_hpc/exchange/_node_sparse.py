@@ -14,7 +14,6 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
-from paropt_hpc.compress import why_whole
 from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange._node_leaders import NodeLeaders
 from paropt_hpc.exchange._node_top_k import VECTORS, Entries, NodeTopK, without_shares
@@ -152,7 +151,5 @@ def link_bytes(comm: Communicator, n: int, dtype: Any, density: float) -> tuple[
     """
     nodes, dtype = nodes_of(comm), np.dtype(dtype)
     dense = 2 * (len(nodes) - 1) * n * dtype.itemsize // len(nodes)
-    if why_whole(n, comm.size):
-        return dense, dense
     each = (len(nodes) - 1) * messages.max_bytes(n, min(n, math.ceil(density * n)), dtype)
     return min(dense, max(map(len, nodes)) * each), min(dense, each)

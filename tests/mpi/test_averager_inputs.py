@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.errors import ConfigError, RankFailed
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -239,3 +239,49 @@ def test_the_state_of_a_single_rank(comm, options, caplog):
     else:
         new.load_state_dict(saved.state_dict())
         assert not caplog.text
+
+
+@pytest.mark.parametrize("start", [0, 1, 3], ids=["the same memory", "overlapping", "apart"])
+def test_a_matrix_is_averaged_into_any_output(comm, start):
+    average, values = Averager(comm), np.arange(12.0).reshape(6, 2)
+    for _ in range(2):
+        memory = values + comm.rank
+        out = average(memory[:3], out=memory[start : start + 3])
+        np.testing.assert_allclose(out, values[:3] + (comm.size - 1) / 2)
+
+
+def test_a_missing_number_counts_as_zero(comm):
+    average = Averager(comm)
+    average([np.ones(2), 1.0])
+    assert average([np.ones(2), None if comm.rank else 6.0])[1] == pytest.approx(6 / comm.size)
+
+
+@pytest.mark.parametrize(
+    ("later", "text"),
+    [([np.ones(2)], "keep the containers"), (np.ones(2, complex), "real as in the first call")],
+)
+def test_an_array_keeps_its_kind(later, text):
+    average = Averager(SerialCommunicator())
+    average({"w": np.ones(2)})
+    with pytest.raises(ConfigError, match=text):
+        average({"w": later})
+
+
+def test_a_state_may_have_its_lists_as_flax_stores_them(comm):
+    arrays = [np.full(500 + n, comm.rank + n, np.float32) for n in range(12)]
+    old, new = (Averager(comm, density=0.1) for _ in range(2))
+    old(arrays)
+    state = pickle.loads(pickle.dumps(old.state_dict()))
+    state["arrays"] = dict(sorted((str(n), one) for n, one in enumerate(state["arrays"])))
+    new.load_state_dict(state)
+    np.testing.assert_equal(new(arrays), old(arrays))
+
+
+@pytest.mark.parametrize("as_of_0_7", [False, True])
+def test_an_unused_averager_of_one_rank_can_be_pickled(as_of_0_7):
+    used, new = (Averager(SerialCommunicator(), density=0.1) for _ in range(2))
+    used(np.ones(3))
+    if as_of_0_7:
+        del new._engine, new._method._counts
+        new._loaded = used.state_dict()
+    assert pickle.loads(pickle.dumps(new))(np.arange(3.0)).tolist() == [0, 1, 2]

@@ -8,6 +8,7 @@ from torch import nn
 from torch.testing import assert_close
 
 from paropt_hpc import Averager
+from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError
 
 
@@ -196,3 +197,46 @@ def test_gradients_refuses(mpi):
         Averager(mpi, topology="ring").gradients(nn.Linear(1, 1))
     with pytest.raises(ConfigError, match="same parameters"):
         Averager(mpi).gradients(nn.Linear(1, 1, bias=mpi.rank > 0))
+
+
+def test_a_module_announces_its_dense_gradients(mpi):
+    model = nn.Sequential(nn.Embedding(9, 3, sparse=True), nn.Linear(3, 1))
+    average = Averager(mpi, like=model)
+    ((mpi.rank + 1) * model(torch.tensor(2))).backward()
+    average.gradients(model)
+    assert model[0].weight.grad.is_sparse
+    assert model[1].bias.grad.item() == pytest.approx((mpi.size + 1) / 2)
+
+
+def test_a_wrapper_may_stand_for_a_module(mpi):
+    class Holder:
+        weight = nn.Parameter(torch.ones(1))
+
+        def parameters(self):
+            return [self.weight]
+
+        def named_parameters(self):
+            return [("weight", self.weight)]
+
+    Holder.weight.grad = torch.tensor([2.0 * mpi.rank])
+    Averager(mpi).gradients(Holder())
+    assert Holder.weight.grad.item() == pytest.approx(mpi.size - 1)
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+def test_a_compressed_sparse_layout_is_kept(mpi):
+    weight = nn.Parameter(torch.eye(3).to_sparse_csr())
+    weight.grad = ((mpi.rank + 1) * torch.eye(3)).to_sparse_csr()
+    Averager(mpi).gradients([weight])
+    assert_close(weight.grad, ((mpi.size + 1) / 2 * torch.eye(3)).to_sparse_csr())
+
+
+def test_a_module_cannot_follow_other_arrays():
+    model = nn.Linear(2, 2)
+    single, listed = (Averager(SerialCommunicator()) for _ in range(2))
+    single(torch.ones(2))
+    with pytest.raises(ConfigError, match="has averaged other arrays"):
+        single.gradients(model)
+    listed([[torch.ones(2)]])
+    with pytest.raises(ConfigError, match="is a module"):
+        listed([model])

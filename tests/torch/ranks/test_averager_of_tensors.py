@@ -10,6 +10,7 @@ from paropt_hpc import Averager
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import message
+from paropt_hpc.train._averager import leaves
 
 
 @pytest.fixture
@@ -85,3 +86,10 @@ def test_large_tensors_are_used_where_they_are(mpi, options):
         expected = flat(torch.cat(own))
         assert torch.equal(torch.cat(average(own, out=out)), expected)
     assert "_vector" not in vars(average._packing)
+
+
+def test_a_strided_tensor_of_another_device_passes_through_the_host():
+    tensor, part = torch.arange(6.0).view(2, 3).T, torch.empty(3, 2).numpy()
+    leaves.read(tensor, part)
+    leaves.write(2 * part, tensor)
+    assert tensor.tolist() == [[0, 6], [2, 8], [4, 10]]

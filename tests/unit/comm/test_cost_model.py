@@ -268,3 +268,13 @@ def test_predictions_use_the_measured_link():
     # Without a measurement, the network between nodes is assumed to be slow.
     nodes = Shape(4, 4, 1, 1, shares_memory=False)
     assert Choice(nodes).predicted(10**6)[0].bandwidth == 1.25e8
+
+
+def test_16_bit_floats_take_a_ring_between_nodes():
+    nodes = shape(16, 4, shares_memory=True)
+    ring = 2 * 15 * 1e-5
+    assert (
+        MODEL.seconds("hierarchical", 8, nodes)
+        < ring
+        <= MODEL.seconds("hierarchical_narrow", 8, nodes)
+    )
