@@ -2,11 +2,10 @@
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
-from statistics import mean, median
 
-__all__ = ["pin", "quiet", "quiet_mean", "with_steal"]
+__all__ = ["pin", "with_steal"]
 
 _STEAL = 8  # its column in /proc/stat
 
@@ -23,20 +22,6 @@ def with_steal(measure: Callable[[], float]) -> tuple[float, float]:
     began, before = time.perf_counter(), _stolen_seconds()
     found = measure()
     return found, (_stolen_seconds() - before) / (time.perf_counter() - began)
-
-
-def quiet(turns: Sequence[Sequence[float]]) -> list[float]:
-    """Return the results of `with_steal` that have at most the median steal."""
-    limit = median(steal for _, steal in turns)
-    return [found for found, steal in turns if steal <= limit]
-
-
-def quiet_mean(turns: Sequence[Sequence[float]]) -> float:
-    """Return the mean of the `quiet` results.
-
-    A median of the times would also drop the work that a method does only in some steps.
-    """
-    return mean(quiet(turns))
 
 
 def _stolen_seconds() -> float:

@@ -6,7 +6,6 @@ from statistics import mean, stdev
 
 import numpy as np
 from harness.colours import COLOURS
-from harness.cores import quiet, quiet_mean
 from harness.layout import hardware, save, table, wrapped
 from harness.results import Result, read
 from matplotlib.axes import Axes
@@ -23,6 +22,7 @@ NAMES = {
     "1 bits": "`compress_gradients`, 1 bit",
     "0.5 bits": "`compress_gradients`, 0.5 bits",
     "PeriodicSync": "`PeriodicSync`",
+    "PowerSGD 4": "PowerSGD, matrix rank 4",
     "PowerSGD 8": "PowerSGD, matrix rank 8",
     "PowerSGD 16": "PowerSGD, matrix rank 16",
     "float16": "DDP with float16",
@@ -32,7 +32,7 @@ LINES = {  # by colour: the label, and the settings of which the best is drawn
     "4 bits": ("compress_gradients, 4 bits", ["4 bits"]),
     "below 2 bits": ("compress_gradients, 1 or 0.5 bits", ["1 bits", "0.5 bits"]),
     "PeriodicSync": ("PeriodicSync", ["PeriodicSync"]),
-    "PowerSGD": ("PowerSGD, best matrix rank", ["PowerSGD 8", "PowerSGD 16"]),
+    "PowerSGD": ("PowerSGD, best matrix rank", ["PowerSGD 4", "PowerSGD 8", "PowerSGD 16"]),
     "DDP": ("DDP, best of float16 and float32", ["float16", "DDP"]),
 }
 
@@ -68,16 +68,21 @@ class Losses:
         ]
 
 
+def steps_of(times: Result) -> list[float]:
+    """Return the time of a step in each turn."""
+    return [step_s for step_s, _ in times["step_s"]]
+
+
 def seconds_of(times: Result, steps: int, first: int = FIRST) -> float:
     """Return the time of a whole training, with all that it does only at first."""
-    step_s = quiet_mean(times["step_s"])
+    step_s = mean(steps_of(times))
     start = (WARM_UP_STEPS - first) * times.get("start_s", step_s)
     return times["first_s"] * bool(first) + start + (steps - WARM_UP_STEPS) * step_s
 
 
 def paired_speed_up(times: Result, steps: int) -> float:
     """Return the speedup in as many steps, with each timing relative to the host's beside it."""
-    alone_s = quiet_mean(times["alone_s"])
+    alone_s = mean(times["alone_s"])
     if "start_s" in times:
         times = times | {"start_s": times["start_s"] / times["start_alone_s"] * alone_s}
     return steps * alone_s / seconds_of(times, steps)
@@ -85,7 +90,7 @@ def paired_speed_up(times: Result, steps: int) -> float:
 
 def standard_error(times: Result) -> float:
     """Return the relative standard error of `paired_speed_up`."""
-    pairs = zip(quiet(times["alone_s"]), quiet(times["step_s"]), strict=True)
+    pairs = zip(times["alone_s"], steps_of(times), strict=True)
     ratios = [alone_s / step_s for alone_s, step_s in pairs]
     return stdev(ratios) / mean(ratios) / len(ratios) ** 0.5
 
@@ -142,8 +147,7 @@ def by_hosts() -> SpeedUps:
 def without_exchange() -> tuple[float, float]:
     """Return the step of two hosts that do not communicate, and the single host's beside it."""
     times = [run["times"]["no exchange"] for run in timed("links", "mbit").values()]
-    step_s, alone_s = (mean(quiet_mean(one[key]) for one in times) for key in ("step_s", "alone_s"))
-    return step_s, alone_s
+    return mean(mean(steps_of(one)) for one in times), mean(mean(one["alone_s"]) for one in times)
 
 
 def texts() -> dict[str, str]:
@@ -218,7 +222,7 @@ def draw() -> None:
     axis.axhline(ceiling := alone_s / compute_s, color="gray", ls="--", lw=1)
     axis.annotate("DDP without communication", (1.01, ceiling), xycoords=axis.get_yaxis_transform())
     axis.texts[-1].set(color="dimgray", va="center", in_layout=False)
-    axis.set_ylim(0, 2)
+    axis.set_ylim(0, max(2, axis.get_ylim()[1]))
     bits = 1e6 * compute_s / runs[100]["parameters"]  # of one Mbit/s
     top = axis.secondary_xaxis("top", functions=(lambda x: x * bits, lambda x: x / bits))
     top.set_xlabel("link budget (bits per parameter and step)")

@@ -31,6 +31,7 @@ from slow_links.methods import (
     KEEP_MEMORY,
     METHODS,
     RACE,
+    RACED,
     Method,
     Training,
     change_link,
@@ -41,12 +42,13 @@ from slow_links.sleeping import Sleeper
 from paropt_hpc.exchange.top_k.plan import BITS
 
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
-TIMED = ["4 bits", "1 bits", "PeriodicSync", "PowerSGD 8", "PowerSGD 16", "float16", "DDP"]
+TIMED = [name for name in RACED if name != "0.5 bits"]
 TIMED += ["no exchange"]  # which no hook of DDP can beat
 FEW = ["DDP", "float16", "4 bits", "0.5 bits", "PeriodicSync"]
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
-ENOUGH_S = 20
-ROUND = 4  # steps of `PeriodicSync`, and of a turn of our methods
+ENOUGH_S = 12
+SLOW_S = 1.2  # a step of DDP in which a cold start does not matter
+DRAIN_S = 0.05  # for the last message of `PeriodicSync`
 WARM_UP = 10  # timed steps, through the densities of the real warm-up
 
 Make = Callable[[Method], Training]
@@ -90,14 +92,14 @@ class SingleHost:
 class Runner:
     """A method after its first steps, of which `found` has the times."""
 
-    def __init__(self, name: str, make: Make, single: SingleHost | None = None) -> None:
-        # PyTorch's hooks do the same in every step.
-        self._steps = ROUND if name.endswith(("bits", "PeriodicSync")) else 1
+    def __init__(self, name: str, make: Make, steps: int, single: SingleHost | None = None) -> None:
         method, bits = METHODS[name], {f"{one:g} bits": one for one in BITS}.get(name)
         self._sends_late, self._single = bool(bits), single
         if bits:
             method = method._replace(join=few_bits(bits, start_steps=DENSE + WARM_UP))
         self.found: Result = {"first_s": seconds(partial(self._begin, make, method)), "step_s": []}
+        is_slow = name in ("DDP", "float16") and self.found["first_s"] > DENSE * SLOW_S
+        self._steps = 1 if is_slow else steps
         if bits:
             self._warm_up()
 
@@ -114,21 +116,22 @@ class Runner:
 
     def _turn(self) -> float:
         run = partial(self.training.run, self._steps)
-        if not self._sends_late:
-            return seconds(run) / self._steps
-        self.training.step()  # whose late entries the first timed step must wait for
+        if self._steps == 1:
+            return seconds(run)
+        self.training.step()  # wakes TCP, and leaves the messages that the next step must wait for
         taken = seconds(run, together=False)
-        self.training.forward.compression._averager.settle()  # or the next method would pay
+        if self._sends_late:
+            self.training.forward.compression._averager.settle()  # or the single host would pay
+        time.sleep(DRAIN_S)
         return taken / self._steps
 
     def take_turn(self) -> None:
         """Time some more steps, unless the method is so slow that the steady link sets its pace."""
         timed = self.found["step_s"]
         if len(timed) < 3 or self._steps * sum(step_s for step_s, _ in timed) < ENOUGH_S:
-            step_s, steal = with_steal(self._turn)
-            timed.append((step_s, steal))
+            timed.append(with_steal(self._turn))
             if self._single:
-                self.found.setdefault("alone_s", []).append((self._single.around(), steal))
+                self.found.setdefault("alone_s", []).append(self._single.around())
 
 
 def gpt(names: list[str], turns: int, mbits: list[int]) -> list[Result]:
@@ -139,7 +142,7 @@ def gpt(names: list[str], turns: int, mbits: list[int]) -> list[Result]:
     runners: dict[int, dict[str, Runner]] = {}
     for mbit in mbits:
         change_link(mbit)
-        runners[mbit] = {name: Runner(name, make, single) for name in names}
+        runners[mbit] = {name: Runner(name, make, 2, single) for name in names}
     single.step()
     for mbit in turns * mbits:
         change_link(mbit)
@@ -161,7 +164,7 @@ def asleep() -> Result:
         cheap = method._replace(optimizers=lambda model, lr: [torch.optim.SGD(model.parameters())])
         return Training(cheap, 0, 0, text=text, make=sleeper, **RACE)
 
-    runners = {name: Runner(name, make) for name in FEW}
+    runners = {name: Runner(name, make, 4) for name in FEW}
     for runner in runners.values():
         runner.take_turn()
     return {"times": {name: runner.found for name, runner in runners.items()}}
@@ -174,7 +177,7 @@ def main() -> None:
     parser.add_argument("--mbits", nargs="+", type=int, default=MBITS, help="of the links")
     parser.add_argument("--hosts", nargs="+", type=int, choices=HOSTS, default=HOSTS)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=TIMED, help="on the links")
-    parser.add_argument("--turns", type=int, default=12, help="on the links")
+    parser.add_argument("--turns", type=int, default=10, help="on the links; at least 2")
     options = parser.parse_args()
     runs = Runs(options.json, again=options.again)
     os.environ |= KEEP_MEMORY

@@ -50,13 +50,6 @@ def test_the_search_leaves_a_rate_that_diverges(load):
     assert [curves.rate_text(run["lr"], runs) for run in runs] == ["2", "1†", "4", "8†"]
 
 
-def test_turns_are_left_out_for_their_steal_and_not_for_their_time(load):
-    quiet_mean = load("harness.cores").quiet_mean
-    assert quiet_mean([(9, 0.0), (1, 0.5), (3, 0.1), (20, 0.9)]) == 6
-    assert quiet_mean([(1, 0.0), (1, 0.0), (7, 0.0)]) == 3
-    assert quiet_mean([(5, 0.4)]) == 5
-
-
 @pytest.mark.slow
 def test_the_race_counts_neither_the_tuning_seed_nor_luck(load):
     def runs(method, steps, *losses, lr=2):
@@ -131,7 +124,7 @@ def test_an_error_bar_spans_seeds_and_turns(load):
         for (method, steps), each in finals.items()
         for seed, x in enumerate(each)
     ]
-    times = {"first_s": 2, "step_s": [(1, 0), (1, 0)], "alone_s": [(1.8, 0), (2.2, 0)]}
+    times = {"first_s": 2, "step_s": [(1, 0), (1, 0)], "alone_s": [1.8, 2.2]}
     bar = race.error_bar(race.Losses(runs), {"times": {"ours": times}}, "ours")
     assert bar == pytest.approx((0.9, 2.2))
 
@@ -141,7 +134,7 @@ def test_an_error_bar_spans_seeds_and_turns(load):
 def test_the_race_does_not_depend_on_the_speed_of_the_moment(load, slowdown):
     race = load("pages.race")
     times = {"first_s": 1 + slowdown, "start_s": 7, "start_alone_s": 10.5}
-    times |= {"step_s": [(1, 0), (slowdown, 0)], "alone_s": [(1.5, 0), (1.5 * slowdown, 0)]}
+    times |= {"step_s": [(1, 0), (slowdown, 0)], "alone_s": [1.5, 1.5 * slowdown]}
     assert race.paired_speed_up(times, 800) == pytest.approx(1.5)
     assert race.standard_error(times) == 0
 
