@@ -164,7 +164,7 @@ test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JA
 coverage: export COVERAGE_FILE = $(CURDIR)/build/coverage/data
 coverage: build $(VENV)/.coverage-tools  ## list the lines of Python that no rank reaches in the quick and medium tests, or in PARTS="..."
 	@rm -rf build/coverage && mkdir -p build/coverage; status=0; \
-	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" $(MAKE) -k $(or $(PARTS),covered-tests) || status=1; \
+	COVERAGE_PROCESS_START="$(CURDIR)/pyproject.toml" $(MAKE) -k PARTS= $(or $(PARTS),covered-tests) || status=1; \
 	$(BIN)/python -W ignore -m coverage combine -q && rm -f build/coverage/data.*; \
 	for step in report "html -d build/coverage/html"; do $(BIN)/python -m coverage $$step || exit; done; \
 	exit $$status

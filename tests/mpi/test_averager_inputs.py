@@ -284,4 +284,6 @@ def test_an_unused_averager_of_one_rank_can_be_pickled(as_of_0_7):
     if as_of_0_7:
         del new._engine, new._method._counts
         new._loaded = used.state_dict()
-    assert pickle.loads(pickle.dumps(new))(np.arange(3.0)).tolist() == [0, 1, 2]
+    copy = pickle.loads(pickle.dumps(new))
+    assert bool(copy.state_dict().get("arrays")) == as_of_0_7
+    assert copy(np.arange(3.0)).tolist() == [0, 1, 2]

@@ -24,18 +24,20 @@ def test_the_ranks_learn_the_error_of_their_leader(world, monkeypatch, fault, re
     monkeypatch.setattr(sparse, "_reduce", fail)
     comm = Communicator(world, node_size=2)
     average = Averager(comm, density=0.1, hierarchical=True)
-    with pytest.raises((fault, relayed), match="the link is down"):
+    with pytest.raises(relayed if comm.node_rank else (fault, relayed), match="the link is down"):
         average(np.ones(9000, np.float32))
     world.Barrier()
+    comm.abandon()
 
 
 def test_a_gradient_of_another_length_is_refused(world):
-    exchange = FewBits(Communicator(world, node_size=2))
+    exchange = FewBits(comm := Communicator(world, node_size=2))
     exchange.start(9000, np.dtype("f4"))
     world.Barrier()
     with pytest.raises((ValueError, RankFailed), match=r"must have the shape \(9000,\)"):
         exchange.finish(np.ones(8000, np.float32))
     world.Barrier()
+    comm.abandon()
 
 
 @pytest.mark.mpi(min_size=4)

@@ -50,6 +50,7 @@ def test_an_interrupt_that_loses_a_message_ends_the_communicator(world, monkeypa
             comm.recv(np.empty(1))
     assert comm._transport.failed
     world.Barrier()
+    comm.abandon()
 
 
 def test_the_ring_averages_float16_in_float32(world):

@@ -23,6 +23,7 @@ def test_a_timeout_on_the_thread_of_an_emulated_link_ends_the_communicator(world
         request.wait()
     assert comm._transport.failed
     world.Barrier()
+    comm.abandon()
 
 
 def test_a_send_outlasts_the_looks_for_failures(world, monkeypatch):

@@ -7,7 +7,7 @@ set -euo pipefail
 folder=$(realpath -m "$1") qemu=$2 host_python=$3 requirements=$4
 root=$folder/root wheels=$folder/wheels
 python=("$qemu" -L "$root" "$root/usr/bin/python3")
-install=("$host_python" -m pip --quiet install --only-binary=:all:)
+pip=("$host_python" -m pip --quiet)
 
 # apt with a state of its own, in which nothing is installed, downloads all that Python needs.
 unpack_python() {
@@ -31,10 +31,16 @@ unpack_python() {
 install_wheels() {
   local version
   version=$("${python[@]}" -c 'import sysconfig; print(sysconfig.get_python_version())')
-  rm -rf "$wheels" "$folder/launcher"
-  "${install[@]}" --target "$wheels" --python-version "$version" \
-    --platform=manylinux{2014,_2_28}_aarch64 mpich -r "$requirements"
-  "${install[@]}" --target "$folder/launcher" mpich
+  local for_arm=(--only-binary=:all: --python-version "$version"
+    --platform=manylinux{2014,_2_28}_aarch64)
+  rm -rf "$wheels" "$folder"/{launcher,mpich}
+  "${pip[@]}" install "${for_arm[@]}" --target "$wheels" -r "$requirements"
+  # `pip install --target` would leave out the folder lib.
+  "${pip[@]}" download "${for_arm[@]}" --dest "$folder/mpich" mpich
+  "$host_python" -m zipfile --extract "$folder"/mpich/*.whl "$folder/mpich"
+  cp -r "$folder"/mpich/*.data/data/. "$wheels"
+  chmod +x "$wheels/bin/mpicxx"
+  "${pip[@]}" install --ignore-installed --prefix "$folder/launcher" mpich
   cp "$requirements" "$wheels/requirements.txt"
 }
 

@@ -176,24 +176,9 @@ def test_refuses_transformations_by_name():
     assert average(x) == 1
 
 
-def test_a_mean_that_jit_has_no_place_for_is_not_dropped():
-    with Communicator(WORLD) as comm:
-        given = [jnp.ones(2), None][:: (-1) ** RANK]
-        with pytest.raises(jax.errors.JaxRuntimeError, match="like="):
-            jax.block_until_ready(jax.jit(Averager(comm))(given))
-
-
 def test_an_averager_cannot_be_made_while_tracing():
     with pytest.raises(ConfigError, match="make the Averager outside of jit"):
         jax.jit(lambda x: Averager(WORLD, like=x)(x))(jnp.ones(3))
-
-
-def test_a_compiled_call_cannot_change_the_tree():
-    average, x = Averager(MPI.COMM_SELF), jnp.ones(3)
-    first, second = (jax.jit(average).lower({key: x}).compile() for key in "ab")
-    assert first({"a": x})["a"].tolist() == [1, 1, 1]
-    with pytest.raises(Exception, match="ConfigError"):
-        jax.block_until_ready(second({"b": x}))
 
 
 def test_keys_that_jax_cannot_sort():
@@ -209,3 +194,18 @@ def test_a_registered_tuple_with_its_own_constructor():
     jax.tree_util.register_pytree_node(Pair, lambda one: (tuple(one), None), lambda _, x: Pair(*x))
     mean = Averager(WORLD)(Pair(jnp.full(1, 2.0 * RANK), jnp.ones(1)))
     assert (type(mean), mean[0]) == (Pair, SIZE - 1)
+
+
+def test_a_mean_that_jit_has_no_place_for_is_not_dropped():
+    with Communicator(WORLD) as comm:
+        given = [jnp.ones(2), None][:: (-1) ** RANK]
+        with pytest.raises(jax.errors.JaxRuntimeError, match="like="):
+            jax.block_until_ready(jax.jit(Averager(comm))(given))
+
+
+def test_a_compiled_call_cannot_change_the_tree():
+    average, x = Averager(MPI.COMM_SELF), jnp.ones(3)
+    first, second = (jax.jit(average).lower({key: x}).compile() for key in "ab")
+    assert first({"a": x})["a"].tolist() == [1, 1, 1]
+    with pytest.raises(Exception, match="ConfigError"):
+        jax.block_until_ready(second({"b": x}))

@@ -9,7 +9,7 @@ import pytest
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.comm import Communicator
+from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.gpu import _nccl
 from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.gpu._route import _Address
@@ -41,7 +41,10 @@ def test_a_swap_checks_its_buffers(alone):
 
 def test_a_single_rank_copies(alone):
     alone.swap([filled(4, 7, "f4")], [arrived := filled(4, 0, "f4")])
-    assert alone.allreduce(arrived, "max", out=filled(4, 0, "f4")).tolist() == [7] * 4
+    assert (
+        alone.neighbor_exchange(arrived, topology.ring(1), out=filled(4, 0, "f4")).tolist()
+        == [7] * 4
+    )
     assert connect(alone._transport, arrived).is_staged
 
 
