@@ -12,10 +12,11 @@ def texts() -> dict[str, str]:
             name = f"{row['hosts']} hosts at {row['rate_mbit']:,} Mbit/s"
             networks.setdefault(name, []).append(row)
     lost = max(map(excess, networks.values()))
+    verdict = f"within {lost:.1%} of " if lost else ""
     ratios = span((row["predicted"] / row["measured"] for row in result["rows"]), ".2f")
     text = (
         f"Predicted step times are {ratios} times the measured ones, on {hardware(result)}. "
-        f"On {' and on '.join(networks)}, the recommended method is within {lost:.0%} of the "
+        f"On {' and on '.join(networks)}, the recommended method is {verdict}the "
         "fastest synchronous one, provided that each needs the steps that the advisor assumes."
     )
     return {"advice": wrapped(text)}

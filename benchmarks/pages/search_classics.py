@@ -67,8 +67,8 @@ def texts() -> dict[str, str]:
             f"{result['variables']} dimensions after {budgets['sphere']:,} evaluations, or a "
             f"tour's excess length after {budgets['berlin52']:,}. We compare annealing with "
             "annealing, and so on. An entry is bold if its worst seed beats every run of the other "
-            f"side. Of our {len(behind)} entries with a rival, {ahead} wins and {sum(behind)} lose "
-            "that clearly."
+            f"side. By that rule, we win {ahead} of {len(behind)} comparisons and lose "
+            f"{sum(behind)}."
         ),
         "search classics table": table(["algorithm", *budgets], rows),
     }

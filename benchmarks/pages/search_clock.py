@@ -43,7 +43,14 @@ def texts() -> dict[str, str]:
         lines.append(
             (durations, f"{ranks:,}", *cells, f"{mean(default) / mean(last):.1f} ({each})")
         )
-    heads = "durations", "ranks", "default", "`parallel`", "and `asynchronous`", "best speedup"
+    heads = (
+        "durations",
+        "ranks",
+        "default",
+        "`parallel`",
+        "and `asynchronous`",
+        "best speedup (range)",
+    )
     return {"search clock": table(heads, lines)}
 
 

@@ -6,7 +6,8 @@ node, and averages it between the nodes by the compressor's part of `paropt_hpc.
 
 Beside that path, `trial` times the first steps for ``"auto"``, and `advice` reports other traffic.
 `state` saves and loads, and `migration` converts a stored state to other chunks. `muon_matrices`
-finds the gradients that pass through `whitening`.
+finds the gradients that pass through `whitening`. On a GPU, `gpu` chooses between the CUDA kernels,
+built or compiled by `paropt_hpc.kernels.nvrtc`, and the plain PyTorch of `passes`.
 """
 
 from torch import nn

@@ -330,6 +330,8 @@ class Gossip(Mixing):
     Parameters on a GPU are mixed there. If the copies and the momentum would take more than half of
     any GPU's free memory, they stay on the host, with a warning. The results are the same.
 
+    At 2 and 3 bits, mixing may be damped, to keep the quantization error from growing.
+
     The first step of a resumed run sends the copies uncompressed. If the ranks of a `hierarchical`
     run resume on other nodes, the mean is preserved, and the mixing momentum starts anew.
 
