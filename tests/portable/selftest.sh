@@ -51,7 +51,8 @@ cmp -s "$requirements" "$wheels/requirements.txt" || install_wheels
 PYTHONPATH=$wheels CXX=aarch64-linux-gnu-g++ PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 \
   PAROPT_BUILD_MPICXX=$wheels/bin/mpicxx PAROPT_BUILD_BINDING_FLAGS=-O0 \
   PAROPT_BUILD_FLAGS="-idirafter '$root/usr/include'" \
-  "${python[@]}" -W ignore setup.py -q build --build-base "$folder/build" --build-lib "$folder/lib"
+  "${python[@]}" -W ignore setup.py -q build --build-base "$folder/build" --build-lib "$folder/lib" \
+  install_egg_info --install-dir "$folder/lib"
 
 # Without `native`, a module that does not load would leave the NumPy versions to pass the test.
 # QEMU lacks the system calls by which MPICH copies between processes.
