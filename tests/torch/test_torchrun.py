@@ -44,8 +44,7 @@ def test_the_same_bits_as_over_mpi(site, start, tmp_path, monkeypatch):
         assert (mpi["mpi"], gloo["mpi"]) == (True, False)
         assert Path(gloo["package"]).is_relative_to(site)
         assert gloo["results"]["default"]["bytes"] > 0
-        for name in "dense", "sparse":
-            # Both rounds reduce a flag of 4 bytes, which MPI and gloo pass through different ranks.
-            sent = [one["results"][name].pop("bytes") for one in (mpi, gloo)]
-            assert abs(sent[0] - sent[1]) <= 2 * 4 * (RANKS - 2)
+        # Both rounds reduce a flag of 4 bytes, which MPI and gloo pass through different ranks.
+        sent = [one["results"]["sparse"].pop("bytes") for one in (mpi, gloo)]
+        assert abs(sent[0] - sent[1]) <= 2 * 4 * (RANKS - 2)
         torch.testing.assert_close(gloo["results"], mpi["results"], rtol=0, atol=0)

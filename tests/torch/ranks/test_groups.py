@@ -169,6 +169,4 @@ def test_a_long_wait_names_the_missing_rank(monkeypatch, rank, call):
     call(group)
     if rank == 1:
         assert heard.startswith("paropt: still waiting after 0.05 s: rank 0; ")
-        # So early a notice may still see the heartbeat of rank 1's wait in new_group.
-        names = "missing: rank 1 ", "rank 1 did not send", "waits for rank 1 (last seen before"
-        assert any(name in heard for name in names)
+        assert "missing: rank 1 " in heard or "rank 1 did not send" in heard
