@@ -89,7 +89,7 @@ def test_mean_of_three_ranks(world, report_faults, way):
     report_faults([] if near else ["the mean is off"])
 
 
-@pytest.mark.parametrize("n", [300_001, 2_000_003])
+@pytest.mark.parametrize("n", [300_001, pytest.param(2_000_003, marks=pytest.mark.medium)])
 @pytest.mark.parametrize("way", WAYS)
 def test_many_rounds(world, report_faults, way, n):
     options, algorithm = WAYS[way]
@@ -271,6 +271,7 @@ def test_shared_memory_buffers(world, report_faults, op, dtype):
     report_faults(faults)
 
 
+@pytest.mark.medium
 def test_a_long_shared_memory_buffer(world, report_faults):
     """Long enough for huge pages, where the kernel has them: parts of it lie on small ones."""
     n, faults = 2_000_003, []

@@ -114,6 +114,7 @@ def test_errors(comm):
         topology.from_edges(4, [(0, 1), (2, 3)])
 
 
+@pytest.mark.medium
 def test_a_missing_neighbour_is_reported(world):
     if world.Get_size() == 1:
         return

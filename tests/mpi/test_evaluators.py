@@ -160,6 +160,7 @@ def test_a_stream_that_needs_its_results_and_one_that_ends_early(comm, report_fa
     report_faults(faults)
 
 
+@pytest.mark.medium
 def test_cheap_objectives_are_replicated_and_expensive_ones_split(comm, report_faults):
     calls = []
 

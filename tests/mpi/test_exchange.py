@@ -222,6 +222,7 @@ def test_exchanges_refuse_invalid_settings(comm):
         Sparse(comm, TopK(0.1), clip_norm=0)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     "exchange",
     [{"dtype": "float16"}, {"dtype": "bfloat16"}, {"overlap": True, "bucket_mb": 0.002}],

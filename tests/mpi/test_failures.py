@@ -66,6 +66,7 @@ def test_a_failure_ends_current_and_later_waits(world, report_faults, way, late)
     report_faults(fail_on_the_last_rank(world, comm, WAYS[way], late))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("options", [{"node_size": 1}, {"backend": "reference"}], ids=str)
 @pytest.mark.parametrize("way", ["short", "ring", "barrier", "neighbours"])
 def test_a_failure_ends_waits_of_other_transports(world, report_faults, way, options):

@@ -41,6 +41,7 @@ def test_versions_that_differ_name_the_rank(comm, monkeypatch):
         preflight(comm)
 
 
+@pytest.mark.medium
 def test_a_folder_that_is_not_shared_is_refused(comm, monkeypatch, tmp_path, shared_folder):
     if comm.size == 1:
         pytest.skip("needs two ranks to differ")

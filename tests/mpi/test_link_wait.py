@@ -12,6 +12,7 @@ from paropt_hpc.comm.transfers import point_to_point
 pytestmark = pytest.mark.mpi(min_size=2)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("mode", ["foreground", "background", "hurried"])
 def test_python_hardly_polls(comm, monkeypatch, mode):
     module, polls, test = comm._transport.module, [], point_to_point.Message.Test

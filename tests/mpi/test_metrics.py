@@ -99,6 +99,7 @@ def test_the_time_of_the_steps_is_split(comm, folder):
     assert summary.seconds["compress"] == 0
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("strategy", ["allreduce", "parameter-server"])
 def test_a_slow_rank_is_named(comm, folder, strategy):

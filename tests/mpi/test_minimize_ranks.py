@@ -135,6 +135,7 @@ def test_an_expensive_function_gets_no_warning_and_no_further_call(comm, caplog)
     assert caplog.messages == []
 
 
+@pytest.mark.medium
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 @pytest.mark.parametrize("method", ["auto", "random"])
 def test_a_dead_worker_ends_all_ranks(comm, method):

@@ -205,6 +205,7 @@ def test_checking_mode_names_the_different_call(world):
         comm.barrier()
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("kind", ["floats", "bytes"])

@@ -247,6 +247,7 @@ def test_divergence_is_raised_everywhere(comm, strategy):
     comm.barrier()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("policy", ["drop", "speculate"])
 def test_a_missing_worker_is_reported(world, policy):
     if world.Get_size() == 1:

@@ -106,6 +106,7 @@ def test_only_the_members_create_a_subgroup(comm, report_faults):
     report_faults(faults)
 
 
+@pytest.mark.medium
 def test_a_member_that_does_not_come_is_named(world, report_faults):
     comm = Communicator(world, timeout=0.3)
     if comm.rank == 0:

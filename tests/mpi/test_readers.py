@@ -55,6 +55,7 @@ def test_all_ranks_have_all_samples(world, folder, report_faults, monkeypatch, l
     report_faults(faults if same else [*faults, "other samples"])
 
 
+@pytest.mark.medium
 def test_an_error_in_one_part_is_raised_on_all_ranks(world, folder, report_faults):
     path = folder / "x"
     if world.Get_rank() == 0:

@@ -291,6 +291,7 @@ def test_asynchronous_islands_can_be_repeated(comm, world, report_faults, tmp_pa
     assert len(log.arrivals) > count
 
 
+@pytest.mark.medium
 def test_asynchronous_islands_stop_at_a_target_and_at_time(comm, report_faults):
     ours, log = run_uneven(comm, 3, target=25.0)
     again, _ = run_uneven(comm, 3, replay=log, target=25.0)

@@ -404,6 +404,7 @@ def test_the_reference_reuses_its_buffers(world):
             assert before == {name: id(buffer) for name, buffer in memory._buffers.items()}
 
 
+@pytest.mark.medium
 @pytest.mark.mpi(min_size=2)
 def test_waiting_has_a_deadline(world, report_faults):
     comm = Communicator(world, timeout=0.3, check=False)

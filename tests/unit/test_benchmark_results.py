@@ -32,6 +32,7 @@ def test_each_run_keeps_the_commit_that_measured_it(load, monkeypatch, tmp_path)
     assert measure("c", [1], again=True) == ["a", "c"]
 
 
+@pytest.mark.medium
 def test_added_figures_keep_earlier_provenance(load, monkeypatch, tmp_path):
     path = tmp_path / "result.json"
     monkeypatch.setattr("sys.argv", [str(BENCHMARKS.resolve() / "b.py"), "--rates", "1 Gbit/s"])

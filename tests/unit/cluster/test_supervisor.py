@@ -131,6 +131,7 @@ def test_a_signalled_program_is_requeued_whatever_its_status(run, status):
     assert calls("scontrol requeue") == ["scontrol requeue 7"]
 
 
+@pytest.mark.medium
 def test_the_signal_comes_before_a_time_limit_that_was_shortened(run, monkeypatch):
     monkeypatch.setattr(supervision, "_POLL_FIXED", 0)
     shorten = f"echo EndTime={int(time.time()) + 100} >> job"
@@ -231,6 +232,7 @@ def test_no_witness_takes_the_memory_of_a_job_on_an_older_slurm(run, version, st
     assert sum("paropt-witness" in call for call in calls("srun")) == steps
 
 
+@pytest.mark.medium
 def test_the_script_may_ask_for_any_warning(run):
     Path("script").write_text("#SBATCH --signal=B:USR2@60\nexec paropt run -- a")
     assert run(STOPS.format(0).replace("USR1", "USR2"))[0] == 75
@@ -250,6 +252,7 @@ def test_a_program_that_always_finishes_after_slurms_warning_completes(run, tmp_
     assert run(line)[0] == 0
 
 
+@pytest.mark.medium
 def test_a_process_without_srun_gets_the_signal_for_the_steps(run):
     line = "trap 'touch saved; exit' TERM; touch signalled; for _ in {1..100}; do sleep 0.05; done"
     assert run(line, "--no-srun")[0] == 75

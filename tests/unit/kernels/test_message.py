@@ -122,6 +122,7 @@ def test_every_truncation(path, codec):
     check_rejected(np.append(good, np.uint8(0)), n, np.float32)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("codec", CODECS)
 def test_every_bit_flip(path, codec):
     n, (indices, values) = 50, sparse(50, 5, np.float32)

@@ -161,6 +161,7 @@ def test_wide_indices(path, dtype, pattern):
     np.testing.assert_array_equal(residual, expected_residual)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 def test_a_hint_never_changes_the_result(path, dtype):
     # Gradients are steady, fall, vanish, grow, or have ties, NaNs or another length.

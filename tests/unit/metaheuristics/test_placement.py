@@ -162,6 +162,7 @@ def test_the_cores_of_a_rank_lie_on_one_node():
             assert not steps._fits(Shares(cores=3))
 
 
+@pytest.mark.medium
 def test_an_evaluation_that_ends_with_its_job_has_not_failed(tmp_path, monkeypatch):
     """The step fails first; the job then kills this process, or goes on here."""
     states = tmp_path / "states"
@@ -223,6 +224,7 @@ class LateProgram(Program):
         self.closed.set()
 
 
+@pytest.mark.medium
 @pytest.mark.usefixtures("python_hears_ctrl_c")
 @pytest.mark.parametrize(
     ("send", "late"), [(press_ctrl_c, 0), (signal_this_thread, 0), (press_ctrl_c, 1)]

@@ -97,6 +97,7 @@ def test_the_cause_is_the_last_line_of_the_program_not_of_slurm():
         python(f'import sys; sys.exit("{lines}")')(ROW)
 
 
+@pytest.mark.medium
 def test_a_time_limit_kills_all_processes(tmp_path):
     """The program starts another one, which holds the output open."""
     code = 'import subprocess as s; s.run(["sh", "-c", "sleep 30; touch survived"])'
