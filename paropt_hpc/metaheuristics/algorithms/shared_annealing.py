@@ -230,9 +230,11 @@ class SharedAnnealing(PopulationAlgorithm):
             if not self.generation and self._has_good_start:
                 self._skipped = _GOOD_START
         else:
-            with np.errstate(over="ignore", invalid="ignore"):  # a penalty may be the largest float
+            # A penalty may be the largest float. NumPy 1 also reports an overflow that has not
+            # happened when it divides by a subnormal temperature.
+            with np.errstate(over="ignore", invalid="ignore"):
                 self._step(x, f, violation)
-            self._cool()
+                self._cool()
 
     @property
     def _has_good_start(self) -> bool:
