@@ -25,7 +25,8 @@ def run(tmp_path):
 
     def started(source, *options):
         (tmp_path / "test_some.py").write_text(source)
-        command = [sys.executable, "-m", "pytest", "-rA", *options]
+        # No bytecode: it would outlive a source of the same length, written in the same second.
+        command = [sys.executable, "-B", "-m", "pytest", "-rA", *options]
         alone = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         return subprocess.run(
             command, cwd=tmp_path, env=alone, capture_output=True, text=True, check=False
