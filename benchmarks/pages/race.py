@@ -123,10 +123,11 @@ def error_bar(losses: Losses, run: Result, name: str) -> Bar:
 
 def price_on(ranks: int, name: str) -> float:
     """Return the steps of a method over DDP's on more ranks, for which a smaller GPT stands in."""
-    if name != "0.5 bits":
+    bits = {"1 bits": 1, "0.5 bits": 0.5}.get(name)
+    if bits is None:
         return methods.points_of(ranks)["DDP" if name == "float16" else name].steps
     wide = [run for run in read("few_bits_steps")["runs"] if run["task"] == "wide-gpt"]
-    own = [run for run in wide if (run["ranks"], run["bits"]) == (ranks, 0.5)]
+    own = [run for run in wide if (run["ranks"], run["bits"]) == (ranks, bits)]
     return steps_over_ddp(ddp_losses(wide, own), mean(run["loss"] for run in own))
 
 

@@ -44,7 +44,7 @@ from paropt_hpc.exchange.top_k.plan import BITS
 MBITS, HOSTS = [10, 20, 50, 100, 1000], [2, 4, 8, 16]
 TIMED = [name for name in RACED if name != "0.5 bits"]
 TIMED += ["no exchange"]  # which no hook of DDP can beat
-FEW = ["DDP", "float16", "4 bits", "0.5 bits", "PeriodicSync"]
+FEW = ["DDP", "float16", "4 bits", "1 bits", "0.5 bits", "PeriodicSync"]
 SLEEPING = {"mbit": 20, "alone_s": 4.0}  # the link, and the step of one host
 ENOUGH_S = 12
 SLOW_S = 1.2  # a step of DDP in which a cold start does not matter
