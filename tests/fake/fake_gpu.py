@@ -58,6 +58,7 @@ class ndarray:
 
     __module__ = "cupy"
     __array_ufunc__ = None
+    device = None  # there is one GPU, so it needs no number
 
     def __init__(self, host):
         self._host = host

@@ -20,6 +20,8 @@ from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
 
 COMM = MPI.COMM_WORLD
 DATA = TensorDataset(torch.arange(19 * 18.0).sin().view(19, 2, 3, 3).double(), torch.arange(19))
+# In PyTorch 2.8, SequentialLR warns about a call that it makes itself.
+without_warnings = pytest.mark.filterwarnings("error", "ignore:The epoch parameter")
 
 
 class Model(nn.Module):
@@ -109,7 +111,7 @@ def warnings_of(caplog):
     return list(itertools.chain(*COMM.allgather(caplog.messages)))
 
 
-@pytest.mark.filterwarnings("error")
+@without_warnings
 @pytest.mark.parametrize("per_update", [True, False])
 @pytest.mark.parametrize("method", [*METHODS, (Delegating, partial(schedules.StepLR, step_size=1))])
 def test_all_ranks_end_with_the_state_of_the_plain_script(caplog, method, per_update):
@@ -145,7 +147,7 @@ def test_a_checkpoint_of_rank_0_resumes(caplog, by_replica):
     assert not warnings_of(caplog)
 
 
-@pytest.mark.filterwarnings("error")
+@without_warnings
 @pytest.mark.parametrize(
     "method", [*METHODS, (Nested, warm_up_and_decay), (OnTensors, warm_up_and_decay)]
 )
