@@ -154,10 +154,14 @@ def message(group):
         message,
     ],
 )
+@pytest.mark.slow
+@pytest.mark.gate
 def test_a_long_wait_names_the_missing_rank(monkeypatch, rank, call):
     """Rank 1 arrives only after rank 0 has said that it waits."""
-    monkeypatch.setattr(timeouts, "NOTICE_SECONDS", 0.05)
+    # Rank 1 may wait in new_group, and its heartbeat then shows it as waiting for two more seconds.
+    monkeypatch.setattr(timeouts, "NOTICE_SECONDS", 2.1)
     group, lines = dist.new_group(timeout=timedelta(seconds=30)), []
+    MPI.COMM_WORLD.Barrier()
 
     def hear(record):
         lines.append(record.getMessage())
@@ -168,5 +172,5 @@ def test_a_long_wait_names_the_missing_rank(monkeypatch, rank, call):
     heard = MPI.COMM_WORLD.recv(source=0) if rank == 1 else None
     call(group)
     if rank == 1:
-        assert heard.startswith("paropt: still waiting after 0.05 s: rank 0; ")
+        assert heard.startswith("paropt: still waiting after 2.1 s: rank 0; ")
         assert "missing: rank 1 " in heard or "rank 1 did not send" in heard
