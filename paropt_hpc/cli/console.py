@@ -96,7 +96,9 @@ def note(text: str) -> None:
 
 class _Handler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        (warning if record.levelno >= logging.WARNING else note)(record.getMessage())
+        # Messages that may also appear in a user's program name the package themselves.
+        text = record.getMessage().removeprefix("paropt: ")
+        (warning if record.levelno >= logging.WARNING else note)(text)
 
 
 _HANDLER = _Handler()
