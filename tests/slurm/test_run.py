@@ -254,7 +254,19 @@ def test_a_file_runs_a_configuration(slurm, folder, name, text, ranks):
     settings = (folder / "runs/my run/config.toml").read_text()
     assert "seed = 5" in settings
     assert ('name = "gossip"' in settings) == (name == "gossip")
-    assert not COMPLAINT.search(job.log())
+    hint = "paropt: warning: gossip treats each of 4 ranks as a node"
+    assert job.log().count(hint) == (name == "gossip")
+    assert not COMPLAINT.search(job.log().replace(hint, ""))
+
+
+def test_nodes_gossip_with_the_options_that_the_file_suggests(slurm, folder):
+    (folder / "run.toml").write_text(SHORT)
+    template = ROOT / "slurm/gossip.sbatch"
+    options = " ".join(re.findall(r"^#   (--set .*)", template.read_text(), re.MULTILINE))
+    job = Job(slurm, folder, template, "run.toml", *options.split())
+    assert job.end() == ("COMPLETED", 0), job.log()
+    assert "hierarchical = true" in (folder / "runs/run/config.toml").read_text()
+    assert not COMPLAINT.search(job.log()), job.log()
 
 
 def test_the_file_for_pytorch(slurm, folder):
