@@ -135,7 +135,8 @@ def test_a_change_that_the_server_ignores_gets_one_warning(comm, caplog, change)
 def test_an_early_worker_waits_beyond_the_timeout_and_the_rest_get_a_warning(comm, caplog, policy):
     strategy, replica, w = served(comm, policy=policy)
     strategy._mail.timeout = 1.0
-    steps = 20 * (comm.size - 1)  # an update of `speculate` takes one for each worker
+    # An update of `speculate` takes one step for each worker.
+    steps = 20 * (comm.size - 1) if policy == "speculate" else 40
     for _ in range(steps if comm.rank == 0 else strategy.works):
         time.sleep(0.04)
         replica.step([w - 1])

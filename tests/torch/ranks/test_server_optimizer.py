@@ -21,7 +21,8 @@ from paropt_hpc.train.strategies._torch_optimizer import TorchOptimizer
 COMM = MPI.COMM_WORLD
 DATA = TensorDataset(torch.arange(19 * 18.0).sin().view(19, 2, 3, 3).double(), torch.arange(19))
 # In PyTorch 2.8, SequentialLR warns about a call that it makes itself.
-without_warnings = pytest.mark.filterwarnings("error", "ignore:The epoch parameter")
+KNOWN = ["ignore:The epoch parameter"] if torch.__version__ < "2.9" else []
+without_warnings = pytest.mark.filterwarnings("error", *KNOWN)
 
 
 class Model(nn.Module):
