@@ -1,13 +1,16 @@
 """Errors of one rank in a step of all, without a check that every call pays for."""
 
+import traceback
 from collections.abc import Callable
 from functools import wraps
+from itertools import pairwise
 from typing import Any, TypeVar, cast
 
 from paropt_hpc.comm.communicator import Communicator
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.lanes import abandoned
 from paropt_hpc.comm.core.polling import poll
+from paropt_hpc.comm.core.transport import GIVEN_UP, before_sending
 from paropt_hpc.errors import on_every_rank
 
 _PATIENCE = 2.0  # seconds
@@ -29,9 +32,42 @@ def in_step(method: _F) -> _F:
 
 
 def note_interruption(comm: Communicator, error: BaseException) -> None:
-    """Give up after an exception amid a step, unless it refuses an argument."""
-    if isinstance(comm, Communicator) and type(error) not in (TypeError, ValueError):
-        comm._transport.note_error(error)
+    """Give up after an exception amid a step, if it leaves the ranks out of step.
+
+    It does not if it refuses an argument, if it precedes the first message of the step, or if all
+    ranks raise between the same two collectives.
+    """
+    if not isinstance(comm, Communicator) or type(error) in (TypeError, ValueError):
+        return
+    transport = comm._transport
+    if transport.failed or not transport.may_be_out_of_step(error):
+        return
+    can_ask = transport.has_mpi and not (isinstance(error, GIVEN_UP) or _is_from_signal(error))
+    if can_ask and _all_arrive(comm):
+        vars(error)["_in_step"] = True
+    else:
+        transport.give_up(error)
+
+
+def note_earlier_message(comm: Communicator, error: BaseException) -> None:
+    """Judge an exception of `before_sending` anew, if the step has sent something after all."""
+    if getattr(error, "_in_step", None) is before_sending:
+        del vars(error)["_in_step"]
+        note_interruption(comm, error)
+
+
+def _is_from_signal(error: BaseException) -> bool:
+    """Return whether a signal handler has raised, which it may do while messages are open.
+
+    Python passes a handler the frame that it interrupts, and that precedes it in the traceback.
+    """
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    return any(
+        argument is interrupted
+        for interrupted, handler in pairwise(frames)
+        for value in handler.f_locals.values()
+        for argument in (value if type(value) is tuple else [value])
+    )
 
 
 def refuse(comm: Communicator, error: Exception) -> None:

@@ -437,6 +437,7 @@ class Collectives(Messages):
         algorithms?", NeurIPS 2017.
         """
         result = buffer if out is None else out
+        self._transport.exchanges += 1
         if step >= 0 and neighbor_exchange.is_periodic(topology):
             known = self._neighborhoods.get((topology, step % topology.period))
             if known is not None and self._fast.neighbor_exchange(buffer, result, known):

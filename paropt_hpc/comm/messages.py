@@ -334,6 +334,7 @@ class Messages:
         TypeError, ValueError
             An argument is invalid; nothing has been sent.
         """
+        self._transport.exchanges += 1
         if step >= 0 and neighbor_exchange.is_periodic(topology):
             known = self._neighborhoods.get((topology, step % topology.period))
             arrived: list[NeighborMessage] | None

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core.transport import before_sending
 from paropt_hpc.compress import Quantize
 from paropt_hpc.compress._arithmetic import add, scale
 from paropt_hpc.exchange.owners import Combined, cut, ranges_of, reduce_at_owners
@@ -25,7 +26,8 @@ class QuantizedMean:
     def average(self, gradient: Array) -> None:
         """Replace a float32 gradient by the mean of the quantised ones; collective."""
         comm, kind, xp = self._comm, self._compressor.value_type, namespace(gradient)
-        residual, seed = self._compressor.residual, self._compressor.next_seed()
+        with before_sending:
+            residual, seed = self._compressor.residual, self._compressor.next_seed()
         ranges = ranges_of(gradient.size, comm.size, _GROUP)
         sizes = [quantize.encoded_bytes(kind, one.stop - one.start) for one in ranges]
         room = -(-max(sizes) // _ALIGNMENT) * _ALIGNMENT

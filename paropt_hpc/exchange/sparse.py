@@ -8,9 +8,10 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm._refusal import in_step
+from paropt_hpc.comm._refusal import in_step, note_earlier_message
 from paropt_hpc.comm.core._spelling import op_name
 from paropt_hpc.comm.core.buffers import host_array
+from paropt_hpc.comm.core.transport import before_sending
 from paropt_hpc.compress import (
     CompressConfig,
     Compressor,
@@ -118,10 +119,20 @@ class Sparse(Exchange):
             self.comm.allreduce(finite := np.array([all_finite(gradient)], np.float32), "min")
             if not finite[0]:
                 return False
+        try:
+            self._average(gradient)
+        except Exception as error:
+            if check:
+                note_earlier_message(self.comm, error)
+            raise
+        return True
+
+    def _average(self, gradient: Array) -> None:
         if self.clip_norm is not None:
-            clip(gradient, self.clip_norm)
+            with before_sending:
+                clip(gradient, self.clip_norm)
         if isinstance(self._used, RandomK | Whole) and self._used.summable:
-            with self.span("compress"):
+            with before_sending, self.span("compress"):
                 values = self._used.take(gradient)
             self.comm.allreduce(values, "mean")
             self._used.put(values, gradient)
@@ -129,7 +140,6 @@ class Sparse(Exchange):
             self._quantized.average(gradient)
         else:
             self._sum_messages(gradient, gradient)
-        return True
 
     def _average_into(self, gradient: Array, out: Array) -> None:
         if type(self._used) is TopK and self.clip_norm is None:
@@ -146,7 +156,7 @@ class Sparse(Exchange):
         return message is not None
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
-        with self.span("compress"):
+        with before_sending, self.span("compress"):
             message = self.compressor.compress(gradient)
         scheme = self.scheme if self._quantized is None else "allgather"
         # Divide after the sum, so that the bits do not depend on the scheme.

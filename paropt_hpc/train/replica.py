@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._refusal import note_earlier_message
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.train import _module_state
@@ -204,7 +205,8 @@ class Replica:
         in_step = not isinstance(self.strategy, Asynchronous)
         if in_step and isinstance(self.strategy, Mixing):
             self.strategy._begin_step()  # the first step waits for all ranks before it mixes
-        arrays = self._agreed(gradients, in_step and (self._first or self.strategy.synchronizes))
+        waits = in_step and self.strategy.synchronizes
+        arrays = self._agreed(gradients, waits or (in_step and self._first))
         if isinstance(self.strategy, ParameterServer):
             check_not_busy(self.strategy)
         if self._dealer is not None:
@@ -219,7 +221,12 @@ class Replica:
             self._gather(arrays, self._gradient)
         if self._reads:
             self._gather(self._params, self._flat)
-        self.strategy.step(self._flat, self._gradient, samples)
+        try:
+            self.strategy.step(self._flat, self._gradient, samples)
+        except Exception as error:
+            if waits:  # the next step would begin with `_agreed` again
+                note_earlier_message(self.strategy.comm, error)
+            raise
         return self._hand_back(arrays)
 
     def flush(self, gradients: Iterable[Any] | None = None) -> bool:

@@ -169,6 +169,7 @@ def test_no_call_follows_an_interrupted_collective(world, options, call):
 
 
 def test_no_step_follows_an_exception_between_two_collectives(world, monkeypatch):
+    monkeypatch.setattr("paropt_hpc.comm._refusal._PATIENCE", 0.05)
     comm = Communicator(world, timeout=20)
     average, swap = Averager(comm, bits=4), comm.swap
     average(gradient := np.ones(100_000, "f4"))

@@ -61,6 +61,20 @@ class _Before(threading.local):
 _before = _Before()
 
 
+class _BeforeSending:
+    """A block that precedes the first message of a step, and may call the user's code."""
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None:
+            vars(error)["_in_step"] = self  # guards let it pass
+
+
+before_sending = _BeforeSending()
+
+
 class _Guard(NamedTuple):
     """A block that all ranks must finish, or later calls would take the data of this one."""
 
@@ -116,7 +130,11 @@ class Transport:
         Whether a collective has failed: its buffers are not freed, and no other may begin.
     waited : float
         Seconds spent waiting in collectives of the MPI library.
+    exchanges : int
+        Number of the user's own exchanges with neighbors, which can stand in for steps of gossip.
     """
+
+    exchanges = 0
 
     def __init__(
         self,
@@ -470,10 +488,15 @@ class Transport:
             self.give_up(error)
 
     def note_error(self, error: BaseException) -> None:
-        """Give up after an exception amid a call, unless this package has raised it in step."""
-        in_step = is_on_every_rank(error) or hasattr(error, "_in_step")
-        if isinstance(error, GIVEN_UP) or not (in_step or isinstance(error, ParoptError)):
+        """Give up after an exception amid a call, unless it is known to be raised in step."""
+        if self.may_be_out_of_step(error):
             self.give_up(error)
+
+    @staticmethod
+    def may_be_out_of_step(error: BaseException) -> bool:
+        """Return whether an exception amid a call may have left messages unmatched."""
+        in_step = is_on_every_rank(error) or hasattr(error, "_in_step")
+        return isinstance(error, GIVEN_UP) or not (in_step or isinstance(error, ParoptError))
 
     def give_up(self, error: BaseException) -> None:
         """Forbid further calls, and end the waits of the other ranks if nothing else will."""

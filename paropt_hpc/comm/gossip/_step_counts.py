@@ -4,6 +4,9 @@ A collective cannot compare the numbers: a rank with a step too many waits for i
 never enters it. So a rank that finishes sends its number to others, which read it wherever they
 wait. If every step connects all ranks, any difference leaves a message unmatched, and the next rank
 suffices. On a changing topology, a rank compares with each neighbor the steps that they share.
+
+A rank without data may go on mixing in another way: by its own calls of `neighbor_exchange`, or by
+a second gossip. So a step is missing only if no such exchange can have stood in for it.
 """
 
 import logging
@@ -43,7 +46,7 @@ class StepCounts:
     def __init__(self) -> None:
         self.begun: list[int] = []
         self._peers: list[_Peers] = []
-        # By source: the index of a gossip, and the steps of that rank.
+        # By source: the index of a gossip, the steps of that rank, and its other exchanges.
         self._arrived: defaultdict[int, deque[list[int]]] = defaultdict(deque)
         self._awaited = 0
 
@@ -70,7 +73,7 @@ class StepCounts:
         if transport.size == 1 or not transport.has_mpi:
             return
         transport.begin()
-        own = np.array([transport.rank, index, self.begun[index]], np.int64)
+        own = np.array([transport.rank, index, self.begun[index], self._others(index)], np.int64)
         sources, targets, _ = self._peers[index]
         with transport.announce(_OPERATION):
             sent = [transport.mpi.Isend(own, target, Tag.STEP_COUNT) for target in targets]
@@ -79,9 +82,9 @@ class StepCounts:
                 transport.complete([self, *sent], _OPERATION, source)
                 sent = []
         for source in sources:
-            which, steps = self._arrived[source].popleft()
-            self._check(source, which, steps)
-            if steps < self.begun[which]:
+            which, steps, others = self._arrived[source].popleft()
+            self._check(source, which, steps, others)
+            if steps < self.begun[which] and self._missing(which, steps, others):
                 _log.warning(
                     "paropt: %s; all messages have arrived, but further steps would not match",
                     self._difference(source, which, steps),
@@ -92,19 +95,29 @@ class StepCounts:
         self.Test()
         for source, numbers in self._arrived.items():
             if numbers:
-                index, steps = numbers[0]
+                index, steps, others = numbers[0]
                 if index < len(self.begun) and steps < self.begun[index]:
-                    self._check(source, index, steps)
+                    self._check(source, index, steps, others)
 
     def Test(self) -> bool:
         """Return whether the awaited number has arrived, as a request does."""
         while (message := self._transport.mpi.Improbe(tag=Tag.STEP_COUNT)) is not None:
-            message.Recv(numbers := np.empty(3, np.int64))
+            message.Recv(numbers := np.empty(4, np.int64))
             self._arrived[int(numbers[0])].append(numbers[1:].tolist())
         return bool(self._arrived[self._awaited])
 
-    def _check(self, source: int, index: int, steps: int) -> None:
-        unmatched, shares = range(*sorted((steps, self.begun[index]))), self._peers[index].shares()
+    def _others(self, index: int) -> int:
+        """Return the number of this rank's exchanges apart from the steps of one gossip."""
+        return self._transport.exchanges + sum(self.begun) - self.begun[index]
+
+    def _missing(self, index: int, steps: int, others: int) -> range:
+        """Return the steps that either this rank or one with these numbers has not matched."""
+        ranks = (steps, others), (self.begun[index], self._others(index))
+        (fewer, instead), (more, besides) = sorted(ranks)
+        return range(fewer + max(0, instead - besides), more)
+
+    def _check(self, source: int, index: int, steps: int, others: int) -> None:
+        unmatched, shares = self._missing(index, steps, others), self._peers[index].shares()
         if unmatched and (shares is None or shares(source, unmatched)):
             reason = (
                 "all ranks must take equally many steps, but "

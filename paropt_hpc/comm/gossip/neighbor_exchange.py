@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from paropt_hpc._deprecation import CallableModule
 from paropt_hpc.comm.core._array_order import in_c_order
 from paropt_hpc.comm.core.buffers import FLOATS, as_bytes, as_numbers, host_array
-from paropt_hpc.comm.core.transport import Transport
+from paropt_hpc.comm.core.transport import Transport, before_sending
 from paropt_hpc.comm.topology import Neighbors, PushTopology, Topology
 
 __all__ = ["NeighborMessage", "mix", "swap"]
@@ -56,12 +56,13 @@ def mix(
     if source.dtype.kind == "c":
         source, target = (one.view(source.real.dtype) for one in (source, target))
     neighbors = _checked_neighbors(transport, topology, step)
+    has_neighbors = neighbors.sources or neighbors.targets
+    with before_sending:
+        native = _neighborhood(transport, topology, step) if has_neighbors else None
     detail = f"{source.size} {source.dtype}, {topology.name}, step {step}"
     with transport.collective("neighbor_exchange", detail):
-        if neighbors.sources or neighbors.targets:
-            transport.entries.neighbor_exchange(
-                source, target, _neighborhood(transport, topology, step)
-            )
+        if has_neighbors:
+            transport.entries.neighbor_exchange(source, target, native)
         elif target is not source:
             target[:] = source
     store()
@@ -75,10 +76,9 @@ def mix(
 def mix_share(transport: Transport, vector: NDArray[Any], topology: Any, step: int) -> None:
     """As `mix` in place, among ranks whose neighbors alone have vectors of the same length."""
     start, (targets, sources, _, _) = transport.begin(), topology.neighbors(transport.rank, step)
+    native = _neighborhood(transport, topology, step)
     with transport.guard:
-        transport.entries.neighbor_exchange(
-            vector, vector, _neighborhood(transport, topology, step)
-        )
+        transport.entries.neighbor_exchange(vector, vector, native)
     sent, received = vector.nbytes * len(targets), vector.nbytes * len(sources)
     transport.finish("neighbor_exchange", start, sent, received)
 
@@ -94,9 +94,11 @@ def swap(
     own = as_message("payload", payload)
     neighbors = _checked_neighbors(transport, topology, step)
     exchange = transport.entries.neighbor_exchange_bytes
+    with before_sending:
+        native = _neighborhood(transport, topology, step)
     with transport.collective("neighbor_exchange_bytes", f"{topology.name}, step {step}"):
         messages: list[NeighborMessage]
-        messages = exchange(own, _neighborhood(transport, topology, step), NeighborMessage)
+        messages = exchange(own, native, NeighborMessage)
     received = sum(message.payload.size for message in messages)
     transport.finish("neighbor_exchange_bytes", start, own.size * len(neighbors.targets), received)
     return messages
@@ -132,7 +134,8 @@ def _checked_neighbors(
             f"topology must have {transport.size} ranks like the communicator, "
             f"got {topology.name} of {topology.size}"
         )
-    return topology.neighbors(transport.rank, step)
+    with before_sending:
+        return topology.neighbors(transport.rank, step)
 
 
 def _neighborhood(transport: Transport, topology: Topology | PushTopology, step: int) -> Any:

@@ -211,8 +211,8 @@ class AllReduce(Strategy, Owner):
     def _update(self, params: Array, gradient: Array) -> None:
         """Wait for the mean gradient and apply it."""
         total = gradient if self._sum is None else self._sum
+        self._group = self._samples = 0  # also if the exchange raises, and the loop goes on
         finite = self.exchange.finish(total, check=self.skip_nonfinite)
-        self._group = self._samples = 0
         if not finite:
             self._skip()
             return

@@ -225,6 +225,7 @@ class Mixing(Strategy):
                 self.optimizer.update(params, gradient)
 
     def _mix(self, buffer: Array) -> None:
+        self.comm._transport.exchanges -= 1  # this one counts as a step
         self.comm.neighbor_exchange(buffer, self.topology, self._step)
 
     @on_gpu_of("params")
@@ -831,18 +832,20 @@ class ChocoGossip(Mixing):
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix in the neighbours' public copies; collective."""
         self._adapt(params, gradient, samples)
+        if not self.sent_whole:  # a step in which the compressor raises does not count
+            subtract = namespace(params).subtract
+            subtract(params, self._public, out=self._scratch)
+            message = self.compressor.encode(self._scratch)
         self._count_step()
         self._step += 1
         if self.sent_whole:
             self._mix(params)
             self._public[:] = self._mixed[:] = params  # a run on more ranks resumes from it
             return
-        subtract = namespace(params).subtract
-        subtract(params, self._public, out=self._scratch)
-        message = self.compressor.encode(self._scratch)
         own_weight = self.topology.neighbors(self.comm.rank).own_weight
         self.compressor.decompress_add(message, self._public)
         self.compressor.decompress_add(message, self._mixed, own_weight)
+        self.comm._transport.exchanges -= 1  # this one counts as a step
         for _, weight, received in self.comm.neighbor_exchange_bytes(message, self.topology):
             self.compressor.decompress_add(received, self._mixed, weight)
         subtract(self._mixed, self._public, out=self._scratch)
