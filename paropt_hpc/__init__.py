@@ -24,9 +24,10 @@ __version__ = version("paropt-hpc")
 sys.meta_path[:0] = [_deprecation.Finder(), _mpi_import.Finder()]
 
 if TYPE_CHECKING:
+    from paropt_hpc.averaging import Averager
     from paropt_hpc.comm import world
     from paropt_hpc.metaheuristics import minimize
-    from paropt_hpc.train import Averager, ParameterServer, Replica
+    from paropt_hpc.train import ParameterServer, Replica
 else:
 
     def __getattr__(name: str) -> Any:
@@ -34,8 +35,12 @@ else:
             return import_module("paropt_hpc.metaheuristics").minimize
         if name == "world":
             return import_module("paropt_hpc.comm").world
-        if name in ("Averager", "ParameterServer", "Replica"):
+        if name == "Averager":
+            return import_module("paropt_hpc.averaging").Averager
+        if name in ("ParameterServer", "Replica"):
             return getattr(import_module("paropt_hpc.train"), name)
+        if name in ("runs", "train"):  # programs may rely on `Averager` having imported them
+            return import_module(f"{__name__}.{name}")
         return _deprecation.missing_name(__name__, name)
 
     def __dir__() -> list[str]:

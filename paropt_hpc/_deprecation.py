@@ -39,6 +39,11 @@ def warn(old: str, today: str) -> None:
     warnings.warn(f"{old} is deprecated; use {today}", DeprecationWarning, stacklevel=level)
 
 
+def logger(module: str) -> Any:
+    """Return the logger of a module that has moved: programs configure it by its old name."""
+    return compat("lookup:logger")(module)
+
+
 def silenced() -> AbstractContextManager[None]:
     """Return a context for reading what an earlier release wrote: users cannot change that."""
     return warnings.catch_warnings(action="ignore", category=DeprecationWarning)
@@ -189,13 +194,16 @@ class Finder:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return the spec of a public module of this package; None for any other."""
-        if not name.startswith("paropt_hpc.") or "._" in name:
+        """Return the spec of a module of this package, old or present; None for any other."""
+        if not name.startswith("paropt_hpc.") or name.startswith("paropt_hpc._"):
             return None
-        spec = PathFinder.find_spec(name, path, target)
+        package = name.rpartition(".")[0]
+        # The old path of a package that has moved must not load its files a second time.
+        has_moved = getattr(sys.modules.get(package), "__name__", package) != package
+        spec = None if has_moved else PathFinder.find_spec(name, path, target)
         # Without an origin it is a folder that an upgrade has left with only __pycache__ in it.
         if spec is None or spec.origin is None:
             return compat("lookup:module_spec")(name)
-        if type(spec.loader) is SourceFileLoader:
+        if type(spec.loader) is SourceFileLoader and "._" not in name:
             spec.loader = _Loader(name, spec.origin)
         return spec

@@ -14,7 +14,7 @@ from pages import methods
 from pages.few_bits import ddp_losses
 from slow_links.curves import best_rate, steps_over_ddp
 
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 
 FIRST = 2  # steps that are timed apart
 NAMES = {

@@ -21,7 +21,7 @@ from slow_links.methods import UNLIMITED
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.exchange.top_k.schedule import SEARCH_EVERY
+from paropt_hpc.exchange.low_rank.schedule import SEARCH_EVERY
 from paropt_hpc.torch import compress_gradients
 
 BLOCK = [(768, 2304), (2304,), (768, 768), (768, 3072), (3072,), (3072, 768), *[(768,)] * 6]

@@ -34,11 +34,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from paropt_hpc.exchange.few_bits import RATE, SURGE, WITH_FEEDBACK
-from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k._clipping import Clipping
-from paropt_hpc.exchange.top_k.mean import TopKMean
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS, Schedule
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank._clipping import Clipping
+from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Schedule
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.torch.compression.quantizer import WHITENED
 from paropt_hpc.torch.compression.whitening import Whitener
@@ -229,7 +229,7 @@ class TopKRanks:
         layout = plan.layout_of(plan.consecutive([tuple(one.shape) for one in params]), bits)
         self.schedule, self.steps = Schedule([layout], bits, start, overlaps=True), 0
         board, barrier, ops = [[]] * ranks, threading.Barrier(ranks, timeout=600), Operations()
-        self.means = [TopKMean(Thread(one, board, barrier), ops, layout) for one in range(ranks)]
+        self.means = [LowRankMean(Thread(one, board, barrier), ops, layout) for one in range(ranks)]
         self.threads, self.gradients = ThreadPoolExecutor(ranks), [[]] * ranks
         self.clipping, self.norm = Clipping(ops), 1.0
 
@@ -241,7 +241,11 @@ class TopKRanks:
         """Overwrite the gradients of all ranks with the mean."""
         self.steps += 1
         step = self.schedule.step(self.steps)._replace(retained=self.clipping.take())
-        list(self.threads.map(TopKMean.average, self.means, self.gradients, itertools.repeat(step)))
+        list(
+            self.threads.map(
+                LowRankMean.average, self.means, self.gradients, itertools.repeat(step)
+            )
+        )
         self.norm = np.linalg.norm(self.gradients[-1][0])
 
     def note_clipping(self) -> None:

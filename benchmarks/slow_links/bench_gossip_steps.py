@@ -29,10 +29,10 @@ from slow_links.methods import SIZES, WARMUP, loss_on, schedule
 from slow_links.word_model import LSTM, words
 
 from paropt_hpc.comm import Communicator, topology
+from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels.arrays import clip
 from paropt_hpc.train import SGD, AdamW, Averager, Gossip
 from paropt_hpc.train.optimizers import Optimizer
-from paropt_hpc.train.strategies._mixing_weights import default_momentum
 
 SEEDS, RULES, NODE_SIZE = (0, 1, 2), ("momentum", "plain"), 4
 # The rules of hierarchical gossip: what `Averager` does, and what `paropt train` does.

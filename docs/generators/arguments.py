@@ -13,7 +13,7 @@ from generators import markdown
 from generators.docstrings import Entry, comments, entries, sections
 from generators.internals import explained
 from generators.signatures import STARS, arguments_of, signature
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.metaheuristics import ALGORITHMS, SAMPLERS
 
 # A line that begins like ``"ring"``: describes one value of an argument.

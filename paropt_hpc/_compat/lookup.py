@@ -1,15 +1,18 @@
 """Resolve an old module path, name, member or call by the table, and warn."""
 
 import inspect
+import logging
 import pkgutil
+import sys
 from collections.abc import Callable
 from importlib import import_module
 from importlib.abc import Loader
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any
 
-from paropt_hpc._compat.table import OLD
+from paropt_hpc._compat.table import MOVED, MOVED_NAMES, OLD
 from paropt_hpc._deprecation import CallableModule, warn
 
 _ROOT = "paropt_hpc."
@@ -44,10 +47,12 @@ def _find(module: str, name: str) -> tuple[Any, str]:
 
 def attribute(module: str, name: str) -> Any:
     """Return an old name of a module, or an old module of a package."""
+    if target := MOVED_NAMES.get(f"{module}:{name}".removeprefix(_ROOT)):
+        return pkgutil.resolve_name(_ROOT + target)
     try:
         found, today = _find(module, name)
     except AttributeError:
-        if f"{module}.{name}".removeprefix(_ROOT) not in OLD:
+        if f"{module}.{name}".removeprefix(_ROOT) not in OLD.keys() | MOVED.keys():
             raise
         return import_module(f"{module}.{name}")
     warn(f"{module}.{name}", today)
@@ -107,9 +112,33 @@ def call(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, 
 def module_spec(name: str) -> ModuleSpec | None:
     """Return the spec of an old module; None if no release had it."""
     key = name.removeprefix(_ROOT)
+    if today := _translated(name, MOVED):
+        return find_spec(today) and ModuleSpec(name, _Alias(today))
     if key not in OLD:
         return None
     return ModuleSpec(name, _Loader(), is_package=any(old.startswith(f"{key}.") for old in OLD))
+
+
+def logger(module: str) -> logging.Logger:
+    """Return the logger that a module had before it moved."""
+    return logging.getLogger(_translated(module, {b: a for a, b in MOVED.items()}) or module)
+
+
+def _translated(module: str, paths: dict[str, str]) -> str | None:
+    """Replace the longest start of a module's path that is a key; None if there is none."""
+    key = module.removeprefix(_ROOT)
+    start = max((one for one in paths if f"{key}.".startswith(f"{one}.")), key=len, default=None)
+    return start and _ROOT + paths[start] + key.removeprefix(start)
+
+
+class _Alias(Loader):
+    """Makes an old path give the module that has moved."""
+
+    def __init__(self, today: str) -> None:
+        self._today = today
+
+    def exec_module(self, module: ModuleType) -> None:
+        sys.modules[module.__name__] = import_module(self._today)
 
 
 class _OldModule(CallableModule):

@@ -203,7 +203,7 @@ OLD: dict[str, str | tuple[str, str]] = {
     "train.wire": "exchange.dense kernels.arrays",
     "train.wire:Wire": "exchange:Exchange",
     # Only pickles name it, and on their one rank it is never called.
-    "exchange.top_k.exchange:DirectionsAndTopK": "exchange.few_bits:FewBits",
+    "exchange.low_rank.exchange:DirectionsAndTopK": "exchange.few_bits:FewBits",
     "train.wire:has_spare_core": ("exchange.dense:_has_spare_core", "Dense(comm, overlap=None)"),
     "train.wire:DenseWire": ("_compat.strategies:dense_wire", "paropt_hpc.exchange.Dense"),
     "train.wire:HalfWire": ("_compat.strategies:half_wire", "paropt_hpc.exchange.Dense"),
@@ -267,6 +267,34 @@ OLD: dict[str, str | tuple[str, str]] = {
     "outcome(cell)": "run",
     "record_failure(cell)": "run",
     "run_cells(matrix)": "sweep",
+}
+
+#: Private modules and packages, with their present paths. Pickles contain the old ones, so these
+#: give today's module itself, without a warning. Each still logs under its old name.
+MOVED = {
+    "exchange._by_nodes": "exchange.nodes.shares",
+    "exchange._link_hint": "exchange.nodes.link_hint",
+    "exchange._node_leaders": "exchange.nodes.leaders",
+    "exchange._node_peers": "exchange.nodes.node_sum",
+    "exchange._node_sparse": "exchange.nodes.sparse",
+    "exchange._node_top_k": "exchange.nodes.top_k",
+    "exchange._nodes": "exchange.nodes.layout",
+    "exchange.top_k": "exchange.low_rank",
+    "train._averager": "averaging",
+    "train._module_state": "averaging.module_state",
+    "train._placement": "exchange.placement",
+    "train.strategies._device_mixing": "gossip.on_device",
+    "train.strategies._exact_mixing": "gossip.uncompressed",
+    "train.strategies._mixing_weights": "gossip.weights",
+    "train.strategies._native_step": "gossip.native_step",
+    "train.strategies._node_gossip": "gossip.by_nodes",
+    "train.strategies._public_copies": "gossip.public_copies",
+}
+
+#: Names that those modules no longer have, under their present paths; also without a warning.
+MOVED_NAMES = {
+    "exchange.low_rank.exchange:TopKShare": "exchange.low_rank.exchange:LowRankShare",
+    "exchange.low_rank.mean:TopKMean": "exchange.low_rank.mean:LowRankMean",
 }
 
 #: Settings of a training that have another name today.

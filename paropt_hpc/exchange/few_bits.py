@@ -16,14 +16,14 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange._by_nodes import ByNodes, Share, on_host
-from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank.exchange import LowRankShare
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.shares import ByNodes, Share, on_host
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
-from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k.exchange import TopKShare
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, like
 from paropt_hpc.kernels.backend import fast_path
@@ -247,7 +247,7 @@ class FewBits(ByNodes):
 
     def note_clipping(self, factor: float) -> None:
         """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""
-        if isinstance(self._share, TopKShare):
+        if isinstance(self._share, LowRankShare):
             self._share.clipping.note(factor)
 
     def _has_gpu_kernels(self) -> bool:
@@ -256,7 +256,7 @@ class FewBits(ByNodes):
     def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
         if self.bits < 2:
             shapes = self.shapes or [(n,)]
-            return TopKShare(nodes, peers, shapes, self.bits, self._start_steps, Passes().buffer)
+            return LowRankShare(nodes, peers, shapes, self.bits, self._start_steps, Passes().buffer)
         return _QuantizedShare(nodes, peers, n, self.bits, xp)
 
 

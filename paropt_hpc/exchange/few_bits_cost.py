@@ -4,7 +4,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from paropt_hpc.exchange.top_k.schedule import Schedule
+from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 __all__ = ["MUON_STEPS", "STEPS", "WHOLE", "Costs"]

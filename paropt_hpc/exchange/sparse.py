@@ -23,13 +23,13 @@ from paropt_hpc.compress import (
 )
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
-from paropt_hpc.exchange._link_hint import log_hint, needs_hint
-from paropt_hpc.exchange._node_peers import common_module, leaders_of
-from paropt_hpc.exchange._node_sparse import NodeMean, link_bytes
-from paropt_hpc.exchange._node_top_k import NodeTopK, without_shares
-from paropt_hpc.exchange._nodes import Nodes
 from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
+from paropt_hpc.exchange.nodes.node_sum import common_module, leaders_of
+from paropt_hpc.exchange.nodes.sparse import NodeMean, link_bytes
+from paropt_hpc.exchange.nodes.top_k import NodeTopK, without_shares
 from paropt_hpc.exchange.quantized import QuantizedMean
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from paropt_hpc.comm.topology import make
-from paropt_hpc.train.strategies._node_gossip import messages_per_link
+from paropt_hpc.gossip.by_nodes import messages_per_link
 
 # Bytes of a message per entry that is sent: four of the value, an entropy-coded index.
 ENTRY_BYTES = 4 + 8.1 / 8

@@ -48,7 +48,7 @@ from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.experiments._link_load import ENTRY_BYTES, link_load
 
 __all__ = [

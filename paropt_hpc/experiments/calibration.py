@@ -17,8 +17,8 @@ from paropt_hpc.comm.network.emulated_link import parse_bandwidth
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.rehearsal import rehearsal
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.rehearsal import rehearsal
 from paropt_hpc.experiments.advisor import DENSITY, Workload
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.train import Config, Trainer

@@ -68,7 +68,7 @@ __all__ = [
 
 _EXPORTS = {
     "paropt_hpc.runs": "read_summary",
-    "._averager.averager": "Averager",
+    "paropt_hpc.averaging": "Averager",
     ".config": "Config load_config",
     ".data": "Dataset load_dataset",
     ".layers": "Embedding Layer Linear ReLU",
@@ -93,8 +93,8 @@ _EXPORTS = {
 _MODULES = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 
 if TYPE_CHECKING:
+    from paropt_hpc.averaging import Averager
     from paropt_hpc.runs import read_summary
-    from paropt_hpc.train._averager.averager import Averager
     from paropt_hpc.train.config import Config, load_config
     from paropt_hpc.train.data import Dataset, load_dataset
     from paropt_hpc.train.layers import Embedding, Layer, Linear, ReLU
@@ -132,7 +132,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """Import on demand, so that an `Averager` loads no readers and no training loop."""
+        """Import on demand, so that a `Replica` loads no readers and no training loop."""
         if name in _MODULES:
             globals()[name] = getattr(import_module(_MODULES[name], __name__), name)
             return globals()[name]

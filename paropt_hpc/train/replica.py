@@ -1,8 +1,5 @@
 """Strategies in a training loop of your own: parameters and gradients as lists of arrays."""
 
-import atexit
-import sys
-import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from copy import deepcopy
@@ -12,11 +9,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import added_attributes
+from paropt_hpc.averaging import failures, module_state
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import note_earlier_message
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange.exchange import Exchange
-from paropt_hpc.train import _module_state
 from paropt_hpc.train._dealing import Dealer, check_not_busy
 from paropt_hpc.train._loop_warnings import SharedState, UnchangedParameters
 from paropt_hpc.train.optimizers import NoOptimizer
@@ -30,7 +27,6 @@ from paropt_hpc.train.strategies.parameter_server import ParameterServer
 __all__ = ["Replica"]
 
 _FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
-_communicators: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
 
 
 @added_attributes(
@@ -78,18 +74,18 @@ class Replica:
     def __init__(self, strategy: Strategy, params: Iterable[Any] | Any) -> None:
         self.strategy = strategy
         comm = strategy.comm
-        self._module: Any = params if _module_state.is_module(params) else None
+        self._module: Any = params if module_state.is_module(params) else None
         if self._module is not None:
-            params = _module_state.trained(self._module)
+            params = module_state.trained(self._module)
         with comm.raise_on_all_ranks():
             self._given = params if strategy._mixes and isinstance(params, list) else list(params)
             self._params = _arrays("parameter", self._given)
             _check_one_dtype(self._params)
             if isinstance(strategy.optimizer, TorchOptimizer):
                 strategy.optimizer.bind(self._given)
-        untrained = [] if self._module is None else _module_state.untrained(self._module)
+        untrained = [] if self._module is None else module_state.untrained(self._module)
         _check_equal(comm, self._params + untrained)
-        _module_state.broadcast(comm, untrained)
+        module_state.broadcast(comm, untrained)
         sizes = [array.size for array in self._params]
         ends = np.cumsum(sizes).tolist()
         self._places = [slice(end - n, end) for n, end in zip(sizes, ends, strict=True)]
@@ -110,7 +106,7 @@ class Replica:
         self._unchanged = UnchangedParameters(comm, flat) if watched else None
         self._shared = SharedState(strategy)
         self._dealer: Dealer | None = None
-        _communicators.add(comm)
+        failures.watched.add(comm)
 
     def batches(self, batches: Any) -> Iterable[Any]:
         """Let a `ParameterServer` deal out the batches of an epoch; iterate on all ranks.
@@ -263,7 +259,7 @@ class Replica:
         if self._module is not None:
             comm, buffers = self.strategy.comm, list(self._module.buffers())
             _check_equal(comm, self._params + buffers)
-            _module_state.average(comm, buffers, getattr(self.strategy, "works", True))
+            module_state.average(comm, buffers, getattr(self.strategy, "works", True))
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the strategy's state; local.
@@ -349,16 +345,6 @@ class Replica:
     def _scatter(self, flat: NDArray[Any], arrays: list[NDArray[Any]]) -> None:
         for array, place in zip(arrays, self._places, strict=True):
             array[...] = flat[place].reshape(array.shape)
-
-
-@atexit.register
-def _report_failure() -> None:
-    """End the other ranks if an exception ends this one; they would wait until their timeout."""
-    error, mpi = getattr(sys, "last_value", None), sys.modules.get("mpi4py.MPI")
-    if error is not None and mpi is not None and not mpi.Is_finalized():
-        for comm in _communicators:
-            if not (comm._transport.failed or getattr(error, "on_every_rank", False)):
-                comm.interrupt(f"{type(error).__name__}: {error}"[:1000])
 
 
 class _FoundShapes(list[tuple[int, ...]]):

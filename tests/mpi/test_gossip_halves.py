@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from paropt_hpc.comm import topology
+from paropt_hpc.gossip import public_copies
 from paropt_hpc.train import SGD, Gossip
-from paropt_hpc.train.strategies import _public_copies
 
 pytestmark = pytest.mark.mpi
 
@@ -25,7 +25,7 @@ def trained(comm, graph, dtype, **options):
             gossip.load_state_dict(gossip.state_dict())
     result = params.tobytes(), comm.traffic.bytes_sent
     assert comm.size == 1 or len(gossip._copies._segments) == 1 + (
-        not _public_copies._MIN_HALF_BYTES
+        not public_copies._MIN_HALF_BYTES
     )
     gossip.finish(params)
     return result
@@ -43,14 +43,14 @@ def trained(comm, graph, dtype, **options):
 )
 def test_halves_change_neither_parameters_nor_traffic(comm, monkeypatch, graph, options, dtype):
     whole = trained(comm, graph, dtype, **options)
-    monkeypatch.setattr(_public_copies, "_MIN_HALF_BYTES", 0)
+    monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
     assert trained(comm, graph, dtype, **options) == whole
 
 
 @pytest.mark.mpi(min_size=2)
 @pytest.mark.parametrize("entries", [[0], [N - 1], [0, N - 1]])
 def test_infinities_of_both_halves_are_reported(comm, monkeypatch, caplog, entries):
-    monkeypatch.setattr(_public_copies, "_MIN_HALF_BYTES", 0)
+    monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
     gossip = Gossip(comm, SGD(0.1), topology.ring(comm.size), overlap=True, bits=4)
     gossip.start(params := np.zeros(N))
     params[entries] = math.inf if comm.rank == 0 else 0

@@ -8,11 +8,11 @@ import pytest
 from paropt_hpc.comm import Communicator, Topology, topology
 from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.gossip import public_copies, uncompressed
+from paropt_hpc.gossip.public_copies import PublicCopies
+from paropt_hpc.gossip.uncompressed import ExactMixing, PlainMixing
+from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import backend
-from paropt_hpc.train.strategies import _exact_mixing, _public_copies
-from paropt_hpc.train.strategies._exact_mixing import ExactMixing, PlainMixing
-from paropt_hpc.train.strategies._mixing_weights import Rule
-from paropt_hpc.train.strategies._public_copies import PublicCopies
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -31,8 +31,8 @@ def nodes(request):
 
 @pytest.fixture
 def short_segments(monkeypatch):
-    monkeypatch.setattr(_exact_mixing, "_MAX_WORKSPACE_BYTES", 4096)
-    monkeypatch.setattr(_public_copies, "_MIN_HALF_BYTES", 0)
+    monkeypatch.setattr(uncompressed, "_MAX_WORKSPACE_BYTES", 4096)
+    monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
 
 
 def mixer(comm, graph, way, x, velocity):

@@ -7,8 +7,8 @@ from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange import FewBits, sparse
-from paropt_hpc.exchange._node_peers import NodePeers
-from paropt_hpc.exchange._nodes import Nodes
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.node_sum import NodePeers
 
 pytestmark = pytest.mark.mpi(min_size=3)
 

@@ -11,7 +11,7 @@ from mpi4py import MPI
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
-from paropt_hpc.exchange._node_sparse import link_bytes
+from paropt_hpc.exchange.nodes.sparse import link_bytes
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.train import AllReduce, Averager, Config, LocalSGD, train
 

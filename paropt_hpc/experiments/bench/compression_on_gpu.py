@@ -12,7 +12,7 @@ from torch import Tensor
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.few_bits import RATE, SURGE
-from paropt_hpc.exchange.top_k.rehearsal import rehearsal
+from paropt_hpc.exchange.low_rank.rehearsal import rehearsal
 from paropt_hpc.experiments.bench.timing import Call, Seconds, Timer
 from paropt_hpc.kernels.few_bits import nbytes, padded
 from paropt_hpc.torch.compression import gpu

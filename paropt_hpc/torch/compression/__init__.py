@@ -13,7 +13,7 @@ built or compiled by `paropt_hpc.kernels.nvrtc`, and the plain PyTorch of `passe
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch import _private_ddp
 from paropt_hpc.torch.compression import ddp, hsdp
 from paropt_hpc.torch.compression.state import GradientCompression, check_bits, check_start

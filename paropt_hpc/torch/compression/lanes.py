@@ -1,6 +1,6 @@
 """Lanes average the chunks of a gradient in the background, one after the other.
 
-`paropt_hpc.exchange._nodes` describes how the ranks of a node share a chunk.
+`paropt_hpc.exchange.nodes.layout` describes how the ranks of a node share a chunk.
 """
 
 import contextlib
@@ -15,10 +15,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.exchange import _nodes
 from paropt_hpc.exchange.few_bits import FewBitMean
+from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.nodes import layout
 from paropt_hpc.exchange.owners import Peers
-from paropt_hpc.exchange.top_k.mean import TopKMean
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.torch._private import base_of, timeout_of
 from paropt_hpc.torch._private_ddp import without_splitting
@@ -38,13 +38,13 @@ class Job(NamedTuple):
 
     lane: "Lane"
     gradients: list[Tensor]
-    mean: FewBitMean | TopKMean | None  # None if this rank sends nothing of the chunk
+    mean: FewBitMean | LowRankMean | None  # None if this rank sends nothing of the chunk
     setting: Any  # of this step, for `mean`
     sender: int | None = None  # see `Nodes.shares_of`
     afterwards: Callable[[], None] | None = None  # for the lane, once all chunks have their mean
 
 
-class Nodes(_nodes.Nodes):
+class Nodes(layout.Nodes):
     """Where the ranks of a communicator are, over MPI or gloo; creation is collective."""
 
     def __init__(self, comm: Communicator) -> None:
@@ -66,7 +66,7 @@ class Lane(ABC):
         if (padding := self._paddings.get(pieces[0].dtype)) is None:
             padding = self._paddings[pieces[0].dtype] = pieces[0].new_zeros(2, ROW)
         padded, is_alone = _padded(pieces, padding[_ZEROS]), self.nodes.count == self.nodes.size
-        if isinstance(job.mean, TopKMean) and is_alone and len(padded) <= MAX_PIECES:
+        if isinstance(job.mean, LowRankMean) and is_alone and len(padded) <= MAX_PIECES:
             return job.mean.average(padded, job.setting)
         vector = pieces[0] if len(pieces) == 1 else torch.cat(padded)
         sent = self._average_vector(job, vector)

@@ -10,7 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.torch.compression import optimizers
 from paropt_hpc.torch.compression.whitening import Whitener
 

@@ -1,4 +1,4 @@
-"""The operations of `paropt_hpc.exchange.top_k` and of whitening in PyTorch, for any device.
+"""The operations of `paropt_hpc.exchange.low_rank` and of whitening in PyTorch, for any device.
 
 All matrices of one shape, and all blocks of a range, go through each operation together. None
 makes the host wait.
@@ -13,8 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.plan import Stack
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.plan import Stack
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.subspace import random_basis
 from paropt_hpc.torch._private import assert_later

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from paropt_hpc.errors import ConfigError, DataError
 from paropt_hpc.exchange.few_bits_cost import STEPS, overhead
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs import check_agreement
 from paropt_hpc.runs.formats import Format
 from paropt_hpc.torch._private import keys_being_loaded

@@ -1,4 +1,4 @@
-"""The compressor below 2 bits, `paropt_hpc.exchange.top_k`, for the chunks of a model."""
+"""The compressor below 2 bits, `paropt_hpc.exchange.low_rank`, for the chunks of a model."""
 
 import zlib
 from collections.abc import Mapping, Sequence
@@ -8,11 +8,11 @@ import torch
 from torch import Tensor
 
 from paropt_hpc.exchange.few_bits_cost import STEPS, overhead
-from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k._clipping import Clipping
-from paropt_hpc.exchange.top_k.mean import TopKMean, is_shared
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.schedule import Schedule
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank._clipping import Clipping
+from paropt_hpc.exchange.low_rank.mean import LowRankMean, is_shared
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels.few_bits import padded
 from paropt_hpc.torch.compression.chunks import Chunk
 from paropt_hpc.torch.compression.lanes import Job, Lane
@@ -56,7 +56,7 @@ class LowRankTopK:
         if name not in self._means and sender == lane.nodes.local_rank:
             saved = {key: one.cpu() for key, one in self._saved.pop(name, {}).items()}
             holds = self.holds or "held" in saved
-            new = TopKMean(lane.peers, self.ops, self._layouts[name], chunk.number, holds=holds)
+            new = LowRankMean(lane.peers, self.ops, self._layouts[name], chunk.number, holds=holds)
             new.load_state(saved)
             self._means[name] = new
         mean = self._means.get(name)
@@ -79,7 +79,7 @@ class LowRankTopK:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state, or with a warm-up if it has none of this compressor."""
         own = state.get("top_k", {})
-        self._means: dict[str, TopKMean] = {}
+        self._means: dict[str, LowRankMean] = {}
         self._layouts: dict[str, plan.Layout] = {}
         self._saved: dict[str, dict[str, Tensor]] = dict(own.get("parts", {}))  # until first sent
         self._planned: tuple[float, int] = tuple(own.get("planned", (0, 0)))

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.subspace import random_basis
 

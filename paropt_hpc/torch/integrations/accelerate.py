@@ -7,7 +7,7 @@ from accelerate import Accelerator, DistributedDataParallelKwargs
 from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.compression import Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes

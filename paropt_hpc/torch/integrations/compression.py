@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.runs.files import replacing
 from paropt_hpc.torch.compression import GradientCompression, compress_gradients
 from paropt_hpc.torch.compression.state import check_bits, check_start

@@ -10,7 +10,7 @@ from lightning import Callback, Fabric, LightningModule, Trainer
 from torch.optim import Optimizer
 
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations.compression import FOLDER, Compression
 from paropt_hpc.torch.integrations.driver import Call, Driver, around, check_processes
 from paropt_hpc.torch.periodic_sync import node_group

@@ -5,7 +5,7 @@ from typing import Any
 
 from transformers import Trainer, TrainerCallback
 
-from paropt_hpc.exchange.top_k.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.torch.integrations import compression
 from paropt_hpc.torch.integrations.accelerate import FOLDER, compress_prepared, keep_ddp_in_nodes
 from paropt_hpc.torch.integrations.compression import Compression

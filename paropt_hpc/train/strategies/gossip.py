@@ -38,7 +38,20 @@ from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.exchange._link_hint import log_hint, needs_hint
+from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
+from paropt_hpc.exchange.placement import on_any_rank, on_gpu, stays_on_gpu, write
+from paropt_hpc.gossip.by_nodes import NodeGossip, messages_per_link, named_graph
+from paropt_hpc.gossip.native_step import as_vector
+from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMixing, max_degree
+from paropt_hpc.gossip.public_copies import Copies, PublicCopies
+from paropt_hpc.gossip.uncompressed import ExactMixing, PlainMixing
+from paropt_hpc.gossip.weights import (
+    default_momentum,
+    keeps_mean,
+    mixing_rule,
+    takes_momentum,
+    undirected,
+)
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import (
     Array,
@@ -53,22 +66,9 @@ from paropt_hpc.kernels.arrays import (
 from paropt_hpc.kernels.few_bits import BITS, nbytes
 from paropt_hpc.kernels.memory import FLOATS, HOST, memory_of
 from paropt_hpc.kernels.quantize import ValueType
-from paropt_hpc.train._placement import on_any_rank, on_gpu, stays_on_gpu, write
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
 from paropt_hpc.train.strategies import Parts, Strategy, StrategyConfig, optimizer_or_idle
-from paropt_hpc.train.strategies._device_mixing import DeviceCopies, DeviceMixing, max_degree
-from paropt_hpc.train.strategies._exact_mixing import ExactMixing, PlainMixing
-from paropt_hpc.train.strategies._mixing_weights import (
-    default_momentum,
-    keeps_mean,
-    mixing_rule,
-    takes_momentum,
-    undirected,
-)
-from paropt_hpc.train.strategies._native_step import as_vector
-from paropt_hpc.train.strategies._node_gossip import NodeGossip, messages_per_link, named_graph
-from paropt_hpc.train.strategies._public_copies import Copies, PublicCopies
 
 __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum"]
 

@@ -9,7 +9,7 @@ from paropt_hpc._deprecation import compat, old_arguments, old_members
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange
-from paropt_hpc.exchange._node_top_k import NodeTopK, for_resharding
+from paropt_hpc.exchange.nodes.top_k import NodeTopK, for_resharding
 from paropt_hpc.kernels.arrays import Array, on_gpu_of
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer

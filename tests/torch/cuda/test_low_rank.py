@@ -7,9 +7,9 @@ from few_bits_cases import DTYPES
 from top_k_ranks import MODELS, Ranks, assert_same_bits, layout_of, training
 
 from paropt_hpc.errors import MessageError
-from paropt_hpc.exchange.top_k.codec import Codec
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.plan import DENSE, Layout, Stack
+from paropt_hpc.exchange.low_rank.codec import Codec
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.plan import DENSE, Layout, Stack
 
 pytestmark = pytest.mark.filterwarnings("ignore:invalid value", "ignore:overflow")
 

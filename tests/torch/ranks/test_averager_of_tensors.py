@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from paropt_hpc import Averager
+from paropt_hpc.averaging import leaves
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import message
-from paropt_hpc.train._averager import leaves
 
 
 @pytest.fixture

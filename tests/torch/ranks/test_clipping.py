@@ -10,7 +10,7 @@ from regression import equal_on_all_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.exchange.top_k import schedule
+from paropt_hpc.exchange.low_rank import schedule
 from paropt_hpc.torch import compress_gradients
 
 pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("nodes")]

@@ -11,8 +11,8 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from paropt_hpc.exchange.top_k import schedule
-from paropt_hpc.exchange.top_k.codec import Codec
+from paropt_hpc.exchange.low_rank import schedule
+from paropt_hpc.exchange.low_rank.codec import Codec
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.torch import MuonAdamW, PeriodicSync, compress_gradients

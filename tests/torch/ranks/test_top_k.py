@@ -17,7 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paropt_hpc.comm.network.traffic import Traffic
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.top_k import schedule
+from paropt_hpc.exchange.low_rank import schedule
 from paropt_hpc.kernels.backend import native_module
 from paropt_hpc.torch import MuonAdamW, compress_gradients
 from paropt_hpc.torch.compression import ddp, lanes

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from paropt_hpc.exchange.top_k._clipping import Clipping
-from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.low_rank._clipping import Clipping
+from paropt_hpc.exchange.low_rank.operations import Operations
 
 
 @pytest.mark.parametrize(

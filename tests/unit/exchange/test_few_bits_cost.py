@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from top_k_ranks import layout_of
 
 from paropt_hpc.exchange.few_bits_cost import WHOLE, Costs
+from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.exchange.owners import ranges_of
-from paropt_hpc.exchange.top_k.schedule import Schedule
 
 
 def costs(mbit, nodes=4):

@@ -8,8 +8,8 @@ from itertools import pairwise
 
 import pytest
 
-from paropt_hpc.exchange._nodes import Nodes
-from paropt_hpc.exchange.top_k import plan
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.nodes.layout import Nodes
 
 ON_TWO_NODES = """
 import numpy as np

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from top_k_ranks import SHAPE, Ranks, layout_of
 
 from paropt_hpc.errors import CollectiveMismatch, MessageError
-from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k.matrices import IDLE_STEPS
-from paropt_hpc.exchange.top_k.mean import TopKMean
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.rehearsal import Mirror
-from paropt_hpc.exchange.top_k.schedule import Schedule
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank.matrices import IDLE_STEPS
+from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.rehearsal import Mirror
+from paropt_hpc.exchange.low_rank.schedule import Schedule
 
 
 def relative(found, expected):
@@ -141,7 +141,7 @@ def test_the_warm_up_thins_out_for_wide_matrices_at_one_bit():
 
 def means_of(gradients):
     layout = layout_of([SHAPE], 0.5)
-    mean = TopKMean(Mirror(), Operations(), layout)
+    mean = LowRankMean(Mirror(), Operations(), layout)
     schedule = Schedule([layout], 0.5, 10)
     schedule.is_late = True
     found = np.array(gradients, np.float32).reshape(len(gradients), -1)
@@ -259,7 +259,7 @@ def test_any_bytes_decode_or_are_refused(seed, changes, starts):
             incoming[1][rng.integers(0, len(incoming[1]), changes)] = rng.integers(0, 256, changes)
 
     layout = layout_of([(40, 110), (9,)], 1)
-    mean = TopKMean(Hostile(), Operations(), layout)
+    mean = LowRankMean(Hostile(), Operations(), layout)
     schedule = Schedule([layout], 1, 3 * starts)
     schedule.is_late = True
     with contextlib.suppress(*((MessageError, CollectiveMismatch) if changes else ())):

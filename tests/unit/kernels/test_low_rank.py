@@ -7,9 +7,9 @@ import pytest
 from few_bits_cases import DTYPES
 from top_k_ranks import MODELS, assert_same_bits, layout_of, training
 
-from paropt_hpc.exchange.top_k import plan
-from paropt_hpc.exchange.top_k.codec import Codec
-from paropt_hpc.exchange.top_k.operations import Operations
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank.codec import Codec
+from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.kernels import backend, subspace
 
 native = backend.native_module()

@@ -10,9 +10,9 @@ from top_k_ranks import layout_of
 
 from paropt_hpc import _native
 from paropt_hpc.exchange.few_bits import FewBitMean, Passes
-from paropt_hpc.exchange.top_k.mean import TopKMean
-from paropt_hpc.exchange.top_k.operations import Operations
-from paropt_hpc.exchange.top_k.schedule import Schedule
+from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import Schedule
 from paropt_hpc.kernels import _gossip, few_bits, message, quantize, reduce, topk
 from paropt_hpc.train import SGD, Adam
 
@@ -59,7 +59,11 @@ def mirrors(nodes):
 def one_bit(shapes, nodes=2):
     layout = layout_of(shapes, 1)
     step = Schedule([layout], 1, 0).step(1)._replace(searches=True, is_late=False)
-    return TopKMean(mirrors(nodes), Operations(), layout), noise(sum(map(math.prod, shapes))), step
+    return (
+        LowRankMean(mirrors(nodes), Operations(), layout),
+        noise(sum(map(math.prod, shapes))),
+        step,
+    )
 
 
 def calls_of_a_step(n):

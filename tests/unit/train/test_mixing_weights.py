@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
+from paropt_hpc.gossip.weights import default_momentum, mixing_rule
 from paropt_hpc.kernels import _gossip, few_bits
-from paropt_hpc.train.strategies._mixing_weights import default_momentum, mixing_rule
 
 BITS, MOMENTA = st.sampled_from([0, *few_bits.BITS]), st.floats(0.01, 0.99)
 

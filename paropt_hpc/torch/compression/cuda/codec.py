@@ -10,8 +10,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from paropt_hpc.exchange.top_k.codec import Codec
-from paropt_hpc.exchange.top_k.plan import CHECKSUM_BITS
+from paropt_hpc.exchange.low_rank.codec import Codec
+from paropt_hpc.exchange.low_rank.plan import CHECKSUM_BITS
 from paropt_hpc.kernels.block_sync import Code
 from paropt_hpc.kernels.cuda_driver import WARPS
 from paropt_hpc.torch.compression.cuda import tables

@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from paropt_hpc.exchange.top_k.matrices import Matrices
-from paropt_hpc.exchange.top_k.plan import Stack
+from paropt_hpc.exchange.low_rank.matrices import Matrices
+from paropt_hpc.exchange.low_rank.plan import Stack
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.subspace import SEGMENT
 from paropt_hpc.torch.compression.chunks import MAX_PIECES

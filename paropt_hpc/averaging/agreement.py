@@ -1,0 +1,87 @@
+"""What the ranks of an `Averager` find out together: their arrays, and their weights."""
+
+import json
+import math
+from collections.abc import Sequence
+from itertools import zip_longest
+from numbers import Real
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paropt_hpc.averaging.forms import Form, Forms
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError, on_every_rank
+
+
+def agree(comm: Communicator, lines: list[str], duty: str) -> None:
+    """Raise on every rank unless all have these lines."""
+    first, *others = comm.gather_texts("\n".join(lines))
+    for rank, other in enumerate(others, 1):
+        if other != first and (pair := first_difference(first.splitlines(), other.splitlines())):
+            text = f"all ranks must {duty}, got {pair[0]} on rank 0 and {pair[1]} on rank {rank}"
+            raise on_every_rank(ConfigError(text))
+
+
+def first_difference(one: Sequence[str], other: Sequence[str]) -> tuple[str, str] | None:
+    """Return the first lines in which two descriptions differ."""
+    pairs = zip_longest(one, other, fillvalue="no further array")
+    return next((pair for pair in pairs if pair[0] != pair[1]), None)
+
+
+def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> dict[str, Form]:
+    """Add the arrays of other ranks and of earlier calls; collective.
+
+    One that only a state knows is of the library of the others. Without any, `tensors` decides.
+    """
+    known = {path: one for path, one in earlier.items() if one.library} | dict(own)
+    # Another rank's GPU is not ours.
+    devices = {one.device.partition(":")[0]: one.device for one in known.values()}
+    for text in dict.fromkeys(comm.gather_texts(json.dumps(own))):
+        for path, (shape, dtype, library, place) in json.loads(text).items():
+            kind = place.partition(":")[0]
+            known.setdefault(path, Form(tuple(shape), dtype, library, devices.get(kind, kind)))
+    usual = next(
+        ((one.library, one.device) for one in known.values() if one.library != "float"),
+        ("torch", "cpu") if tensors else ("numpy", ""),
+    )
+    return {path: Form(one.shape, one.dtype, *usual) for path, one in earlier.items()} | known
+
+
+class Samples(NamedTuple):
+    """The samples of this rank and of all; the total is None until the ranks have counted."""
+
+    own: float
+    total: float | None = None
+
+
+def checked_samples(given: Any) -> Samples:
+    """Understand the argument `samples`, whose numbers may be arrays of any library."""
+    is_pair = isinstance(given, (tuple, list)) or getattr(given, "shape", None) == (2,)
+    numbers: list[Any] = [
+        one.item() if getattr(one, "shape", None) in ((), (1,)) else one
+        for one in (given if is_pair else [given])
+    ]
+    valid = all(isinstance(one, Real) and 0 <= float(one) < math.inf for one in numbers)
+    if valid and is_pair:
+        valid = len(numbers) == 2 and numbers[0] <= numbers[1] and numbers[1] > 0
+    if not valid:
+        raise ConfigError(
+            "samples must be this rank's count, at least 0, or a pair of that and the positive "
+            f"total of all ranks, got {str(given)[:100]}"
+        )
+    return Samples(*map(float, numbers))
+
+
+def tally(comm: Communicator, samples: Samples, flags: Any) -> tuple[Samples, Any]:
+    """Return the samples with their total, and the flags that any rank sets; one all-reduce."""
+    sums = np.empty(2 + len(flags))
+    sums[0], sums[1], sums[2:] = samples.own, samples.total is None, flags
+    total, counting = comm.allreduce(sums)[:2].tolist()
+    if counting and (counting < comm.size or not total):
+        text = (
+            f"all ranks must pass a count of samples, and one of them more than 0, got {total:g} "
+            f"samples from {counting:g} of {comm.size} ranks"
+        )
+        raise on_every_rank(ConfigError(text))
+    return Samples(samples.own, total) if counting else samples, sums[2:] > 0

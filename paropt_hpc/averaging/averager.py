@@ -1,0 +1,340 @@
+"""One call in place of an ``Allreduce``, with compression or by gossip."""
+
+import sys
+import warnings
+from collections.abc import Iterator, ValuesView
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.averaging import failures, module_state, traced
+from paropt_hpc.averaging.agreement import Samples, agree, checked_samples
+from paropt_hpc.averaging.engine import Engine, Leaves
+from paropt_hpc.averaging.gradients import Gradients, expected_gradients
+from paropt_hpc.averaging.methods import ByGossip, method_for
+from paropt_hpc.averaging.packing import Packing
+from paropt_hpc.averaging.structure import Parameters, Structure, structure_of
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.comm.gossip._step_counts import StepCounts
+from paropt_hpc.errors import ConfigError
+
+_PLAIN = (np.ndarray, list, tuple, dict, Parameters, type(None))
+_RETURNS_COPIES = (
+    "gossip returns new arrays and leaves its input alone; to mix the parameters of a PyTorch "
+    "model in place, call gossip(model, out=model)"
+)
+_FILLS_OUT = (
+    "out= has None in place of a mean, so the result has a new array there, which no .grad refers "
+    "to; use the result, or with PyTorch call average.gradients(model)"
+)
+
+
+class Averager:
+    """Averages arrays over all ranks, or mixes them with those of the neighbors.
+
+    The constructor, every call and `finish` are collective. An `Averager` learns the shapes in its
+    first call, and keeps state for each entry. So pass all arrays of a step in one call, and make
+    another `Averager` for anything else, even of the same shape. It does not broadcast: if your
+    ranks must start from equal parameters, use one seed or a broadcast of your own. Fewer than
+    4,096 entries in all are sent uncompressed.
+
+    Compression is for stochastic gradients. Methods that rely on exact sums, such as L-BFGS and
+    k-means, go wrong with it.
+
+    Parameters
+    ----------
+    comm : mpi4py.MPI.Intracomm or Communicator
+        The ranks that average together.
+    density : float, optional
+        Send this share of the entries, by Top-k with error feedback. It suits the gradients of SGD;
+        with Adam, take ``bits=1``.
+    bits : {0.25, 0.5, 1, 2, 3, 4, 8}, optional
+        Send so many bits per entry of a gradient, as `FewBits` does. Gossip takes 2 or more.
+    topology : str, Topology or matrix, optional
+        Gossip on this graph, as `Gossip` does: a name such as ``"ring"`` or ``"mesh"``, or a doubly
+        stochastic mixing matrix. Pass parameters then, not gradients.
+    overlap : bool
+        With `topology`, let a message travel during the next step.
+    mixing_momentum : float, optional
+        With `topology`, the momentum on the move toward the neighbors; see `Gossip`. By default it
+        is 0.6 to 0.9 for fixed, symmetric weights, and otherwise 0. Values can then leave the range
+        of the neighbors' values. With 0, and without `bits` and `overlap`, a call multiplies by the
+        mixing matrix.
+    hierarchical : bool, optional
+        Average the ranks of a node exactly, so that a link carries one message per node. Top-k then
+        selects from a node's sum, and the topology joins nodes: a graph or matrix of your own has
+        one row per node. On a single node the result is the exact mean. By default, Top-k and
+        gossip treat every rank as a node.
+    like : arrays as in a call, or a PyTorch module, optional
+        Gives the shapes and dtypes before the first call; the values do not matter. `state_dict`
+        then has all its arrays at once, so that ``torch.distributed.checkpoint`` and Flax can fill
+        them in. Pass the same to the `Averager` that saves and to the one that loads. A module
+        stands for the parameters that require a gradient now, so unfreeze as the saved run had.
+
+    Attributes
+    ----------
+    comm : Communicator
+        Its ``traffic`` counts the bytes.
+
+    Raises
+    ------
+    ConfigError
+        On every rank, if options are invalid, exclude each other, or differ between ranks.
+    """
+
+    def __init__(
+        self,
+        comm: AnyCommunicator,
+        *,
+        density: float | None = None,
+        bits: float | None = None,
+        topology: Any = None,
+        overlap: bool = False,
+        mixing_momentum: float | None = None,
+        hierarchical: bool | None = None,
+        like: Any = None,
+    ) -> None:
+        traced.await_callbacks()
+        self.comm = as_communicator(comm)
+        if not isinstance(self.comm, Communicator):
+            raise ConfigError(f"comm must be a communicator such as MPI.COMM_WORLD, got {comm!r}")
+        with self.comm.raise_on_all_ranks():
+            self._method = method_for(
+                self.comm,
+                density,
+                bits,
+                topology,
+                overlap=bool(overlap),
+                momentum=mixing_momentum,
+                hierarchical=hierarchical,
+            )
+        options = [self._method.options, f"hierarchical={bool(hierarchical)}"]
+        options.append("no like=" if like is None else "like=")
+        agree(self.comm, options, "pass the same options")
+        self._engine = Engine(self.comm, self._method)
+        failures.watched.add(self.comm)
+        if like is not None:
+            self._prepare(like)
+
+    def __call__(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
+        """Return the mean over all ranks or, with `topology`, take a step of gossip.
+
+        It works inside a ``jax.jit`` on one device, but not under ``grad``, ``vmap``, ``pmap`` or
+        ``shard_map``.
+
+        Parameters
+        ----------
+        arrays : array, or nested lists, tuples, dicts and JAX's trees of arrays
+            Real or complex floats of NumPy, PyTorch, JAX, CuPy or Numba, which are not changed.
+            None counts as an array of zeros, but stays None until a rank or `like` has had an array
+            there. In gossip, all ranks must bring such a later array in the same call. Gossip also
+            takes a PyTorch module that is `out` too, and mixes the parameters that require a
+            gradient, or once did.
+        out : like `arrays`, optional
+            Receives the result, so that no array is allocated. It may be `arrays` itself. Where it
+            has None in place of a mean, a list or dict gets a new array, and a tuple is replaced.
+        samples : number or (number, number), optional
+            Without `topology`, weights the ranks by the samples behind their arrays. All pass their
+            own count, or all pass a pair of that and the total, which saves a short all-reduce.
+
+        Returns
+        -------
+        like `arrays`
+            `out`, or new C-ordered arrays that no later call overwrites.
+
+        Raises
+        ------
+        ConfigError
+            If the arrays differ from those of the first call, or of other ranks. After the first
+            call, ranks whose own arrays are right raise `RankFailed` instead.
+        """
+        engine = self._engine
+        if traced.has_callbacks:
+            traced.await_callbacks()
+        if samples is None and (result := engine.try_shortcut(arrays, out)) is not None:
+            engine.calls += 1
+            return result
+        return self._apply(arrays, out, samples, False)
+
+    def gradients(self, model: Any, *, samples: Any = None) -> None:
+        """Replace the gradients of a PyTorch module by their mean, in place and in their layouts.
+
+        As in DDP with ``find_unused_parameters``, a gradient that only some ranks have counts as
+        zero on the others, and one that no rank has stays None. Sparse gradients stay sparse, and
+        are not compressed. It is collective, and not for gossip.
+
+        Parameters
+        ----------
+        model : torch.nn.Module, or its parameters
+            After the backward pass.
+        samples : number or (number, number), optional
+            As in a call.
+        """
+        traced.await_callbacks()
+        if self._gossips:
+            raise ConfigError(
+                "gradients() is for an Averager without a topology; gossip mixes the parameters, "
+                "by gossip(model, out=model) after the optimizer's step"
+            )
+        self._gradients.average(model, self._samples(samples))
+        self._engine.calls += self._engine.started
+
+    def finish(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
+        """Return the uncompressed mean over all ranks; further calls may follow.
+
+        Parameters
+        ----------
+        arrays, out, samples
+            As in a call. The buffers of a module, such as BatchNorm's statistics, are averaged too,
+            with equal weights; those of integers get the values of rank 0. Without `topology`, a
+            module's parameters are left alone.
+        """
+        traced.await_callbacks()
+        is_module = out is arrays and module_state.is_module(arrays)
+        if self._gossips or not is_module:
+            out = self._apply(arrays, out, samples, True)
+        if is_module:
+            buffers = dict(arrays.named_buffers())
+            lines = [f"{name} of shape {tuple(one.shape)}" for name, one in buffers.items()]
+            agree(self.comm, lines, "have the same buffers")
+            module_state.average(self.comm, buffers.values(), True)
+        return out
+
+    def note_clipping(self, factor: float) -> None:
+        """Say by what the loop has multiplied the last mean; local.
+
+        Below 2 bits, a loop that clips its gradients calls this in every step and on all ranks. The
+        part of a spike that has not arrived yet is then scaled down too.
+
+        Parameters
+        ----------
+        factor : float
+            1 if the gradient was not clipped.
+        """
+        if isinstance(self._method, ByGossip):
+            return
+        note = self._method.part.note_clipping
+        if traced.is_traced([factor]):
+            traced.call_later(lambda value: note(value.item()), None, factor)
+        else:
+            traced.await_callbacks()
+            note(float(factor))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return a copy of this rank's state, with tensors if the arrays are tensors; local."""
+        traced.await_callbacks()
+        return self._engine.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue bitwise from a state, also before the first call. Each rank loads its own."""
+        traced.await_callbacks()
+        self._engine.load_state_dict(state)
+
+    def __setstate__(self, attributes: dict[str, Any]) -> None:
+        vars(self).update(attributes)
+        if "_engine" not in attributes:  # pickled by 0.7.0, on one rank and before its first call
+            vars(self._method)["_counts"] = StepCounts()
+            self._engine = Engine(self.comm, self._method)
+            if attributes["_loaded"]:
+                self.load_state_dict(attributes["_loaded"])
+
+    @cached_property
+    def _gradients(self) -> Gradients:
+        return Gradients(self._engine)
+
+    @property
+    def _gossips(self) -> bool:
+        return isinstance(self._method, ByGossip)
+
+    @property
+    def _packing(self) -> Packing:
+        return self._engine.packing
+
+    def _prepare(self, like: Any) -> None:
+        with self.comm.raise_on_all_ranks():
+            if hasattr(like, "named_parameters"):
+                like = self._mixed(like) if self._gossips else expected_gradients(like)
+            structure = structure_of(like := _listed(like))
+            abstract: Any = getattr(sys.modules.get("jax"), "ShapeDtypeStruct", ())
+            given = [
+                np.zeros(one.shape, one.dtype) if isinstance(one, abstract) else one
+                for one in structure.leaves(like, "like")
+            ]
+        self._engine.prepare(structure, given)
+
+    def _mixed(self, model: Any) -> dict[str, Any]:
+        """Return the parameters for gossip, with None for those that have always been frozen."""
+        engine, known = self._engine, self._engine.forms
+        named = dict(model.named_parameters())
+        mixed = {k: one for k, one in named.items() if one.requires_grad or f"[{k!r}]" in known}
+        # Frozen parameters may come and go, but the keys must stay.
+        frozen = engine.slots.vacant_keys if engine.started else named
+        return Parameters(dict.fromkeys(frozen) | mixed)
+
+    def _apply(self, arrays: Any, out: Any, samples: Any, is_exact: bool) -> Any:
+        if type(arrays) not in _PLAIN or type(out) not in _PLAIN:
+            if out is arrays and self._gossips and module_state.is_module(out):
+                self._apply(params := self._mixed(out), params, samples, is_exact)
+                return out
+            if out is None and self._gossips and isinstance(arrays, Iterator):
+                warnings.warn(_RETURNS_COPIES, stacklevel=3)
+            arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
+        engine = self._engine
+        try:
+            structure = engine.slots.structure if engine.started else structure_of(arrays)
+            given, targets = structure.leaves(arrays, "arrays"), None
+            if out is not None:
+                targets = given if out is arrays else structure.leaves(out, "out")
+            if "jax" in sys.modules and traced.is_traced(given, samples):
+                if out is not None:
+                    raise ConfigError("out= cannot be written inside jax.jit; use the result")
+                average = partial(self._average, is_exact, structure)
+                results = traced.average_later(engine, average, structure.paths, given, samples)
+                return structure.rebuilt(arrays, iter(results))
+        except Exception as error:
+            refuse(self.comm, error)
+            raise
+        results = self._average(is_exact, structure, given, samples, targets)
+        if results is targets:
+            return out
+        if out is None:
+            return structure.rebuilt(arrays, iter(results))
+        filled = structure.rebuilt(out, iter(results), in_place=True)
+        if filled is not out or engine.packing.has_tensors:
+            engine.warn_once(_FILLS_OUT)
+        return filled
+
+    def _average(
+        self,
+        is_exact: bool,
+        structure: Structure,
+        given: Leaves,
+        samples: Any,
+        out: Leaves | None = None,
+    ) -> Leaves:
+        engine, step = self._engine, self._method.finish if is_exact else self._method.step
+        results = engine.average(step, structure, given, out, self._samples(samples))
+        engine.calls += engine.started and not is_exact
+        return results
+
+    def _samples(self, given: Any) -> Samples:
+        if given is None:
+            return self._engine.equal_shards
+        try:
+            if self._gossips:
+                raise ConfigError(
+                    f"samples={given} and topology exclude each other; in gossip, multiply a "
+                    "rank's loss by its samples over the mean count"
+                )
+            return checked_samples(given)
+        except Exception as error:
+            refuse(self.comm, error)
+            raise
+
+
+def _listed(given: Any) -> Any:
+    """Take ``model.parameters()`` and ``arrays.values()`` as lists."""
+    return list(given) if isinstance(given, (Iterator, ValuesView)) else given

@@ -1,0 +1,299 @@
+"""The steps and the state of an `Averager`, on the flat list of a call's leaves.
+
+The vector has a part for each leaf that any rank has passed as an array. When a further one
+appears, the method starts again on a longer vector, and takes its residual along. So all ranks must
+learn of that in the same call, by one of three ways:
+
+- An uncompressed mean carries the news at no cost, as a NaN in its first entry, and is repeated.
+- A compressed mean cannot be repeated, so a short all-reduce precedes it while any leaf is vacant.
+- Gossip must not wait for all ranks, and requires that they bring the array in the same call.
+"""
+
+import math
+from copy import deepcopy
+from types import NoneType
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.averaging import leaves, on_device
+from paropt_hpc.averaging import state as states
+from paropt_hpc.averaging.agreement import Samples, agree, completed, tally
+from paropt_hpc.averaging.forms import Forms, form_of, lines_of
+from paropt_hpc.averaging.methods import IN_THE_SAME_CALL, ByExchange, ByGossip, Step
+from paropt_hpc.averaging.packing import Packing
+from paropt_hpc.averaging.slots import Slots
+from paropt_hpc.averaging.structure import Structure
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._refusal import note_interruption, refuse
+from paropt_hpc.errors import ConfigError, RankFailed
+from paropt_hpc.exchange import Dense
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.memory import memory_of
+
+Leaves = list[Any]
+
+_LOSES_LAYOUT = (
+    "a tensor is channels_last or transposed, but its result is C-ordered, and a fused optimizer "
+    "would pair the wrong entries of such a .grad; to keep the layout, pass out= or call "
+    "average.gradients(model)"
+)
+
+
+class Engine:
+    """Starts the method on the arrays that it meets, and takes its steps.
+
+    Attributes
+    ----------
+    slots, packing
+        Once it has `started`.
+    held : dict
+        By path, the part of a residual that has arrived while no rank used the parameter.
+    """
+
+    slots: Slots
+    packing: Packing
+    _gpu: int | None = None  # of the arrays; CuPy and Numba allocate on the current one
+
+    def __init__(self, comm: Communicator, method: ByExchange | ByGossip) -> None:
+        self.comm, self.method, self.calls = comm, method, 0
+        self.equal_shards = Samples(1, comm.size)
+        self.started = self._is_single = self._is_list = self._may_grow = False
+        self.held: dict[str, Any] = {}
+        self._loaded: dict[str, Any] | None = None  # a state that waits for the first call
+        self._warnings: set[str] = set()
+
+    @property
+    def forms(self) -> Forms:
+        """Of the arrays that are known, also from a state."""
+        return self.slots.forms if self.started else states.outline(self._loaded).forms
+
+    def warn_once(self, text: str) -> None:
+        """Log a warning, unless this rank has done so."""
+        if text not in self._warnings:
+            self._warnings.add(text)
+            logger(__name__).warning("paropt: %s", text)
+
+    def try_shortcut(self, arrays: Any, out: Any) -> Any:
+        """Take a usual step without the general checks, which a short one would notice.
+
+        Return the result, or None if nothing was done. Other ranks may call `average` instead.
+        """
+        if self._is_single and (pair := self.packing.direct(arrays, out)):
+            self.run(self.method.step, *pair)
+            return out
+        is_list = self._is_list and type(arrays) is list and (out is None or out is arrays)
+        if is_list and (packed := self.packing._pack_natively(arrays, out)):
+            source, target, unpack = packed
+            assert unpack
+            self.run(self.method.step, source, target)
+            return unpack() or out
+        return None
+
+    def average(
+        self, step: Step, structure: Structure, given: Leaves, out: Leaves | None, samples: Samples
+    ) -> Leaves:
+        """Return the leaves of the result; `out` itself if it lacked none. Collective."""
+        if not self.started:
+            samples, _ = tally(self.comm, samples, [])
+            self.start(structure, given)
+            if not self.started:
+                return given if out is None else out
+        elif (
+            structure is not self.slots.structure and structure.paths != self.slots.structure.paths
+        ):
+            self.start(structure, given)  # two calls that JAX compiled before the first one ran
+        elif self._may_grow or samples.total is None:
+            has_news = self.slots.have_news(given)
+            if isinstance(self.method, ByGossip):
+                if has_news:
+                    self.method.await_all()
+            elif results := self.attempt(step, given, out, samples, objects=has_news):
+                return results
+            else:
+                samples, (has_news,) = tally(self.comm, samples, [has_news])
+            if has_news:
+                self.start(structure, given)
+        return self.transfer(step, given, out, samples)
+
+    def attempt(
+        self, step: Step, given: Leaves, out: Leaves | None, samples: Samples, *, objects: bool
+    ) -> Leaves:
+        """Average if no rank objects, and if that is free to learn; else return no leaves."""
+        if samples.total is None or not self.method.is_repeatable:
+            return []
+        return self.transfer(step, given, out, samples, objects)
+
+    def transfer(
+        self,
+        step: Step,
+        given: Leaves,
+        out: Leaves | None,
+        samples: Samples,
+        objects: bool | None = None,
+    ) -> Leaves:
+        """Pack, take the step and unpack; with `objects`, as an `attempt`."""
+        if self._gpu is not None and self._gpu != device.required().current_device():
+            with device.on(self._gpu):
+                return self.transfer(step, given, out, samples, objects)
+        slots, packing, (own, total) = self.slots, self.packing, samples
+        assert total is not None
+        weight = own * self.comm.size / total
+        try:
+            arrays = read = slots.arrays(given)
+            targets = written = arrays if out is given else out and slots.arrays(out)
+            if not slots.are_plain:
+                read = slots.real(arrays, "arrays")
+                written = read if out is given else targets and slots.real(targets, "out")
+            copy = weight != 1 or objects is not None
+            source, target, unpack = packing.pack(read, written, self.method.takes_lists, copy)
+        except Exception as error:
+            refuse(self.comm, error)
+            raise
+        if weight != 1:
+            _weigh(source, weight)
+        if objects:
+            source[0] = math.nan
+        self.run(step, source, target)
+        if objects is not None and math.isnan(target[0]):
+            return []
+        results = unpack and unpack()
+        if out is not None:
+            assert targets
+            assert written
+            is_done = targets is out and slots.are_plain
+            return out if is_done else slots.written(written, targets, out)
+        assert results
+        if packing.has_lost_layout:
+            self.warn_once(_LOSES_LAYOUT)
+        return results if slots.are_plain else slots.results(results, arrays)
+
+    def run(self, step: Step, source: Any, target: Any) -> None:
+        """Take a step on the results of `Packing.pack`."""
+        try:
+            step(source, target)
+        except BaseException as error:
+            note_interruption(self.comm, error)
+            is_suspect = self._may_grow and isinstance(self.method, ByGossip)
+            if is_suspect and isinstance(error, RankFailed):
+                error.add_note(f"a possible cause: {IN_THE_SAME_CALL}")
+            raise
+
+    def start(self, structure: Structure, given: Leaves) -> None:
+        """Lay out the vector for the arrays of all ranks, if there is any; collective."""
+        if (near := on_device.first_on_gpu(given)) is not None:
+            self._gpu = device.gpu_of(near)
+        with device.on(self._gpu):
+            self._start(structure, given)
+
+    def _start(self, structure: Structure, given: Leaves) -> None:
+        comm, state = self.comm, self.state_dict() if self.started else self._loaded
+        saved = states.outline(state)
+        slots = Slots(structure, self._known(structure, given))
+        with comm.raise_on_all_ranks():
+            origin = "the earlier calls had" if self.started else saved.origin
+            states.check_arrays(saved, states.Outline(slots.forms), origin)
+        agree(comm, lines_of(slots.forms), "pass arrays of the same shapes and dtypes")
+        if not slots.forms:
+            return
+        with comm.raise_on_all_ranks():
+            arrays = slots.real(slots.arrays(given), "arrays")
+            packing = Packing(arrays, list(slots.forms))
+        agree(comm, [str(packing.dtype)], "pass the same kind of arrays")
+        agree(comm, [f"{self.calls} earlier calls"], "load states of the same step")
+        self._may_grow = bool(comm.gather_scalars(len(slots.vacant)).any())
+        self._stop()
+        gossips = isinstance(self.method, ByGossip)
+        compresses = not (gossips or isinstance(self.method.part, Dense))
+        packing = on_device.placed(comm, packing, arrays, compresses=compresses, gossips=gossips)
+        self.method.start(packing, arrays, slots.forms)
+        if state and saved.forms and not saved.is_template:
+            own, self.held = states.contents(state)
+            if len(saved.forms) < len(slots.forms):
+                own = self.method.widened(own, saved.forms, slots.forms)
+            self.method.part.load_state_dict(states.converted(own, packing.xp.asarray))
+        self.slots, self.packing, self.started, self._loaded = slots, packing, True, None
+        structure.require(slots.forms)
+        self._is_single = structure.is_leaf and slots.are_plain
+        self._is_list = (
+            structure.paths == [f"[{i}]" for i in range(len(given))]
+            and slots.are_plain
+            and not self._may_grow
+            and packing.is_on_host
+            and packing.always_copies(self.method.takes_lists)
+        )
+
+    def _known(self, structure: Structure, given: Leaves) -> Forms:
+        with self.comm.raise_on_all_ranks():
+            if not given:
+                raise ConfigError("expected at least one array, got an empty container")
+            pairs = zip(structure.paths, given, strict=True)
+            own = {path: form_of(one, "arrays" + path) for path, one in pairs if one is not None}
+        if not self.comm.gather_scalars(NoneType in map(type, given)).any():
+            return own
+        tensors = any(map(leaves.is_tensor, states.flattened(self._loaded or {}).values()))
+        return completed(self.comm, own, self.forms, tensors)
+
+    def _stop(self) -> None:
+        if self.started:
+            self.method.stop()
+            del self.slots, self.packing
+        self.started = self._is_single = self._is_list = False
+
+    def prepare(self, structure: Structure, like: Leaves) -> None:
+        """Get a state of the final shapes, but let the first call start as usual; collective."""
+        self.start(structure, like)
+        self._loaded = self.state_dict(is_template=True)
+        self._stop()
+
+    def state_dict(self, *, is_template: bool = False) -> dict[str, Any]:
+        """Return a copy of this rank's state; local."""
+        if not self.started:
+            return deepcopy(self._loaded) or self._header()
+        own = states.exported(self.method.part.state_dict(), tensors=self.packing.has_tensors)
+        outline = self._outline()._replace(is_template=is_template)
+        return states.assembled(self._header(), outline, own, self.held)
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Check a state, and keep it for the next call, in which the ranks compare theirs."""
+        try:
+            states.check(state, self._header())
+            saved, own = states.outline(state), self._outline()
+            if self.started or own.is_template:
+                states.check_arrays(saved, own, saved.origin)
+            states.check_complete(state, self.method)
+        except Exception as error:
+            refuse(self.comm, error)
+            raise
+        self._stop()
+        self.calls, self.held = int(state["calls"]), {}
+        if saved.forms or self.calls or not own.is_template:
+            self._loaded = deepcopy(dict(state))
+
+    def _outline(self) -> states.Outline:
+        if not self.started:
+            return states.outline(self._loaded)
+        paths = self.slots.structure.paths
+        return states.Outline(self.slots.forms, [paths[i] for i in self.slots.vacant])
+
+    def _header(self) -> dict[str, Any]:
+        return {
+            "averager": states.VERSION,
+            "options": self.method.saved_options,
+            "rank": self.comm.rank,
+            "size": self.comm.size,
+            "calls": self.calls,
+            "arrays": [],
+            "state": {},
+        }
+
+
+@np.errstate(over="ignore")
+def _weigh(vector: Any, weight: float) -> None:
+    if not weight:  # the mean over no samples is NaN
+        memory_of(vector).clear(vector)
+    elif device.is_device(vector):
+        memory_of(vector).kernels().scale(vector, weight)
+    else:
+        vector *= weight

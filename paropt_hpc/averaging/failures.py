@@ -1,0 +1,20 @@
+"""Tells the other ranks when an exception ends a user's loop on this one."""
+
+import atexit
+import sys
+import weakref
+
+from paropt_hpc.comm import Communicator
+
+#: The communicators of every `Averager` and `Replica`.
+watched: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
+
+
+@atexit.register
+def _report_failure() -> None:
+    """End the other ranks if an exception ends this one; they would wait until their timeout."""
+    error, mpi = getattr(sys, "last_value", None), sys.modules.get("mpi4py.MPI")
+    if error is not None and mpi is not None and not mpi.Is_finalized():
+        for comm in watched:
+            if not (comm._transport.failed or getattr(error, "on_every_rank", False)):
+                comm.interrupt(f"{type(error).__name__}: {error}"[:1000])

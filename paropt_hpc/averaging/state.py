@@ -1,0 +1,172 @@
+"""The saved state of an `Averager`: only what ``torch.load`` and ``pickle`` take as it is.
+
+The checkpoints of PyTorch and Flax fill in the state of a new object. They drop keys that it lacks,
+and refuse a checkpoint that lacks one of its keys. So whatever comes and goes during a run travels
+in a value that every state has: as JSON, in a second line of "options".
+"""
+
+import base64
+import io
+import json
+import operator
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import reduce
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.averaging.agreement import first_difference
+from paropt_hpc.averaging.forms import Forms, lines_of, parsed
+from paropt_hpc.averaging.leaves import is_tensor
+from paropt_hpc.averaging.methods import ByExchange, ByGossip
+from paropt_hpc.errors import ConfigError, VersionError
+from paropt_hpc.kernels.arrays import to_host
+
+VERSION = 1
+
+# The last keys of what an exchange has only after clipping, or while it delivers an old residual.
+_TRANSIENT = {("top_k", "factors"), ("top_k", "noted"), ("nodes", "unsent"), ("nodes", "steps")}
+
+
+class Outline(NamedTuple):
+    """The arrays that a state is for."""
+
+    forms: Forms
+    vacant: Sequence[str] = ()  # the paths of what has always been None
+    is_template: bool = False  # made from ``like=``, so its values mean nothing
+
+    @property
+    def origin(self) -> str:
+        """The beginning of an error for other arrays."""
+        return "like= has" if self.is_template else "the state was saved for"
+
+
+def converted(state: Any, convert: Callable[[Any], Any]) -> Any:
+    """Copy a nested state, and apply `convert` to a NumPy copy of each array."""
+    if isinstance(state, Mapping):
+        return {name: converted(value, convert) for name, value in state.items()}
+    if not hasattr(state, "ndim"):
+        return state
+    if state.ndim == 0:
+        return state.item()
+    if is_tensor(state):
+        state = state.numpy(force=True)
+    return convert(np.array(to_host(state) if hasattr(state, "get") else state))
+
+
+def exported(state: Any, *, tensors: bool) -> Any:
+    """Copy the state of an exchange or of gossip, with PyTorch's arrays or NumPy's."""
+    return converted(state, sys.modules["torch"].from_numpy if tensors else np.asarray)
+
+
+def flattened(state: Any, keys: tuple[str, ...] = ()) -> dict[tuple[str, ...], Any]:
+    """Return the values of nested dicts, by the keys that lead to them."""
+    if not isinstance(state, Mapping):
+        return {keys: state}
+    return {k: x for key, one in state.items() for k, x in flattened(one, (*keys, key)).items()}
+
+
+def assembled(
+    header: dict[str, Any], arrays: Outline, own: dict[str, Any], held: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a whole state, from the exported one of the method and the held gradients."""
+    values = {k: one for k, one in flattened(own, ("state",)).items() if k[-2:] in _TRANSIENT}
+    values |= flattened(held, ("held",))
+    notes: dict[str, Any] = {"vacant": arrays.vacant, "template": arrays.is_template}
+    if values:
+        on_host = [one.numpy(force=True) if is_tensor(one) else one for one in values.values()]
+        np.savez_compressed(file := io.BytesIO(), *on_host)
+        notes |= {"keys": list(values), "values": base64.b64encode(file.getvalue()).decode()}
+    options = header["options"] + ("\n" + json.dumps(notes) if any(notes.values()) else "")
+    return header | {"options": options, "arrays": lines_of(arrays.forms), "state": own}
+
+
+def outline(state: Mapping[str, Any] | None) -> Outline:
+    """Return what a state says about its arrays."""
+    if state is None:
+        return Outline({})
+    lines, notes = state["arrays"], _notes(state)
+    if isinstance(lines, Mapping):  # as Flax stores a list
+        lines = [lines[key] for key in sorted(lines, key=int)]
+    return Outline(parsed(lines), notes.get("vacant", ()), notes.get("template", False))
+
+
+def contents(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the method's state and the held gradients, as copies in NumPy."""
+    found, notes = {"state": converted(state["state"], np.asarray), "held": {}}, _notes(state)
+    if "values" in notes and found["state"]:
+        with np.load(io.BytesIO(base64.b64decode(notes["values"]))) as file:
+            for (*keys, last), value in zip(notes["keys"], file.values(), strict=True):
+                reduce(operator.getitem, keys, found)[last] = value
+    return found["state"], found["held"]
+
+
+def _notes(state: Mapping[str, Any]) -> Any:
+    return json.loads(state["options"].partition("\n")[2] or "{}")
+
+
+def check(state: Any, own: Mapping[str, Any]) -> None:
+    """Refuse a state that the `Averager` with the state `own` cannot continue."""
+    if isinstance(state, Mapping) and state.get("averager", VERSION) != VERSION:
+        raise VersionError(
+            f"the state has version {state['averager']}, expected {VERSION}; upgrade paropt-hpc"
+        )
+    if not isinstance(state, Mapping) or not state.keys() >= own.keys():
+        found = (
+            f"the keys {list(state)[:8]}" if isinstance(state, Mapping) else type(state).__name__
+        )
+        raise ConfigError(f"expected the state_dict() of an Averager, got {found}")
+    options = str(state["options"]).partition("\n")[0]
+    fits, gossips = _fit(options, own["options"]), "topology" in options
+    if gossips and state["size"] != own["size"] and (state["state"] or not fits):
+        raise ConfigError(
+            f"the state is that of gossip on {state['size']} ranks, but the number of ranks is now "
+            f"{own['size']}; resume on {state['size']}, or start without the state from the mean "
+            "of the saved parameters, as finish() returns it"
+        )
+    if not fits:
+        raise ConfigError(
+            f"the state was saved with {options}, but this Averager has "
+            f"{own['options']}; pass the same options, or start without the state"
+        )
+    if state["state"] and (state["rank"], state["size"]) != (own["rank"], own["size"]):
+        raise ConfigError(
+            f"the state is that of rank {state['rank']} of {state['size']}, but this is rank "
+            f"{own['rank']} of {own['size']}; save and load one on every rank, or start without it"
+        )
+
+
+def check_complete(state: Mapping[str, Any], method: ByExchange | ByGossip) -> None:
+    """Refuse or warn if a state has lost its arrays, as by filling in that of a new `Averager`."""
+    forms = outline(state).forms
+    if not state["calls"] or (forms and state["state"]):
+        return
+    if method.has_state(forms, state["size"]):
+        text = (
+            f"the state has {state['calls']} calls but no arrays, as a checkpoint leaves it that "
+            "fills in the state_dict() of a new Averager; construct that with like="
+        )
+        if forms and method.needs_state:
+            raise ConfigError(f"{text}, or start without the state")
+        logger(__name__).warning("paropt: %s. This one starts afresh", text)
+
+
+def _fit(saved: str, own: str) -> bool:
+    """Compare only bits and overlap for a graph of nodes, which changes with the layout."""
+    if "hierarchical" in saved + own:
+        return saved.split(", ")[1:3] == own.split(", ")[1:3]
+    return saved == own
+
+
+def check_arrays(saved: Outline, own: Outline, origin: str) -> None:
+    """Refuse other arrays, except in place of None; those of a new `Averager` are unknown."""
+
+    def lines(one: Outline, vacant: set[str]) -> list[str]:
+        return lines_of({path: form for path, form in one.forms.items() if path not in vacant})
+
+    pair = first_difference(lines(saved, set(own.vacant)), lines(own, set(saved.vacant)))
+    if saved.forms and pair:
+        remedy = ", or start without the state" if "state" in origin else ""
+        raise ConfigError(f"{origin} {pair[0]}, got {pair[1]}; pass the same arrays{remedy}")

@@ -1,0 +1,86 @@
+"""Calls inside `jax.jit`, which become ordered callbacks of the compiled function.
+
+Tracing never communicates: a rank may compile again on its own, as for a shorter batch.
+"""
+
+import sys
+from collections.abc import Callable
+from types import NoneType
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.averaging import jax_callback
+from paropt_hpc.averaging.engine import Engine, Leaves
+from paropt_hpc.averaging.forms import form_of
+from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.errors import ConfigError
+
+has_callbacks = False  # of any Averager, since several may share a communicator
+
+
+def await_callbacks() -> None:
+    """Wait for the calls of compiled functions, which JAX may run later and in another thread."""
+    if has_callbacks:
+        sys.modules["jax"].effects_barrier()
+
+
+def is_traced(given: Leaves, samples: Any = None) -> bool:
+    """Return whether JAX is transforming the function that has passed these."""
+    if (jax := sys.modules.get("jax")) is None:
+        return False
+    kinds = set(map(type, given))
+    if kinds == {NoneType}:
+        kinds.add(type(jax.numpy.negative(0)))
+    kinds.update(map(type, samples if isinstance(samples, (tuple, list)) else [samples]))
+    return any(issubclass(kind, jax.core.Tracer) for kind in kinds)
+
+
+def call_later(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:
+    """Let the compiled function call this one, and return results of these shapes."""
+    global has_callbacks
+    has_callbacks = True
+    return jax_callback.call(function, shapes, *arguments)
+
+
+def average_later(
+    engine: Engine,
+    average: Callable[[Leaves, Any], Leaves],
+    paths: list[str],
+    given: Leaves,
+    samples: Any,
+) -> Leaves:
+    """Return the traced results of `average`, which gets NumPy's arrays and the samples."""
+    jax, forms = sys.modules["jax"], engine.forms
+    shapes: list[Any] = []
+    for path, one in zip(paths, given, strict=True):
+        form = forms.get(path)
+        if one is not None:
+            is_tracer = isinstance(one, jax.core.Tracer)
+            model = np.broadcast_to(np.zeros((), one.dtype), one.shape) if is_tracer else one
+            form = form_of(model, "arrays" + path)
+        canonical = jax.dtypes.canonicalize_dtype
+        shapes.append(form and jax.ShapeDtypeStruct(form.shape, canonical(form.dtype)))
+
+    def on_host(values: Leaves, counts: Any) -> Leaves:
+        # JAX's operations can deadlock in a callback, so it must not make the zeros.
+        known = engine.forms
+        for i, path in enumerate(paths):
+            if values[i] is None and path in known:
+                values[i] = np.zeros(known[path].shape, known[path].dtype)
+        results = zip(paths, shapes, average(values, counts), strict=True)
+        return [_dropped(engine, path, x) if shape is None else x for path, shape, x in results]
+
+    return list(call_later(on_host, shapes, given, samples))
+
+
+def _dropped(engine: Engine, path: str, mean: Any) -> Any:
+    """Return None for a leaf that was compiled as such, unless a mean would be lost."""
+    if mean is not None and np.asarray(mean).any():
+        error = ConfigError(
+            f"arrays{path} was None when jax.jit compiled this call, but another rank or call has "
+            "an array there; give the Averager all arrays in advance, by like="
+        )
+        refuse(engine.comm, error)
+        raise error
+    return None

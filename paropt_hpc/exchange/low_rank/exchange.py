@@ -1,0 +1,85 @@
+"""Low-rank plus Top-k for one rank's share of a flat gradient."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank._clipping import Clipping
+from paropt_hpc.exchange.low_rank.mean import LowRankMean
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.low_rank.schedule import Schedule
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.shares import on_host
+from paropt_hpc.exchange.owners import Peers
+from paropt_hpc.kernels.arrays import Array
+
+
+class LowRankShare:
+    """A `Share` in one of `plan.BITS`.
+
+    With other bits, shapes or ranks, a loaded state is dropped and the warm-up restarts.
+    """
+
+    needs_host = True
+    delay = 8
+
+    def __init__(
+        self,
+        nodes: Nodes,
+        peers: Peers,
+        shapes: Sequence[tuple[int, ...]],
+        bits: float,
+        start_steps: int,
+        buffer: Callable[[int, int], Array] | None = None,
+    ) -> None:
+        regions = plan.consecutive(shapes)
+        shares = plan.shares_of(regions, nodes.shares)
+        layouts = [plan.layout_of(plan.within(regions, one), bits) for one in shares]
+        self.shares, self._steps = nodes.padded(shares), 0
+        self._announces = nodes.rank == 0  # in the first step, when a state has been loaded
+        self._schedule = Schedule(layouts, bits, start_steps)
+        self.clipping = Clipping(Operations())
+        self._mean: LowRankMean | None = None
+        if nodes.local_rank < len(layouts):
+            self._key = plan.key_of((*layouts, peers.size, bits))
+            layout = layouts[nodes.local_rank]
+            self._mean = LowRankMean(peers, Operations(), layout, nodes.local_rank, buffer=buffer)
+
+    def average(self, own: Array | list[Array]) -> int:
+        """Replace the share by the mean; a matrix with a NaN on one peer is NaN on all."""
+        if self._mean is None:
+            return 0
+        if self._announces:
+            self._announces = False
+            logger(__name__).warning("exchange.bits: %s", self._schedule.announcement(self._steps))
+        self._steps += 1
+        step = self._schedule.step(self._steps)._replace(retained=self.clipping.take())
+        return self._mean.average(own if isinstance(own, list) else [own], step)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank, without copies; local."""
+        if self._mean is None:
+            return {}
+        own = self._mean.state() | self.clipping.state()
+        return {"top_k": own | {"key": self._key, "steps": self._steps}}
+
+    def load_state_dict(self, state: dict[str, Any]) -> bool:
+        """Restore the state of this rank if it fits, and return whether it does; local."""
+        saved = state.get("top_k")
+        if self._mean is None or not saved or int(saved["key"]) != self._key:
+            return False
+        self._steps = int(saved["steps"])
+        arrays = {name: on_host(one) for name, one in saved.items()}
+        self._mean.load_state(arrays)
+        self.clipping.load_state(arrays)
+        return True
+
+    def add_unsent(self, own: Array) -> None:
+        """Add what the residuals of this rank still owe to the mean."""
+        if self._mean is not None:
+            self._mean.add_unsent(unsent := np.zeros_like(own))
+            retained = self.clipping.take()
+            own += unsent if retained is None else retained * unsent

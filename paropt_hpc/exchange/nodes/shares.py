@@ -1,0 +1,212 @@
+"""An exchange that compresses the sum of each node, and whose state moves between layouts."""
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc._deprecation import added_attributes, logger
+from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm._refusal import in_step
+from paropt_hpc.compress import why_whole
+from paropt_hpc.exchange.exchange import Exchange
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.node_sum import NodePeers, common_module, leaders_of
+from paropt_hpc.exchange.owners import Peers
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.arrays import (
+    Array,
+    Scratch,
+    all_finite,
+    copy_to_device,
+    like,
+    namespace,
+    on_gpu_of,
+    to_host,
+)
+from paropt_hpc.kernels.memory import FLOATS, memory_of
+
+_MAX_FLOAT16 = 65504.0
+
+
+def on_host(saved: Any) -> NDArray[Any]:
+    """Return a vector of a state as NumPy's; a caller may have stored it as a list or a tensor."""
+    return to_host(saved) if device.is_device(saved) else np.asarray(saved)
+
+
+class Share(Protocol):
+    """The compressor of one rank, for its share of a gradient."""
+
+    shares: list[slice]  # of all ranks of the node
+    needs_host: bool  # whether it takes only NumPy vectors of float32
+    delay: int  # the steps over which `add_unsent` must be spread, so that it is no outlier
+
+    def average(self, own: Array) -> int:
+        """Replace the share by the mean of the peers; return the bytes sent."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, without copies."""
+
+    def load_state_dict(self, state: dict[str, Any]) -> bool:
+        """Restore a state if it fits, and return whether it does."""
+
+    def add_unsent(self, own: NDArray[np.float32]) -> None:
+        """Add what the residuals of this rank still owe to the mean."""
+
+
+@added_attributes(_share=None)
+class ByNodes(Exchange):
+    """Averages as `Nodes.average` does; a subclass supplies the compressor."""
+
+    def __init__(self, comm: AnyCommunicator) -> None:
+        super().__init__(comm)
+        self._share: Share | None = None
+
+    @abstractmethod
+    def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
+        """Return a fresh compressor for this rank's share of n entries."""
+
+    @abstractmethod
+    def _has_gpu_kernels(self) -> bool:
+        """Return whether the compressor can work on a GPU."""
+
+    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
+        """Allocate the state for gradients of `n` entries."""
+        super().start(n, dtype, xp)
+        self._n, self._share = n, None
+        self.sent_whole = why_whole(n, self.comm.size)
+        if not self.sent_whole:
+            self._leaders, self._xp = leaders_of(self.comm), xp
+            self._must_agree = self._has_gpu_kernels()
+            self._arrange(self._leaders, xp)
+
+    def _agree_on_memory(self, peers: NodePeers) -> None:
+        """Move the state to the host unless all ranks have a GPU; collective.
+
+        This waits for the first step, since a rank may `start` alone, for example to load a state.
+        """
+        with peers.sharing_timeouts():
+            xp = common_module(self.comm, self._xp)
+        self._must_agree = False
+        if xp is not self._xp:
+            self._xp = xp
+            self.load_state_dict(self.state_dict())
+
+    def _arrange(self, leaders: Sequence[int], xp: Any) -> Share:
+        """Start afresh on these nodes; local."""
+        nodes = self._nodes = Nodes(leaders, self.comm.rank)
+        self._peers = NodePeers(self.comm, nodes) if nodes.count < nodes.size else None
+        self._staging = Scratch()
+        # A residual from another layout, of which each of the next gradients gets this part.
+        self._unsent, self._unsent_steps = np.empty(0, np.float32), 0
+        peers = self._peers or self.comm
+        self._share = self._new_share(nodes, peers, self._n, xp)
+        return self._share
+
+    @in_step
+    @on_gpu_of("gradient")
+    def finish(self, gradient: Array, *, check: bool = False) -> bool:
+        """Average the gradient, in a copy if its dtype or device requires one; collective."""
+        if self._share is None:
+            self.comm.allreduce(gradient, "mean")
+            return not check or all_finite(gradient)
+        if self._peers is not None and self._must_agree:
+            self._agree_on_memory(self._peers)
+        needs_float32 = self._share.needs_host or self._peers is not None
+        needs_host = self._share.needs_host or (self._peers is not None and self._xp is np)
+        source = vector = to_host(gradient) if needs_host else gradient
+        if self._peers is not None and not needs_host:
+            source = vector = self._xp.asarray(gradient)  # for the operators that Numba lacks
+        if source.dtype.itemsize > 4 or (needs_float32 and source.dtype != np.float32):
+            vector = self._staging.take(len(source), np.float32, namespace(source))
+            with np.errstate(over="ignore"):
+                vector[:] = source
+        self._average(self._share, vector)
+        if vector is not source:
+            if source.dtype == np.float16:  # or rounding would look like an overflow
+                namespace(vector).clip(vector, -_MAX_FLOAT16, _MAX_FLOAT16, out=vector)
+            source[:] = vector
+        if needs_host:
+            copy_to_device(source, gradient)
+        elif source is not gradient and not device.is_device(gradient):
+            to_host(source, gradient)
+        return not check or all_finite(gradient)
+
+    def _average(self, share: Share, vector: Array) -> None:
+        if self._unsent_steps:
+            vector += like(self._unsent.astype(vector.dtype, copy=False), vector)
+        if self._peers is None:
+            share.average(vector)
+        elif vector.shape == (self._n,):
+            if device.is_device(vector):
+                memory_of(vector).check_array("gradient", vector, FLOATS, writable=True)
+            self._peers.average(vector, share.shares, share.average)
+        else:
+            raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")
+        self._count_unsent(vector)
+
+    def _average_exactly(self, gradient: Array, out: Array) -> None:
+        """Average without compression, and add the next part of a residual from another layout."""
+        out[:] = gradient + like(self._unsent.astype(out.dtype), out)
+        self._count_unsent(self.comm.allreduce(out, "mean"))
+
+    def _count_unsent(self, mean: Array) -> None:
+        if self._unsent_steps and all_finite(mean):
+            self._unsent_steps -= 1
+            if not self._unsent_steps:
+                self._unsent = np.empty(0, np.float32)
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank, without copies; local."""
+        if self._share is None:
+            return {}
+        own = self._share.state_dict()
+        if list(self._nodes.leaders) != self._leaders:  # it continues a state without "nodes"
+            return own
+        nodes: dict[str, Any] = {"leaders": np.array(self._leaders, np.int32)}
+        if self._unsent_steps:
+            nodes |= {"unsent": self._unsent, "steps": self._unsent_steps}
+        return {"nodes": nodes} | ({self._key: own} if own and self._peers else own)
+
+    @property
+    def _key(self) -> str:
+        """Shares differ in shape, and `Strategy.reshard` adds up all arrays of one name."""
+        return f"share {self._nodes.local_rank}"
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state of this rank if it is that of as many ranks; local."""
+        if self._share is None or not state:
+            return
+        if "nodes" not in state:  # up to release 0.6.0, every rank counted as a node
+            if not self._arrange(range(self.comm.size), self._xp).load_state_dict(state):
+                self._arrange(self._leaders, self._xp)
+            return
+        leaders = on_host(state["nodes"]["leaders"]).tolist()
+        if len(leaders) != self.comm.size:
+            return
+        has_moved = leaders != self._leaders
+        share = self._arrange(leaders, np if has_moved else self._xp)
+        if self._key not in state and any(key.startswith("share ") for key in state):
+            logger(__name__).warning(
+                "rank %d has loaded the compression state of another local rank, so its share of "
+                "the gradient starts afresh; save and load the state on every rank",
+                self.comm.rank,
+            )
+        share.load_state_dict(state.get(self._key, state))
+        if "unsent" in state["nodes"]:
+            self._unsent = on_host(state["nodes"]["unsent"]).astype(np.float32)
+            self._unsent_steps = int(state["nodes"]["steps"])
+        if has_moved:
+            self._hand_over(share)
+
+    def _hand_over(self, old: Share) -> None:
+        """Start afresh on the present nodes, and add the old residuals to the next gradients."""
+        unsent = np.zeros(self._n, np.float32)
+        old.add_unsent(unsent[old.shares[self._nodes.local_rank]])
+        unsent *= self.comm.size  # the mean divides it again
+        if self._unsent_steps:
+            unsent += self._unsent_steps * self._unsent
+        self._arrange(self._leaders, self._xp)
+        self._unsent, self._unsent_steps = unsent / np.float32(old.delay), old.delay

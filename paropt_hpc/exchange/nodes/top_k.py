@@ -1,0 +1,150 @@
+"""Top-k of a vector of which each rank of a node has one share.
+
+Each rank offers its largest entries as candidates, somewhat more than it contributed to the last
+step. The k largest candidates are the k largest entries if every rank has a candidate left over,
+since its other entries come after that one. A rank without one offers more. So a step usually
+reads a share once, and about 2 k candidates.
+"""
+
+from collections.abc import Iterable
+from itertools import accumulate, pairwise
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import gather_in_node
+from paropt_hpc.compress import TopK
+from paropt_hpc.compress._arithmetic import scale
+from paropt_hpc.compress.topk import Sparsifier
+from paropt_hpc.exchange.exchange import Span
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.kernels import topk
+from paropt_hpc.kernels.arrays import like, namespace, to_host
+from paropt_hpc.kernels.memory import index_dtype
+from paropt_hpc.kernels.topk import Selection
+
+VECTORS = ("residual", "velocity")  # in the state of a compressor
+_GROWTH = 4  # of the candidates of a rank that had too few
+
+Entries = tuple[NDArray[Any], NDArray[Any]]  # ascending indices in the whole vector, and values
+
+
+class NodeTopK(TopK):
+    """A `TopK` with the settings of another, whose residual and velocity cover one share."""
+
+    def __init__(self, settings: TopK, comm: Communicator, nodes: Nodes) -> None:
+        super().__init__(
+            settings.density,
+            momentum=settings.momentum,
+            warmup_steps=settings.warmup_steps,
+            overshoot=settings.overshoot,
+        )
+        self._values, self._comm, self._nodes = settings._values, comm, nodes
+
+    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
+        """Allocate the state for this rank's share of `n` entries."""
+        self.n, self.shares, self.share = n, self._nodes.shares_of(n), self._nodes.share_of(n)
+        Sparsifier.start(self, self.share.stop - self.share.start, dtype, xp)
+        self._lengths = np.array([one.stop - one.start for one in self.shares])
+        # Neither is saved: they never change a result.
+        self._offers, self._hint = np.zeros_like(self._lengths), topk.Hint()
+
+    @property
+    def quantizes(self) -> bool:
+        """Whether `message_of` rounds."""
+        return self._values.type is not None
+
+    def take_from_node(self, own: NDArray[Any], span: Span) -> Entries:
+        """Add a share to the residual, then remove the node's entries; collective over the node."""
+        self._span = span
+        indices, _ = self._take(own)
+        indices = indices.astype(index_dtype(self.n)) + index_dtype(self.n).type(self.share.start)
+        values, counts = self._chosen
+        del self._chosen  # on a large node it is longer than the share
+        scale(values, values.dtype.type(self.overshoot))
+        return self._gathered(indices, counts), values
+
+    def message_of(self, entries: Entries) -> tuple[NDArray[np.uint8], NDArray[Any]]:
+        """Return the message of the node, and the rounding errors if it `quantizes`."""
+        indices, values = entries
+        sent, lost = self._values.encode(values) if self.quantizes else (values, values[:0])
+        return self._message(indices, sent, self.n), lost
+
+    def add_to_residual(self, indices: NDArray[Any], values: NDArray[Any]) -> None:
+        """Add those of the node's entries that lie in this rank's share."""
+        own = slice(*_places(indices, np.array([self.share.start, self.share.stop])))
+        relative = indices[own] - indices.dtype.type(self.share.start)
+        super().add_to_residual(relative.astype(index_dtype(self.residual.size)), values[own])
+
+    def pick(self, vector: NDArray[Any], residual: NDArray[Any] | None) -> Selection:
+        """Select this rank's part of the node's largest magnitudes; collective over the node."""
+        assert residual is not None
+        k, rank = self._count(self.n), self._nodes.local_rank
+        limits, spare = np.minimum(self._lengths, k), k // (2 * self._nodes.shares) + 1
+        offers = np.minimum(self._offers if self._offers.any() else 4 * spare, limits)
+        own = topk.select(vector, int(offers[rank]), residual, hint=self._hint)
+        residual[own.indices] = own.values
+        while True:
+            # Candidates are in the order of their indices, so ties still go to the lowest.
+            candidates = self._gathered(own.values, offers)
+            chosen = topk.select(candidates, min(k, candidates.size))
+            starts = np.append(0, offers.cumsum()).astype(chosen.indices.dtype)
+            cuts = _places(chosen.indices, starts)
+            counts = np.diff(cuts)
+            exhausted = (counts == offers) & (offers < limits)
+            if not exhausted.any():
+                break
+            offers = np.where(exhausted, np.minimum(_GROWTH * offers, limits), offers)
+            if exhausted[rank]:
+                own = topk.select(residual, int(offers[rank]))
+        # An offer changes only if it is far off, since a hint holds for one number of entries.
+        wanted = counts + counts // 2 + spare
+        self._offers = np.where(4 * abs(offers - wanted) > wanted, wanted, offers)
+        self._chosen = chosen.values, counts
+        places = chosen.indices[cuts[rank] : cuts[rank + 1]] - starts[rank]
+        indices = own.indices[places]
+        residual[indices] = 0
+        return Selection(indices, own.values[places], own.nonfinite)
+
+    def _gathered(self, own: NDArray[Any], counts: Iterable[int]) -> NDArray[Any]:
+        parts = [slice(*ends) for ends in pairwise(accumulate(map(int, counts), initial=0))]
+        joined = namespace(own).empty(parts[-1].stop, own.dtype)
+        joined[parts[self._nodes.local_rank]] = own
+        with self._span("excluded"):  # it counts as communication
+            gather_in_node(self._comm, joined, parts)
+        return joined
+
+
+def _places(indices: NDArray[Any], bounds: NDArray[Any]) -> NDArray[Any]:
+    """Return, on the host, how many of the ascending indices lie below each bound."""
+    return to_host(namespace(indices).searchsorted(indices, like(bounds, indices)))
+
+
+def without_shares(state: dict[str, Any]) -> dict[str, Any]:
+    """Return the state of a sparse exchange with whole vectors, which are 0 outside the share.
+
+    Only the sum of the residuals over all ranks is owed to the mean, whichever rank keeps them.
+    """
+    if "share" not in state:
+        return state
+    share, compressor = state["share"], dict(state["compressor"])
+    for name in share.keys() & VECTORS:
+        own = to_host(share[name])
+        whole = np.zeros(int(share["entries"]), own.dtype)
+        whole[int(share["start"]) :][: own.size] = own
+        compressor[name] = like(whole, share[name])
+    return {"compressor": compressor}
+
+
+def for_resharding(states: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the arguments of `Strategy.reshard` with vectors that can be added up."""
+
+    def widened(state: dict[str, Any]) -> dict[str, Any]:
+        strategy = state.get("strategy", {})  # a checkpoint leaves out what is empty
+        if "exchange" not in strategy:
+            return state
+        return state | {"strategy": strategy | {"exchange": without_shares(strategy["exchange"])}}
+
+    return list(map(widened, states))

@@ -1,0 +1,1 @@
+"""Mixing a vector with those of the neighbors."""
