@@ -15,6 +15,8 @@
 #include "array_lists.hpp"
 #include "arrays.hpp"
 #include "base/common.hpp"
+#include "base/float_mode.hpp"
+#include "base/thread_team.hpp"
 #include "base/threads.hpp"
 #include "block_sync.hpp"
 #include "few_bits.hpp"
@@ -582,6 +584,13 @@ PYBIND11_MODULE(_native, m, py::mod_gil_not_used()) {
   m.def("openmp_threads", &paropt::openmp_max_threads, "Threads per kernel; 1 without OpenMP.");
   m.def("set_openmp_threads", &set_openmp_threads, py::arg("threads"),
         "Set the threads of kernels that this thread calls.");
+  m.def("thread_team", [] {
+    static const paropt::ThreadTeam team{[] { return paropt::threads_for(SIZE_MAX); },
+                                         &paropt::run_on_team};
+    return py::capsule(&team, paropt::kThreadTeamName);
+  });
+  m.def("float_mode", &paropt::float_mode, "How this thread rounds, and whether it flushes.");
+  m.def("set_float_mode", &paropt::set_float_mode, py::arg("mode"));
   m.def("entries_per_thread", &paropt::entries_per_thread);
   m.def("set_entries_per_thread", &paropt::set_entries_per_thread, py::arg("entries"));
   m.def("start_loop_trace", &paropt::start_loop_trace);
