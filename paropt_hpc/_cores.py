@@ -54,7 +54,7 @@ def usable_cores() -> set[int]:
     if not hasattr(os, "sched_getaffinity"):
         return set(CORES)
     cores = os.sched_getaffinity(0)
-    if not _BINDING & os.environ.keys():
+    if not is_pinned():
         return cores
     # GCC's runtime pins when it is loaded, which another package may do before `CORES` is read.
     for path in {*re.findall(r"(?m)/.*/libgomp\S*$", Path("/proc/self/maps").read_text())}:
@@ -65,6 +65,18 @@ def usable_cores() -> set[int]:
                 openmp.omp_get_place_proc_ids(place, numbers)
                 cores.update(numbers)
     return cores | CORES
+
+
+def is_pinned() -> bool:
+    """Return whether OpenMP has been told to pin its threads, the main thread among them."""
+    return any(os.environ.get(name, "false").lower() != "false" for name in _BINDING)
+
+
+def unpin() -> None:
+    """Let a new thread use all cores of the rank, and not only that of the main thread."""
+    if is_pinned():
+        with suppress(OSError):  # the job's cpuset may have changed
+            os.sched_setaffinity(0, usable_cores())
 
 
 def _share(mask: int, job: int, ranks: int) -> int:

@@ -111,7 +111,9 @@ std::shared_ptr<paropt::Lane> make_lane(const py::int_& comm, std::vector<std::v
                                         std::shared_ptr<paropt::SharedGroup> group,
                                         std::array<std::size_t, 3> limits,
                                         std::array<int, 4> tags) {
-  return std::make_shared<paropt::Lane>(communicator(comm), std::move(nodes), std::move(group),
+  const MPI_Comm all = communicator(comm);
+  const WithoutGil release;
+  return std::make_shared<paropt::Lane>(all, std::move(nodes), std::move(group),
                                         paropt::MessageLimits{limits[0], limits[1], limits[2]},
                                         paropt::Tags{tags[0], tags[1], tags[2], tags[3]});
 }
@@ -136,11 +138,31 @@ void bind_neighborhood(py::module_& m) {
   m.def("gossip_plan", &gossip_plan);
 }
 
+void lend_threads(const py::capsule& team) {
+  const void* const found = PyCapsule_GetPointer(team.ptr(), paropt::kThreadTeamName);
+  if (found == nullptr) throw py::error_already_set();
+  paropt::lend_threads(static_cast<const paropt::ThreadTeam*>(found));
+}
+
+void bind_threads(py::module_& m) {
+  using paropt::ThreadLimits;
+  const auto make = [](std::size_t cores, bool any_size) {
+    return ThreadLimits{std::max<std::size_t>(1, cores),
+                        any_size ? 0 : paropt::SharedGroup::kMinDivided};
+  };
+  py::class_<ThreadLimits>(m, "ThreadLimits")
+      .def(py::init(make), py::arg("cores"), py::arg("any_size"));
+  m.def("lend_threads", &lend_threads, py::arg("team"));
+  m.def("set_progress_cores", &paropt::set_progress_cores, py::arg("cores"));
+  m.def("touched_by_thread", &paropt::touched_by_thread,
+        "The bytes that each OpenMP thread has read and written in sums and copies so far.");
+}
+
 void bind_groups(py::module_& m) {
   using paropt::Board;
   using paropt::SharedGroup;
   py::class_<SharedGroup, std::shared_ptr<SharedGroup>>(m, "SharedGroup")
-      .def(py::init(&made_in_node<SharedGroup, std::vector<int>, bool>))
+      .def(py::init(&made_in_node<SharedGroup, std::vector<int>, bool, paropt::ThreadLimits>))
       .def("allocate", &group_allocate, py::arg("n"), py::arg("dtype"))
       .def_property("calls", &SharedGroup::calls, &SharedGroup::set_calls);
   py::class_<Board, std::shared_ptr<Board>>(m, "Board")
@@ -295,6 +317,7 @@ PYBIND11_MODULE(_mpi, m, py::mod_gil_not_used()) {
   m.def("isas", &paropt::supported_isas);
   m.def("set_isa", &set_isa, py::arg("name"), "Choose an instruction set, as PAROPT_ISA does.");
   py::register_exception_translator(&translate);
+  bind_threads(m);
   bind_groups(m);
   bind_lanes(m);
   bind_neighborhood(m);

@@ -161,8 +161,10 @@ PyObject* enter(PyObject* self, PyObject* const* arguments, Py_ssize_t count) {
   const Lane& lane = *entries.endpoint->lane;
   try {
     if (!lane.failed) {
-      if (Result result = bindings::invoke(kMethod, entries, arguments))
+      if (Result result = bindings::invoke(kMethod, entries, arguments)) {
+        entries.endpoint->requests.release_ended();
         return result.release().ptr();
+      }
     }
     if (entries.counts) Py_RETURN_NONE;
     throw InStep("the communicator has failed, or an argument is not an integer");

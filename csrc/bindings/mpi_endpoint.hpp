@@ -59,8 +59,9 @@ struct Held {
   std::array<py::object, 2> arrays;
 };
 
-// Each method takes the same work however many requests there are, except has_open_messages().
-// All need the GIL, and release arrays outside the lock, since that may run Python code.
+// Each method takes the same work per request however many there are, except has_open_messages().
+// All need the GIL, and release arrays outside the lock, since that may run Python code. They call
+// MPI with neither: inside it, another thread may be running a callback that needs the GIL.
 class HeldRequests {
  public:
   using Place = std::list<Held>::iterator;
@@ -71,14 +72,7 @@ class HeldRequests {
   }
 
   Place add(Held held) {
-    std::list<Held> released;
     const std::lock_guard lock(mutex_);
-    // Two for each new one, so that the finished ones cannot pile up.
-    for (std::size_t left = std::min<std::size_t>(2, dropped_.size()); left > 0; --left) {
-      Request& oldest = *dropped_.front().request;
-      std::list<Held>& next = oldest.test() && oldest.has_released_buffers() ? released : dropped_;
-      next.splice(next.end(), dropped_, dropped_.begin());
-    }
     return known_.insert(known_.end(), std::move(held));
   }
 
@@ -88,21 +82,58 @@ class HeldRequests {
     const std::lock_guard lock(mutex_);
     std::list<Held>& next = place->request->has_released_buffers() ? released : dropped_;
     next.splice(next.end(), known_, place);
+    dropped_count_ = dropped_.size();
+  }
+
+  // Release the dropped requests that have ended, in turn, until two have not.
+  void release_ended() {
+    for (std::size_t open = 0; open < std::min<std::size_t>(2, dropped_count_);) {
+      open += !release_oldest();
+    }
   }
 
   bool has_open_messages() {
-    const auto is_open = [](const Held& held) {
-      Request& one = *held.request;
-      return dynamic_cast<Messages*>(&one) && !(one.test() && one.has_released_buffers());
-    };
-    const std::lock_guard lock(mutex_);
-    return std::count_if(known_.begin(), known_.end(), is_open) +
-           std::count_if(dropped_.begin(), dropped_.end(), is_open);
+    std::vector<std::shared_ptr<Request>> all;
+    {
+      const std::lock_guard lock(mutex_);
+      for (const auto* list : {&known_, &dropped_}) {
+        for (const Held& held : *list) all.push_back(held.request);
+      }
+    }
+    return std::count_if(all.begin(), all.end(),
+                         [](const auto& one) { return is_open_message(*one); });
   }
 
  private:
+  static bool is_open_message(Request& request) {
+    auto* const messages = dynamic_cast<Messages*>(&request);
+    if (int finalized = 0; messages && !messages->has_ended()) {
+      const WithoutGil release;
+      MPI_Finalized(&finalized);
+      if (!finalized) messages->test();
+    }
+    return messages && !messages->has_released_buffers();
+  }
+
+  // If the oldest dropped request has not ended, it becomes the newest.
+  bool release_oldest() {
+    std::list<Held> released;
+    std::unique_lock lock(mutex_);
+    if (dropped_.empty()) return false;
+    const std::shared_ptr<Request> tested = dropped_.front().request;
+    lock.unlock();
+    is_open_message(*tested);
+    lock.lock();
+    if (dropped_.empty()) return false;
+    std::list<Held>& next = dropped_.front().request->has_released_buffers() ? released : dropped_;
+    next.splice(next.end(), dropped_, dropped_.begin());
+    dropped_count_ = dropped_.size();
+    return !released.empty();
+  }
+
   std::mutex mutex_;
   std::list<Held> known_, dropped_;
+  std::atomic<std::size_t> dropped_count_{0};  // for calls without any, which take no lock
 };
 
 // What a paropt_hpc.comm.core.lanes.Hooks has.
@@ -125,9 +156,21 @@ struct Hooks {
 };
 
 bool allows_threads() {
+  const WithoutGil release;
   int level = 0;
   MPI_CHECK(MPI_Query_thread(&level));
   return level == MPI_THREAD_MULTIPLE;
+}
+
+// Whether this thread has initialized MPI. Every thread may ask, but none needs to once it is
+// known.
+bool is_main_thread() {
+  static std::atomic<std::thread::id> known{};
+  if (int is_main = 0; known.load() == std::thread::id()) {
+    MPI_CHECK(MPI_Is_thread_main(&is_main));
+    if (is_main) known = std::this_thread::get_id();
+  }
+  return known.load() == std::this_thread::get_id();
 }
 
 // Blocking collectives use `lane`, and iallreduce the `background` one, so that they overtake it.
@@ -143,6 +186,7 @@ struct Endpoint {
     waiting.probed = lane->channel().comm, waiting.unused_tag = hooks.unused_tag;
     waiting.heartbeat = board->heartbeat(false), waiting.look = &look_from_lane;
     for_requests = waiting;
+    WithoutGil(), probed_by_polls();  // finds the main thread
   }
   ~Endpoint() { static_cast<Manner&>(lane->waiting()) = {}; }
 
@@ -182,6 +226,10 @@ struct Endpoint {
     if (has_threads) manner.probed = lane->channel().comm;
     manner.heartbeat = board->heartbeat(in_background);
     return manner;
+  }
+
+  MPI_Comm probed_by_polls() const {
+    return has_threads || is_main_thread() ? lane->channel().comm : MPI_COMM_NULL;
   }
 
   Traffic& traffic_of(Operation operation) { return traffic[static_cast<int>(operation)]; }

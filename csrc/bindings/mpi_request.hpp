@@ -60,7 +60,7 @@ struct Handle {
   bool done() {
     if (!request().has_ended()) {
       const WithoutGil release;
-      if (!request().test()) return false;
+      if (!request().poll(endpoint->probed_by_polls())) return false;
     }
     if (!purpose.lane) settle();
     return true;
@@ -110,12 +110,13 @@ PyObject* request_method(PyObject* self, PyObject* argument) {
 template <bool kInBackground>
 py::object request_wait(Handle& handle, PyObject*) {
   handle.wait(kInBackground);
+  handle.endpoint->requests.release_ended();
   return py::none();
 }
 
 py::object request_done(Handle& handle, PyObject*) { return py::bool_(handle.done()); }
 
-// Unlike done(), it wakes no thread.
+// Unlike done(), it advances nothing.
 py::object request_has_succeeded(Handle& handle, PyObject*) {
   if (handle.request().has_ended() && !handle.request().error()) handle.settle();
   return py::bool_(handle.is_settled);

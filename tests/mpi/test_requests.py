@@ -1,6 +1,7 @@
 """Requests start without waiting, cost the same however many are open, and outlive exceptions."""
 
 import gc
+import platform
 import signal
 import sys
 import threading
@@ -12,8 +13,11 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from paropt_hpc import Averager
+from paropt_hpc import Averager, _native
 from paropt_hpc.comm import Communicator, ReceiveRequest, Request, communicator, topology
+from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core.polling import poll
+from paropt_hpc.comm.gossip import _neighbor_transfer
 from paropt_hpc.comm.mailbox import Mailbox
 from paropt_hpc.comm.network.cost_model import Shape, Table, shape_key
 from paropt_hpc.errors import CollectiveMismatch, RankFailed
@@ -267,3 +271,90 @@ def test_patience_holds_for_an_iallreduce(world):
             comm.iallreduce(ones := np.ones(1)).wait()
         comm.timeout = 60
     assert ones == SIZE
+
+
+@fast_ways
+@pytest.mark.parametrize("kind", ["isend", "iallreduce"])
+def test_any_later_call_frees_all_dropped_requests_that_have_ended(world, options, kind):
+    with Communicator(world, **options) as comm:
+        arrays = [np.ones(100_000) for _ in range(7)]
+        kept = list(map(weakref.ref, arrays))
+        while arrays:
+            if kind == "isend":
+                comm.isend(arrays.pop(), (comm.rank + 1) % SIZE)
+            else:
+                comm.iallreduce(arrays.pop())
+        for _ in kept if kind == "isend" else ():
+            comm.recv(np.empty(100_000), (comm.rank - 1) % SIZE)
+        comm.iallreduce(np.ones(1)).wait()
+        for _ in range(3):  # a sender learns of the end a little after its receiver
+            comm.barrier()
+        alive = [one for one in kept if one() is not None]
+    assert not alive
+
+
+@pytest.mark.parametrize("bits", [None, 4])
+def test_dropped_gossip_with_overlap_frees_its_copies(world, bits):
+    made, x = [], np.ones(3000, np.float32)
+    with Communicator(world, check=False) as comm:
+        for _ in range(5):
+            Averager(comm, topology="ring", bits=bits, overlap=True)(x, out=x)
+            made += map(weakref.ref, _neighbor_transfer._open[-1:])
+            comm.barrier()
+        freed = poll(lambda: all(one() is None for one in made[:3]), 10, gc.collect)
+    assert freed
+
+
+@fast_ways
+@pytest.mark.parametrize("n", [3, 200_000])
+def test_polls_alone_complete_a_collective(world, options, n):
+    """The thread that polls sums some of it, and not only the progress thread."""
+    with Communicator(world, **options) as comm:
+        before = native.load().counts()[-1]
+        for _ in range(10):
+            request = comm.iallreduce(ones := np.ones(n))
+            while not request.done():
+                pass
+            assert (ones == SIZE).all()
+        touched = native.load().counts()[-1] - before
+    assert world.allreduce(touched) > 0
+
+
+@fast_ways
+def test_a_poll_waits_for_no_late_rank_and_the_thread_goes_on_after_it(world, options):
+    with Communicator(world, timeout=30, **options) as comm:
+        ones, early = np.ones(200_000), []
+        if comm.rank == 0:
+            request = comm.iallreduce(ones)
+            early = [request.done() for _ in range(200)]
+        world.Barrier()
+        if comm.rank > 0:
+            comm.iallreduce(ones).wait()
+        world.Barrier()  # the others arrive only if rank 0's thread has taken over
+        if comm.rank == 0:
+            request.wait()
+    assert not any(early)
+    assert (ones == SIZE).all()
+
+
+@pytest.mark.parametrize(("options", "link"), [*((way, "") for way in WAYS[:3]), ({}, "10Gbit")])
+@pytest.mark.parametrize("flushes", [True, False])
+def test_a_request_has_the_float_mode_of_its_start(world, monkeypatch, options, link, flushes):
+    monkeypatch.setenv("PAROPT_LINK", link)
+    usual, tiny = _native.float_mode(), np.full(8, 1e-40, np.float32)
+    flushing = usual | (0x8040 if platform.machine() == "x86_64" else 1 << 24)
+    first, second = (usual, flushing) if flushes else (flushing, usual)
+    with Communicator(world, **options) as comm:
+        try:
+            _native.set_float_mode(first)
+            comm.iallreduce(np.ones(1)).wait()  # the threads start
+            _native.set_float_mode(second)
+            request = comm.iallreduce(tiny)
+            _native.set_float_mode(first)
+            time.sleep(0.02 * comm.rank)  # rank 0 sums itself, and the others by their threads
+            request.wait()
+            afterwards = _native.float_mode()
+        finally:
+            _native.set_float_mode(usual)
+    assert (tiny == 0).all() == flushes
+    assert afterwards >> 6 == first >> 6  # without the flags of exceptions

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "collectives/transport/channel.hpp"
-#include "fold.hpp"
+#include "division.hpp"
 
 namespace paropt {
 
@@ -29,17 +29,33 @@ struct Neighborhood {
   std::uint16_t shared = 0;
 };
 
+// The bytes that mixing so many reads and writes.
+inline std::size_t touched_by_mix(const Neighborhood& neighborhood, std::size_t bytes) {
+  return 3 * neighborhood.sources.size() * bytes;
+}
+
 // The arithmetic for one segment; of_source(j) is that of the j-th source.
 template <class T, class Source>
-void mix(const Neighborhood& neighborhood, const T* in, T* out, std::size_t count,
+void mix(Division& work, const Neighborhood& neighborhood, const T* in, T* out, std::size_t n,
          const Source& of_source) {
-  const T own = static_cast<T>(neighborhood.own_weight);
-  if (neighborhood.sources.empty())
-    std::transform(in, in + count, out, [=](T x) { return own * x; });
-  for (std::size_t j = 0; j < neighborhood.sources.size(); ++j) {
-    const T weight = static_cast<T>(neighborhood.weights[j]);
-    weighted_sum<T>(out, j == 0 ? own : 1, j == 0 ? in : out, weight, of_source(j), count);
-  }
+  work.add(n * sizeof(T), [=, &neighborhood](Range part) {
+    const std::size_t at = part.begin / sizeof(T), count = part.bytes / sizeof(T);
+    const T own = static_cast<T>(neighborhood.own_weight);
+    if (neighborhood.sources.empty())
+      std::transform(in + at, in + at + count, out + at, [=](T x) { return own * x; });
+    for (std::size_t j = 0; j < neighborhood.sources.size(); ++j) {
+      const T weight = static_cast<T>(neighborhood.weights[j]);
+      const T* const so_far = (j == 0 ? in : out) + at;
+      weighted_sum<T>(out + at, j == 0 ? own : 1, so_far, weight, of_source(j) + at, count);
+    }
+  });
+}
+
+template <class T, class Source>
+void mix(const ThreadLimits& threads, const Neighborhood& neighborhood, const T* in, T* out,
+         std::size_t n, const Source& of_source) {
+  threads.divide(touched_by_mix(neighborhood, n * sizeof(T)),
+                 [&](Division& work) { mix(work, neighborhood, in, out, n, of_source); });
 }
 
 // Mix in[0..n) into out[0..n), which may be the same memory but not overlap otherwise.
@@ -48,7 +64,7 @@ void mix(const Neighborhood& neighborhood, const T* in, T* out, std::size_t coun
 // every product is rounded before it is added. Throws as Transfer::wait does; `out` is then
 // undefined.
 template <class T>
-void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
-                       const Neighborhood& neighborhood);
+void neighbor_exchange(Channel& channel, const ThreadLimits& threads, const T* in, T* out,
+                       std::size_t n, const Neighborhood& neighborhood);
 
 }  // namespace paropt

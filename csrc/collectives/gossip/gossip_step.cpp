@@ -33,22 +33,33 @@ class Step {
   void plain() {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
       if (now_.sources.empty() && now_.targets.empty()) return;
-      const auto mix_part = [&](char* data, std::size_t at, std::size_t bytes) {
-        const auto of_source = [&](std::size_t j) { return typed(arrivals[j] + at); };
-        mix(now_, typed(data), typed(data), bytes / sizeof(T), of_source);
-      };
-      given_.params.for_each(segment(t).first * sizeof(T), segment(t).n * sizeof(T), mix_part);
+      const Range range{segment(t).first * sizeof(T), segment(t).n * sizeof(T)};
+      threads_.divide(touched_by_mix(now_, range.bytes), [&](Division& work) {
+        const auto mix_part = [&](char* data, std::size_t at, std::size_t bytes) {
+          const auto of_source = [&arrivals, at](std::size_t j) { return typed(arrivals[j] + at); };
+          mix(work, now_, typed(data), typed(data), bytes / sizeof(T), of_source);
+        };
+        given_.params.for_each(range.begin, range.bytes, mix_part);
+      });
     };
     exchange({given_.params, stride(), count_, nullptr, Nothing(), consume});
   }
 
   void exact() {
     const auto consume = [this](std::size_t t, const Arrivals& arrivals) {
-      neighbors_.clear();
-      for (std::size_t j = 0; j < arrivals.size(); ++j) {
-        neighbors_.push_back({typed(arrivals[j]), nullptr, static_cast<T>(now_.weights[j])});
-      }
-      run(segment(t), true, false);
+      const std::size_t bytes = segment(t).n * sizeof(T);
+      const auto pull = [&](Range part) {
+        std::vector<Neighbor<T>> of_part;
+        auto& neighbors = part.begin == 0 ? neighbors_ : of_part;  // one thread allocates nothing
+        neighbors.clear();
+        for (std::size_t j = 0; j < arrivals.size(); ++j) {
+          neighbors.push_back(
+              {typed(arrivals[j] + part.begin), nullptr, static_cast<T>(now_.weights[j])});
+        }
+        pass({segment(t).first + part.begin / sizeof(T), part.bytes / sizeof(T)}, &neighbors,
+             false);
+      };
+      threads_.divide(touched_by_mix(now_, bytes), [&](Division& work) { work.add(bytes, pull); });
     };
     exchange({given_.params, stride(), count_, nullptr, producer(), consume});
   }
@@ -101,12 +112,16 @@ class Step {
   }
 
   void run(Entries entries, bool pulls, bool publishes) {
+    found_ += pass(entries, pulls ? &neighbors_ : nullptr, publishes);
+  }
+
+  Nonfinite pass(Entries entries, const std::vector<Neighbor<T>>* pulled, bool publishes) const {
     const auto [first, n] = entries;
     T* const velocity = given_.velocity ? typed(given_.velocity) + first : nullptr;
     T* const own = plan_.copies.empty() ? nullptr : typed(plan_.copies[0]) + first;
-    found_ += std::get<RunPass<T>>(plan_.kernels->run)(
-        {given_.params, first, n, velocity, own, plan_.bits, pulls ? &neighbors_ : nullptr,
-         publishes, static_cast<T>(plan_.momentum), static_cast<T>(plan_.share),
+    return std::get<RunPass<T>>(plan_.kernels->run)(
+        {given_.params, first, n, velocity, own, plan_.bits, pulled, publishes,
+         static_cast<T>(plan_.momentum), static_cast<T>(plan_.share),
          plan_.bits ? records(0, first) : nullptr});
   }
 
@@ -160,8 +175,10 @@ class Step {
   const Board& board_;
   Plan& plan_;
   const Arguments& given_;
+  const ThreadLimits threads_ = lane_.threads();
   const Neighborhood& now_ = plan_.steps[given_.step];
-  const std::size_t length_ = std::max(kRow, segment_limit(lane_, now_) / sizeof(T) / kRow * kRow);
+  const std::size_t length_ =
+      std::max(kRow, segment_limit(lane_, now_, plan_.n * sizeof(T)) / sizeof(T) / kRow * kRow);
   const std::size_t count_ = ceil_div(plan_.n, length_);  // of the segments
   const std::size_t counts_at_ = plan_.message_bytes(plan_.n);
   const bool threaded_ = plan_.kernels->uses_threads(plan_.n);

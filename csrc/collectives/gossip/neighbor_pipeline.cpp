@@ -54,10 +54,12 @@ class ByMemory : Route {
     for (; has_targets_ && offered_ < end; ++offered_) {
       if (offered_ >= slots_) await_targets(offered_ - slots_);
       char* const to = slot(lane.rank(), offered_);
-      const auto copy = [&](const char* data, std::size_t at, std::size_t count) {
-        lane.group()->offer(to + at, data, count);
-      };
-      segments.outgoing.for_each(start(offered_), bytes(offered_), copy);
+      lane.threads().divide(2 * bytes(offered_), [&](Division& work) {
+        const auto copy = [&](const char* data, std::size_t at, std::size_t count) {
+          work.copy(lane.group()->offering(), to + at, data, count);
+        };
+        segments.outgoing.for_each(start(offered_), bytes(offered_), copy);
+      });
       lane.group()->signal(Flag::offered, first_ + offered_);
     }
   }
@@ -196,9 +198,15 @@ class ByMessages : Route {
 
 }  // namespace
 
-std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood) {
-  const bool cached = neighborhood.shared && lane.on_one_node() && lane.group()->own_core();
-  return std::min(neighborhood.segment_bytes, cached ? kCachedSegment : kLongSegment);
+std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood, std::size_t bytes) {
+  std::size_t limit = kLongSegment;
+  if (neighborhood.shared && lane.on_one_node()) {
+    const SharedGroup& group = *lane.group();
+    if (group.own_core()) limit = kCachedSegment;
+    if (group.has_long_rounds(bytes))
+      limit = group.slot_bytes() / SharedGroup::kCarried * kLongSegment;
+  }
+  return std::min(neighborhood.segment_bytes, limit);
 }
 
 void run_pipeline(Lane& lane, const Board& board, const Neighborhood& neighborhood,

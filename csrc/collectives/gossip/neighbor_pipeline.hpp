@@ -28,8 +28,8 @@ struct Segments {
   std::function<void(std::size_t, const Arrivals&)> consume;  // may overwrite what it has sent
 };
 
-// The bytes of a vector that a segment should stand for at most; the same for neighbors.
-std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood);
+// How many of the `bytes` of a vector a segment should stand for at most; the same for neighbors.
+std::size_t segment_limit(const Lane& lane, const Neighborhood& neighborhood, std::size_t bytes);
 
 // Collective among neighbors. If neighborhood.shared is set, all ranks of a node must make equally
 // many calls. Throws as Messages::wait does; MPI may then still use the `workspace`.

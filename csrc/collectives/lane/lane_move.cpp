@@ -76,7 +76,7 @@ void Lane::gather_by_leaders(const char* own, char* all, const Ranges& parts) {
 void Lane::allgather(const char* own, char* all, const Ranges& parts) {
   if (on_one_node()) return shared_allgather(*group_, as_shares(parts), own, all, longest(parts));
   if (has_levels() && total(parts) < kLongPart * size()) return gather_by_leaders(own, all, parts);
-  copy_own(all + parts[rank()].begin, own, parts[rank()].bytes);
+  threads().copy(copy_own, all + parts[rank()].begin, own, parts[rank()].bytes);
   if (!has_levels()) return gather_among(all_, parts, all);
   const Striping striping = nodes_.by_parts(parts);
   ring_allgather(channel_, striping.own, Dtype::uint8, all);
@@ -111,7 +111,8 @@ void Lane::alltoall(const char* in, const Ranges& given, char* out, const Ranges
     return bruck_alltoall(channel_, all_, in, given, out);
   }
   const auto keep_own = [&] {
-    copy_own(out + taken[rank()].begin, in + given[rank()].begin, given[rank()].bytes);
+    threads().copy(copy_own, out + taken[rank()].begin, in + given[rank()].begin,
+                   given[rank()].bytes);
   };
   const std::size_t shortest_message =
       on_one_node() ? shared_alltoall(*group_, in, given, out, taken) : 0;

@@ -148,7 +148,7 @@ void Lane::reduce_scatter(Algorithm algorithm, const char* in, char* out, std::s
   } else if (widens(algorithm, fold) || (is_hierarchical(algorithm) && is_short)) {
     char* const whole = sums_.take(bytes);
     reduce(algorithm, in, whole, bytes, fold);
-    copy_own(out, whole + own.begin, own.bytes);
+    threads().copy(copy_own, out, whole + own.begin, own.bytes);
   } else if (is_hierarchical(algorithm)) {
     scatter_by_levels(in, out, bytes, fold);
   } else if (algorithm == Algorithm::ring) {
@@ -167,7 +167,7 @@ void Lane::mix(const char* in, char* out, std::size_t n, Dtype dtype,
     if (neighborhood.shared && on_one_node()) {
       shared_gossip(*group_, ++shared_mixes_, from, to, n, neighborhood);
     } else {
-      neighbor_exchange(channel_, from, to, n, neighborhood);
+      neighbor_exchange(channel_, threads(), from, to, n, neighborhood);
     }
   };
   dtype == Dtype::float32 ? run(reinterpret_cast<float*>(out))

@@ -42,7 +42,8 @@ class Messages final : public Request {
   Messages(Transfer only, const Board& board);
   Messages(std::vector<Transfer> several, const Board& board);
 
-  bool test() override;
+  bool test();
+  bool poll(MPI_Comm) override { return test(); }
   // Throws TimedOut if no transfer ends within the timeout.
   void wait(Waiting& waiting) override;
   std::string fault() const override;

@@ -1,6 +1,8 @@
 // The contract is in queue.hpp.
 #include "queue.hpp"
 
+#include <sched.h>
+
 #include "collectives/transport/transfer.hpp"
 
 namespace paropt {
@@ -15,11 +17,32 @@ constexpr auto kTick = 2ms;
 constexpr int kIdleTicks = 10;
 constexpr int kEagerStarts = 3;
 constexpr auto kGrace = 20us;  // for a caller on its way from the start to the wait
+// So many polls with such short gaps are a loop that does nothing else.
+constexpr int kLoopPolls = 4;
+constexpr auto kLoopGap = 50us;
+
+struct {
+  std::mutex mutex;
+  std::vector<int> cores;
+} progress;
+
+void move_to_progress_cores() {
+  const std::lock_guard lock(progress.mutex);
+  cpu_set_t cores;
+  CPU_ZERO(&cores);
+  for (const int core : progress.cores) CPU_SET(core, &cores);
+  if (!progress.cores.empty()) sched_setaffinity(0, sizeof cores, &cores);
+}
 
 }  // namespace
 
-bool Job::test() {
-  if (!has_ended()) queue_->wake_thread();
+void set_progress_cores(std::vector<int> cores) {
+  const std::lock_guard lock(progress.mutex);
+  progress.cores = std::move(cores);
+}
+
+bool Job::poll(MPI_Comm probed) {
+  if (!has_ended()) queue_->poll(*this, probed);
   return has_ended();
 }
 
@@ -33,6 +56,7 @@ Queue::Queue(Waiting& of_lane, const Manner& of_thread) : of_lane_(of_lane), of_
   of_thread_.look_at_once = &callers_;
   pause_ = [this] {
     fiber_->pause();
+    set_float_mode(current_->float_mode_);
     if (cancelled_) throw TimedOut();
   };
 }
@@ -46,6 +70,7 @@ Queue::~Queue() {
 
 void Queue::start(std::shared_ptr<Job> job) {
   job->queue_ = this;
+  claim_for_polls(false);
   std::unique_lock lock(mutex_);
   if (!fiber_) fiber_.emplace([this] { run_on_fiber(); });
   if (!thread_.joinable() && !stopping_) thread_ = std::thread([this] { run_on_thread(); });
@@ -76,6 +101,36 @@ void Queue::wait(const Job& job, const Manner& manner) {
   }
 }
 
+void Queue::poll(Job& job, MPI_Comm probed) {
+  const bool is_close = Clock::now() - job.last_poll_.load() < kLoopGap;
+  job.close_polls_ = is_close ? std::min(job.close_polls_ + 1, kLoopPolls) : 0;
+  const bool in_loop = job.close_polls_ == kLoopPolls;
+  if (in_loop) claim_for_polls(true);
+  std::unique_lock lock(running_, std::try_to_lock);
+  const bool runs_here = lock.owns_lock();
+  if (runs_here) {
+    Manner manner = of_thread_;
+    manner.probed = probed, manner.only_polls = true;
+    while (!job.has_ended() && run_next(manner)) {
+    }
+    lock.unlock();
+  } else if (probed != MPI_COMM_NULL && of_thread_.probed == MPI_COMM_NULL) {
+    make_progress([&] {  // the thread may not, and another rank may first need a pending message
+      int found;
+      MPI_Iprobe(0, of_thread_.unused_tag, probed, &found, MPI_STATUS_IGNORE);
+      return job.has_ended();
+    });
+  }
+  if (job.has_ended()) return;
+  if (!is_close) wake_thread();
+  if (in_loop || !runs_here) sched_yield();  // the thread, or another rank, may need this core
+  job.last_poll_ = Clock::now();
+}
+
+void Queue::claim_for_polls(bool claimed) {
+  if (polled_ != claimed && polled_.exchange(claimed) != claimed) callers_ += claimed ? 1 : -1;
+}
+
 // Run the first job, if there is one, until it ends or pauses; false if it has paused.
 bool Queue::run_next(const Manner& manner) {
   if (const std::lock_guard lock(mutex_); !jobs_.empty()) current_ = jobs_.front().get();
@@ -84,7 +139,9 @@ bool Queue::run_next(const Manner& manner) {
   const Manner usual = std::exchange<Manner>(of_lane_, manner);
   of_lane_.look = &pause_;
   const Counts &now = counts(), before = now;
+  const FloatMode own_mode = float_mode();
   fiber_->resume();
+  set_float_mode(own_mode);
   job.sent += now.sent - before.sent, job.received += now.received - before.received;
   static_cast<Manner&>(of_lane_) = usual;
   if (current_ != nullptr) return false;
@@ -96,6 +153,7 @@ bool Queue::run_next(const Manner& manner) {
 
 void Queue::run_on_fiber() {
   for (;; fiber_->pause()) {
+    set_float_mode(current_->float_mode_);
     try {
       current_->run();
     } catch (const std::exception&) {
@@ -106,6 +164,7 @@ void Queue::run_on_fiber() {
 }
 
 void Queue::run_on_thread() {
+  move_to_progress_cores();
   const auto goes_on = [this] {
     const std::lock_guard lock(mutex_);
     return is_unattended() && !stopping_;
@@ -125,6 +184,7 @@ bool Queue::await_unattended_job() {
       if (is_unattended() && ended == ended_) return eager_starts_ = kEagerStarts, true;
     }
     if (stopping_) break;
+    claim_for_polls(false);
     if (jobs_.empty() && (eager_starts_ > 0 || idle_ticks >= kIdleTicks)) {
       thread_sleeps_ = true;
       changed_.wait(lock, [this] { return !thread_sleeps_ || stopping_; });

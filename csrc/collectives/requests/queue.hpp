@@ -4,6 +4,9 @@
 // computes. But waking a thread takes longer than a short collective. So whoever waits for one runs
 // it itself. A collective runs on a fiber that pauses in long waits. There a caller takes it over
 // from the thread, and gives it back if a signal handler raises.
+//
+// A poll runs the fiber too, up to its next wait. The thread goes on between polls, unless they
+// follow each other so closely that both would only compete for the core.
 #pragma once
 
 #include <unistd.h>
@@ -14,7 +17,9 @@
 #include <mutex>
 #include <optional>
 #include <thread>
+#include <vector>
 
+#include "base/float_mode.hpp"
 #include "collectives/transport/counts.hpp"
 #include "fiber.hpp"
 #include "request.hpp"
@@ -23,10 +28,14 @@ namespace paropt {
 
 class Queue;
 
-// The request of a collective. Its timeout is that of the lane, and ends it with an error.
+// Let the progress threads that start from now on use these cores, and not those of their creator.
+void set_progress_cores(std::vector<int> cores);
+
+// The request of a collective. Its timeout is that of the lane, and ends it with an error. It
+// computes in the floating-point mode of the thread that has made it.
 class Job : public Request {
  public:
-  bool test() final;
+  bool poll(MPI_Comm probed) final;
   void wait(Waiting& waiting) final;
   bool has_released_buffers() const final;
 
@@ -38,6 +47,9 @@ class Job : public Request {
   virtual void run() = 0;
 
   Queue* queue_ = nullptr;
+  const FloatMode float_mode_ = float_mode();
+  std::atomic<Clock::time_point> last_poll_{};
+  std::atomic<int> close_polls_{0};  // in a row
 };
 
 class Queue {
@@ -58,6 +70,8 @@ class Queue {
   friend class Job;
 
   void wait(const Job& job, const Manner& manner);
+  void poll(Job& job, MPI_Comm probed);
+  void claim_for_polls(bool claimed);
   bool run_next(const Manner& manner);
   void run_on_fiber();
   void run_on_thread();
@@ -68,7 +82,8 @@ class Queue {
   Waiting& of_lane_;
   Manner of_thread_;
   std::function<void()> pause_;
-  std::atomic<int> callers_{0};  // that wait; the thread leaves the jobs to them
+  std::atomic<int> callers_{0};      // that wait; the thread leaves the jobs to them
+  std::atomic<bool> polled_{false};  // in a loop, since the last tick; it counts as a caller
   std::atomic<bool> cancelled_{false};
 
   std::timed_mutex running_;  // held to resume the fiber, and for the next members

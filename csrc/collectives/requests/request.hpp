@@ -13,8 +13,9 @@ class Request {
  public:
   virtual ~Request() = default;
 
-  // Whether it has ended, perhaps with an error. Waits for no other rank.
-  virtual bool test() = 0;
+  // Advance it as far as possible without waiting; return whether it has ended, perhaps with an
+  // error. A collective calls MPI only if `probed` is not null; see Manner.
+  virtual bool poll(MPI_Comm probed) = 0;
 
   // Wait until it has ended. If Waiting::look throws, it stays open and may be awaited again.
   virtual void wait(Waiting& waiting) = 0;

@@ -82,6 +82,13 @@ void SharedAllreduce::two_shot(std::uint64_t asked, const char* in, char* out, s
 
 // ---- zero-copy -------------------------------------------------------------------------------
 
+// From all inputs to all outputs.
+void SharedAllreduce::fold_divided(const Fold& fold, std::size_t bytes) {
+  group_.threads().divide(2 * size_ * bytes, [&](Division& work) {
+    work.fold(fold, inputs_.data(), size_, outputs_.data(), size_, bytes);
+  });
+}
+
 void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fold& fold) {
   // Each rank reduces two parts, the later one first: it may still be in the writers' caches.
   for (const int number : {size_ + rank_, rank_}) {
@@ -91,7 +98,7 @@ void SharedAllreduce::zero_copy(BufferPlaces places, std::size_t bytes, const Fo
       // Each rank starts with its own output, so that they do not all write to one place.
       outputs_[other] = group_.at(places.out, (rank_ + other) % size_) + part.begin;
     }
-    fold(inputs_.data(), size_, outputs_.data(), size_, part.bytes);
+    fold_divided(fold, part.bytes);
   }
   group_.synchronize();
 }
@@ -109,8 +116,11 @@ struct SharedAllreduce::Rounds {
   std::uint64_t first;  // value of the flags when round 0 is done
 
   std::size_t begin(std::size_t index) const { return index * length; }
-  Range part(std::size_t index, int owner) const {
-    return part_of(std::min(length, bytes - begin(index)), owners, owner);
+  std::size_t bytes_of(std::size_t index) const { return std::min(length, bytes - begin(index)); }
+  Range part(std::size_t index, int owner) const { return part_of(bytes_of(index), owners, owner); }
+  // What staging or taking a round reads and writes.
+  std::size_t touched(std::size_t index) const {
+    return 2 * bytes_of(index) / owners * (owners - 1);
   }
 };
 
@@ -118,7 +128,8 @@ SharedAllreduce::Rounds SharedAllreduce::rounds_of(const char* in, char* out,
                                                    std::size_t bytes) const {
   const std::size_t part = std::clamp(bytes / (4 * size_), kMinPart, kMaxPart);
   const std::size_t most = group_.scratch_bytes() / 2;
-  const std::size_t length = group_.own_core() ? std::min(part * size_, most) : most;
+  const bool cached = group_.own_core() && !group_.has_long_rounds(bytes);
+  const std::size_t length = cached ? std::min(part * size_, most) : most;
   return {in, out, bytes, size_, length / kLine * kLine, group_.calls() + later_rounds_};
 }
 
@@ -129,11 +140,13 @@ char* SharedAllreduce::slot(int rank, std::size_t round) const {
 // The slot is free: take() has copied the results of round index - 2 out of it.
 void SharedAllreduce::stage(const Rounds& rounds, std::size_t index) {
   const char* const from = rounds.in + rounds.begin(index);
-  for (int owner = 0; owner < size_; ++owner) {
-    if (owner == rank_) continue;
-    const Range part = rounds.part(index, owner);
-    copy_between(slot(rank_, index) + part.begin, from + part.begin, part.bytes);
-  }
+  group_.threads().divide(rounds.touched(index), [&](Division& work) {
+    for (int owner = 0; owner < size_; ++owner) {
+      if (owner == rank_) continue;
+      const Range part = rounds.part(index, owner);
+      work.copy(copy_between, slot(rank_, index) + part.begin, from + part.begin, part.bytes);
+    }
+  });
   group_.signal(Flag::staged, rounds.first + index);
 }
 
@@ -145,18 +158,20 @@ void SharedAllreduce::reduce_own(const Rounds& rounds, std::size_t index, const 
   }
   inputs_[rank_] = rounds.in + rounds.begin(index) + part.begin;
   outputs_[rank_] = rounds.out + rounds.begin(index) + part.begin;
-  fold(inputs_.data(), size_, outputs_.data(), size_, part.bytes);
+  fold_divided(fold, part.bytes);
   group_.signal(Flag::reduced, rounds.first + index);
 }
 
 void SharedAllreduce::take(const Rounds& rounds, std::size_t index) {
   char* const to = rounds.out + rounds.begin(index);
-  for (int step = 1; step < size_; ++step) {
-    const int owner = (rank_ + step) % size_;
-    group_.await(Flag::reduced, owner, rounds.first + index);
-    const Range part = rounds.part(index, owner);
-    copy_between(to + part.begin, slot(rank_, index) + part.begin, part.bytes);
-  }
+  group_.threads().divide(rounds.touched(index), [&](Division& work) {
+    for (int step = 1; step < size_; ++step) {
+      const int owner = (rank_ + step) % size_;
+      group_.await(Flag::reduced, owner, rounds.first + index);
+      const Range part = rounds.part(index, owner);
+      work.copy(copy_between, to + part.begin, slot(rank_, index) + part.begin, part.bytes);
+    }
+  });
 }
 
 // ---- choice of the method --------------------------------------------------------------------
@@ -196,29 +211,39 @@ void SharedAllreduce::run(const char* in, char* out, std::size_t bytes, const Fo
 void SharedAllreduce::scatter_chunked(const char* in, char* out, const Fold& fold,
                                       const Shares& shares, bool packed) {
   const std::size_t length = group_.scratch_bytes() / 2 / size_ / kLine * kLine;
-  const std::size_t count = std::max<std::size_t>(1, ceil_div(longest(shares), length));
+  const std::size_t most = longest(shares),
+                    count = std::max<std::size_t>(1, ceil_div(most, length));
+  const auto filled = [&](std::size_t i) { return std::min(length, most - i * length); };
+  const auto stage = [&](std::size_t i, Division& work) {
+    for (int owner = 0; owner < size_; ++owner) {
+      if (owner == rank_) continue;
+      char* const to = slot(rank_, i) + owner * length;
+      for_window(shares[owner], {i * length, length}, [&](Range piece, std::size_t at) {
+        work.copy(group_.offering(), to + at, in + piece.begin, piece.bytes);
+      });
+    }
+  };
+  const auto sum = [&](std::size_t i, Division& work) {
+    for_window(shares[rank_], {i * length, length}, [&](Range piece, std::size_t at) {
+      for (int other = 0; other < size_; ++other) {
+        inputs_[other] = slot(other, i) + rank_ * length + at;
+      }
+      inputs_[rank_] = in + piece.begin;
+      outputs_[0] = out + (packed ? i * length + at : piece.begin);
+      work.fold(fold, inputs_.data(), size_, outputs_.data(), 1, piece.bytes);
+    });
+  };
   const std::uint64_t first = group_.calls() + later_rounds_;
   later_rounds_ += count - 1;
   for (std::size_t i = 0; i <= count; ++i) {
     if (i >= 2) group_.await_all(Flag::reduced, first + i - 2);
-    for (int owner = 0; i < count && owner < size_; ++owner) {
-      if (owner == rank_) continue;
-      for_window(shares[owner], {i * length, length}, [&](Range piece, std::size_t at) {
-        group_.offer(slot(rank_, i) + owner * length + at, in + piece.begin, piece.bytes);
-      });
+    if (i < count) {
+      group_.threads().divide(2 * (size_ - 1) * filled(i), [&](Division& work) { stage(i, work); });
+      group_.signal(Flag::staged, first + i);
     }
-    if (i < count) group_.signal(Flag::staged, first + i);
     if (i == 0) continue;
-    const Range window{(i - 1) * length, length};
     group_.await_all(Flag::staged, first + i - 1);
-    for_window(shares[rank_], window, [&](Range piece, std::size_t at) {
-      for (int other = 0; other < size_; ++other) {
-        inputs_[other] = slot(other, i - 1) + rank_ * length + at;
-      }
-      inputs_[rank_] = in + piece.begin;
-      outputs_[0] = out + (packed ? window.begin + at : piece.begin);
-      fold(inputs_.data(), size_, outputs_.data(), 1, piece.bytes);
-    });
+    group_.threads().divide((size_ + 1) * filled(i - 1), [&](Division& work) { sum(i - 1, work); });
     group_.signal(Flag::reduced, first + i - 1);
   }
   group_.await_all(Flag::reduced, first + count - 1);

@@ -66,6 +66,7 @@ class SharedAllreduce {
   void stage(const Rounds& rounds, std::size_t index);
   void reduce_own(const Rounds& rounds, std::size_t index, const Fold& fold);
   void take(const Rounds& rounds, std::size_t index);
+  void fold_divided(const Fold& fold, std::size_t bytes);
   void scatter_chunked(const char* in, char* out, const Fold& fold, const Shares& shares,
                        bool packed);
 

@@ -16,8 +16,9 @@ template <class T>
 void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, std::size_t n,
                    const Neighborhood& neighborhood) {
   constexpr std::size_t kHeader = 64, kCachedSlot = 256 * 1024;
+  const bool cached = group.own_core() && !group.has_long_rounds(n * sizeof(T));
   const std::size_t length =
-      (group.own_core() ? kCachedSlot : group.scratch_bytes() / 2 - kHeader) / sizeof(T);
+      (cached ? kCachedSlot : group.scratch_bytes() / 2 - kHeader) / sizeof(T);
   const std::size_t rounds = std::max<std::size_t>(1, ceil_div(n, length));
   const std::uint64_t first = call << 24, last = first + (1 << 24) - 1;  // values of the flags
   const std::uint64_t asked = n << 24 | neighborhood.shared << 8 | sizeof(T);
@@ -43,7 +44,7 @@ void shared_gossip(SharedGroup& group, std::uint64_t call, const T* in, T* out, 
       found = load<std::uint64_t>(header(source));
     }
     const auto of_source = [&](std::size_t j) { return slot(neighborhood.sources[j], round); };
-    if (found == asked) mix(neighborhood, in + at, out + at, count, of_source);
+    if (found == asked) mix(group.threads(), neighborhood, in + at, out + at, count, of_source);
     // After a mismatch the sources may go on, and the targets are still served.
     group.signal(Flag::mixed, found == asked ? first + round : last);
   }

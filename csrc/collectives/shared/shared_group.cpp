@@ -20,6 +20,7 @@ constexpr std::size_t kLine = 64;
 // A place has a buffer's number, from 1 on, in the upper bits and the offset in the lower ones.
 constexpr int kOffsetBits = 40;
 constexpr std::size_t kMinShared = 64 * 1024;
+constexpr std::size_t kMaxScale = 8;
 
 // Number of cores that the ranks of the node may use in total; 0 if unknown. Collective.
 int usable_cores(MPI_Comm node) {
@@ -74,15 +75,30 @@ struct SharedControl {
 static_assert(sizeof(SharedControl::Record) == kLine);
 static_assert(sizeof(SharedControl) <= SharedGroup::kControl);
 
-SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy)
-    : node_(node), ranks_(std::move(ranks)) {
+SharedGroup::SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy, ThreadLimits limits)
+    : node_(node), ranks_(std::move(ranks)), threads_(limits) {
   MPI_CHECK(MPI_Comm_rank(node, &rank_));
   MPI_CHECK(MPI_Comm_size(node, &size_));
   branches_ = branches_above(rank_, size_);
   own_core_ = usable_cores(node) >= size_;
   waiting.spins = own_core_ ? kSpins : kSpinsSharedCores;
-  segment_ = std::make_unique<SharedSegment>(node, kControl + 2 * kCarried + scratch_bytes(), lazy);
+  map_segment(lazy);
   find_processes();
+}
+
+void SharedGroup::map_segment(bool lazy) {
+  scale_ = size_ > 1 ? std::min(kMaxScale, threads_.threads_for(SIZE_MAX)) : 1;
+  MPI_CHECK(MPI_Allreduce(MPI_IN_PLACE, &scale_, 1, MPI_INT, MPI_MIN, node_));
+  while (!segment_) {
+    try {
+      const std::size_t bytes = kControl + 2 * slot_bytes() + scratch_bytes();
+      segment_ = std::make_unique<SharedSegment>(node_, bytes, lazy);
+    } catch (const NoSharedMemory&) {
+      if (std::exchange(scale_, 1) == 1) throw;
+    }
+  }
+  // Short rounds would wake the threads too often.
+  if (size_ > 1 && scale_ == 1) threads_.min_bytes *= 4;
 }
 
 // Test whether every rank can read a secret number of the next rank, and write it back. In separate
@@ -122,20 +138,18 @@ void SharedGroup::write(int other, const void* from, std::uint64_t address, std:
 
 void SharedGroup::transfer(bool writes, int other, char* place, std::uint64_t address,
                            std::size_t bytes) {
-  counts().touched += 2 * bytes;
-  while (bytes > 0) {
-    const iovec here{place, bytes};
-    const iovec there{reinterpret_cast<void*>(address), bytes};
-    const ssize_t count =
-        (writes ? process_vm_writev : process_vm_readv)(processes_[other], &here, 1, &there, 1, 0);
-    if (count <= 0) {
-      copy_failed_ = true;
-      return;
+  const auto copy = [&](Range part) {
+    counts().touched += 2 * part.bytes;
+    for (std::size_t at = part.begin; at < part.end();) {
+      const iovec here{place + at, part.end() - at};
+      const iovec there{reinterpret_cast<void*>(address + at), here.iov_len};
+      const auto call = writes ? process_vm_writev : process_vm_readv;
+      const ssize_t count = call(processes_[other], &here, 1, &there, 1, 0);
+      if (count <= 0) return copy_failed_.store(true);
+      at += static_cast<std::size_t>(count);
     }
-    place += count;
-    address += static_cast<std::uint64_t>(count);
-    bytes -= static_cast<std::size_t>(count);
-  }
+  };
+  threads_.divide(2 * bytes, [&](Division& work) { work.add(bytes, copy); });
 }
 
 std::size_t SharedGroup::memory() const {
@@ -262,7 +276,7 @@ BufferPlaces SharedGroup::places_of(int rank) const {
 
 const char* SharedGroup::payload(int rank, std::size_t bytes) const {
   if (bytes <= kInline) return control(rank).records[calls_ % 2].payload;
-  return slots(rank) + calls_ % 2 * kCarried;
+  return slots(rank) + calls_ % 2 * slot_bytes();
 }
 
 void SharedGroup::disagree() const {
@@ -348,7 +362,7 @@ std::vector<Shared> SharedGroup::share(const void* own, std::size_t bytes) {
     shared_.reset();  // there may not be memory for both
     shared_ = std::make_shared<SharedSegment>(node_, std::max(most, before + before / 2));
   }
-  if (bytes > 0) copy_between(shared_->base(rank_), own, bytes);
+  if (bytes > 0) threads_.copy(copy_between, shared_->base(rank_), own, bytes);
   std::vector<Shared> found;
   for (int other = 0; other < size_; ++other) {
     const std::shared_ptr<const char> data(shared_, shared_->base(other));

@@ -8,11 +8,16 @@
 //
 // On a large node a combining tree compares the records, so that the flags that a rank reads grow
 // with the logarithm of the ranks.
+//
+// Ranks with several OpenMP threads divide their sums and copies among them. Waking the threads
+// takes as long as copying a few hundred kilobytes, so such a group has longer rounds. It gets the
+// memory that one rank per thread would have.
 #pragma once
 
 #include <mpi.h>
 #include <sys/types.h>
 
+#include <atomic>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -20,7 +25,7 @@
 #include <utility>
 #include <vector>
 
-#include "collectives/algorithms/fold.hpp"
+#include "collectives/algorithms/division.hpp"
 #include "collectives/transport/waiting.hpp"
 #include "combining_tree.hpp"
 #include "fingerprint.hpp"
@@ -57,17 +62,24 @@ class SharedGroup {
   static constexpr std::size_t kScratch = 1024 * 1024;
   static constexpr std::size_t kScratchSharedCores = 5 * kScratch / 2;
   static constexpr std::size_t kControl = 1024;  // bytes of the control block
+  // Bytes that a batch must read and write to be divided among threads.
+  static constexpr std::size_t kMinDivided = 768 * 1024;
 
   // Collective over `node`, whose ranks share memory. `ranks` are their numbers in the
   // communicator. All memory for reductions is mapped here, since that is collective and cannot be
-  // cancelled; see SharedSegment for `lazy`.
-  SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy = false);
+  // cancelled; see SharedSegment for `lazy`. The `limits` are this rank's own.
+  SharedGroup(MPI_Comm node, std::vector<int> ranks, bool lazy = false, ThreadLimits limits = {});
 
   int rank() const { return rank_; }
   int size() const { return size_; }
   // Whether every rank can have its own core.
   bool own_core() const { return own_core_; }
   bool has_tree() const { return !branches_.empty(); }
+  const ThreadLimits& threads() const { return threads_; }
+  // Whether so many bytes travel in the longest rounds, for threads; the same on all ranks.
+  bool has_long_rounds(std::size_t bytes) const { return scale_ > 1 && bytes >= kMinDivided; }
+  // Bytes that a record can carry in these.
+  std::size_t slot_bytes() const { return scale_ * kCarried; }
 
   // Collective: allocate `bytes` of shared memory, all zero, for every rank; return this rank's.
   // Throws NoSharedMemory on every rank or on none.
@@ -113,8 +125,10 @@ class SharedGroup {
   char* at(std::uint64_t place, int rank) const;
 
   // Scratch memory of each rank, which the current call alone uses.
-  char* scratch(int rank) const { return slots(rank) + 2 * kCarried; }
-  std::size_t scratch_bytes() const { return own_core_ ? kScratch : kScratchSharedCores; }
+  char* scratch(int rank) const { return slots(rank) + 2 * slot_bytes(); }
+  std::size_t scratch_bytes() const {
+    return std::max(scale_ * kScratch, own_core_ ? 0 : kScratchSharedCores);
+  }
 
   // Whether every rank can read and write the ordinary memory of the others; containers may forbid
   // it, and so does PAROPT_SINGLE_COPY=0.
@@ -124,11 +138,12 @@ class SharedGroup {
   void write(int other, const void* from, std::uint64_t address, std::size_t bytes);
   // Wait for the copies of all ranks. False on all of them if any copy has failed, as it does on
   // memory that the kernel cannot pin.
-  bool finish_copies() { return synchronize(!std::exchange(copy_failed_, false)); }
+  bool finish_copies() { return synchronize(!copy_failed_.exchange(false)); }
 
   // Copy to shared memory that others will read, and that this rank will not.
+  Division::Copy offering() const { return own_core_ ? copy_offered : copy_between; }
   void offer(void* to, const void* from, std::size_t bytes) const {
-    own_core_ ? copy_offered(to, from, bytes) : copy_between(to, from, bytes);
+    threads_.copy(offering(), to, from, bytes);
   }
 
   // Raise a flag of this rank to `value`; wait until that of another rank, or of all, has reached
@@ -151,6 +166,7 @@ class SharedGroup {
   char* slots(int rank) const { return segment_->base(rank) + kControl; }
   std::uint64_t place(const void* data, std::size_t bytes) const;
   [[noreturn]] void disagree() const;
+  void map_segment(bool lazy);
   void find_processes();
   void transfer(bool writes, int other, char* place, std::uint64_t address, std::size_t bytes);
   void arrive(std::size_t level, const std::function<void()>& if_last);
@@ -166,10 +182,12 @@ class SharedGroup {
   std::unique_ptr<SharedSegment> segment_;
   std::shared_ptr<SharedSegment> shared_;
   std::vector<pid_t> processes_;  // by rank; empty where they cannot read one another's memory
-  bool copy_failed_ = false;
+  std::atomic<bool> copy_failed_{false};
   std::vector<Buffer> buffers_;
   std::uint64_t allocated_ = 0;
   bool own_core_ = true;
+  ThreadLimits threads_;
+  int scale_ = 1;  // of the slots and the scratch memory
   std::uint64_t calls_ = 0;
   bool all_arrived_ = true;  // at call `calls_`
 };

@@ -15,13 +15,14 @@ constexpr std::size_t kMaxWindow = 128 * 1024;
 constexpr int kFewReaders = 8;
 
 std::size_t window_of(const SharedGroup& group, std::size_t bytes) {
+  if (group.has_long_rounds(bytes)) return group.slot_bytes();
   if (!group.own_core()) return SharedGroup::kCarried;
   return std::clamp(bytes / 16 / kLine * kLine, kMinWindow, kMaxWindow);
 }
 
 // The bytes of a window for each other rank, and which of these cells belongs to a rank.
 std::size_t cell_of(const SharedGroup& group, std::size_t window) {
-  return std::min(window, SharedGroup::kCarried / std::max(1, group.size() - 1) / kLine * kLine);
+  return std::min(window, group.slot_bytes() / std::max(1, group.size() - 1) / kLine * kLine);
 }
 std::size_t cell_index(int writer, int reader) { return reader - (reader > writer); }
 
@@ -69,16 +70,26 @@ bool copy_directly(SharedGroup& group, std::uint64_t asked, const char* own, boo
   });
 }
 
+void copy_locally(const SharedGroup& group, char* to, const char* from, std::size_t bytes) {
+  group.threads().copy(copy_own, to, from, bytes);
+}
+
+void copy_from_slot(const SharedGroup& group, char* to, const char* from, std::size_t bytes) {
+  group.threads().copy(copy_between, to, from, bytes);
+}
+
 // From or to a range of the buffer that a rank has published.
 void read(SharedGroup& group, int rank, Range range, char* to) {
   const std::uint64_t address = group.places_of(rank).in + range.begin;
-  if (rank == group.rank()) return copy_own(to, reinterpret_cast<char*>(address), range.bytes);
+  if (rank == group.rank())
+    return copy_locally(group, to, reinterpret_cast<char*>(address), range.bytes);
   group.read(rank, to, address, range.bytes);
 }
 
 void write(SharedGroup& group, int rank, Range range, const char* from) {
   const std::uint64_t address = group.places_of(rank).in + range.begin;
-  if (rank == group.rank()) return copy_own(reinterpret_cast<char*>(address), from, range.bytes);
+  if (rank == group.rank())
+    return copy_locally(group, reinterpret_cast<char*>(address), from, range.bytes);
   group.write(rank, from, address, range.bytes);
 }
 
@@ -97,19 +108,35 @@ void gather_directly(SharedGroup& group, int root, const char* own, char* all, s
   const std::size_t start = group.size() == 2 ? bytes / 4 / kLine * kLine : 0;
   if (group.rank() != root)
     return write(group, root, {group.rank() * bytes + start, bytes - start}, own + start);
-  copy_own(all + root * bytes, own, bytes);
+  copy_locally(group, all + root * bytes, own, bytes);
   if (start > 0) read(group, 1 - root, {0, start}, all + (1 - root) * bytes);
 }
 
 // The flag of a rank says that its share is packed.
-void allgather_directly(SharedGroup& group, const Shares& shares, char* data) {
+void allgather_directly(SharedGroup& group, const Shares& shares, char* data, Division& work) {
   for (int step = 0; step < group.size(); ++step) {
     const int other = (group.rank() + step) % group.size();
     for_window(shares[other], {0, SIZE_MAX}, [&](Range piece, std::size_t at) {
-      read(group, other, group.places_of(other).out ? Range{at, piece.bytes} : piece,
-           data + piece.begin);
+      const bool packed = group.places_of(other).out;
+      if (step == 0 && !packed) return;  // it is in its place
+      work.add(piece.bytes, [=, &group, from = packed ? at : piece.begin](Range part) {
+        read(group, other, {from + part.begin, part.bytes}, data + piece.begin + part.begin);
+      });
     });
   }
+}
+
+// Copy a window of the other ranks' shares from their records.
+void take_shares(const SharedGroup& group, const Shares& shares, Range window, char* data) {
+  group.threads().divide(2 * (group.size() - 1) * window.bytes, [&](Division& work) {
+    for (int step = 1; step < group.size(); ++step) {
+      const int other = (group.rank() + step) % group.size();
+      const char* const payload = group.payload(other, window.bytes);
+      for_window(shares[other], window, [&](Range piece, std::size_t at) {
+        work.copy(copy_between, data + piece.begin, payload + at, piece.bytes);
+      });
+    }
+  });
 }
 
 std::uint64_t asking(Collective request, std::size_t bytes) {
@@ -163,7 +190,7 @@ void shared_broadcast(SharedGroup& group, int root, char* data, std::size_t byte
     publish(group, asked, window);
     if (group.rank() == root) return;
     group.await_record(root);
-    copy_between(data + window.begin, group.payload(root, window.bytes), window.bytes);
+    copy_from_slot(group, data + window.begin, group.payload(root, window.bytes), window.bytes);
   });
 }
 
@@ -174,7 +201,11 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
   const std::size_t bytes = longest(shares);
   if (is_direct(group, bytes) && group.size() <= kFewReaders) {
     const auto copies = [&] {
-      if (receives) allgather_directly(group, shares, data);
+      if (!receives) return;
+      std::size_t touched = 0;
+      for (const Ranges& share : shares) touched += 2 * total(share);
+      group.threads().divide(
+          touched, [&](Division& work) { allgather_directly(group, shares, data, work); });
     };
     if (copy_directly(group, asked, own ? own : data, own != nullptr, copies)) return;
   }
@@ -183,20 +214,19 @@ void shared_allgather(SharedGroup& group, const Shares& shares, const char* own,
       return own ? own + window.begin + at : data + piece.begin;
     };
     char* const payload = group.claim(window.bytes);
-    for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
-      group.offer(payload + at, source(piece, at), piece.bytes);
-    });
-    group.publish(asked);
-    for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
-      copy_own(data + piece.begin, source(piece, at), piece.bytes);
-    });
-    group.compare(asked);
-    for (int step = 1; receives && step < group.size(); ++step) {
-      const int other = (group.rank() + step) % group.size();
-      for_window(shares[other], window, [&](Range piece, std::size_t at) {
-        copy_between(data + piece.begin, group.payload(other, window.bytes) + at, piece.bytes);
+    const auto copy_share = [&](Division::Copy how, bool to_payload) {
+      group.threads().divide(2 * window.bytes, [&](Division& work) {
+        for_window(shares[group.rank()], window, [&](Range piece, std::size_t at) {
+          work.copy(how, to_payload ? payload + at : data + piece.begin, source(piece, at),
+                    piece.bytes);
+        });
       });
-    }
+    };
+    copy_share(group.offering(), true);
+    group.publish(asked);
+    if (own) copy_share(copy_own, false);
+    group.compare(asked);
+    if (receives) take_shares(group, shares, window, data);
   });
 }
 
@@ -211,12 +241,13 @@ void shared_gather(SharedGroup& group, int root, const char* own, char* all, std
     char* const payload = group.claim(window.bytes);
     if (!is_root) group.offer(payload, own + window.begin, window.bytes);
     group.publish(asked);
-    if (is_root) copy_own(all + root * bytes + window.begin, own + window.begin, window.bytes);
+    if (is_root)
+      copy_locally(group, all + root * bytes + window.begin, own + window.begin, window.bytes);
     if (is_root || window.begin == 0) group.compare(asked);
     for (int other = 0; is_root && other < group.size(); ++other) {
       if (other == root) continue;
-      copy_between(all + other * bytes + window.begin, group.payload(other, window.bytes),
-                   window.bytes);
+      copy_from_slot(group, all + other * bytes + window.begin, group.payload(other, window.bytes),
+                     window.bytes);
     }
   });
 }
@@ -236,10 +267,11 @@ void shared_scatter(SharedGroup& group, int root, const char* all, char* own, st
       if (other != root) group.offer(payload + cell(other), part(other), window.bytes);
     }
     publish(group, asked, window);
-    if (group.rank() == root) return copy_own(own + window.begin, part(root), window.bytes);
+    if (group.rank() == root)
+      return copy_locally(group, own + window.begin, part(root), window.bytes);
     group.await_record(root);
-    copy_between(own + window.begin, group.payload(root, carried) + cell(group.rank()),
-                 window.bytes);
+    copy_from_slot(group, own + window.begin, group.payload(root, carried) + cell(group.rank()),
+                   window.bytes);
   });
 }
 

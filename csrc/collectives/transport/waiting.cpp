@@ -111,7 +111,8 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t byt
       if (waiting.heartbeat) waiting.heartbeat->beat(waiting.peer, Clock::time_point::max());
       return false;
     }
-    if (waited > looked + kLookSeconds || (waiting.look_at_once && *waiting.look_at_once)) {
+    const bool at_once = waiting.only_polls || (waiting.look_at_once && *waiting.look_at_once);
+    if (at_once || waited > looked + kLookSeconds) {
       looked = waited;
       if (waited > kAwake) waiting.last_long_wait = Clock::now();
       const double allowed = waiting.awake;
@@ -119,6 +120,7 @@ bool yield_then_sleep(Waiting& waiting, Clock::time_point start, std::size_t byt
       if (waiting.look) (*waiting.look)();
       if (waiting.awake > allowed) awake = waiting.awake;  // a caller has taken over the wait
     }
+    if (waiting.only_polls) continue;
     if (awake > 0 && !(sleeps_early && waited - moved > kCrowdedAwake)) {
       sched_yield();
       waiting.alone = seconds_since(start) - waited < kQuickYield;

@@ -55,6 +55,7 @@ struct Manner {
   // A wait for memory probes this, if it is set: the other rank may first need a pending message.
   MPI_Comm probed = MPI_COMM_NULL;
   int unused_tag = 0;
+  bool only_polls = false;  // `look` is called wherever the thread would yield or sleep
   // The rest may be null.
   const std::function<void()>* look = nullptr;  // throws where waiting has become pointless
   const std::atomic<int>* look_at_once = nullptr;

@@ -16,6 +16,7 @@ from paropt_hpc.comm.allreduce.library_reduce import (
 )
 from paropt_hpc.comm.allreduce.ring_allreduce import ring_volume
 from paropt_hpc.comm.core._array_order import in_c_order, in_memory_order
+from paropt_hpc.comm.core._threads import in_this_float_mode
 from paropt_hpc.comm.core.buffers import as_numbers, for_kernel, grown
 from paropt_hpc.comm.core.request import Request
 from paropt_hpc.comm.core.transport import GIVEN_UP, Transport
@@ -116,7 +117,7 @@ class DenseReducer:
             return request
 
         self._paced = self._paced or _Thread()
-        return self._paced.start(paced)
+        return self._paced.start(in_this_float_mode(paced))
 
     def reduce_scatter(self, buffer: NDArray[Any], out: NDArray[Any], op: str) -> None:
         """Reduce a buffer and keep one part; see :meth:`Communicator.reduce_scatter`."""

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.core._duplex import UNLIMITED
 from paropt_hpc.comm.core._tags import Tag, last_tag
+from paropt_hpc.comm.core._threads import thread_limits
 from paropt_hpc.comm.core.buffers import host_array
 from paropt_hpc.comm.core.request import ReceiveRequest, Request
 from paropt_hpc.comm.network.emulated_link import EmulatedLink
@@ -104,16 +105,17 @@ class Lane:
         self._comm, self._layout, options = comm, layout, owner.options
         node = layout.node.handle, layout.members
         limits = options.segment_bytes, options.duplex_bytes, options.max_count
+        threads = thread_limits(module, layout.size)
 
         def lane(tag: Tag, group: Any) -> Any:
             tags = tag, Tag.BARRIER, Tag.NEIGHBORS, Tag.NEIGHBOR_BYTES
             return module.Lane(comm.handle, layout.nodes, group, limits, tags)
 
-        self.group = self._in_all_nodes(lambda: module.SharedGroup(*node, False))
+        self.group = self._in_all_nodes(lambda: module.SharedGroup(*node, False, threads))
         self.native = lane(Tag.COLLECTIVE, self.group)
         board = module.Board(*node, comm.Get_size(), OPERATIONS)
         # The first `iallreduce` could not make it without waiting for the other ranks.
-        second = self.group and self._in_all_nodes(lambda: module.SharedGroup(*node, True))
+        second = self.group and self._in_all_nodes(lambda: module.SharedGroup(*node, True, threads))
         hooks = Hooks(weakref.ref(owner), _as_array, warn_of_private_memory, *_constants(module))
         self.endpoint = module.Endpoint(self.native, lane(Tag.IALLREDUCE, second), board, hooks)
         _endpoints.add(self.endpoint)

@@ -27,7 +27,7 @@ class OpenTransfer:
     """Messages that have been posted, and that are completed before their communicator ends.
 
     MPI moves bytes only while it is called. So a `background` thread, if there is one, polls until
-    `wait`.
+    `wait`. A transfer that has ended is forgotten, since its owner may have been dropped.
     """
 
     def __init__(self, transport: Transport, batch: Message, background: _Thread | None) -> None:
@@ -36,6 +36,9 @@ class OpenTransfer:
         self.transport, self._batch = transport, batch
         self._idle = Background(_POLL_SECONDS, transport.module)
         self._polling = threading.Lock()
+        if background is None:
+            for earlier in _open[:]:
+                earlier._forget_if_ended()
         _open.append(self)
         _settle_before_finalize(MPI)
         if background is not None:
@@ -50,7 +53,7 @@ class OpenTransfer:
 
     def forget(self) -> None:
         """Note that all messages have ended."""
-        if self in _open:
+        with suppress(ValueError):
             _open.remove(self)
 
     def stop_polling(self) -> None:
@@ -63,6 +66,13 @@ class OpenTransfer:
         with self._polling, suppress(Exception):  # the batch keeps its error for `wait`
             if not self._idle.awaited.is_set():
                 self._batch.advance(self._idle)
+            if not self._idle.awaited.is_set():
+                self._forget_if_ended()
+
+    def _forget_if_ended(self) -> None:
+        with suppress(Exception):  # the batch keeps its error for `wait`
+            if not (self.transport.failed or self.transport.freed) and self._batch.Test():
+                self.forget()
 
 
 class NeighborTransfer(OpenTransfer):

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
+from paropt_hpc._cores import unpin
 from paropt_hpc.comm.network.emulated_link import EmulatedLink, sleep_until
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class _Thread:
         self._thread.join()
 
     def _work(self) -> None:
+        unpin()
         while (started := self._calls.get()) is not None:
             ended, call = started
             try:

@@ -12,6 +12,7 @@ import enum
 import functools
 import queue
 import threading
+import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,8 +23,10 @@ import torch
 from torch.distributed import DistBackendError
 from torch.futures import Future
 
+from paropt_hpc._cores import unpin
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core._entries import NO_ENTRIES
+from paropt_hpc.comm.core._threads import in_this_float_mode
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.kernels.backend import native_module
@@ -33,6 +36,7 @@ __all__ = ["Done", "Message", "Sequence", "Started", "Threads", "Work", "as_torc
 
 _NO_LIMIT = timedelta(0)
 _YIELD = 0.1  # seconds for which `get_future` leaves a shared core to the collective
+_TURN = 5e-5  # seconds; polls with shorter gaps are a loop that does nothing else
 
 
 def as_torch(error: Exception) -> Exception:
@@ -82,10 +86,11 @@ class Started(Work):
     """A collective that runs on the group's thread."""
 
     _shares_core = False
+    _polled = 0.0
 
     def __init__(self, call: Callable[[], None], result: Any) -> None:
         super().__init__()
-        self._call: Callable[[], None] | None = call
+        self._call: Callable[[], None] | None = in_this_float_mode(call)
         self._result = result
         self._inference = torch.is_inference_mode_enabled()
         native = self._native = native_module()
@@ -127,6 +132,10 @@ class Started(Work):
 
     def is_completed(self) -> bool:
         """Return whether it has ended."""
+        # Only the thread can advance it. A loop of polls would take its core, and the GIL.
+        if self._running.locked() and time.perf_counter() < self._polled + _TURN:
+            time.sleep(_TURN)
+        self._polled = time.perf_counter()
         return not self._running.locked()
 
     def is_success(self) -> bool:
@@ -336,6 +345,7 @@ class Sequence:
         return work
 
     def _work(self) -> None:
+        unpin()
         while (work := self._jobs.get()) is not None:
             self._finish_posted()
             work.run()

@@ -93,3 +93,17 @@ def test_the_callbacks_of_two_open_requests_run_in_order(group, rank, monkeypatc
     ]
     torch.futures.wait_all(futures)
     assert values.flatten().tolist() == [SIZE, 100 * SIZE]
+
+
+@pytest.mark.parametrize("step", [1, 2], ids=["native", "packed by the thread"])
+def test_a_polled_sum_flushes_as_its_start_did(group, step):
+    dist.all_reduce(torch.ones(4)[::step], group=group, async_op=True).wait()
+    tiny = torch.full((8,), 1e-40)[::step]
+    torch.set_flush_denormal(True)
+    try:
+        started = dist.all_reduce(tiny, group=group, async_op=True)
+    finally:
+        torch.set_flush_denormal(False)
+    while not started.is_completed():
+        pass
+    assert not tiny.any()

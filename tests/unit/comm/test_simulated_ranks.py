@@ -227,7 +227,7 @@ def test_a_relaxed_memory_order_is_found_as_a_race(source, order):
 
 
 @pytest.mark.parametrize(
-    "scenario", ["unattended", "handover", "several_callers", "timeout", "stop", "cancel"]
+    "scenario", ["unattended", "handover", "polls", "several_callers", "timeout", "stop", "cancel"]
 )
 def test_the_queue_has_no_race(scenario):
     done = run(queue(), scenario)

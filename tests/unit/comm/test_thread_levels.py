@@ -1,5 +1,6 @@
 """Below MPI_THREAD_MULTIPLE everything works, with background reductions in the foreground."""
 
+import os
 import re
 
 import pytest
@@ -114,3 +115,117 @@ assert os.wait()[1] == 0
 """
     done = run_ranks(2, source)
     assert done.stdout.count("sum 4.0") == 2, done.stderr
+
+
+@pytest.mark.slow
+def test_below_multiple_only_the_polls_of_the_main_thread_move_messages(run_ranks):
+    source = """
+import threading, time
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc.comm import Communicator
+
+def poll(seconds):
+    deadline = time.monotonic() + seconds
+    while not request.done() and time.monotonic() < deadline:
+        time.sleep(0.001)
+    ended.append(request.done())
+
+with Communicator(MPI.COMM_WORLD, timeout=30, check=False) as comm:
+    long, ended = np.ones(1_000_000), []
+    message = comm.irecv(long, 1) if comm.rank == 0 else None
+    MPI.COMM_WORLD.Barrier()
+    if comm.rank == 1:
+        time.sleep(0.3)
+        comm.send(long, 0)  # it ends only if rank 0 calls MPI
+    request = comm.iallreduce(np.ones(1))
+    if comm.rank == 0:
+        (other := threading.Thread(target=poll, args=(1,))).start()
+        other.join()
+        poll(20)
+        assert ended == [False, True], ended
+        message.wait()
+    request.wait()
+"""
+    done = run_ranks(2, source, MPI4PY_RC_THREAD_LEVEL="funneled")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+def test_without_a_thread_dropped_gossip_is_freed_by_the_next(run_ranks):
+    source = """
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc import Averager
+from paropt_hpc.comm.gossip import _neighbor_transfer
+
+for _ in range(10):
+    Averager(MPI.COMM_WORLD, topology="ring", bits=4, overlap=True)(np.ones(5000, "f4"))
+assert len(_neighbor_transfer._open) <= 2
+"""
+    done = run_ranks(2, source, MPI4PY_RC_THREAD_LEVEL="funneled")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("call", ["comm.iallreduce(np.ones(1))", "endpoint.has_open_messages()"])
+def test_no_call_deadlocks_with_an_operation_of_python_on_the_progress_thread(run_ranks, call):
+    source = f"""
+import faulthandler, threading, time
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc.comm import Communicator
+
+faulthandler.dump_traceback_later(30, exit=True)
+world, running = MPI.COMM_WORLD, threading.Event()
+
+def slow_sum(theirs, ours, _):
+    running.set()
+    time.sleep(0.3)
+    np.frombuffer(ours)[:] += np.frombuffer(theirs)
+
+op, total = MPI.Op.Create(slow_sum, commute=True), np.ones(2)
+with Communicator(world, check=False) as comm:
+    endpoint = comm._transport.endpoint
+    if comm.rank == 0:
+        pending = comm.iallreduce(np.ones(1))  # its thread calls MPI, and so runs the operation
+        comm.isend(np.ones(1_000_000), 1)
+        own = world.Iallreduce(MPI.IN_PLACE, total, op)
+        running.wait(2)
+        {call}
+        own.Wait(), pending.wait()
+    else:
+        time.sleep(0.3)
+        world.Iallreduce(MPI.IN_PLACE, total, op).Wait()
+        comm.iallreduce(np.ones(1)).wait()
+        {call}
+        comm.recv(np.empty(1_000_000), 0)
+assert (total == 2).all()
+"""
+    done = run_ranks(2, source)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_progress_threads_leave_the_core_to_which_openmp_pins_the_main_thread(run_ranks):
+    source = f"""
+import os, time
+os.sched_setaffinity(0, cores := {os.sched_getaffinity(0)})  # whatever the launcher has chosen
+import numpy as np
+from mpi4py import MPI
+from paropt_hpc import _native
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
+
+with Communicator(MPI.COMM_WORLD, check=False) as comm:
+    before = set(os.listdir("/proc/self/task"))
+    comm.iallreduce(np.ones(1)).wait()
+    polling_thread().start(time.time).result()
+    time.sleep(0.3)
+    masks = [os.sched_getaffinity(int(one)) for one in set(os.listdir("/proc/self/task")) - before]
+    assert len(os.sched_getaffinity(0)) == 1
+    assert masks == [cores, cores], masks
+"""
+    done = run_ranks(2, source, OMP_PROC_BIND="close", OMP_PLACES="threads", OMP_NUM_THREADS="2")
+    assert done.returncode == 0, done.stdout + done.stderr

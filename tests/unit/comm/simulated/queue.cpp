@@ -108,6 +108,18 @@ struct Scenarios {
     CHECK(job->succeeded_as(0));
   }
 
+  // A loop of polls takes the job from the thread, which takes it back when they stop.
+  void polls() {
+    const auto job = start();
+    for (int i = 0; i < 10; ++i) {
+      sleep_until([&] { return job->runs_elsewhere(); });
+      while (!job->runs_here()) CHECK(!job->poll(MPI_COMM_NULL));
+    }
+    job->release();
+    sleep_until([&] { return job->has_ended(); });
+    CHECK(job->succeeded_as(0));
+  }
+
   void several_callers() {
     std::mutex starting;
     int started = 0;
@@ -121,7 +133,7 @@ struct Scenarios {
         if (draw() % 2) usleep(draw() % 3000);
         if (draw() % 2) await(*job, [] { throw Interrupt(); });
         job->release();
-        draw() % 2 ? void(await(*job)) : sleep_until([&] { return job->test(); });
+        draw() % 2 ? void(await(*job)) : sleep_until([&] { return job->poll(MPI_COMM_NULL); });
         CHECK(job->succeeded_as(position));
       }
     };
@@ -172,6 +184,7 @@ int main(int, char** arguments) {
   const std::map<std::string, void (Scenarios::*)()> by_name = {
       {"unattended", &Scenarios::unattended},
       {"handover", &Scenarios::handover},
+      {"polls", &Scenarios::polls},
       {"several_callers", &Scenarios::several_callers},
       {"timeout", &Scenarios::timeout},
       {"stop", &Scenarios::stop},

@@ -1,0 +1,59 @@
+"""The threads that work for the collectives: OpenMP's team, and those in the background."""
+
+import os
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, TypeVar
+
+from paropt_hpc import _cores
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.kernels.backend import native_module
+
+_T = TypeVar("_T")
+_KERNELS = "paropt_hpc._native"
+_ANY_CORES = 1 << 20
+
+
+def thread_limits(module: ModuleType, local_ranks: int) -> Any:
+    """Give the native collectives their threads; return when a rank uses them. Local.
+
+    ``csrc/collectives/algorithms/division.hpp`` describes the limits.
+    """
+    forced = os.environ.get("PAROPT_FORCE_THREADS") or "0"
+    if forced not in ("0", "1", "cores"):
+        raise ConfigError(f"PAROPT_FORCE_THREADS must be 0, 1 or cores, got {forced!r}")
+    cores = _own_cores(local_ranks) if forced == "0" else _ANY_CORES
+    if _cores.is_pinned():
+        module.set_progress_cores(sorted(_cores.usable_cores()))
+    if cores > 1 and (kernels := native_module()):
+        module.lend_threads(kernels.thread_team())
+        if forced == "1":
+            kernels.set_entries_per_thread(1)
+    return module.ThreadLimits(cores, any_size=forced == "1")
+
+
+def _own_cores(local_ranks: int) -> int:
+    """Return the cores of this rank, or 1 if its team is certain to stay idle."""
+    cores, mask = _cores.cores_per_rank(local_ranks), len(_cores.usable_cores())
+    if _cores.is_pinned() and cores < mask:  # OpenMP pins the teams of all ranks to the same cores
+        return 1
+    if _KERNELS in sys.modules or "torch" in sys.modules:  # the program may still set the threads
+        return cores
+    # Loading OpenMP fixes its settings for the whole process, so it is not loaded in vain.
+    wanted = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
+    return cores if 1 < (int(wanted) if wanted.isdecimal() else mask) <= cores else 1
+
+
+def in_this_float_mode(call: Callable[[], _T]) -> Callable[[], _T]:
+    """Return a call that rounds and flushes as this thread does now, on whichever it runs."""
+    kernels = native_module()
+    if kernels is None:
+        return call
+    mode = kernels.float_mode()
+
+    def run() -> _T:
+        kernels.set_float_mode(mode)
+        return call()
+
+    return run
