@@ -22,7 +22,9 @@ __all__ = ["LOSS_SYNC_INTERVAL", "Spans", "TrainingStep", "check_finite"]
 
 LOSS_SYNC_INTERVAL = 8
 """Largest number of steps between two exchanges of losses. A diverging run ends, and a signal leads
-to a checkpoint, at most this many steps late; in a run with gossip, twice as many."""
+to a checkpoint, at most this many steps late; with gossip and short steps, twice as many."""
+
+_SHORT_STEP = 0.25  # seconds; with longer ones, a further interval could cost Slurm's grace period
 
 
 class _LossExchange(NamedTuple):
@@ -108,6 +110,8 @@ class TrainingStep:
     # learn its result in the same step, and none waits for a distant one.
     _in_background = False
     _pending: _LossExchange | None = None
+    _has_short_steps = False  # on all ranks, before the last exchange that has ended
+    _first_began = 0.0  # the first step whose loss is not exchanged yet
 
     def __init__(
         self,
@@ -166,6 +170,8 @@ class TrainingStep:
         strategy = self.strategy
         synchronize |= strategy.synchronizes
         due = synchronize or len(self._losses) + 1 == LOSS_SYNC_INTERVAL
+        if not self._losses:
+            self._first_began = time.perf_counter()
         loss = self.compute_gradient(shard, batch)
         samples = len(shard.indices), shard.batch
         self._losses.append(loss * samples[0] / shard.batch)
@@ -203,7 +209,8 @@ class TrainingStep:
         """Finish the last exchange and begin the next; return what has become known."""
         losses, highest = self._finish_exchange()
         self._pending = self._begin_exchange(request, number, epoch)
-        if self._defers and not highest:  # a request leads to a checkpoint, with all losses
+        # A request leads to a checkpoint, with all losses.
+        if self._defers and self._has_short_steps and not highest:
             return losses, 0
         newer, request = self._finish_exchange()
         return losses + newer, max(highest, request)
@@ -214,11 +221,11 @@ class TrainingStep:
         # As a power of a base above the number of ranks, the highest request shows in a sum.
         bits = comm.size.bit_length()
         power = 2.0 ** (bits * request) if bits * request < sys.float_info.max_exp else math.inf
-        sums, reduction = np.array([*own, power], np.float64), None
         if self._in_background:  # also before a checkpoint, which must not change the rounding
-            reduction = comm.iallreduce(sums)
+            is_slow = time.perf_counter() - self._first_began > _SHORT_STEP * len(own)
+            reduction = comm.iallreduce(sums := np.array([*own, power, is_slow], np.float64))
         else:
-            comm.allreduce(sums)
+            sums, reduction = comm.allreduce(np.array([*own, power], np.float64)), None
         return _LossExchange(own, request, number, epoch, sums, reduction)
 
     def _finish_exchange(self) -> tuple[list[float], int]:
@@ -228,7 +235,8 @@ class TrainingStep:
             return [], 0
         if exchange.reduction is not None:
             exchange.reduction.wait()
-        *losses, powers = exchange.sums.tolist()
+            self._has_short_steps = not exchange.sums[-1]
+        *losses, powers = exchange.sums[: len(exchange.own) + 1].tolist()
         if not (math.isfinite(sum(losses)) or self.strategy.skip_nonfinite):
             rows = comm.gather_vectors(exchange.own)  # to name the rank
             for step, shares in enumerate(rows.T, exchange.number + 2 - len(losses)):

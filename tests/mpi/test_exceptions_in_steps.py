@@ -72,7 +72,9 @@ def sparse(comm, compressor, check=False):
 BEFORE_SENDING = {
     "top-k": lambda comm, trap: sparse(comm, trap(TopK, "compress", 0.1)),
     "random-k": lambda comm, trap: sparse(comm, trap(RandomK, "take", 0.1)),
-    "quantize": lambda comm, trap: sparse(comm, trap(Quantize, "next_seed", "sign")),
+    "quantize": lambda comm, trap: sparse(
+        comm, trap(Quantize, "next_seed" if comm.size > 2 else "compress", "sign")
+    ),
     "optimizer": lambda comm, trap: stepping(
         Gossip(comm, trap(SGD, "update", 0.1), topology.ring(comm.size))
     ),

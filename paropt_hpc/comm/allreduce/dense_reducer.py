@@ -152,6 +152,11 @@ class DenseReducer:
         """Bytes of memory of scratch vectors."""
         return self._library.memory_bytes + self._whole.size
 
+    def set_timeout(self, seconds: float) -> None:
+        """Let reductions in the background wait that long for a rank; 0 for no limit; local."""
+        self._transport.endpoint.set_timeout(seconds, True)
+        self._transport.set_timeout(self._transport.options.timeout)  # of the other calls
+
     def free(self) -> None:
         """Finish the reductions over an emulated link; after a failure they end with an error."""
         if self._paced is not None:

@@ -153,7 +153,10 @@ def _constants(module: ModuleType) -> tuple[type, type, tuple[object, ...], tupl
     from mpi4py import MPI
 
     def natively(kind: type) -> type:
-        return type(kind.__name__, (module.Request, kind), {"__doc__": kind.__doc__})
+        # What the methods of `kind` read, if they are called as in `map(Request.wait, requests)`.
+        parts = {"_done": module.Request.done, "_wait": module.Request.wait}
+        parts |= {"_message": property(lambda self: self), "__doc__": kind.__doc__}
+        return type(kind.__name__, (module.Request, kind), parts)
 
     bitwise, logical = (MPI.BAND, MPI.BOR, MPI.BXOR), (MPI.LAND, MPI.LOR, MPI.LXOR)
     ops = MPI.SUM, "mean", MPI.MIN, MPI.MAX, MPI.PROD, *bitwise, *logical
