@@ -103,6 +103,7 @@ class SearchConfig(Section):
         elif self.algorithm.name != "auto" and (
             self.algorithm.pruner != "none" or self.run.parts > 1 or self.objective.train
         ):
+            self._check_name()
             raise ValueError(
                 "algorithm.pruner, run.parts and objective.train need an algorithm without "
                 f"generations: one of {', '.join(SAMPLERS)}, got {self.algorithm.name!r}"
@@ -277,11 +278,20 @@ class SearchConfig(Section):
             return config._with(size | config.algorithm.model_dump())
         return config
 
+    def _check_name(self) -> None:
+        """Refuse an unknown algorithm; call it late, since the objective's module may add one."""
+        name, known = self.algorithm.name, {*ALGORITHMS, *SAMPLERS, LEAST_SQUARES}
+        if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
+            raise ConfigError(
+                f"algorithm.name must be one of {', '.join(sorted(known))}, got {unknown.pop()!r}"
+            )
+
     def _without_generations(self) -> "SearchConfig":
         """Return these settings with a sampler, if the search is asynchronous."""
         about = self.algorithm
         if not self.run.asynchronous or about.is_sampler or about.name == "auto":
             return self
+        self._check_name()
         settings = asynchronous_form(about.name)
         _LOG.info("algorithm %r, the asynchronous form of %r", settings["name"], about.name)
         return self._with(about.model_dump() | settings)
@@ -417,11 +427,7 @@ class SearchConfig(Section):
     ) -> list[Algorithm]:
         """Return the algorithms, whose first generations must not exceed `limit` evaluations."""
         options, name = self.algorithm.options() | dict(objects or {}), self.algorithm.name
-        known = {*ALGORITHMS, *SAMPLERS, LEAST_SQUARES}
-        if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
-            raise ConfigError(
-                f"algorithm.name must be one of {', '.join(sorted(known))}, got {unknown.pop()!r}"
-            )
+        self._check_name()
         if name in ("nsga2", ["nsga2"]) and objective.outputs > 1:
             options.setdefault("objectives", objective.outputs)
         if "start" in options:

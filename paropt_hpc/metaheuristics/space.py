@@ -36,12 +36,16 @@ from paropt_hpc.metaheuristics.variables import (
     Variable,
     count_values,
 )
+from paropt_hpc.runs._memory import check_memory
 
 __all__ = ["Binary", "Categorical", "Fixed", "Integer", "Permutation", "Real", "Space", "Variable"]
 
 Rows: TypeAlias = NDArray[np.float64]
 _ROUNDING = 1e-8  # relative; spreadsheets save about ten digits
 _VARIABLES = (Real, Integer, Categorical, Binary, Permutation)
+
+_COLUMN_BYTES = 90  # at least, while the bounds and the kinds of the columns are made
+_ALWAYS_FITS = 100_000  # columns
 
 
 class Space:
@@ -93,6 +97,9 @@ class Space:
             raise ConfigError("a space needs at least one variable that is not fixed")
         self.variables: dict[str, Variable] = dict(named)
         sizes = [variable.size or 1 for variable in named.values()]
+        if (total := sum(map(int, sizes))) > _ALWAYS_FITS:
+            nbytes = _COLUMN_BYTES * min(total, 2**64)
+            check_memory(nbytes, f"a space of {total:,} variables", "use fewer")
         ends = np.cumsum([0, *sizes])
         self.columns = {
             name: slice(int(first), int(last))

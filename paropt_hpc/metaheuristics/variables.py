@@ -307,5 +307,5 @@ def _check_range(kind: str, low: float, high: float, log: bool, size: int | None
 
 
 def _check_size(kind: str, size: int | None, minimum: int = 1) -> None:
-    if size is not None and (size != int(size) or size < minimum):
+    if size is not None and (size % 1 != 0 or size < minimum):
         raise ConfigError(f"the size of a {kind} must be at least {minimum}, got {size}")

@@ -122,6 +122,8 @@ class Genetic(PopulationAlgorithm):
             raise ConfigError(f"elite must be in [0, {population - 1}], got {elite}")
         if tournament < 1:
             raise ConfigError(f"tournament must be at least 1, got {tournament}")
+        if tournament >= 2**31:  # a generation would take hours
+            raise ConfigError(f"tournament must be below 2**31, got {tournament}; 2 to 7 is usual")
         rate = 1 / space.dimension if mutation_rate is None else mutation_rate
         self._elite, self._tournament = elite, tournament
         index = _index(crossover_index, (15.0, 0.5)[kind])

@@ -21,12 +21,14 @@ from paropt_hpc.metaheuristics._schedules import own_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm, Rows, blocks, make
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.space import Space
+from paropt_hpc.runs._memory import check_memory
 
 __all__ = ["Migrants", "Migration", "make_islands"]
 
 Places = NDArray[np.intp]
 _SELECTIONS = ("best", "random", "tournament")
 _REPLACEMENTS = ("worse", "worst", "random", "nearest")
+_ISLAND_BYTES = 500  # at least, for the objects of Python
 
 
 @dataclass(frozen=True)
@@ -179,6 +181,7 @@ def make_islands(
             f"algorithm must be one of {', '.join(sorted(ALGORITHMS))}, "
             f"got {unknown[0] if unknown else listed!r}"
         )
+    check_memory(_ISLAND_BYTES * min(count, 2**64), f"a count of {count:,} islands", "use fewer")
     seeds = [int(philox(seed, "island", i).integers(1 << 62)) for i in range(count)]
     if count == 1:
         seeds = [seed]  # one island gives the result of the algorithm alone

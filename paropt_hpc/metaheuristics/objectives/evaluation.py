@@ -32,6 +32,7 @@ from paropt_hpc.metaheuristics.objectives._missing_output import (
 )
 from paropt_hpc.metaheuristics.objectives.numbering import ROWS, RUNNING
 from paropt_hpc.metaheuristics.objectives.threads import run_in_threads
+from paropt_hpc.runs._memory import check_memory
 from paropt_hpc.runs.signals import handling
 
 __all__ = [
@@ -208,6 +209,12 @@ class Alarm:
         signal.setitimer(signal.ITIMER_REAL, self.seconds - used, 1.0)
 
 
+def _checked_outputs(outputs: int) -> int:
+    if outputs > 1:
+        check_memory(8 * min(outputs, 2**64), f"a row of {outputs:,} outputs", "use fewer")
+    return outputs
+
+
 class Scalar:
     """An objective from a function of one row.
 
@@ -253,7 +260,7 @@ class Scalar:
                 f"retries must be at least 0 and outputs at least 1, got {retries} and {outputs}"
             )
         self.function = function
-        self.outputs = outputs
+        self.outputs = _checked_outputs(outputs)
         self.constrained = constrained
         self.retries = retries
         self._width = outputs + constrained
@@ -379,7 +386,7 @@ class Vectorised:
         repeatable: bool = True,
     ) -> None:
         self.function = function
-        self.outputs = outputs
+        self.outputs = _checked_outputs(outputs)
         self.constrained = constrained
         self.repeatable = repeatable
         self._width = outputs + constrained
