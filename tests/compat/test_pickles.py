@@ -12,7 +12,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :Deprecati
 MAKER = runpy.run_path(str(Path(__file__).with_name("make_pickle_fixtures.py")))
 CASES = [
     pytest.param(commit, name, make, use, id=f"{commit}-{name}")
-    for commit in ("ecbb87e", "c152d2b", "4ca5463", "today")
+    for commit in ("ecbb87e", "c152d2b", "4ca5463", "14e6baa", "today")
     for name, make, use in MAKER["cases"]()
     if (name, commit) not in MAKER["UNKNOWN"]
 ]

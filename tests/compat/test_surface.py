@@ -59,6 +59,7 @@ CHANGED = {
     "ecbb87e": DIVERGED,
     "c152d2b": set(),
     "4ca5463": set(),
+    "14e6baa": set(),
 }
 
 

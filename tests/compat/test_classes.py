@@ -1,0 +1,44 @@
+"""The pickles of all public classes of a release continue; see make_class_fixtures.py."""
+
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+SCRIPT = Path(__file__).with_name("make_class_fixtures.py")
+MAKER = runpy.run_path(str(SCRIPT))
+ARCHIVES = sorted(Path(__file__).parents[1].glob("fixture/releases/*/classes.tar.xz"))
+# They hold threads, modules, pointers, or the handles of MPI or PyTorch.
+NEVER_PICKLED = {
+    *("Compiled", "Pruner", "GaussianProcess", "Parzen", "Refining", "Prefetch", "Trainer"),
+    *("Communicator", "Checkpointer", "GradientCompression", "PeriodicSync"),
+}
+# Only a GPU can make these, and they are valid in one process.
+ON_A_GPU = {"paropt_hpc.kernels.device:DeviceArray", "paropt_hpc.kernels.device:Stream"}
+
+pytestmark = [
+    pytest.mark.parametrize("folder", [one.parent for one in ARCHIVES], ids=lambda one: one.name),
+    pytest.mark.parametrize("torch", [False, pytest.param(True, marks=pytest.mark.torch)]),
+]
+
+
+def test_every_public_class_has_a_pickle_unless_its_release_has_refused(folder, torch):
+    files, outcomes = MAKER["read"](folder)
+    names = {*MAKER["public_classes"](folder, torch=torch).values()} - ON_A_GPU
+    assert len(names) > 5
+    assert names <= {key.split()[0] for key in outcomes}
+    without = {name.partition(":")[2] for name in names - {key.split()[0] for key in files}}
+    assert without <= NEVER_PICKLED
+
+
+@pytest.mark.medium
+@pytest.mark.skipif(
+    np.__version__.startswith("1."), reason="NumPy 1 cannot read all pickles of NumPy 2"
+)
+def test_they_load_without_a_warning_and_give_the_values_of_their_release(folder, torch):
+    command = [sys.executable, SCRIPT, "check-torch" if torch else "check", folder]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+    assert done.returncode == 0, done.stderr
