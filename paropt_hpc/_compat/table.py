@@ -295,6 +295,9 @@ MOVED = {
 MOVED_NAMES = {
     "exchange.low_rank.exchange:TopKShare": "exchange.low_rank.exchange:LowRankShare",
     "exchange.low_rank.mean:TopKMean": "exchange.low_rank.mean:LowRankMean",
+    "exchange.nodes.node_sum:NodePeers": "exchange.nodes.shares:NodePeers",
+    "exchange.nodes.node_sum:common_module": "exchange.placement:common_module",
+    "exchange.nodes.node_sum:leaders_of": "exchange.nodes.layout:leaders_of",
 }
 
 #: Settings of a training that have another name today.

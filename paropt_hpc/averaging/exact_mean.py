@@ -39,12 +39,12 @@ class ExactMean:
         if self.per_array:
             if not isinstance(source, list):
                 source, target = self._packing.pieces_of(source), self._packing.pieces_of(target)
-            native, algorithm = self._comm._fast.allreduce, self._algorithm
+            native, algorithm = self._comm._transport.shortcuts.allreduce, self._algorithm
             for piece, out in zip(source, target, strict=True):
                 if not native(piece, "mean", algorithm, None if out is piece else out):
                     self._comm.allreduce(piece, "mean", algorithm, out)
         elif isinstance(source, list):
-            if not self._comm._fast.average_pieces(source, target):
+            if not self._comm._transport.shortcuts.average_pieces(source, target):
                 self._packing.through_vector(self.average, source, target)
         else:
             self._comm.allreduce(source, "mean", out=target)

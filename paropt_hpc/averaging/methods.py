@@ -18,7 +18,8 @@ from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.topology import from_matrices
 from paropt_hpc.compress import Compressor, TopK, why_whole
 from paropt_hpc.errors import ConfigError, RankFailed
-from paropt_hpc.exchange import Dense, Exchange, FewBits
+from paropt_hpc.exchange import Dense, FewBits
+from paropt_hpc.exchange._direct import DirectFewBits
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.gossip.by_nodes import named_graph
 from paropt_hpc.gossip.weights import default_momentum
@@ -56,7 +57,7 @@ class ByExchange:
         bits: float | None,
         hierarchical: bool | None,
     ) -> None:
-        self.part: Exchange = Dense(comm, overlap=False)
+        self.part: Any = Dense(comm, overlap=False)
         self.options = "no compression"
         self._top_k: Compressor | None = None
         if density is not None:
@@ -64,7 +65,7 @@ class ByExchange:
             self.part, self._top_k = sparse, sparse.compressor
             self.options = f"density={self._top_k.density}"
         elif bits is not None:
-            self.part, self.options = FewBits(comm, bits), f"bits={bits:g}"
+            self.part, self.options = DirectFewBits(comm, bits), f"bits={bits:g}"
         self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
         self.saved_options = self.options
         self._comm, self._counts = comm, comm._transport.cached(StepCounts)
@@ -116,17 +117,18 @@ class ByExchange:
         """Average, with compression."""
         self._counts.begun[self._index] += 1
         # On a single node, a state of several nodes may have brought a residual.
-        if self._is_exact and isinstance(part := self.part, FewBits):
-            if not part.sent_whole and part._unsent_steps:
-                self._packing.through_vector(part._average_exactly, source, target)
+        if self._is_exact and isinstance(self.part, FewBits):
+            part: Any = self.part
+            if not part.sent_whole and part.has_unsent:
+                self._packing.through_vector(part.average_exactly, source, target)
             else:
                 self._exact.average(source, target)
             return
         if self._dense and self.part.residual is None:
             self._exact.average(source, target)
             return
-        if not (isinstance(source, list) and self.part._try_average_pieces(source, target)):
-            self._packing.through_vector(self.part._average_into, source, target)
+        if not (isinstance(source, list) and self.part.try_average_pieces(source, target)):
+            self._packing.through_vector(self.part.average_into, source, target)
         if self._top_k is not None and self._top_k.nonfinite:
             # This result shows them on all ranks. The others would spoil many later steps.
             residual = self._top_k.residual

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
-from paropt_hpc.exchange import FewBits
+from paropt_hpc.exchange._direct import DirectFewBits
 from paropt_hpc.exchange.nodes.top_k import without_shares
 from paropt_hpc.kernels.few_bits import padded
 
@@ -20,37 +20,37 @@ def of_top_k(state: State, old: Forms, new: Forms) -> State:
     return {"compressor": saved}
 
 
-def of_few_bits(fresh: FewBits, state: State, old: Forms, new: Forms) -> State:
+def of_few_bits(fresh: DirectFewBits, state: State, old: Forms, new: Forms) -> State:
     """Return a state for the exchange that has started on the `new` arrays; collective.
 
     Blocks and shares have moved, so the next gradients deliver the residual, as after resuming on
     other nodes. Below 2 bits, the compression warm-up finds the subspaces again.
     """
-    before = FewBits(fresh.comm, fresh.bits)
+    before = DirectFewBits(fresh.comm, fresh.bits)
     before.shapes = shapes_of(old)
     before.start(entries_of(old), np.dtype(np.float32))
     before.load_state_dict(state)
-    if before._share is None:
+    if before.sent_whole:
         return {}
     found = fresh.state_dict()
     if fresh.bits >= 2:  # a step without second moments would not keep its rounding errors
         saved, own = _quantizer(before, before.state_dict()), _quantizer(fresh, found)
         whole = np.zeros(entries_of(old), np.uint16)
-        share = whole[before._nodes.share_of(whole.size)]
+        share = whole[before.nodes.share_of(whole.size)]
         share[:] = saved["square"][: share.size]
         whole = _widened(fresh.comm.allreduce(whole, "max"), old, new)
-        share = whole[fresh._nodes.share_of(whole.size)]
+        share = whole[fresh.nodes.share_of(whole.size)]
         own["square"] = np.pad(share, (0, padded(share.size) - share.size))
         own["steps"] = saved["steps"]
     if fresh.bits < 4:
-        before._hand_over(before._share)
+        before.hand_over()
         nodes = before.state_dict()["nodes"]
         found["nodes"] = nodes | {"unsent": _widened(nodes["unsent"], old, new)}
     return found
 
 
-def _quantizer(exchange: FewBits, state: State) -> State:
-    return state.get(exchange._key, state)["few_bits"]
+def _quantizer(exchange: DirectFewBits, state: State) -> State:
+    return state.get(exchange.nodes.key, state)["few_bits"]
 
 
 def _widened(vector: Any, old: Forms, new: Forms) -> Any:

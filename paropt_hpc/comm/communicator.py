@@ -166,6 +166,7 @@ class Communicator(Collectives):
         self.traffic.listener = listener
         # The fast entries only keep the total time, not that of each call.
         self._fast = self._fast_entries() if listener is None else NO_ENTRIES
+        self._transport.shortcuts = self._fast
 
     @property
     def memory_bytes(self) -> int:
@@ -314,7 +315,7 @@ class Communicator(Collectives):
         self._free()
 
     def _free(self) -> None:
-        self._fast = NO_ENTRIES
+        self._fast = self._transport.shortcuts = NO_ENTRIES
         self._dense.free()
         self._transport.cached(Routes).close()
         self._transport.free()

@@ -36,7 +36,7 @@ class Messages:
     def __init__(self, transport: Transport) -> None:
         self.rank, self.size = transport.rank, transport.size
         self._transport = transport
-        self._fast = self._fast_entries()
+        self._fast = transport.shortcuts = self._fast_entries()
         self._neighborhoods = transport.cached(neighbor_exchange.Neighborhoods)
 
     def _fast_entries(self) -> Entries:

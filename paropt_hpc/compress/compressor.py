@@ -117,6 +117,11 @@ class Compressor(ABC):
         self.residual[:] = state.get("residual", 0)
 
 
+def value_encoder(compressor: Compressor) -> ValueEncoder:
+    """Return what quantizes a compressor's values, for other parts of this package."""
+    return compressor._values
+
+
 class Training(NamedTuple):
     """The properties of a training that compressors depend on, in addition to their settings."""
 

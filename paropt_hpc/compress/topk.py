@@ -309,6 +309,10 @@ class TopK(Sparsifier):
         return min(n, math.ceil(self.density_at(self.steps) * n))
 
 
+#: For the exchanges of this package; a method without an underscore would be public.
+try_compress_pieces = TopK._try_compress
+
+
 class TopKConfig(SparsifierConfig):
     """Send the entries of largest magnitude."""
 

@@ -78,7 +78,7 @@ def try_unchecked(
     if (plan_for := _planner(comm.choice)) is None:
         return None
     known = (None, None, plan_for) if memory is None else (memory.bounds, memory.union, plan_for)
-    done = comm._fast.sparse_allreduce(*(arguments + known))
+    done = comm._transport.shortcuts.sparse_allreduce(*(arguments + known))
     if done is None or type(done) is SparseResult:
         return done
     dense = arguments[1] if type(arguments[1]) is Pieces else host_array(arguments[1], "dense_out")

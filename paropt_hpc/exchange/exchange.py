@@ -87,23 +87,6 @@ class Exchange(ABC):
         """
         del factor
 
-    def _average_into(self, gradient: Array, out: Array) -> None:
-        """Take a whole step that leaves `gradient` alone, unless it is `out`; collective."""
-        if out is not gradient:
-            out[:] = gradient
-        for bucket in self.buckets:
-            self.send(out, bucket)
-        self.finish(out)
-
-    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        """Do `_average_into` for consecutive pieces, or do nothing and return False.
-
-        The pieces are contiguous NumPy vectors, one for each of `shapes`. One of `out` overlaps
-        nothing, or is its own input. Other ranks may call `_average_into` in the same step.
-        """
-        del gradient, out
-        return False
-
     @property
     def residual(self) -> Array | None:
         """The residual of this rank, not a copy; None without error feedback."""

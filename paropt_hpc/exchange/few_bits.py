@@ -19,14 +19,12 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.exchange import LowRankShare
-from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.shares import ByNodes, Share, on_host
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, like
-from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
 
 __all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
@@ -100,9 +98,9 @@ class FewBitMean:
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
         """Replace the gradient by the mean, in place; collective. Return the bytes sent."""
         decode = partial(self._passes.decode, surge=SURGE)
-        return self._average_by(self._passes.encode, decode, gradient, gradient, bits)
+        return self.average_by(self._passes.encode, decode, gradient, gradient, bits)
 
-    def _average_by(
+    def average_by(
         self,
         encode: Callable[..., None],
         decode: Callable[..., None],
@@ -110,6 +108,8 @@ class FewBitMean:
         out: Any,
         bits: int,
     ) -> int:
+        """As `average`, but with these kernels, and with the mean in `out`."""
+
         def pack(_: int | None, message: Array) -> None:
             encode(gradient, _if_any(self.residual), self.square, bits, message)
 
@@ -159,7 +159,7 @@ class _QuantizedShare:
         def decode(*arguments: Any) -> None:
             native.few_bits_decode(*arguments, SURGE)
 
-        self._mean._average_by(native.few_bits_encode, decode, gradient, out, self.bits)
+        self._mean.average_by(native.few_bits_encode, decode, gradient, out, self.bits)
 
     def state_dict(self) -> dict[str, Any]:
         vectors = {name: getattr(self._mean, name) for name in VECTORS}
@@ -226,24 +226,6 @@ class FewBits(ByNodes):
         if isinstance(self._share, _QuantizedShare):
             self._share.bits = self.bits  # a caller may change them between steps
         return super().finish(gradient, check=check)
-
-    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        share, native = self._share, fast_path(gradient[0], out[0])
-        if share is None or native is None:
-            return False
-        if gradient[0].dtype != np.float32 or self._peers is not None or self._unsent_steps:
-            vector = self._staging.take(self._n, np.float32, np)
-            with np.errstate(over="ignore"):
-                np.concatenate(gradient, out=vector)
-            self.finish(vector)
-            Operations().spread(vector, out)
-        elif isinstance(share, _QuantizedShare):
-            share.average_pieces(native, gradient, out)
-        else:  # the low-rank kernels work in place
-            if out is not gradient:
-                native.try_copy_arrays(gradient, out)
-            share.average(out)
-        return True
 
     def note_clipping(self, factor: float) -> None:
         """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""

@@ -1,4 +1,4 @@
-"""The collective of all compressed sums that do not grow with the ranks.
+"""An all-reduce of compressed messages, whose traffic does not grow with the number of ranks.
 
 Each rank owns a range of the vector. It receives that range from all ranks, combines the messages
 into one, and sends the result to all: a reduce-scatter and an all-gather [1]_ whose reduction is

@@ -3,6 +3,7 @@
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 
@@ -60,6 +61,19 @@ def on_any_rank(comm: Communicator, fact: bool) -> bool:
     comm._transport.begin()
     with comm._transport.guard:
         return comm._transport.on_any_rank(fact)
+
+
+def connected(comm: Communicator, near: Array | None) -> bool:
+    """Connect the GPUs if all ranks pass an array on theirs, and return whether so; collective."""
+    if on_any_rank(comm, near is None):
+        return False
+    connect(comm._transport, near)  # later, only some ranks may call at a time
+    return True
+
+
+def common_module(comm: Communicator, xp: Any) -> Any:
+    """Return the array module `xp` if that of all ranks is on a GPU, else NumPy; collective."""
+    return xp if connected(comm, None if xp is np else xp.empty(1, np.uint8)) else np
 
 
 def _reserve(near: Array, nbytes: int) -> tuple[DeviceArray | None, str]:

@@ -21,15 +21,16 @@ from paropt_hpc.compress import (
     Whole,
     why_whole,
 )
+from paropt_hpc.compress.topk import try_compress_pieces
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
 from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
-from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
-from paropt_hpc.exchange.nodes.node_sum import common_module, leaders_of
 from paropt_hpc.exchange.nodes.sparse import NodeMean, link_bytes
 from paropt_hpc.exchange.nodes.top_k import NodeTopK, without_shares
+from paropt_hpc.exchange.placement import common_module
 from paropt_hpc.exchange.quantized import QuantizedMean
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
@@ -65,8 +66,6 @@ class Sparse(Exchange):
        times that of the sum over P ranks, which is :math:`P^{1/2}` times that of the mean.
     """
 
-    _hints = False  # whether `start` says what the setting `hierarchical` would save
-
     def __init__(
         self,
         comm: AnyCommunicator,
@@ -96,8 +95,6 @@ class Sparse(Exchange):
         self.density = 1.0 if self.sent_whole else self.compressor.density
         self._used.start(n, dtype, xp)
         self._memory = SumMemory()
-        if self._hints and not self.sent_whole:
-            log_hint(self.comm, "Top-k", "exchange", *link_bytes(self.comm, n, dtype, self.density))
 
     def _why_whole(self, n: int) -> str:
         return why_whole(n, self.comm.size)
@@ -141,20 +138,6 @@ class Sparse(Exchange):
         else:
             self._sum_messages(gradient, gradient)
 
-    def _average_into(self, gradient: Array, out: Array) -> None:
-        if type(self._used) is TopK and self.clip_norm is None:
-            self._sum_messages(gradient, out)
-        else:
-            super()._average_into(gradient, out)
-
-    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        plain = self.clip_norm is None and self.scheme == "auto"
-        if not (plain and type(self._used) is TopK and _sparse_native.is_available(self.comm)):
-            return False
-        if (message := self._used._try_compress(gradient)) is not None:
-            _sparse_native.mean_into_pieces(self.comm, message, out, self._memory)
-        return message is not None
-
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         with before_sending, self.span("compress"):
             message = self.compressor.compress(gradient)
@@ -180,7 +163,35 @@ class Sparse(Exchange):
         self._memory.bounds = to_host(bounds) if fits else None
 
 
-class _SparseByNodes(Sparse):
+class _DirectTopK(Sparse):
+    """Top-k with the methods of `paropt_hpc.exchange._direct.Direct`."""
+
+    hints = False  # whether `start` says what the setting `hierarchical` would save
+
+    def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
+        """Allocate buffers for gradients of `n` entries; clear the residual."""
+        super().start(n, dtype, xp)
+        if self.hints and not self.sent_whole:
+            log_hint(self.comm, "Top-k", "exchange", *link_bytes(self.comm, n, dtype, self.density))
+
+    def average_into(self, gradient: Array, out: Array) -> None:
+        if type(self._used) is TopK and self.clip_norm is None:
+            self._sum_messages(gradient, out)
+            return
+        if out is not gradient:
+            out[:] = gradient
+        self.finish(out)
+
+    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        plain = self.clip_norm is None and self.scheme == "auto"
+        if not (plain and type(self._used) is TopK and _sparse_native.is_available(self.comm)):
+            return False
+        if (message := try_compress_pieces(self._used, gradient)) is not None:
+            _sparse_native.mean_into_pieces(self.comm, message, out, self._memory)
+        return message is not None
+
+
+class _SparseByNodes(_DirectTopK):
     """Top-k of each node's sum. With one rank per node, or nothing to compress, it is `Sparse`."""
 
     def __init__(
@@ -221,9 +232,9 @@ class _SparseByNodes(Sparse):
             self._mean.average(vector := to_host(gradient), vector, self.span)
             copy_to_device(vector, out)
 
-    def _try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
         if self._mean is None:
-            return super()._try_average_pieces(gradient, out)
+            return super().try_average_pieces(gradient, out)
         if takes := self.clip_norm is None and self._mean.takes_lists():
             self._mean.average(gradient, out, self.span)
         return takes
@@ -269,8 +280,10 @@ class SparseConfig(ExchangeConfig):
         if self.hierarchical:
             assert isinstance(compressor, TopK)
             return _SparseByNodes(comm, compressor, self.scheme, clip_norm)
-        exchange = Sparse(comm, compressor, self.scheme, clip_norm=clip_norm)
-        exchange._hints = type(compressor) is TopK and needs_hint(comm, self.hierarchical)
+        if type(compressor) is not TopK:
+            return Sparse(comm, compressor, self.scheme, clip_norm=clip_norm)
+        exchange = _DirectTopK(comm, compressor, self.scheme, clip_norm=clip_norm)
+        exchange.hints = needs_hint(comm, self.hierarchical)
         return exchange
 
 

@@ -5,7 +5,6 @@ have the same share on the neighboring nodes, and the node gathers the shares.
 """
 
 import json
-import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,8 +16,8 @@ from paropt_hpc._deprecation import logger
 from paropt_hpc.comm import Communicator, PushTopology, Topology
 from paropt_hpc.comm._node import gather_in_node, nodes_of
 from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
-from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.exchange.nodes.node_sum import NodePeers, leaders_of
+from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import on_gpu
 from paropt_hpc.kernels import device
@@ -107,12 +106,12 @@ class NodeGossip:
 
     def __init__(self, comm: Communicator, graph: Topology | PushTopology, n: int) -> None:
         nodes = Nodes(leaders_of(comm) if comm.shape.nodes > 1 else [0] * comm.size, comm.rank)
-        self._comm, self._peers, self._local_size = comm, NodePeers(comm, nodes), nodes.local_size
+        self._comm, self._peers, self._local_size = comm, NodeSum(comm, nodes), nodes.local_size
         self.graph: Any = ShareGraph(graph, nodes_of(comm))
         self._shares, self.share = nodes.shares_of(n), nodes.share_of(n)
         self._one_each = [slice(local, local + 1) for local in range(nodes.local_size)]
-        self.layout = zlib.crc32(repr(nodes.leaders).encode())
-        self.key = f"share {nodes.local_rank}"
+        self.layout = nodes.checksum
+        self.key = nodes.key
 
     def takes_lists(self, nbytes: int) -> bool:
         """Return whether `mix` takes a list of arrays for the vector; local."""
@@ -125,7 +124,7 @@ class NodeGossip:
             return
         with self._share_of_sum(vector, self._shares, self._local_size) as own:
             if own.size:
-                with self._peers._outlasting(stages=1):
+                with self._peers.outlasting(stages=1):
                     between_nodes(own)
 
     def average(self, vector: Array, divisor: float | None = None) -> None:
@@ -137,7 +136,7 @@ class NodeGossip:
     def average_gradients(self, gradient: Array, samples: int) -> int:
         """Replace a gradient by the mean over the samples of the node; return their number."""
         counts = np.full(self._local_size, samples, np.float64)
-        with self._peers.sharing_timeouts():
+        with self._peers:
             gather_in_node(self._comm, counts, self._one_each)
         total = int(counts.sum())
         if (counts == samples).all():
@@ -169,17 +168,17 @@ class NodeGossip:
     def _share_of_sum(self, vector: Array, shares: list[slice], divisor: float) -> Iterator[Array]:
         """Yield this rank's share of the divided sum, and then gather all shares in the vector."""
         if self.gpu is not None and vector.dtype in FLOATS:
-            with on_gpu(vector, self.gpu) as there, self._peers.sharing_timeouts():
-                device.divide(own := self._peers.summed(there, shares), divisor)
+            with on_gpu(vector, self.gpu) as there, self._peers:
+                device.divide(own := self._peers.reduce(there, shares), divisor)
                 yield own
-                self._peers.spread(own, there, shares)
+                self._peers.gather(there, shares)
             return
         host: Array = vector if isinstance(vector, list) else to_host(vector)
-        with self._peers.sharing_timeouts():
-            own = self._peers.summed(host, shares)
+        with self._peers:
+            own = self._peers.reduce(host, shares)
             with np.errstate(all="ignore"):
                 own /= divisor
             yield own
-            self._peers.spread(own, host, shares)
+            self._peers.gather(host, shares, own)
         if host is not vector:
             copy_to_device(host, vector)

@@ -70,6 +70,7 @@ class NativeStep:
         layout: Layout,
     ) -> None:
         self._comm, self._steps, self._layout = comm, steps, layout
+        self._traffic = comm.traffic
         module: Any = comm._transport.module
         degree = max(1, *map(topology.max_degree, range(len(steps))))
         segment_bytes, shared = layout.workspace_bytes // (2 * degree), is_periodic(topology)
@@ -81,7 +82,9 @@ class NativeStep:
         self, params: Params, velocity: Array | None, step: int = 0, pending: Sequence[Any] = ()
     ) -> Any:
         """Take this step of the period, and return what the entry does."""
-        if outcome := self._comm._fast.gossip(self._plan, params, velocity, step, pending):
+        if outcome := self._comm._transport.shortcuts.gossip(
+            self._plan, params, velocity, step, pending
+        ):
             return outcome
         if self._fits(params if isinstance(params, list) else [params]):
             return self._counted(params, velocity, step, pending)
@@ -110,7 +113,7 @@ class NativeStep:
         if layout.bits:
             nbytes = few_bits.nbytes(layout.size, layout.bits)
         volume = nbytes * len(neighbors.targets), nbytes * len(neighbors.sources)
-        transport._traffic.record(_OPERATION, *volume, seconds, waited, layout.calls, began)
+        self._traffic.record(_OPERATION, *volume, seconds, waited, layout.calls, began)
         return outcome
 
 

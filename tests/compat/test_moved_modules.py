@@ -47,9 +47,7 @@ def test_old_paths_give_todays_modules_without_a_warning():
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.parametrize(
-    "name", ["exchange.top_k.passes", "exchange._no", "train._averager.x"]
-)
+@pytest.mark.parametrize("name", ["exchange.top_k.passes", "exchange._no", "train._averager.x"])
 def test_other_paths_are_not_found(name):
     assert find_spec(f"paropt_hpc.{name}") is None
 

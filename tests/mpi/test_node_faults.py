@@ -8,7 +8,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange import FewBits, sparse
 from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.exchange.nodes.node_sum import NodePeers
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
 
 pytestmark = pytest.mark.mpi(min_size=3)
 
@@ -42,9 +42,9 @@ def test_a_gradient_of_another_length_is_refused(world):
 
 @pytest.mark.mpi(min_size=4)
 def test_all_ranks_help_to_sum_a_share_that_one_rank_owns(comm):
-    peers = NodePeers(comm, Nodes([0] * comm.size, comm.rank))
+    peers = NodeSum(comm, Nodes([0] * comm.size, comm.rank))
     shares = [slice(0, 9000), *[slice(9000, 9000)] * (comm.size - 1)]
-    own = peers.summed(np.arange(9000, dtype=np.float32), shares)
+    own = peers.reduce(np.arange(9000, dtype=np.float32), shares)
     np.testing.assert_array_equal(own, comm.size * np.arange(9000)[shares[comm.rank]])
 
 

@@ -6,7 +6,10 @@ import pytest
 from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, _reference, ring_allreduce, topology
 from paropt_hpc.comm.gossip import neighbor_exchange
-from paropt_hpc.exchange import Dense, FewBits, _sparse_native, sparse_allreduce
+from paropt_hpc.compress import TopK
+from paropt_hpc.exchange import _sparse_native, sparse_allreduce
+from paropt_hpc.exchange._direct import DirectFewBits
+from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels import message
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -92,13 +95,14 @@ def test_lists_of_large_arrays_get_the_native_result(comm, plain, options):
 
 
 def test_an_exchange_that_takes_no_lists_leaves_them_alone(plain):
-    pieces = [np.full(3, plain.rank, np.float32)] * 2
-    assert not Dense(plain)._try_average_pieces(pieces, pieces)
+    (exchange := SparseConfig().build(plain, TopK(0.1))).start(10_000, np.dtype("f4"))
+    pieces = [np.full(5000, plain.rank, np.float32)] * 2
+    assert not exchange.try_average_pieces(pieces, pieces)
     assert (pieces[0] == plain.rank).all()
 
 
 def test_few_bits_take_no_lists_without_the_native_kernels(plain, monkeypatch):
     monkeypatch.setenv("PAROPT_BACKEND", "reference")
-    (exchange := FewBits(plain)).start(10_000, np.dtype("f4"))
+    (exchange := DirectFewBits(plain)).start(10_000, np.dtype("f4"))
     pieces = list(np.ones((2, 5000), np.float32))
-    assert not exchange._try_average_pieces(pieces, pieces)
+    assert not exchange.try_average_pieces(pieces, pieces)

@@ -135,6 +135,7 @@ class Transport:
     """
 
     exchanges = 0
+    shortcuts: Entries  # `fast`, or none while Python must see every call
 
     def __init__(
         self,
@@ -178,7 +179,8 @@ class Transport:
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the endpoint, which a serial communicator makes anew."""
-        return vars(self) | dict.fromkeys(("endpoint", "_fallback", "entries", "fast", "deferred"))
+        native = "endpoint", "_fallback", "entries", "fast", "shortcuts", "deferred"
+        return vars(self) | dict.fromkeys(native)
 
     def _connect(self, mpi_comm: MPI.Intracomm) -> None:
         from mpi4py import MPI

@@ -1,1 +1,10 @@
-"""Methods that first sum over the ranks of a node, so that a link carries one message."""
+"""Methods that first sum over the ranks of a node, so that a link carries one message per node.
+
+All use `node_sum.NodeSum`, and differ in which local rank gets which share of the sum:
+
+==========  ============================  ========================================================
+few bits    `shares`                      each rank compresses a share, and sends it to its peers
+Top-k       `sparse`, `top_k`             the ranks select together, and the node's `leaders` send
+gossip      `paropt_hpc.gossip.by_nodes`  each rank mixes a share with its peers
+==========  ============================  ========================================================
+"""

@@ -1,25 +1,37 @@
-"""A compressed mean in which a link carries one message per node.
+"""Which ranks share a node, and which share of a vector each of them sends to other nodes.
 
-The ranks of a node sum a vector uncompressed. Each then takes one share of it, and averages that in
-few bits with its *peers*, the ranks with the same local rank in the other nodes. At last the node
-gathers the shares. If nodes differ in size, the smallest sets the number of shares.
+The *peers* of a rank are those with the same local rank in the other nodes. If nodes differ in
+size, the smallest sets the number of shares.
 """
 
 import math
+import zlib
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.compress._arithmetic import scale
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import ROW
 
-InNode = Callable[[Array, Sequence[slice]], None]
+InNode = Callable[[Array, Sequence[slice]], object]
 """A collective of one node, in place on a vector of which each local rank has a share."""
 
 
+def leaders_of(comm: Communicator) -> list[int]:
+    """Return the first rank of each rank's node; on a single node, every rank counts as one."""
+    leaders = list(range(comm.size))
+    if 1 < comm.shape.nodes < comm.size and comm._transport.has_mpi:
+        for node in nodes_of(comm):
+            for rank in node:
+                leaders[rank] = node[0]
+    return leaders
+
+
 class Nodes:
-    """Where some ranks are, as `rank` sees it.
+    """The nodes of all ranks, and the place of `rank` among them.
 
     Attributes
     ----------
@@ -27,6 +39,10 @@ class Nodes:
         For each rank the first rank of its node, and its own number within that node.
     count, shares : int
         The number of nodes, and of ranks in the smallest.
+    checksum : int
+        Tells a saved state whether the same ranks still share a node.
+    key : str
+        Names the saved state of this rank's share: `Strategy.reshard` combines arrays by name.
     """
 
     def __init__(self, leaders: Sequence[int], rank: int) -> None:
@@ -39,6 +55,8 @@ class Nodes:
         self.rank, self.size = rank, len(leaders)
         self.local_rank, self.local_size = local_ranks[rank], sizes[leaders[rank]]
         self.count, self.shares = len(sizes), min(sizes.values())
+        self.checksum = zlib.crc32(repr(self.leaders).encode())
+        self.key = f"share {self.local_rank}"
 
     def alike(self, labels: Sequence[int]) -> list[int]:
         """Return the ranks that have the label of this one."""

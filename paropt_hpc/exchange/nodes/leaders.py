@@ -12,12 +12,12 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core._watchdog import blocking, creation_seconds
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.exchange.nodes.node_sum import NodePeers
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.kernels.arrays import namespace
 
 
-class NodeLeaders(NodePeers):
-    """A communicator of the node leaders, with the timeout, failures and traffic of all ranks'.
+class NodeLeaders(NodeSum):
+    """Adds a communicator of the leaders, which shares timeout, failures and traffic with `comm`.
 
     Creation is collective.
     """
@@ -33,8 +33,8 @@ class NodeLeaders(NodePeers):
     @contextmanager
     def communicator(self) -> Iterator[Communicator]:
         """Yield the communicator, whose ranks are the nodes; only on a leader."""
-        comm, (leaders,) = self._comm, self._among
-        with self._outlasting(stages=1):
+        comm, (leaders,) = self.comm, self._among
+        with self.outlasting(stages=1):
             leaders.timeout = comm.timeout
         try:
             yield leaders
@@ -52,12 +52,12 @@ class NodeLeaders(NodePeers):
 
     def broadcast(self, vector: NDArray[Any]) -> None:
         """Overwrite a vector with the leader's; collective over the node."""
-        self._gather(vector, self._nodes.shares_of(vector.size, sender=0))
+        self.gather(vector, self.nodes.shares_of(vector.size, sender=0))
 
     def broadcast_ragged(self, *vectors: NDArray[Any]) -> list[NDArray[Any]]:
         """Return the leader's vectors, whose common length only it knows; as `broadcast`."""
         self.broadcast(length := np.array([vectors[0].size]))
-        leads = self._nodes.local_rank == 0
+        leads = self.nodes.local_rank == 0
         found = [
             one if leads else namespace(one).empty(int(length[0]), one.dtype) for one in vectors
         ]

@@ -1,4 +1,7 @@
-"""An exchange that compresses the sum of each node, and whose state moves between layouts."""
+"""An exchange in which each rank compresses one share of its node's sum.
+
+Its state can be loaded after the ranks have been placed on other nodes.
+"""
 
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -8,13 +11,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import added_attributes, logger
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.comm._refusal import in_step
 from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.exchange import Exchange
-from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.exchange.nodes.node_sum import NodePeers, common_module, leaders_of
+from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.owners import Peers
+from paropt_hpc.exchange.placement import common_module
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import (
     Array,
@@ -29,6 +34,7 @@ from paropt_hpc.kernels.arrays import (
 from paropt_hpc.kernels.memory import FLOATS, memory_of
 
 _MAX_FLOAT16 = 65504.0
+_NOTHING = np.empty(0, np.uint8)
 
 
 def on_host(saved: Any) -> NDArray[Any]:
@@ -54,6 +60,25 @@ class Share(Protocol):
 
     def add_unsent(self, own: NDArray[np.float32]) -> None:
         """Add what the residuals of this rank still owe to the mean."""
+
+
+class NodePeers(NodeSum):
+    """Adds the messages to this rank's peers in the other nodes, as `owners.Peers`."""
+
+    def __init__(self, comm: Communicator, nodes: Nodes) -> None:
+        super().__init__(comm, nodes)
+        self._ranks = nodes.alike(nodes.local_ranks)
+        self.rank, self.size = self._ranks.index(comm.rank), len(self._ranks)
+
+    def swap(self, outgoing: Sequence[Array], incoming: Sequence[Array]) -> None:
+        """Send bytes to each peer, and fill a buffer from each; collective over the peers."""
+        nothing = device.vector(incoming[0])[:0] if device.is_device(incoming[0]) else _NOTHING
+        sent: list[Array] = [nothing] * self.comm.size
+        filled = sent.copy()
+        for rank, one, other in zip(self._ranks, outgoing, incoming, strict=True):
+            sent[rank], filled[rank] = one, other
+        with self.outlasting(stages=1):
+            self.comm.swap(sent, filled)
 
 
 @added_attributes(_share=None)
@@ -87,7 +112,7 @@ class ByNodes(Exchange):
 
         This waits for the first step, since a rank may `start` alone, for example to load a state.
         """
-        with peers.sharing_timeouts():
+        with peers:
             xp = common_module(self.comm, self._xp)
         self._must_agree = False
         if xp is not self._xp:
@@ -137,20 +162,16 @@ class ByNodes(Exchange):
     def _average(self, share: Share, vector: Array) -> None:
         if self._unsent_steps:
             vector += like(self._unsent.astype(vector.dtype, copy=False), vector)
-        if self._peers is None:
+        if (node := self._peers) is None:
             share.average(vector)
         elif vector.shape == (self._n,):
             if device.is_device(vector):
                 memory_of(vector).check_array("gradient", vector, FLOATS, writable=True)
-            self._peers.average(vector, share.shares, share.average)
+            with node:
+                self._nodes.average(vector, share.shares, node.reduce, share.average, node.gather)
         else:
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")
         self._count_unsent(vector)
-
-    def _average_exactly(self, gradient: Array, out: Array) -> None:
-        """Average without compression, and add the next part of a residual from another layout."""
-        out[:] = gradient + like(self._unsent.astype(out.dtype), out)
-        self._count_unsent(self.comm.allreduce(out, "mean"))
 
     def _count_unsent(self, mean: Array) -> None:
         if self._unsent_steps and all_finite(mean):
@@ -168,12 +189,7 @@ class ByNodes(Exchange):
         nodes: dict[str, Any] = {"leaders": np.array(self._leaders, np.int32)}
         if self._unsent_steps:
             nodes |= {"unsent": self._unsent, "steps": self._unsent_steps}
-        return {"nodes": nodes} | ({self._key: own} if own and self._peers else own)
-
-    @property
-    def _key(self) -> str:
-        """Shares differ in shape, and `Strategy.reshard` adds up all arrays of one name."""
-        return f"share {self._nodes.local_rank}"
+        return {"nodes": nodes} | ({self._nodes.key: own} if own and self._peers else own)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the state of this rank if it is that of as many ranks; local."""
@@ -188,13 +204,13 @@ class ByNodes(Exchange):
             return
         has_moved = leaders != self._leaders
         share = self._arrange(leaders, np if has_moved else self._xp)
-        if self._key not in state and any(key.startswith("share ") for key in state):
+        if self._nodes.key not in state and any(key.startswith("share ") for key in state):
             logger(__name__).warning(
                 "rank %d has loaded the compression state of another local rank, so its share of "
                 "the gradient starts afresh; save and load the state on every rank",
                 self.comm.rank,
             )
-        share.load_state_dict(state.get(self._key, state))
+        share.load_state_dict(state.get(self._nodes.key, state))
         if "unsent" in state["nodes"]:
             self._unsent = on_host(state["nodes"]["unsent"]).astype(np.float32)
             self._unsent_steps = int(state["nodes"]["steps"])

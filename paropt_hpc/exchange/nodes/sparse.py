@@ -6,7 +6,6 @@ per node. A message per share would multiply the headers and packets by the numb
 """
 
 import math
-import zlib
 from collections.abc import Callable
 from typing import Any
 
@@ -43,7 +42,7 @@ class NodeMean:
     ) -> None:
         self._comm, self._top_k, self._scheme, self._reduce = comm, top_k, scheme, reduce
         self._leaders, self._leads = NodeLeaders(comm, nodes), nodes.local_rank == 0
-        self._layout = zlib.crc32(repr(nodes.leaders).encode())
+        self._layout = nodes.checksum
         self._from_leader, self._sum = nodes.shares_of(top_k.n, sender=0), Scratch()
         self._memory = SumMemory()
         self.loaded: dict[str, Any] = {}
@@ -66,10 +65,10 @@ class NodeMean:
         if transport.checks:
             with transport.collective("sparse_allreduce", f"hierarchical, {top_k.n} entries"):
                 pass
-        with self._leaders.sharing_timeouts():
+        with self._leaders:
             if self.loaded:
                 self._distribute()
-            own = self._leaders.summed(source, top_k.shares)
+            own = self._leaders.reduce(source, top_k.shares)
             with span("compress"):
                 entries = top_k.take_from_node(own, span)
             self._between_nodes(entries, target, span)
@@ -84,20 +83,14 @@ class NodeMean:
             with leaders.communicator() as among:
                 with span("compress"):
                     message, lost = top_k.message_of(entries)
-                arguments = (
-                    message,
-                    out,
-                    self._scheme,
-                    "sum",
-                    None,
-                    1 if on_gpu else 1 / self._comm.size,
-                )
+                factor = 1 if on_gpu else 1 / self._comm.size
+                arguments = message, out, self._scheme, "sum", None, factor
                 result = self._reduce(among, arguments, self._memory)
             dropped = result.dropped_indices, result.dropped_values
         if on_gpu:
             self._spread_entries(target, entries)
         else:
-            leaders.spread(out, target, self._from_leader)
+            leaders.gather(target, self._from_leader, out)
         if top_k.quantizes:
             leaders.broadcast(lost)
             top_k.add_to_residual(indices, lost)
@@ -119,8 +112,7 @@ class NodeMean:
         for name in filter(top_k.state_dict().__contains__, VECTORS):
             whole = np.empty(top_k.n, top_k.residual.dtype)
             whole[:] = saved.get(name, 0)
-            self._leaders._reduce(whole, top_k.shares)
-            saved[name] = like(whole[top_k.share], top_k.residual)
+            saved[name] = like(self._leaders.reduce(whole, top_k.shares), top_k.residual)
         top_k.load_state_dict(saved)
         self.loaded = {}
 

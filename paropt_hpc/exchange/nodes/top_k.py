@@ -17,6 +17,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import gather_in_node
 from paropt_hpc.compress import TopK
 from paropt_hpc.compress._arithmetic import scale
+from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.compress.topk import Sparsifier
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
@@ -41,7 +42,7 @@ class NodeTopK(TopK):
             warmup_steps=settings.warmup_steps,
             overshoot=settings.overshoot,
         )
-        self._values, self._comm, self._nodes = settings._values, comm, nodes
+        self._values, self._comm, self._nodes = value_encoder(settings), comm, nodes
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate the state for this rank's share of `n` entries."""

@@ -104,7 +104,7 @@ def test_top_k_of_nodes_takes_no_lists_while_its_residual_is_on_a_gpu(world):
     with Communicator(world, node_size=2) as comm:
         (exchange := _SparseByNodes(comm, TopK(0.1))).start(10_000, np.dtype("f4"), cupy)
         pieces = list(np.ones((2, 5000), np.float32))
-        assert not exchange._try_average_pieces(pieces, pieces)
+        assert not exchange.try_average_pieces(pieces, pieces)
 
 
 @pytest.fixture

@@ -1,0 +1,75 @@
+"""Exchanges that read a caller's arrays where they are, and write the mean elsewhere."""
+
+from typing import Any, Protocol
+
+import numpy as np
+
+from paropt_hpc.exchange.few_bits import FewBits
+from paropt_hpc.exchange.low_rank.exchange import LowRankShare
+from paropt_hpc.exchange.low_rank.operations import Operations
+from paropt_hpc.exchange.nodes.layout import Nodes
+from paropt_hpc.kernels.arrays import Array, like
+from paropt_hpc.kernels.backend import fast_path
+
+
+class Direct(Protocol):
+    """A step beside `Exchange.finish`. Each rank may take either method in the same step."""
+
+    def average_into(self, gradient: Array, out: Array) -> None:
+        """Write the mean, and leave `gradient` alone unless it is `out`; collective."""
+
+    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        """Do the same for the pieces of a vector, or do nothing and return False.
+
+        The pieces are contiguous NumPy vectors, one for each of `shapes`. One of `out` overlaps
+        nothing, or is its own input.
+        """
+
+
+class DirectFewBits(FewBits):
+    """`FewBits` as `Direct`, with access to the residual from another layout of the ranks."""
+
+    @property
+    def nodes(self) -> Nodes:
+        """The layout that the state belongs to."""
+        return self._nodes
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether the next steps deliver a residual from another layout."""
+        return bool(self._unsent_steps)
+
+    def hand_over(self) -> None:
+        """Start afresh, and deliver the present residuals with the next gradients."""
+        assert self._share is not None
+        self._hand_over(self._share)
+
+    def average_exactly(self, gradient: Array, out: Array) -> None:
+        """Average without compression, and deliver the next part of that residual."""
+        out[:] = gradient + like(self._unsent.astype(out.dtype), out)
+        self._count_unsent(self.comm.allreduce(out, "mean"))
+
+    def average_into(self, gradient: Array, out: Array) -> None:
+        """See `Direct`."""
+        if out is not gradient:
+            out[:] = gradient
+        self.finish(out)
+
+    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        """See `Direct`."""
+        share: Any = self._share
+        if share is None or (native := fast_path(gradient[0], out[0])) is None:
+            return False
+        if gradient[0].dtype != np.float32 or self._peers is not None or self._unsent_steps:
+            vector = self._staging.take(self._n, np.float32, np)
+            with np.errstate(over="ignore"):
+                np.concatenate(gradient, out=vector)
+            self.finish(vector)
+            Operations().spread(vector, out)
+        elif not isinstance(share, LowRankShare):
+            share.average_pieces(native, gradient, out)
+        else:  # the low-rank kernels work in place
+            if out is not gradient:
+                native.try_copy_arrays(gradient, out)
+            share.average(out)
+        return True
