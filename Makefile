@@ -73,13 +73,15 @@ TEST_MARKS := $(or $(MARKS),not slow and not medium)
 # On two ranks a ring has one neighbor, and several algorithms take a shortcut.
 COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
   data_movement sparse_allreduce neighbor_exchange exchange)
-ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3 MPI_TESTS="$(COLLECTIVES)"
-# Plain `make test` repeats a quarter of them in checking mode. The gate sets MARKS, and repeats all.
-test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives on 3
+# Two ranks cannot be two nodes of which one has a sum.
+BY_NODES := $(patsubst %,tests/mpi/test_%.py,top_k_nodes few_bits_nodes gossip_nodes node_faults)
+ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3
+# Plain `make test` repeats a quarter of the collectives in checking mode. The gate sets MARKS, and repeats all.
+test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives and methods by nodes on 3
 	@rm -rf $(VENV)/outcomes; status=0; part="$(MAKE) -k -o build OUTCOMES=$(VENV)/outcomes"; \
 	$$part test-unit test-mpi test-torch MARKS="$(TEST_MARKS)" NP="$(or $(NP),2)" CHECK=0 || status=1; \
-	$(if $(filter 3,$(NP)),,$$part $(ON_THREE) CHECK=0 || status=1;) \
-	$$part $(ON_THREE) CHECK=1 $(if $(MARKS)$(K)$(SHARE),,SHARE=1/4) || status=1; \
+	$(if $(filter 3,$(NP)),,$$part $(ON_THREE) MPI_TESTS="$(COLLECTIVES) $(BY_NODES)" CHECK=0 || status=1;) \
+	$$part $(ON_THREE) MPI_TESTS="$(COLLECTIVES)" CHECK=1 $(if $(MARKS)$(K)$(SHARE),,SHARE=1/4) || status=1; \
 	$(BIN)/python tests/total.py $(VENV)/outcomes $$status
 
 # tests/gate.py chooses among the slow tests, and those on other numbers of ranks, by the folders

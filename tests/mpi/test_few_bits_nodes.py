@@ -34,7 +34,10 @@ def on_nodes(layout, **options):
     return placed_ranks.placed(world, LAYOUTS[layout](world.rank, world.size), **options)
 
 
-@pytest.fixture(scope="module", params=["pairs", "round-robin", "unequal"])
+FURTHER = [pytest.param(one, marks=pytest.mark.medium) for one in ("round-robin", "unequal")]
+
+
+@pytest.fixture(scope="module", params=["pairs", *FURTHER])
 def nodes(request):
     with on_nodes(request.param) as comm:
         assert 1 < comm.shape.nodes < comm.size

@@ -69,6 +69,7 @@ def test_a_step_multiplies_the_means_of_the_nodes_by_a_directed_matrix(layout, w
     np.testing.assert_allclose(gathered(found), expected[nodes], atol=1e-14)
 
 
+@pytest.mark.medium
 @every_layout
 @every_option
 def test_the_ranks_keep_their_mean_and_reach_it(layout, options):
@@ -97,6 +98,7 @@ def test_a_node_has_the_traffic_and_the_state_of_one_rank(world):
     assert alone.all()
 
 
+@pytest.mark.medium
 @every_option
 @pytest.mark.parametrize("later", LAYOUTS)
 def test_resuming_is_bitwise_or_keeps_the_mean(options, later):
@@ -169,6 +171,7 @@ def test_an_unset_option_logs_once_what_a_link_would_carry(world, caplog, hierar
     )
 
 
+@pytest.mark.medium
 @every_layout
 @pytest.mark.parametrize("options", [*OPTIONS[:4], {"density": 0.01}], ids=str)
 def test_lists_are_used_where_they_are(layout, options):

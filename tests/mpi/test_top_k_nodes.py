@@ -39,7 +39,10 @@ def comms():
         comm.free()
 
 
-@pytest.fixture(scope="module", params=["pairs", "round-robin", "unequal", "reference"])
+FURTHER = [pytest.param(one, marks=pytest.mark.medium) for one in ("round-robin", "reference")]
+
+
+@pytest.fixture(scope="module", params=["pairs", "unequal", *FURTHER])
 def nodes(request, comms):
     return comms[request.param]
 
@@ -120,6 +123,7 @@ def test_one_node_and_a_short_vector_give_the_exact_mean(comms, layout, n):
     np.testing.assert_allclose(found, total(comm.size, [2])[:n], atol=1e-14)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("after", LAYOUTS)
 @pytest.mark.parametrize("before", ["pairs", "unequal", "single", "apart"])
 def test_another_layout_loses_neither_residual_nor_velocity(world, comms, before, after):
