@@ -3,7 +3,7 @@
     mpiexec -n 4 python tests/compat/make_averager_fixtures.py tests/fixture/releases/COMMIT
 
 In the archive, ``NAME/RANK.pickle`` has a state, and a digest of the release's next results.
-Without an argument, the script continues the states in the working folder.
+With only a commit, the script continues that release's states in the working folder.
 """
 
 import hashlib
@@ -32,24 +32,37 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "gossip-overlap": {"topology": "ring", "overlap": True},
     "gossip-2-bits-overlap": {"topology": "ring", "bits": 2, "overlap": True},
 }
+BY_NODES = {"topology": "ring", "hierarchical": True}
+ADDED: dict[str, dict[str, Any]] = {
+    "top-k-by-nodes": {"density": 0.1, "hierarchical": True},
+    "gossip-by-nodes": BY_NODES,
+    "gossip-4-bits-overlap-by-nodes": BY_NODES | {"bits": 4, "overlap": True},
+    "top-k-with-none-and-complex": {"density": 0.1},
+}
+STORED = {"4ca5463": OPTIONS, "14e6baa": ADDED}
 
 
 def make(comm: Communicator, name: str) -> Averager:
-    return Averager(REPLICA["two_nodes"]() if "by-nodes" in name else comm, **OPTIONS[name])
+    return Averager(
+        REPLICA["two_nodes"]() if "by-nodes" in name else comm, **(OPTIONS | ADDED)[name]
+    )
 
 
-def arrays_of(step: int, rank: int) -> list[np.ndarray]:
+def arrays_of(step: int, rank: int, name: str) -> list[Any]:
     """Return periodic arrays, which keep the archive small; their sums are exact in any order."""
     period = np.arange(1, 38) * (5 * step + rank + 1) % 53 / 32 - 1
-    return [np.resize(np.float32(period), shape) for shape in REPLICA["SHAPES"]]
+    arrays = [np.resize(np.float32(period), shape) for shape in REPLICA["SHAPES"]]
+    if "none" in name:
+        return [arrays[0], np.complex64(1j) * arrays[1] if rank else None, None]
+    return arrays
 
 
-def digest_of_rest(average: Averager) -> str:
+def digest_of_rest(average: Averager, name: str) -> str:
     """Make the last calls, and return a digest of their results."""
     digest = hashlib.sha256()
     for step in AFTER:
-        results = average(arrays_of(step, average.comm.rank))
-        digest.update(np.concatenate(results, axis=None))
+        results = average(arrays_of(step, average.comm.rank, name))
+        digest.update(np.concatenate(results[:2], axis=None))
     average.finish(results)
     return digest.hexdigest()
 
@@ -57,22 +70,23 @@ def digest_of_rest(average: Averager) -> str:
 def stored(comm: Communicator, name: str) -> bytes:
     average = make(comm, name)
     for step in BEFORE:
-        average(arrays_of(step, comm.rank))
-    return pickle.dumps((average.state_dict(), digest_of_rest(average)))
+        average(arrays_of(step, comm.rank, name))
+    return pickle.dumps((average.state_dict(), digest_of_rest(average, name)))
 
 
 def check(comm: Communicator, name: str) -> None:
     state, digest = pickle.loads(Path(name, f"{comm.rank}.pickle").read_bytes())
     average = make(comm, name)
     average.load_state_dict(state)
-    assert digest_of_rest(average) == digest, name
-    assert (digest_of_rest(make(comm, name)) == digest) == (name == "dense"), name
+    assert digest_of_rest(average, name) == digest, name
+    assert (digest_of_rest(make(comm, name), name) == digest) == (name == "dense"), name
 
 
 if __name__ == "__main__":
+    cases = STORED[Path(sys.argv[1]).name]
     with world() as ranks:
-        if sys.argv[1:]:
-            REPLICA["write"](ranks, Path(sys.argv[1], "averager.tar.xz"), OPTIONS, stored)
+        if sys.argv[1] not in STORED:
+            REPLICA["write"](ranks, Path(sys.argv[1], "averager.tar.xz"), cases, stored)
         else:
-            for case in OPTIONS:
+            for case in cases:
                 check(ranks, case)

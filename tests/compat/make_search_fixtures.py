@@ -118,6 +118,22 @@ ONLY["4ca5463"] = ONLY["b1666b2"] | {
     f"preempted-{n}": (search(n, function("preempted"), evaluations=400)[0], [])
     for n in ("sa", "lshade")
 }
+# Later releases store only what they have added.
+ADDED = {
+    "14e6baa": {
+        "shared-sa": search("shared-sa", 'objective.tsplib = "cities.tsp"', evaluations=400),
+        "shared-sa-bits": population(
+            "shared-sa", function("bits", 'space.bits = {kind = "binary", size = 20}')
+        ),
+        "steady-cmaes": search("steady-cmaes", evaluations=60),
+        "preempted-asynchronous": (
+            search(None, function("preempted"), "run.asynchronous = true", "run.parallel = 8")[0],
+            [],
+        ),
+        "parallel": search("cmaes", RASTRIGIN, "run.parallel = 16", evaluations=2000),
+    }
+}
+SEARCHES = {commit: BOTH | own for commit, own in ONLY.items()} | ADDED
 ASYNCHRONOUS = population(
     "de", RASTRIGIN, "islands = {count = 2, interval = 2, asynchronous = true}", evaluations=320
 )
@@ -148,9 +164,9 @@ def main(commit):
         Path("stored_model.py").write_text(MODEL)
         Path("cities.tsp").write_text(CITIES)
         Path("training.toml").write_text(TRAINING)
-        for name, (settings, first) in (BOTH | ONLY[commit]).items():
+        for name, (settings, first) in SEARCHES[commit].items():
             write(name, settings, first)
-        if commit not in ("2dad7c3", "9670a7c"):  # a finished run, for its migration log
+        if commit not in ("2dad7c3", "9670a7c", *ADDED):  # a finished run, for its migration log
             Path("asynchronous.toml").write_text(ASYNCHRONOUS[0])
             assert run("asynchronous") == 0
         with tarfile.open(target, "w:xz") as archive:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use:Deprecatio
 cli = importlib.import_module("paropt_hpc.cli.main")
 RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
 SCRIPT = runpy.run_path(str(Path(__file__).with_name("make_search_fixtures.py")))
-RUNS = [(commit, name) for commit, own in SCRIPT["ONLY"].items() for name in SCRIPT["BOTH"] | own]
+RUNS = [(commit, name) for commit, own in SCRIPT["SEARCHES"].items() for name in own]
 # These continue with other random numbers than their release.
 DIVERGING = {("2dad7c3", "mixed"), ("2dad7c3", "tune-tpe")}
 

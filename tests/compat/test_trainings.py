@@ -15,6 +15,7 @@ from paropt_hpc import experiments
 from paropt_hpc.cli import main
 from paropt_hpc.comm import SerialCommunicator
 from paropt_hpc.errors import ConfigError, VersionError
+from paropt_hpc.experiments._generations import of_sweep
 from paropt_hpc.runs import read_metrics, read_summary
 from paropt_hpc.train import Config, Summary, load_config, load_model, train
 from paropt_hpc.train.config import changed_setting, identity
@@ -160,10 +161,41 @@ def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", COMMITS[6:])
+@pytest.mark.parametrize("commit", ["4ca5463", "14e6baa"])
 def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit):
     unpack_release(commit, "averager")
-    python(Path(__file__).with_name("make_averager_fixtures.py"), launcher=(*MPIEXEC, "-n", "4"))
+    script = Path(__file__).with_name("make_averager_fixtures.py")
+    python(script, commit, launcher=(*MPIEXEC, "-n", "4"))
+
+
+@pytest.mark.medium
+def test_runs_by_nodes_end_as_with_their_release(unpack_release):
+    unpack_release("14e6baa", "runs")
+    script = Path(__file__).with_name("make_run_fixtures.py")
+    python(script, "resume", launcher=(*MPIEXEC, "-n", "4"))
+    for name in "gossip", "top-k":
+        now, then = (read_summary(Path(kind, name)) for kind in ("stopped", "finished"))
+        assert now["steps"] == then["steps"]
+        assert now["final_loss"] == pytest.approx(then["final_loss"], rel=1e-4)
+        assert now["bytes_sent_per_rank"] > 0
+
+
+@pytest.mark.medium
+def test_an_experiment_keeps_its_recorded_generation(unpack_release):
+    unpack_release("14e6baa", "runs")
+    (record,) = Path().rglob("generation.json")
+    before = {path: path.read_bytes() for path in (record, *record.parent.glob("*/summary.json"))}
+    assert of_sweep(record.parent) == 3
+    paropt("experiment", "sweep.toml")
+    assert len(before) > 1
+    assert before == {path: path.read_bytes() for path in before}
+
+
+@pytest.mark.medium
+@pytest.mark.torch
+def test_a_server_continues_its_pytorch_optimizer_and_scheduler(unpack_release):
+    unpack_release("14e6baa", "runs")
+    python(Path(__file__).with_name("make_run_fixtures.py"), "continue-server")
 
 
 @pytest.mark.medium
