@@ -20,7 +20,8 @@ BEFORE_0_7 = ("2dad7c3", "9670a7c", "2e68fe8", "b1666b2", "ecbb87e", "c152d2b")
 def reasons(config: pytest.Config) -> dict[str, str]:
     """Return the reasons by test, for the release after which the root folder is named."""
     release = config.rootpath.name
-    older = LISTED["before-0-7"] if release in BEFORE_0_7 else {}
+    older = LISTED["before-0-8"] if release in (*BEFORE_0_7, "4ca5463") else {}
+    older = older | (LISTED["before-0-7"] if release in BEFORE_0_7 else {})
     return LISTED["all"] | older | LISTED.get(release, {})
 
 
