@@ -14,6 +14,7 @@
 #include "bindings/mpi_entries.hpp"
 #include "bindings/mpi_gossip.hpp"
 #include "bindings/mpi_messages.hpp"
+#include "bindings/mpi_topk.hpp"
 
 namespace py = pybind11;
 using namespace paropt::bindings;
@@ -198,6 +199,7 @@ PyMethodDef entry_table[] = {
     entry<&CollectiveCall::in_node, 4>("in_node", "(arrays, shares, own, reduces)"),
     entry<&CollectiveCall::sparse_allreduce, 9>(
         "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
+    entry<&TopKCall::step, 6>("top_k", "(gradient, mean, residual, rule, plan, sums)"),
     entry<&GossipCall::step, 5>("gossip", "(plan, params, velocity, step, pending)"),
     entry<&MessageCall::send, 3>("send", "(buffer, dest, tag)"),
     entry<&MessageCall::recv, 3>("recv", "(buffer, source, tag)"),

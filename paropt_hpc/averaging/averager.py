@@ -49,10 +49,17 @@ class Averager:
     comm : mpi4py.MPI.Intracomm or Communicator
         The ranks that average together.
     density : float, optional
-        Send this share of the entries, by Top-k with error feedback. It suits the gradients of SGD;
-        with Adam, take ``bits=1``.
+        Send this share of the entries, by Top-k with error feedback. Combine it with `bits`:
+        ``density=0.04, bits=2`` sends 1% of the bytes, and with SGD needs about the steps of dense
+        training. Alone it sends whole values, and should be at least 20 over the steps of the run.
+        With Adam, ``bits=1`` without a density needs fewer steps than either.
     bits : {0.25, 0.5, 1, 2, 3, 4, 8}, optional
         Send so many bits per entry of a gradient, as `FewBits` does. Gossip takes 2 or more.
+        With `density` it is 2, 4 or 8, the bits of each selected value. That includes an overshoot
+        and a warm-up, as in `TopK`. From five nodes on, the traffic of a node no longer grows.
+    warmup_steps : int, optional
+        With `density`, the calls during which the density falls from 1 to its value. Default: 30
+        with `bits`, else 0.
     topology : str, Topology or matrix, optional
         Gossip on this graph, as `Gossip` does: a name such as ``"ring"`` or ``"mesh"``, or a doubly
         stochastic mixing matrix. Pass parameters then, not gradients.
@@ -91,6 +98,7 @@ class Averager:
         *,
         density: float | None = None,
         bits: float | None = None,
+        warmup_steps: int | None = None,
         topology: Any = None,
         overlap: bool = False,
         mixing_momentum: float | None = None,
@@ -110,6 +118,7 @@ class Averager:
                 overlap=bool(overlap),
                 momentum=mixing_momentum,
                 hierarchical=hierarchical,
+                warmup_steps=warmup_steps,
             )
         options = [self._method.options, f"hierarchical={bool(hierarchical)}"]
         options.append("no like=" if like is None else "like=")

@@ -3,7 +3,7 @@
 import zlib
 from collections.abc import Callable
 from functools import partial
-from numbers import Real
+from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
@@ -56,14 +56,18 @@ class ByExchange:
         density: float | None,
         bits: float | None,
         hierarchical: bool | None,
+        warmup_steps: int | None = None,
     ) -> None:
         self.part: Any = Dense(comm, overlap=False)
         self.options = "no compression"
         self._top_k: Compressor | None = None
         if density is not None:
-            sparse = SparseConfig(hierarchical=hierarchical).build(comm, TopK(float(density)))
+            top_k = TopK(float(density), bits=bits, warmup_steps=warmup_steps)
+            sparse = SparseConfig(hierarchical=hierarchical).build(comm, top_k)
             self.part, self._top_k = sparse, sparse.compressor
-            self.options = f"density={self._top_k.density}"
+            self.options = f"density={top_k.density}" + (f", bits={top_k.bits}" if bits else "")
+            if bits or warmup_steps:
+                self.options += f", warmup_steps={top_k.warmup_steps}"
         elif bits is not None:
             self.part, self.options = DirectFewBits(comm, bits), f"bits={bits:g}"
         self._is_exact = bool(hierarchical) and comm.shape.nodes == 1
@@ -240,6 +244,7 @@ def method_for(
     overlap: bool,
     momentum: Any,
     hierarchical: Any,
+    warmup_steps: Any = None,
 ) -> ByExchange | ByGossip:
     """Return the method, or raise ConfigError; local."""
     for name, value in ("density", density), ("bits", bits):
@@ -247,16 +252,19 @@ def method_for(
             raise ConfigError(f"{name} must be a number or None, got {value!r}")
     if hierarchical not in (None, False, True):
         raise ConfigError(f"hierarchical must be True, False or None, got {hierarchical!r}")
-    if density is not None and bits is not None:
-        raise ConfigError(
-            f"density={density} and bits={bits} exclude each other; pass density for Top-k, or "
-            "bits for quantization"
-        )
+    if warmup_steps is not None:
+        if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, Integral):
+            raise ConfigError(f"warmup_steps must be an integer or None, got {warmup_steps!r}")
+        if density is None:
+            raise ConfigError(
+                f"warmup_steps={warmup_steps} is for Top-k; pass a density too, or leave it out"
+            )
+        warmup_steps = int(warmup_steps)
     if topology is None:
         if overlap or momentum:
             option = "overlap=True" if overlap else f"mixing_momentum={momentum}"
             raise ConfigError(f"{option} is for gossip; pass a topology too, or leave it out")
-        return ByExchange(comm, density, bits, hierarchical)
+        return ByExchange(comm, density, bits, hierarchical, warmup_steps)
     if density is not None:
         raise ConfigError(
             f"density={density} and topology exclude each other; compress gossip with bits=4"

@@ -4,13 +4,13 @@
 """
 
 import math
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field
+from pydantic import Field, model_validator
 
-from paropt_hpc._deprecation import old_members, old_overrides
+from paropt_hpc._deprecation import added_attributes, old_members, old_overrides
 from paropt_hpc.compress._arithmetic import add, scale, subtract
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
@@ -25,6 +25,10 @@ from paropt_hpc.settings import NotNegative
 __all__ = ["Density", "Sparsifier", "SparsifierConfig", "TopK", "TopKConfig", "check_density"]
 
 Density = Annotated[float, Field(gt=0, le=1)]
+
+# What `bits` stands for.
+_VALUES = {2: "two_bit", 4: "qsgd4", 8: "int8"}
+_OVERSHOOT, _WARMUP_STEPS = 1.5, 30
 
 
 @old_overrides("_pick")
@@ -182,6 +186,16 @@ def check_density(density: float) -> float:
     return density
 
 
+def _values_for(bits: int, values: str | None, momentum: float) -> str:
+    if isinstance(bits, bool) or bits not in tuple(_VALUES):
+        raise ConfigError(f"with density, bits must be 2, 4 or 8, got {bits!r}")
+    if values is not None or momentum:
+        other = f"momentum={momentum}" if values is None else f"values={values!r}"
+        raise ConfigError(f"bits={bits} and {other} exclude each other; leave one out")
+    return _VALUES[bits]
+
+
+@added_attributes(bits=None)
 class TopK(Sparsifier):
     r"""Send the entries of largest magnitude, a share ``density`` of all.
 
@@ -189,17 +203,22 @@ class TopK(Sparsifier):
     ----------
     density : float
         Fraction of the entries to send, in (0, 1]; at least one entry is sent.
+    bits : {2, 4, 8}, optional
+        Send each selected value in so many bits, with an overshoot and a warm-up. In the bytes of a
+        plain density of 0.01, ``TopK(0.04, bits=2)`` sends each entry four times as often, and
+        needs far fewer steps. `paropt_hpc.exchange.Sparse` then takes the scheme ``"bounded"``.
     momentum : float
         Momentum correction and momentum factor masking [3]_; see `Sparsifier`.
-    warmup_steps : int
+    warmup_steps : int, optional
         Steps during which the density falls from 1 to `density` in a geometric series, because
-        early gradients change too fast to be sent late [3]_.
+        early gradients change too fast to be sent late [3]_. Default: 30 with `bits`, else 0.
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
         Quantize the values that are sent; see `Sparsifier`. Default: no quantization.
-    overshoot : float
+    overshoot : float, optional
         Multiply the selected entries by this factor in [1, 2) before they are sent. The residual
         keeps the difference, of the opposite sign. An entry that is sent every T steps is T / 2
-        steps late on average, and about half of that with a factor of 1.5.
+        steps late on average, and about half of that with a factor of 1.5. That is the default with
+        `bits`; otherwise it is 1.
     seed : int
         The seed of the random rounding of ``qsgd4``; must differ between ranks.
 
@@ -237,17 +256,25 @@ class TopK(Sparsifier):
         self,
         density: float,
         *,
+        bits: int | None = None,
         momentum: float = 0.0,
-        warmup_steps: int = 0,
-        overshoot: float = 1.0,
+        warmup_steps: int | None = None,
+        overshoot: float | None = None,
         values: str | None = None,
         seed: int = 0,
     ) -> None:
+        if bits is not None:
+            values = _values_for(bits, values, momentum)
+        if warmup_steps is None:
+            warmup_steps = _WARMUP_STEPS if bits else 0
+        if overshoot is None:
+            overshoot = _OVERSHOOT if bits else 1.0
         super().__init__(momentum, values, seed)
         if warmup_steps < 0:
             raise ConfigError(f"warmup_steps must be at least 0, got {warmup_steps}")
         if not 1.0 <= overshoot < 2.0:
             raise ConfigError(f"overshoot must be in [1, 2), got {overshoot}")
+        self.bits = bits and int(bits)
         self.overshoot = overshoot
         self.density = check_density(density)
         self.warmup_steps = warmup_steps
@@ -318,17 +345,41 @@ class TopKConfig(SparsifierConfig):
 
     method: Literal["topk"] = "topk"
     density: Density = 0.01  # share of the entries that is sent
+    bits: Literal[2, 4, 8] | None = None  # of each value that is sent; take 2, and `density = 0.04`
     warmup_epochs: NotNegative = 0.0  # during which the density falls from 1 to its value
-    # factor on the entries that are sent; the residual keeps the difference
+    warmup_steps: Annotated[int, Field(ge=0)] | None = None  # the same in updates; 30 with `bits`
+    # factor on the entries that are sent, 1.5 with `bits`; the residual keeps the difference
     overshoot: Annotated[float, Field(ge=1, lt=2)] = 1.0
+
+    @classmethod
+    def completed(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Return the values, with the defaults that `bits` brings."""
+        if values.get("bits") is None:
+            return values
+        warmup = {} if "warmup_epochs" in values else {"warmup_steps": _WARMUP_STEPS}
+        return {"overshoot": _OVERSHOOT} | warmup | values
+
+    @model_validator(mode="after")
+    def _check_pairs(self) -> Self:
+        for first, second, both in (
+            ("bits", "values", self.bits and self.quantised),
+            ("bits", "momentum_correction", self.bits and self.momentum_correction),
+            ("warmup_steps", "warmup_epochs", self.warmup_steps and self.warmup_epochs),
+        ):
+            if both:
+                raise ValueError(
+                    f"compress.{first} and compress.{second} exclude each other; leave one out"
+                )
+        return self
 
     def build(self, training: Training) -> TopK:
         """Return the compressor of this rank."""
         warmup = self.warmup_epochs * training.steps_per_epoch / training.accumulate
         return TopK(
             self.density,
+            bits=self.bits,
             momentum=training.momentum,
-            warmup_steps=round(warmup),
+            warmup_steps=self.warmup_steps or round(warmup),
             overshoot=self.overshoot,
             values=self.quantised,
             seed=training.rank_seed,

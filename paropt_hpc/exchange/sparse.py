@@ -6,6 +6,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm._refusal import in_step, note_earlier_message
@@ -24,6 +25,7 @@ from paropt_hpc.compress import (
 from paropt_hpc.compress.topk import try_compress_pieces
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import _sparse_native, _sparse_reference
+from paropt_hpc.exchange._bounded_mean import BoundedMean, is_bounded
 from paropt_hpc.exchange._sparse_reference import SCHEMES, Arguments
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
@@ -54,9 +56,13 @@ class Sparse(Exchange):
     compressor : Compressor
         The compressor of this rank. With `RandomK`, where all ranks send the same positions, the
         values are summed by a dense all-reduce; otherwise messages are summed.
-    scheme : {"auto", "allgather", "split", "reselect", "dense"}
+    scheme : {"auto", "allgather", "split", "reselect", "dense", "bounded"}
         How messages are summed; see `sparse_allreduce`. With `Quantize`, ``"auto"`` never sends
         more bits than it names: from 3 ranks on, the owner of a range quantizes its mean again.
+        ``"bounded"`` is for `TopK` with quantized values, and what ``"auto"`` means if that has
+        ``bits``. Up to four ranks gather all messages. With more, each owns a range and selects
+        again from its sum, and both stages take three times the density. So values stay quantized,
+        and the traffic of a rank does not grow further.
     clip_norm : float, optional
         Clip the gradient of each rank to this Euclidean norm before compression [1]_, section 3.2.
 
@@ -65,6 +71,9 @@ class Sparse(Exchange):
     .. [1] Y. Lin et al., "Deep gradient compression", ICLR 2018. Its limit is :math:`P^{-1/2}`
        times that of the sum over P ranks, which is :math:`P^{1/2}` times that of the mean.
     """
+
+    _is_bounded = False
+    _mean: BoundedMean | NodeMean | None = None  # takes the steps and keeps the state, if it is set
 
     def __init__(
         self,
@@ -83,6 +92,7 @@ class Sparse(Exchange):
         self.clip_norm = clip_norm
         self._used: Compressor | Whole = compressor
         self._memory = SumMemory()
+        self._is_bounded = is_bounded(compressor, scheme)
         self._quantized = None
         if isinstance(compressor, Quantize) and scheme == "auto":
             self._quantized = QuantizedMean(comm, compressor)
@@ -93,15 +103,28 @@ class Sparse(Exchange):
         self.sent_whole = self._why_whole(n)
         self._used = Whole(self.compressor) if self.sent_whole else self.compressor
         self.density = 1.0 if self.sent_whole else self.compressor.density
-        self._used.start(n, dtype, xp)
-        self._memory = SumMemory()
+        self._memory, self._mean = SumMemory(), None
+        if self._is_bounded:  # which takes float64, unlike the compressor's own messages
+            self._used.start(0, np.dtype(np.float32), xp)
+        else:
+            self._used.start(n, dtype, xp)
+        if not self.sent_whole:
+            self._mean = self._new_mean(n, dtype, xp)
+
+    def _new_mean(self, n: int, dtype: np.dtype[Any], xp: Any) -> BoundedMean | NodeMean | None:
+        if not self._is_bounded:
+            return None
+        alone = Nodes(range(self.comm.size), self.comm.rank)
+        return BoundedMean(self.comm, alone, self.compressor, n, dtype, xp)
 
     def _why_whole(self, n: int) -> str:
         return why_whole(n, self.comm.size)
 
     @property
     def residual(self) -> Array | None:
-        """The residual of this rank, not a copy; None if it is empty."""
+        """The residual of this rank, not a copy; None if it is empty, or part of the node's."""
+        if self._mean is not None:
+            return self._mean.residual
         return self._used.residual if self._used.residual.size else None
 
     def send(self, gradient: Array, bucket: slice) -> None:
@@ -139,6 +162,9 @@ class Sparse(Exchange):
             self._sum_messages(gradient, gradient)
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
+        if self._mean is not None:
+            self._mean.average(gradient, out, self.span)
+            return
         with before_sending, self.span("compress"):
             message = self.compressor.compress(gradient)
         scheme = self.scheme if self._quantized is None else "allgather"
@@ -150,12 +176,17 @@ class Sparse(Exchange):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the compressor and, for `reselect`, the ranges of the ranks."""
+        if self._mean is not None:
+            return self._mean.state_dict()
         state = {"compressor": self._used.state_dict()}
         kept = self.scheme == "reselect" and self._memory.bounds is not None
         return state | ({"bounds": self._memory.bounds} if kept else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state."""
+        if self._mean is not None:
+            self._mean.load_state_dict(state)
+            return
         self._used.load_state_dict(without_shares(state)["compressor"])
         bounds = state.get("bounds")
         # With another number of ranks the ranges are computed again.
@@ -172,7 +203,8 @@ class _DirectTopK(Sparse):
         """Allocate buffers for gradients of `n` entries; clear the residual."""
         super().start(n, dtype, xp)
         if self.hints and not self.sent_whole:
-            log_hint(self.comm, "Top-k", "exchange", *link_bytes(self.comm, n, dtype, self.density))
+            both = link_bytes(self.comm, n, dtype, self.density, getattr(self._used, "bits", None))
+            log_hint(self.comm, "Top-k", "exchange", *both)
 
     def average_into(self, gradient: Array, out: Array) -> None:
         if type(self._used) is TopK and self.clip_norm is None:
@@ -183,6 +215,10 @@ class _DirectTopK(Sparse):
         self.finish(out)
 
     def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
+        if self._mean is not None:
+            if takes := self.clip_norm is None and self._mean.takes_lists():
+                self._mean.average(gradient, out, self.span)
+            return takes
         plain = self.clip_norm is None and self.scheme == "auto"
         if not (plain and type(self._used) is TopK and _sparse_native.is_available(self.comm)):
             return False
@@ -191,6 +227,7 @@ class _DirectTopK(Sparse):
         return message is not None
 
 
+@added_attributes(_has_shares=False)  # only a serial communicator can be pickled
 class _SparseByNodes(_DirectTopK):
     """Top-k of each node's sum. With one rank per node, or nothing to compress, it is `Sparse`."""
 
@@ -198,65 +235,53 @@ class _SparseByNodes(_DirectTopK):
         self, comm: Communicator, top_k: TopK, scheme: str = "auto", clip_norm: float | None = None
     ) -> None:
         self._nodes = Nodes(leaders_of(comm), comm.rank)
-        if self._nodes.count < comm.size:
+        self._has_shares = self._nodes.count < comm.size
+        if self._has_shares and not is_bounded(top_k, scheme):
             top_k = NodeTopK(top_k, comm, self._nodes)
         super().__init__(comm, top_k, scheme, clip_norm=clip_norm)
-        self._mean: NodeMean | None = None
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate this rank's share of the state; collective."""
-        if isinstance(self.compressor, NodeTopK) and not self._why_whole(n):
+        if self._has_shares and not self._why_whole(n):
             xp = common_module(self.comm, xp)
         super().start(n, dtype, xp)
-        self._mean = None
-        if isinstance(self._used, NodeTopK):
-            self._mean = NodeMean(self.comm, self._nodes, self._used, self.scheme, _reduce)
+
+    def _new_mean(self, n: int, dtype: np.dtype[Any], xp: Any) -> BoundedMean | NodeMean | None:
+        if isinstance(self.compressor, NodeTopK):
+            return NodeMean(self.comm, self._nodes, self.compressor, self.scheme, _reduce)
+        if not self._is_bounded:
+            return None
+        return BoundedMean(self.comm, self._nodes, self.compressor, n, dtype, xp)
 
     def _why_whole(self, n: int) -> str:
         alone = "the ranks of one node are averaged exactly" if self.comm.shape.nodes == 1 else ""
         return super()._why_whole(n) or alone
 
-    @property
-    def residual(self) -> Array | None:
-        """The residual of this rank alone: None once it is part of the node's."""
-        if self._mean is None:
-            return super().residual
-        return self._mean.loaded.get("compressor", {}).get("residual")
+    def average_into(self, gradient: Array, out: Array) -> None:
+        if not isinstance(self._mean, NodeMean):
+            super().average_into(gradient, out)
+        elif out is not gradient and self.clip_norm is None and self._mean.takes_lists():
+            self._mean.average([gradient], out, self.span)  # the sum leaves a list alone
+        else:
+            if out is not gradient:
+                out[:] = gradient
+            self._average(out)
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
-        if self._mean is None:
-            super()._sum_messages(gradient, out)
-        elif device.is_device(self._used.residual):  # here and below, `gradient` is `out`
-            self._mean.average(gradient, gradient, self.span)
-        else:
-            self._mean.average(vector := to_host(gradient), vector, self.span)
+        on_host = not device.is_device(self._used.residual)
+        if self._has_shares and on_host and device.is_device(out):  # some ranks have no GPU
+            super()._sum_messages(vector := to_host(gradient), vector)
             copy_to_device(vector, out)
-
-    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        if self._mean is None:
-            return super().try_average_pieces(gradient, out)
-        if takes := self.clip_norm is None and self._mean.takes_lists():
-            self._mean.average(gradient, out, self.span)
-        return takes
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank, without copies; local."""
-        return super().state_dict() if self._mean is None else self._mean.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore a state of any layout, or one of `Sparse`; local."""
-        if self._mean is None:
-            super().load_state_dict(state)
         else:
-            self._mean.load_state_dict(state)
+            super()._sum_messages(gradient, out)
 
 
 class SparseConfig(ExchangeConfig):
     """Compressed gradients are sent; the table `[compress]` selects the compression."""
 
     name: Literal["sparse"] = "sparse"
-    # how compressed gradients are summed
-    scheme: Literal["auto", "allgather", "split", "reselect", "dense"] = "auto"
+    # how compressed gradients are summed; with `compress.bits`, `auto` means `bounded`
+    scheme: Literal["auto", "allgather", "split", "reselect", "dense", "bounded"] = "auto"
     # largest norm of one rank's gradient, divided by the square root of the number of ranks
     clip_norm: PositiveFloat | None = None
     # Top-k selects from the exact sum of each node, so that a link carries one message per node
@@ -267,6 +292,13 @@ class SparseConfig(ExchangeConfig):
     def check(self, compress: CompressConfig) -> None:
         """Raise ValueError if this exchange does not support the settings in ``[compress]``."""
         super().check(compress)
+        is_quantized = compress.get("bits") or compress.get("values", "full") != "full"
+        fits = compress.method == "topk" and not compress.get("momentum_correction")
+        if self.scheme == "bounded" and not (fits and is_quantized):
+            raise ValueError(
+                "exchange.scheme = 'bounded' needs compress.method = 'topk' with compress.bits, "
+                "and no momentum correction; set these, or leave the scheme out"
+            )
         if self.hierarchical and compress.method != "topk":
             raise ValueError(
                 f"exchange.hierarchical needs compress.method = 'topk', got {compress.method!r}; "

@@ -2,6 +2,7 @@
 #include "sparse_transport.hpp"
 
 #include "collectives/shared/shared_moves.hpp"
+#include "collectives/transport/batch.hpp"
 
 namespace paropt {
 namespace {
@@ -168,6 +169,38 @@ std::vector<MessageBytes> LaneTransport::alltoall(const std::uint8_t* in, const 
   usage.received += total(taken) - taken[rank()].bytes + (size() - 1) * kFrameWord;
   usage.rounds += 2;
   return parts;
+}
+
+// A body follows its length at once, so both take one latency.
+std::vector<MessageBytes> LaneTransport::swap(const Team& team,
+                                              const std::vector<MessageBytes>& given) {
+  const std::size_t size = team.size();
+  auto* const own = reinterpret_cast<std::uint64_t*>(lengths_.take(2 * size * kFrameWord));
+  std::uint64_t* const theirs = own + size;
+  Batch bodies(lane_.channel(), lane_.channel().duplex());
+  std::vector<Transfer> words(size);
+  for (std::size_t step = 1; step < size; ++step) {
+    const int to = team.after(step), from = team.after(-static_cast<int>(step));
+    own[to] = given[to].size;
+    bodies.transfers.emplace_back().send(bodies.comm, team.ranks[to], bodies.tag, own + to,
+                                         kFrameWord);
+    bodies.send(team.ranks[to], chars_at(given[to].data), given[to].size);
+    words[from].receive(bodies.comm, team.ranks[from], bodies.tag, theirs + from, kFrameWord);
+    usage.sent += kFrameWord + given[to].size;
+  }
+  for (Transfer& word : words) word.wait(lane_.waiting());
+  theirs[team.own] = 0;
+  const std::uint64_t bytes = std::accumulate(theirs, theirs + size, std::uint64_t{0});
+  char* out = long_.take(bytes);
+  std::vector<MessageBytes> arrived;
+  for (int from = 0; from < team.size(); out += theirs[from++]) {
+    if (from != team.own) bodies.receive(team.ranks[from], out, theirs[from]);
+    arrived.push_back({bytes_at(out), theirs[from]});
+  }
+  bodies.wait(lane_.waiting());
+  usage.received += (size - 1) * kFrameWord + bytes;
+  usage.rounds += 1;
+  return arrived;
 }
 
 void LaneTransport::allreduce(void* dense, std::size_t n, std::size_t item) {

@@ -22,6 +22,8 @@ class LaneTransport final : public SparseTransport {
   void gather_bodies() override;
   std::vector<MessageBytes> alltoall(const std::uint8_t* in, const Ranges& given) override;
   void allreduce(void* dense, std::size_t n, std::size_t item) override;
+  // As alltoall(), but collective over a team only. Nothing is sent to this rank itself.
+  std::vector<MessageBytes> swap(const Team& team, const std::vector<MessageBytes>& given);
 
   Algorithm dense_algorithm = Algorithm::ring;
 

@@ -9,6 +9,7 @@
 #include "kernels/quantization/quantize.hpp"
 #include "kernels/topk/topk.hpp"
 #include "message.hpp"
+#include "topk_message.hpp"
 
 namespace paropt {
 
@@ -23,6 +24,13 @@ struct TypedKernels {
   decltype(&paropt::topk<T, I>) topk;
 };
 
+template <class T>
+struct TopKKernels {
+  decltype(&encode_topk<T>) encode;
+  decltype(&add_topk<T>) add;
+  decltype(&sum_topk<T>) sum;
+};
+
 struct SparseKernels {
   decltype(&paropt::read_header) read_header;
   decltype(&verify_message) verify;
@@ -32,6 +40,8 @@ struct SparseKernels {
   std::tuple<TypedKernels<float, std::uint32_t>, TypedKernels<float, std::uint64_t>,
              TypedKernels<double, std::uint32_t>, TypedKernels<double, std::uint64_t>>
       typed;
+  decltype(&paropt::max_topk_bytes) max_topk_bytes;
+  std::tuple<TopKKernels<float>, TopKKernels<double>> top_k;
 };
 
 constexpr char kSparseKernelsName[] = "paropt_hpc._native.sparse_kernels";  // of the capsule

@@ -28,6 +28,7 @@ class Entries:
     average_pieces: Entry = _decline
     in_node: Entry = _decline
     sparse_allreduce: Entry = _decline
+    top_k: Entry = _decline
     gossip: Entry = _decline
     send: Entry = _decline
     recv: Entry = _decline

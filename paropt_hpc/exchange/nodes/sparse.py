@@ -14,38 +14,34 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.compress._arithmetic import scale
+from paropt_hpc.exchange._bounded import link_bits
 from paropt_hpc.exchange._sparse_device import nonzero
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.leaders import NodeLeaders
-from paropt_hpc.exchange.nodes.top_k import VECTORS, Entries, NodeTopK, without_shares
+from paropt_hpc.exchange.nodes.top_k import Entries, NodeState, NodeTopK
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
-from paropt_hpc.kernels.arrays import Scratch, copied, like, placed, to_host
+from paropt_hpc.kernels.arrays import Scratch, to_host
 from paropt_hpc.kernels.memory import memory_of
 
 Reduce = Callable[[Communicator, tuple[Any, ...], SumMemory], SparseResult]
 
 
-class NodeMean:
-    """The steps and the state of a started compressor; creation is collective.
+class NodeMean(NodeState):
+    """The steps and the state of a started compressor; creation is collective."""
 
-    Attributes
-    ----------
-    loaded : dict
-        A state of any layout, which the next step distributes over the node; else empty.
-    """
+    _top_k: NodeTopK
 
     def __init__(
         self, comm: Communicator, nodes: Nodes, top_k: NodeTopK, scheme: str, reduce: Reduce
     ) -> None:
-        self._comm, self._top_k, self._scheme, self._reduce = comm, top_k, scheme, reduce
+        self._comm, self._scheme, self._reduce = comm, scheme, reduce
         self._leaders, self._leads = NodeLeaders(comm, nodes), nodes.local_rank == 0
-        self._layout = nodes.checksum
+        super().__init__(self._leaders, top_k, top_k.shares, top_k.n)
         self._from_leader, self._sum = nodes.shares_of(top_k.n, sender=0), Scratch()
         self._memory = SumMemory()
-        self.loaded: dict[str, Any] = {}
 
     def takes_lists(self) -> bool:
         """Return whether `average` takes lists of arrays for both vectors; local."""
@@ -55,7 +51,7 @@ class NodeMean:
         return self._leaders.takes_lists(top_k.shares, top_k.n * top_k.residual.itemsize)
 
     def average(self, source: Any, target: Any, span: Span) -> None:
-        """Write the mean of what the nodes send; collective. Only lists may differ."""
+        """Write the mean of what the nodes send; collective. Only a list is left alone."""
         top_k, transport = self._top_k, self._comm._transport
         if not isinstance(source, list):
             memory_of(top_k.residual).check_array(
@@ -67,7 +63,7 @@ class NodeMean:
                 pass
         with self._leaders:
             if self.loaded:
-                self._distribute()
+                self.distribute()
             own = self._leaders.reduce(source, top_k.shares)
             with span("compress"):
                 entries = top_k.take_from_node(own, span)
@@ -106,42 +102,32 @@ class NodeMean:
             device.clear(total)
         total[indices] = values
 
-    def _distribute(self) -> None:
-        """Sum the loaded vectors over the node. On the same layout that only adds zeros."""
-        top_k, saved = self._top_k, without_shares(placed(self.loaded, to_host))["compressor"]
-        for name in filter(top_k.state_dict().__contains__, VECTORS):
-            whole = np.empty(top_k.n, top_k.residual.dtype)
-            whole[:] = saved.get(name, 0)
-            saved[name] = like(self._leaders.reduce(whole, top_k.shares), top_k.residual)
-        top_k.load_state_dict(saved)
-        self.loaded = {}
-
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of this rank, without copies; local."""
-        if self.loaded:
-            return self.loaded
-        top_k, counters = self._top_k, self._top_k.state_dict()
-        share = {name: counters.pop(name) for name in VECTORS if name in counters}
-        share |= {"start": top_k.share.start, "entries": top_k.n, "layout": self._layout}
-        if self._scheme == "reselect" and self._memory.bounds is not None:
-            share["bounds"] = self._memory.bounds
-        return {"compressor": counters, "share": share}
+        """Return the state of this rank, with the ranges of `reselect`."""
+        state = super().state_dict()
+        if not self.loaded and self._scheme == "reselect" and self._memory.bounds is not None:
+            state["share"]["bounds"] = self._memory.bounds
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the state of any sparse exchange; local, but every rank must load one."""
-        self._top_k.load_counters(state["compressor"])
-        self.loaded = placed(state, copied)
+        """Restore a state, and its ranges if the layout is the same."""
+        super().load_state_dict(state)
         share = self.loaded.get("share", {})
-        fits = "bounds" in share and share["layout"] == self._layout
+        fits = "bounds" in share and share["layout"] == self._leaders.nodes.checksum
         self._memory = SumMemory(to_host(share["bounds"]) if fits else None)
 
 
-def link_bytes(comm: Communicator, n: int, dtype: Any, density: float) -> tuple[int, int]:
+def link_bytes(
+    comm: Communicator, n: int, dtype: Any, density: float, bits: int | None = None
+) -> tuple[int, int]:
     """Estimate the bytes that the largest node sends in a step: by ranks, and by nodes; local.
 
     Every message reaches every other node once, unless a dense all-reduce sends less.
     """
     nodes, dtype = nodes_of(comm), np.dtype(dtype)
+    if bits:
+        flat, by_nodes = link_bits(density, bits, list(map(len, nodes)))
+        return int(flat * n / 8), int(by_nodes * n / 8)
     dense = 2 * (len(nodes) - 1) * n * dtype.itemsize // len(nodes)
     each = (len(nodes) - 1) * messages.max_bytes(n, min(n, math.ceil(density * n)), dtype)
     return min(dense, max(map(len, nodes)) * each), min(dense, each)

@@ -21,8 +21,9 @@ from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.compress.topk import Sparsifier
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
-from paropt_hpc.kernels import topk
-from paropt_hpc.kernels.arrays import like, namespace, to_host
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
+from paropt_hpc.kernels import reduce, topk
+from paropt_hpc.kernels.arrays import copied, like, namespace, placed, to_host
 from paropt_hpc.kernels.memory import index_dtype
 from paropt_hpc.kernels.topk import Selection
 
@@ -86,7 +87,6 @@ class NodeTopK(TopK):
         limits, spare = np.minimum(self._lengths, k), k // (2 * self._nodes.shares) + 1
         offers = np.minimum(self._offers if self._offers.any() else 4 * spare, limits)
         own = topk.select(vector, int(offers[rank]), residual, hint=self._hint)
-        residual[own.indices] = own.values
         while True:
             # Candidates are in the order of their indices, so ties still go to the lowest.
             candidates = self._gathered(own.values, offers)
@@ -99,15 +99,18 @@ class NodeTopK(TopK):
                 break
             offers = np.where(exhausted, np.minimum(_GROWTH * offers, limits), offers)
             if exhausted[rank]:
-                own = topk.select(residual, int(offers[rank]))
+                reduce.scatter_add(residual, own.indices, own.values)
+                own = topk.select(
+                    namespace(residual).zeros_like(residual), int(offers[rank]), residual
+                )
         # An offer changes only if it is far off, since a hint holds for one number of entries.
         wanted = counts + counts // 2 + spare
         self._offers = np.where(4 * abs(offers - wanted) > wanted, wanted, offers)
         self._chosen = chosen.values, counts
         places = chosen.indices[cuts[rank] : cuts[rank + 1]] - starts[rank]
-        indices = own.indices[places]
-        residual[indices] = 0
-        return Selection(indices, own.values[places], own.nonfinite)
+        values, own.values[places] = own.values[places], 0
+        reduce.scatter_add(residual, own.indices, own.values)  # exact: the residual is 0 there
+        return Selection(own.indices[places], values, own.nonfinite)
 
     def _gathered(self, own: NDArray[Any], counts: Iterable[int]) -> NDArray[Any]:
         parts = [slice(*ends) for ends in pairwise(accumulate(map(int, counts), initial=0))]
@@ -121,6 +124,50 @@ class NodeTopK(TopK):
 def _places(indices: NDArray[Any], bounds: NDArray[Any]) -> NDArray[Any]:
     """Return, on the host, how many of the ascending indices lie below each bound."""
     return to_host(namespace(indices).searchsorted(indices, like(bounds, indices)))
+
+
+class NodeState:
+    """Saves and loads a compressor whose vectors cover this rank's share of `n` entries.
+
+    Attributes
+    ----------
+    loaded : dict
+        A state of any layout, which the next step must `distribute`; else empty.
+    """
+
+    def __init__(self, node: NodeSum, top_k: TopK, shares: list[slice], n: int) -> None:
+        self._node, self._top_k, self._shares, self._n = node, top_k, shares, n
+        self.loaded: dict[str, Any] = {}
+
+    @property
+    def residual(self) -> NDArray[Any] | None:
+        """The residual of this rank alone: None once it is part of the node's."""
+        return self.loaded.get("compressor", {}).get("residual")
+
+    def distribute(self) -> None:
+        """Sum the loaded vectors over the node. On the same layout that only adds zeros."""
+        top_k, saved = self._top_k, without_shares(placed(self.loaded, to_host))["compressor"]
+        for name in filter(top_k.state_dict().__contains__, VECTORS):
+            whole = np.empty(self._n, top_k.residual.dtype)
+            whole[:] = saved.get(name, 0)
+            saved[name] = like(self._node.reduce(whole, self._shares), top_k.residual)
+        top_k.load_state_dict(saved)
+        self.loaded = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank, without copies; local."""
+        if self.loaded:
+            return self.loaded
+        nodes, counters = self._node.nodes, self._top_k.state_dict()
+        share = {name: counters.pop(name) for name in VECTORS if name in counters}
+        start = self._shares[nodes.local_rank].start
+        share |= {"start": start, "entries": self._n, "layout": nodes.checksum}
+        return {"compressor": counters, "share": share}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state of any sparse exchange; local, but every rank must load one."""
+        self._top_k.load_counters(state["compressor"])
+        self.loaded = placed(state, copied)
 
 
 def without_shares(state: dict[str, Any]) -> dict[str, Any]:

@@ -22,7 +22,7 @@ class TopKState(CompressionState):
     group, model, scaler : optional
         See `CompressionState`.
     **options
-        See :class:`paropt_hpc.compress.TopK`.
+        See :class:`paropt_hpc.compress.TopK`. Start with ``density=0.04, bits=2``.
     """
 
     def __init__(
@@ -45,7 +45,9 @@ class TopKState(CompressionState):
         return TopK(self.density, **options)
 
     def _depends_on_step(self) -> bool:
-        return bool(self.options.get("warmup_steps")) or self.options.get("values") == "qsgd4"
+        return any(map(self.options.get, ("bits", "warmup_steps"))) or (
+            self.options.get("values") == "qsgd4"
+        )
 
 
 class QuantizeState(CompressionState):

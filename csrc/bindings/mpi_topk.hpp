@@ -1,0 +1,77 @@
+// The native entry of a step of Top-k; see mpi_call.hpp and paropt_hpc/exchange/_bounded_mean.py.
+#pragma once
+
+#include "bindings/mpi_call.hpp"
+#include "collectives/sparse/topk_step.hpp"
+
+namespace paropt::bindings {
+namespace {
+
+class TopKCall : public Call {
+ public:
+  using Call::Call;
+
+  // Returns the entries that were not finite, the bytes sent and received, and the rounds.
+  Result step() {
+    const auto plan = py::reinterpret_borrow<py::tuple>(arguments_[4]);
+    const auto kernels = py::capsule(plan[0]).get_pointer<const SparseKernels>();
+    const Array residual(arguments_[2], true), hints(plan[1], true);
+    TopKStep step{};
+    step.shares = plan[2].cast<Bounds>();
+    step.by_nodes = plan[3].cast<bool>(), step.has_owners = plan[4].cast<bool>();
+    const auto dtype = residual.reduced_as(Op::max);  // which excludes complex numbers
+    if (!dtype || !is_wide_float(*dtype)) return {};
+    const std::size_t local = step.by_nodes ? lane_.nodes().own().local : 0;
+    const std::size_t own =
+        local + 1 < step.shares.size() ? step.shares[local + 1] - step.shares[local] : 0;
+    if (residual.bytes != own * residual.item) return {};
+    const std::size_t n = step.shares.back();
+    step.sums = arguments_[5] == Py_True;
+    if (!try_segments(arguments_[0], false, residual, step.sums ? n : own, step.gradient))
+      return {};
+    if (!try_segments(arguments_[1], true, residual, n, step.mean)) return {};
+    step.residual = residual.data, step.item = residual.item;
+    step.hints = reinterpret_cast<Hint*>(hints.data);
+    const auto [density, overshoot, type, seed] =
+        py::handle(arguments_[3]).cast<std::tuple<double, double, int, std::uint64_t>>();
+    step.rule = {density, overshoot, static_cast<ValueType>(type), seed};
+    return run_step(*kernels, step);
+  }
+
+ private:
+  // Whether the arrays of the list are like the residual, and have n entries in all.
+  bool try_segments(py::handle list, bool writable, const Array& like, std::size_t n,
+                    Segments& segments) {
+    std::size_t first = 0;
+    for (const py::handle given : list) {
+      const Array& one = held_.emplace_back(given, writable);
+      if (!one.is_like(like) || !one.is_apart_from(like)) return false;
+      segments.push_back({one.data, first, first + one.bytes / one.item});
+      first = segments.back().end;
+    }
+    return first == n;
+  }
+
+  Result run_step(const SparseKernels& kernels, const TopKStep& step) {
+    LaneTransport& transport = endpoint_.frames;
+    LaneTransport::Usage& usage = transport.usage = {};
+    std::size_t nonfinite = 0;
+    Description described{Operation::sparse_allreduce, "the sparse all-reduce"};
+    run(described, [&](Lane& lane) {
+      const Counts before = counts();
+      nonfinite = topk_step(lane, transport, kernels, endpoint_.sparse_workspace, step);
+      if (step.by_nodes) {  // what stays in a node is no traffic
+        usage.sent = counts().sent - before.sent;
+        usage.received = counts().received - before.received;
+      }
+      described.least = {usage.sent, usage.received};
+      described.operation = Operation::allgather_bytes;
+    });
+    return py::make_tuple(nonfinite, usage.sent, usage.received, usage.rounds);
+  }
+
+  std::vector<Array> held_;
+};
+
+}  // namespace
+}  // namespace paropt::bindings

@@ -1,0 +1,156 @@
+// The contract is in topk_step.hpp. Damage is reported as in sparse_schemes.hpp.
+#include "topk_step.hpp"
+
+#include "sparse_schemes.hpp"
+
+namespace paropt {
+namespace {
+
+// Longer waits while it lives. Only the node of a missing rank knows who that is, so the node's sum
+// must time out before the other nodes blame their peers.
+class Grace {
+ public:
+  Grace(Waiting& waiting, bool applies) : waiting_(waiting), usual_(waiting.timeout) {
+    if (applies && usual_ > 0) waiting_.timeout += 1.5;
+  }
+  ~Grace() { waiting_.timeout = usual_; }
+
+ private:
+  Waiting& waiting_;
+  double usual_;
+};
+
+// Return this rank's share of the node's sum.
+Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
+  const auto address = [](const Segment& one) { return reinterpret_cast<std::size_t>(one.data); };
+  std::size_t lowest = SIZE_MAX;
+  for (const Segment& one : step.gradient) lowest = std::min(lowest, address(one));
+  Ranges places;
+  for (const Segment& one : step.gradient) {
+    places.push_back({address(one) - lowest, (one.end - one.first) * step.item});
+  }
+  Shares shares(lane.group()->size());
+  for (std::size_t s = 0; s + 1 < step.shares.size(); ++s) {
+    const Range share{step.shares[s] * step.item,
+                      (step.shares[s + 1] - step.shares[s]) * step.item};
+    for_window(places, share, [&](Range piece, std::size_t) { shares[s].push_back(piece); });
+  }
+  const std::size_t bytes = total(shares[lane.group()->rank()]);
+  char* const own = reinterpret_cast<char*>(memory.room(bytes + 1));
+  const Dtype dtype = step.item == 4 ? Dtype::float32 : Dtype::float64;
+  lane.shared().reduce_scatter(reinterpret_cast<char*>(lowest), own, total(places),
+                               {dtype, Op::sum, 1}, shares, true);
+  return {own, 0, bytes / step.item};
+}
+
+// Its ranges count entries, not bytes.
+template <class T>
+class Run {
+ public:
+  Run(Lane& lane, LaneTransport& transport, const SparseKernels& kernels,
+      SparseWorkspace& workspace, const TopKStep& step)
+      : lane_(lane), transport_(transport), kernels_(kernels), workspace_(workspace), step_(step) {}
+
+  std::size_t run() {
+    const int local = step_.by_nodes ? lane_.nodes().own().local : 0;
+    const MessageBytes own = local < shares() ? compress(local) : MessageBytes{};
+    const Head head{{!damage_.empty()}, step_.shares.back() * sizeof(T)};
+    const Frames& frames = transport_.announce(frame_of(head, own, damage_), sizeof head);
+    for (const Frame& frame : frames) {
+      if (load<Head>(frame.head).bytes == head.bytes) continue;
+      throw ArgumentsDiffer("Top-k: all ranks must pass gradients of the same length and dtype");
+    }
+    throw_any_damage(transport_, frames);
+    transport_.gather_bodies();
+    // All ranks have the same messages here, so all throw or none.
+    damage_ = damage_in([&] {
+      for (int share = 0; share < shares(); ++share) write_mean(share, frames);
+    });
+    if (!damage_.empty()) throw Damaged(damage_);
+    return nonfinite_;
+  }
+
+ private:
+  struct Head {
+    Status status;
+    std::uint64_t bytes;  // of the whole vector
+  };
+
+  int shares() const { return static_cast<int>(step_.shares.size()) - 1; }
+  Team peers_of(int share) const {
+    return step_.by_nodes ? lane_.nodes().team_of(share) : lane_.all();
+  }
+  // Relative to the start of the share.
+  Ranges ranges_of(int share, const Team& peers) const {
+    const Range whole{0, step_.shares[share + 1] - step_.shares[share]};
+    return chunks_of(whole, step_.has_owners ? peers.size() : 1, 1);
+  }
+
+  // Return the message that all ranks gather.
+  MessageBytes compress(int share) {
+    const Team peers = peers_of(share);
+    const Ranges ranges = ranges_of(share, peers);
+    const int owned = step_.has_owners ? peers.own : 0;
+    const std::size_t room = kernels_.max_topk_bytes(ranges[0].bytes, step_.rule);
+    std::uint8_t* const out = workspace_.encoded.room(ranges.size() * room);
+    std::vector<MessageBytes> messages(ranges.size());
+    const auto encode = [&](int owner) {
+      TopKRule rule = step_.rule;
+      rule.seed += owner;
+      const auto [first, n] = ranges[owner];
+      const TopKMessage message =
+          typed_.encode(Segmented<const T>(step_.gradient).from(first), residual_ + first, n, rule,
+                        step_.hints[owner], out + owner * room);
+      messages[owner] = {out + owner * room, message.bytes};
+      nonfinite_ += message.nonfinite;
+    };
+    if (step_.has_owners) {
+      for (int distance = 1; distance < peers.size(); ++distance) encode(peers.after(distance));
+      add_to_residual(transport_.swap(peers, messages), owned, ranges[owned]);
+    }
+    encode(owned);
+    return messages[owned];
+  }
+
+  void add_to_residual(const std::vector<MessageBytes>& arrived, std::size_t own, Range range) {
+    damage_ = damage_in([&] {
+      for (std::size_t peer = 0; peer < arrived.size(); ++peer) {
+        if (peer != own) typed_.add(arrived[peer], range.bytes, residual_ + range.begin);
+      }
+    });
+  }
+
+  void write_mean(int share, const Frames& frames) {
+    const Team peers = peers_of(share);
+    const Ranges ranges = ranges_of(share, peers);
+    std::vector<MessageBytes> messages;
+    for (const int rank : peers.ranks) messages.push_back(frames[rank].body);
+    const Segmented<T> mean = Segmented<T>(step_.mean).from(step_.shares[share]);
+    for (std::size_t r = 0; r < ranges.size(); ++r) {
+      typed_.sum(&messages[r], messages.size() / ranges.size(), ranges[r].bytes,
+                 static_cast<T>(1.0 / lane_.size()), mean.from(ranges[r].begin));
+    }
+  }
+
+  Lane& lane_;
+  LaneTransport& transport_;
+  const SparseKernels& kernels_;
+  SparseWorkspace& workspace_;
+  const TopKStep& step_;
+  const TopKKernels<T>& typed_ = std::get<TopKKernels<T>>(kernels_.top_k);
+  T* const residual_ = static_cast<T*>(step_.residual);
+  std::size_t nonfinite_ = 0;
+  std::string damage_;
+};
+
+}  // namespace
+
+std::size_t topk_step(Lane& lane, LaneTransport& transport, const SparseKernels& kernels,
+                      SparseWorkspace& workspace, TopKStep step) {
+  if (step.sums) step.gradient = {sum_in_node(lane, workspace.contiguous, step)};
+  const Grace grace(lane.waiting(), step.by_nodes);
+  return step.item == 4 ? Run<float>(lane, transport, kernels, workspace, step).run()
+                        : Run<double>(lane, transport, kernels, workspace, step).run();
+}
+
+}  // namespace paropt

@@ -1,0 +1,84 @@
+"""Top-k with quantized values: from a gradient to a message, and back; on the host or with CuPy.
+
+This is the reference of ``csrc/kernels/sparse_allreduce/topk_message.hpp``. Quantized values decode
+to float32. So a message of float64 begins with 8 more bytes: the power of two that is their unit.
+"""
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from paropt_hpc.errors import MessageError
+from paropt_hpc.kernels import message, quantize, reduce, topk
+from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
+from paropt_hpc.kernels.memory import memory_of
+
+_UNIT_BYTES = 8
+
+
+class Rule(NamedTuple):
+    """Which entries a message has, and how they are rounded."""
+
+    density: float
+    overshoot: float  # the factor on the selected entries
+    values: quantize.ValueType
+    seed: int
+
+
+def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tuple[Array, int]:
+    """Return the message of the largest entries of the sum, and how many were not finite.
+
+    The residual keeps the sum less the decoded values, and 0 where that is not finite.
+    """
+    xp, n, is_wide = namespace(residual), len(residual), residual.dtype == np.float64
+    k = min(n, math.ceil(rule.density * n))
+    indices, values, nonfinite = topk.select(gradient, k, residual, hint=hint)
+    # A quantizer would give a zero the magnitude of its neighbors, and Adam a step of full length.
+    places, values, _ = topk.threshold(values, float(np.finfo(values.dtype).smallest_subnormal))
+    indices, unit = indices[places], _unit_of(values) if is_wide else 1.0
+    scaled = xp.zeros_like(values)
+    _add(scaled, values, rule.overshoot / unit)
+    with np.errstate(all="ignore"):
+        sent, lost = scaled.astype(np.float32), xp.zeros(len(values), np.float32)
+    codes = quantize.encode(sent, rule.values, lost, seed=rule.seed)
+    _add(values, sent, -unit)
+    _add(values, lost, unit)
+    values[~xp.isfinite(values)] = 0
+    residual[indices] = values
+    if nonfinite:
+        residual[~xp.isfinite(residual)] = 0
+    encoded = message.encode(indices, codes, n)
+    if is_wide:
+        encoded = xp.concatenate([like(np.array([unit]).view(np.uint8), encoded), encoded])
+    return encoded, nonfinite
+
+
+def decode_add(data: Array, dense: Array, scale: float = 1.0) -> None:
+    """Add ``scale`` times the vector of a message to `dense`, or raise MessageError."""
+    if dense.dtype != np.float64:
+        message.decode_add(data, dense, scale)
+        return
+    indices, values, n = message.decode(data[_UNIT_BYTES:])
+    if n != len(dense):
+        raise MessageError(f"message must be for {len(dense)} entries, got one for {n}")
+    (unit,) = to_host(data[:_UNIT_BYTES]).copy().view(np.float64)
+    reduce.scatter_add(dense, indices, values.astype(np.float64) * unit, scale)
+
+
+def _unit_of(values: Array) -> float:
+    """Return the power of two that brings the values into the range of float32."""
+    finite = values[namespace(values).isfinite(values)]
+    _, exponent = math.frexp(float(abs(finite).max()) if len(finite) else 0)
+    return math.ldexp(1, min(max(exponent, -1000), 1000))
+
+
+def _add(out: Array, vector: Array, factor: float) -> None:
+    """Add a multiple of a vector by our kernels, since CuPy's would flush subnormals."""
+    kernels, term = memory_of(out).kernels(), vector.astype(out.dtype)
+    if isinstance(term, np.ndarray):
+        with np.errstate(all="ignore"):
+            out += term * out.dtype.type(factor)
+    elif len(term):
+        kernels.scale(term, factor)
+        kernels.add(out, term)

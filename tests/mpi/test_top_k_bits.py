@@ -1,0 +1,200 @@
+"""Top-k with quantized values: the scheme "bounded", by ranks and by nodes."""
+
+import math
+import sys
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.compress import TopK
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange import Sparse, _bounded
+from paropt_hpc.exchange.sparse import SparseConfig
+from paropt_hpc.train import Averager
+
+pytestmark = pytest.mark.mpi(min_size=2)
+
+WORLD, N = MPI.COMM_WORLD, 70_001
+
+
+@pytest.fixture(params=["gathering", "owners"])
+def scheme(request, monkeypatch):
+    """Let few nodes take the scheme of many."""
+    if request.param == "owners":
+        monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", 1)
+    return request.param
+
+
+@pytest.fixture(scope="module", params=[1, 2][: WORLD.size - 1], ids=lambda n: f"nodes of {n}")
+def comm(request):
+    with Communicator(WORLD, node_size=request.param) as made:
+        yield made
+
+
+def gradient(step, dtype=np.float32, n=N, rank=WORLD.rank):
+    return np.random.default_rng([step, rank]).laplace(size=n).astype(dtype)
+
+
+def started(comm, dtype=np.float32, n=N, *, native=True, density=0.04, bits=2, warmup_steps=2):
+    top_k = TopK(density, bits=bits, warmup_steps=warmup_steps)
+    exchange = SparseConfig(hierarchical=True).build(comm, top_k)
+    exchange.start(n, np.dtype(dtype))
+    if not native:
+        exchange._mean._plan, exchange._mean._sums_natively = None, False
+    return exchange
+
+
+def mean_by(exchange, vector):
+    exchange.finish(out := vector.copy())
+    return out
+
+
+def assert_same_bits(found, expected):
+    np.testing.assert_array_equal(found.view(np.uint8), expected.view(np.uint8))
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+@pytest.mark.parametrize(("density", "bits"), [(0.04, 2), (0.3, 4), (1.0, 8), (1e-6, 2)])
+def test_the_native_step_equals_the_reference(comm, scheme, dtype, density, bits):
+    both = [started(comm, dtype, native=one, density=density, bits=bits) for one in (True, False)]
+    for step in range(4):
+        given = gradient(step, dtype)
+        given[: N // 2] *= step > 0
+        native, reference = (mean_by(one, given) for one in both)
+        assert_same_bits(native, reference)
+        assert_same_bits(*(one.compressor.residual for one in both))
+        assert_same_bits(native, WORLD.bcast(native))
+
+
+@pytest.mark.parametrize(
+    ("dtype", "size"), [("f4", 1), ("f4", 1e30), ("f8", 1), ("f8", 1e-200), ("f8", 1e200)]
+)
+def test_nothing_is_lost_and_the_residual_stays_small(comm, scheme, dtype, size):
+    exchange, given = started(comm, dtype, 5000), gradient(0, dtype, 5000) * size
+    arrived = sum(mean_by(exchange, given).astype("f8") for _ in range(150)) / size
+    exact = 150 * WORLD.allreduce(given.astype("f8") / size) / comm.size
+    owed = np.zeros(5000)
+    start = exchange.state_dict().get("share", {}).get("start", 0)
+    owed[start:][: exchange.compressor.residual.size] = exchange.compressor.residual / size
+    np.testing.assert_allclose(arrived + WORLD.allreduce(owed) / comm.size, exact, atol=0.01)
+    assert np.linalg.norm(arrived - exact) < 0.1 * np.linalg.norm(exact)
+
+
+def test_entries_without_a_gradient_stay_zero(comm, scheme):
+    exchange, used = started(comm), np.arange(N) % 1000 == 0
+    for step in range(4):
+        mean = mean_by(exchange, gradient(step) * used)
+        assert mean[used].any()
+        assert not mean[~used].any()
+
+
+@pytest.mark.parametrize("native", [True, False])
+@pytest.mark.parametrize("spoiled", [slice(5, 6), slice(None)])
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_a_spoiled_gradient_shows_on_all_ranks_in_one_step(comm, scheme, native, spoiled, value):
+    exchange, given = started(comm, native=native, warmup_steps=0), gradient(0)
+    if comm.rank == comm.size - 1:
+        given[spoiled] = value
+    assert not np.isfinite(mean_by(exchange, given)).all()
+    assert np.isfinite(mean_by(exchange, gradient(1))).all()
+
+
+@pytest.mark.parametrize("bits", [2, 4])
+@pytest.mark.parametrize("saved_after", [1, 4])
+def test_it_resumes_bitwise_also_in_the_warm_up(comm, scheme, bits, saved_after):
+    options = {"density": 0.04, "bits": bits, "warmup_steps": 3, "hierarchical": True}
+    first, second = Averager(comm, **options), Averager(comm, **options)
+    for step in range(saved_after):
+        first(gradient(step))
+    second.load_state_dict(first.state_dict())
+    for step in range(saved_after, 6):
+        assert_same_bits(second(gradient(step)), first(gradient(step)))
+
+
+def test_lists_in_place_and_out_give_the_bits_of_one_array(comm, scheme):
+    three = [Averager(comm, density=0.04, bits=2, hierarchical=True) for _ in range(3)]
+    for step in range(3):
+        given, out = gradient(step), np.empty(N, np.float32)
+        pieces = [one.copy() for one in np.split(given, [7, 7, 30_000])]
+        expected = three[0](given)
+        three[1](pieces, out=pieces)
+        three[2](given, out=out)
+        assert_same_bits(np.concatenate(pieces), expected)
+        assert_same_bits(out, expected)
+        assert_same_bits(given, gradient(step))
+
+
+@pytest.mark.parametrize("dtype", [np.float16, np.float64, np.complex64, np.complex128])
+@pytest.mark.parametrize("n", [100, 5000])
+def test_it_takes_the_dtypes_of_plain_top_k(comm, dtype, n):
+    average = Averager(comm, density=1, bits=8, hierarchical=True)
+    mean = average(gradient(0, dtype, n))
+    exact = np.mean([gradient(0, dtype, n, rank) for rank in range(comm.size)], axis=0)
+    assert mean.dtype == dtype
+    np.testing.assert_allclose(mean, exact, atol=0.1)
+
+
+def test_a_message_has_a_hundredth_of_the_bytes():
+    with Communicator(WORLD) as comm:
+        average = Averager(comm, density=0.04, bits=2, warmup_steps=0)
+        average(gradient(0))
+        before = comm.traffic.bytes_sent
+        average(gradient(1))
+        bits = 8 * (comm.traffic.bytes_sent - before) / N
+    assert bits == pytest.approx(_bounded.link_bits(0.04, 2, [1] * WORLD.size)[1], rel=0.06)
+    assert bits < 0.0106 * 32 * (WORLD.size - 1)
+
+
+@pytest.mark.skipif(WORLD.size > 4, reason="there are owners with more ranks")
+def test_few_ranks_get_what_the_compressor_alone_would_give(comm):
+    parts = TopK(0.04, values="two_bit", overshoot=1.5)
+    both = Sparse(comm, TopK(0.04, bits=2, warmup_steps=0)), Sparse(comm, parts, "allgather")
+    for one in both:
+        one.start(N, np.dtype(np.float32))
+    for step in range(3):
+        found, expected = (mean_by(one, gradient(step)) for one in both)
+        assert np.count_nonzero(found) <= comm.size * math.ceil(0.04 * N)
+        np.testing.assert_allclose(found, expected, atol=1e-6)
+
+
+def test_a_step_takes_few_calls_of_python(comm):
+    if comm._transport.checks:
+        return
+    average, given, calls = Averager(comm, density=0.04, bits=2, hierarchical=True), gradient(0), []
+    average(given, out=given)
+    sys.setprofile(lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name))
+    try:
+        average(given, out=given)
+    finally:
+        sys.setprofile(None)
+    assert len(calls) <= 40 or "look" in calls, calls
+
+
+def test_ranks_with_different_lengths_all_raise(scheme):
+    with Communicator(WORLD, node_size=1) as comm:
+        n = N + (comm.rank == 0)
+        with pytest.raises(ValueError, match="same length and dtype"):
+            mean_by(started(comm, n=n), gradient(0, n=n))
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"density": 0.04, "bits": 1}, "bits must be 2, 4 or 8, got 1"),
+        ({"density": 0.04, "bits": 2, "warmup_steps": -1}, "warmup_steps must be"),
+        ({"density": 0.04, "bits": 2, "warmup_steps": 1.5}, "warmup_steps must be"),
+        ({"bits": 2, "warmup_steps": 10}, "warmup_steps=10 is for Top-k"),
+        ({"density": 0.04, "bits": 2, "topology": "ring"}, "exclude each other"),
+        ({"density": 0.04, "bits": 2, "warmup_steps": WORLD.rank}, "same options"),
+    ],
+)
+def test_bad_options_are_refused(options, text):
+    with pytest.raises(ConfigError, match=text):
+        Averager(WORLD, **options)
+
+
+def test_the_scheme_refuses_plain_values():
+    with pytest.raises(ConfigError, match="needs a TopK with bits"):
+        Sparse(WORLD, TopK(0.04), "bounded")
