@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from operator import attrgetter
 from types import FrameType, ModuleType
 from typing import Any, TypeVar
 
@@ -100,6 +101,11 @@ def added_attributes(**values: Any) -> Callable[[_C], _C]:
         return cls
 
     return decorate
+
+
+def without_underscore(*names: str) -> Callable[[_C], _C]:
+    """Supply attributes that an earlier release has pickled as ``_name``."""
+    return added_attributes(**{name: attrgetter(f"_{name}") for name in names})
 
 
 def old_arguments(*names: str, when: Callable[..., bool] | None = None) -> Callable[[_F], _F]:

@@ -8,6 +8,9 @@ from paropt_hpc.compress import Compressor
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange, LossScale, Sparse
 from paropt_hpc.exchange.dense import BUCKET_BYTES
+from paropt_hpc.gossip.options import Options
+from paropt_hpc.gossip.plain import PlainMixer
+from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.train import AllReduce, LocalSGD, Optimizer, OuterStep
 
@@ -145,3 +148,12 @@ compressors = property(lambda self: [] if self.compressor is None else [self.com
 outer_momentum = property(lambda self: self._outer.outer_momentum)
 outer_lr = property(lambda self: self._outer.outer_lr)
 algorithm = property(lambda self: self._outer.exchange.algorithm)
+
+
+def by_gossip(state: dict[str, Any]) -> dict[str, Any]:
+    """Convert a pickle of `ByGossip` up to 0.8.0, which kept a strategy. It has a single rank."""
+    old, _ = state.pop("part"), state.pop("_new", None)
+    options = Options(old.topology, old.bits, old.overlap, old.mixing_momentum, old.hierarchical)
+    state |= {"_comm": old.comm, "_options": options, "_steps": StepCounter()}
+    state |= {"_step": vars(old)["_step"], "_updates": old.optimizer.steps}
+    return {"_mixer": PlainMixer(old.comm, old.topology), "saved_options": state["options"]} | state

@@ -298,6 +298,13 @@ MOVED_NAMES = {
     "exchange.nodes.node_sum:NodePeers": "exchange.nodes.shares:NodePeers",
     "exchange.nodes.node_sum:common_module": "exchange.placement:common_module",
     "exchange.nodes.node_sum:leaders_of": "exchange.nodes.layout:leaders_of",
+    "averaging.agreement:agree": "comm._refusal:agree",
+    "averaging.agreement:first_difference": "comm._refusal:first_difference",
+    "gossip.by_nodes:named_graph": "gossip.options:named_graph",
+    "gossip.on_device:DeviceMixing": "gossip.on_device:DeviceMomentumMixer",
+    "gossip.on_device:max_degree": "gossip.native_step:max_degree",
+    "gossip.uncompressed:ExactMixing": "gossip.uncompressed:MomentumMixer",
+    "gossip.uncompressed:PlainMixing": "gossip.uncompressed:ListMixer",
 }
 
 #: Settings of a training that have another name today.

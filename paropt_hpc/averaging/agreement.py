@@ -1,9 +1,7 @@
-"""What the ranks of an `Averager` find out together: their arrays, and their weights."""
+"""Collectives that tell all ranks of an `Averager` the arrays and the samples of the others."""
 
 import json
 import math
-from collections.abc import Sequence
-from itertools import zip_longest
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -14,25 +12,11 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ConfigError, on_every_rank
 
 
-def agree(comm: Communicator, lines: list[str], duty: str) -> None:
-    """Raise on every rank unless all have these lines."""
-    first, *others = comm.gather_texts("\n".join(lines))
-    for rank, other in enumerate(others, 1):
-        if other != first and (pair := first_difference(first.splitlines(), other.splitlines())):
-            text = f"all ranks must {duty}, got {pair[0]} on rank 0 and {pair[1]} on rank {rank}"
-            raise on_every_rank(ConfigError(text))
-
-
-def first_difference(one: Sequence[str], other: Sequence[str]) -> tuple[str, str] | None:
-    """Return the first lines in which two descriptions differ."""
-    pairs = zip_longest(one, other, fillvalue="no further array")
-    return next((pair for pair in pairs if pair[0] != pair[1]), None)
-
-
 def completed(comm: Communicator, own: Forms, earlier: Forms, tensors: bool) -> dict[str, Form]:
-    """Add the arrays of other ranks and of earlier calls; collective.
+    """Return the forms of this rank's arrays, of other ranks' and of earlier calls'; collective.
 
-    One that only a state knows is of the library of the others. Without any, `tensors` decides.
+    A saved state does not record an array's library, so it gets that of the other arrays. If there
+    are none, it is PyTorch with `tensors`, and else NumPy.
     """
     known = {path: one for path, one in earlier.items() if one.library} | dict(own)
     # Another rank's GPU is not ours.

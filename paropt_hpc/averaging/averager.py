@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.averaging import failures, module_state, traced
-from paropt_hpc.averaging.agreement import Samples, agree, checked_samples
+from paropt_hpc.averaging.agreement import Samples, checked_samples
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.gradients import Gradients, expected_gradients
 from paropt_hpc.averaging.methods import ByGossip, method_for
@@ -17,7 +17,7 @@ from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.averaging.structure import Parameters, Structure, structure_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.comm._refusal import agree, refuse
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.errors import ConfigError
 
@@ -183,7 +183,7 @@ class Averager:
             As in a call.
         """
         traced.await_callbacks()
-        if self._gossips:
+        if self._method.gossips:
             raise ConfigError(
                 "gradients() is for an Averager without a topology; gossip mixes the parameters, "
                 "by gossip(model, out=model) after the optimizer's step"
@@ -203,7 +203,7 @@ class Averager:
         """
         traced.await_callbacks()
         is_module = out is arrays and module_state.is_module(arrays)
-        if self._gossips or not is_module:
+        if self._method.gossips or not is_module:
             out = self._apply(arrays, out, samples, True)
         if is_module:
             buffers = dict(arrays.named_buffers())
@@ -255,17 +255,13 @@ class Averager:
         return Gradients(self._engine)
 
     @property
-    def _gossips(self) -> bool:
-        return isinstance(self._method, ByGossip)
-
-    @property
     def _packing(self) -> Packing:
         return self._engine.packing
 
     def _prepare(self, like: Any) -> None:
         with self.comm.raise_on_all_ranks():
             if hasattr(like, "named_parameters"):
-                like = self._mixed(like) if self._gossips else expected_gradients(like)
+                like = self._mixed(like) if self._method.gossips else expected_gradients(like)
             structure = structure_of(like := _listed(like))
             abstract: Any = getattr(sys.modules.get("jax"), "ShapeDtypeStruct", ())
             given = [
@@ -285,10 +281,10 @@ class Averager:
 
     def _apply(self, arrays: Any, out: Any, samples: Any, is_exact: bool) -> Any:
         if type(arrays) not in _PLAIN or type(out) not in _PLAIN:
-            if out is arrays and self._gossips and module_state.is_module(out):
+            if out is arrays and self._method.gossips and module_state.is_module(out):
                 self._apply(params := self._mixed(out), params, samples, is_exact)
                 return out
-            if out is None and self._gossips and isinstance(arrays, Iterator):
+            if out is None and self._method.gossips and isinstance(arrays, Iterator):
                 warnings.warn(_RETURNS_COPIES, stacklevel=3)
             arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
         engine = self._engine
@@ -333,7 +329,7 @@ class Averager:
         if given is None:
             return self._engine.equal_shards
         try:
-            if self._gossips:
+            if self._method.gossips:
                 raise ConfigError(
                     f"samples={given} and topology exclude each other; in gossip, multiply a "
                     "rank's loss by its samples over the mean count"

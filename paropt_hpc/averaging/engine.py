@@ -1,10 +1,11 @@
 """The steps and the state of an `Averager`, on the flat list of a call's leaves.
 
-The vector has a part for each leaf that any rank has passed as an array. When a further one
-appears, the method starts again on a longer vector, and takes its residual along. So all ranks must
-learn of that in the same call, by one of three ways:
+A *leaf* is an array in the nested containers of a call, or None. It is *vacant* while it has been
+None on all ranks in all calls; every other leaf has a part of the vector. When a vacant leaf
+becomes an array, the method starts again on a longer vector, and keeps its residual. All ranks
+must do so in the same call, which they ensure in one of three ways:
 
-- An uncompressed mean carries the news at no cost, as a NaN in its first entry, and is repeated.
+- In an uncompressed mean, that rank sends a NaN as the first entry. All then repeat the mean.
 - A compressed mean cannot be repeated, so a short all-reduce precedes it while any leaf is vacant.
 - Gossip must not wait for all ranks, and requires that they bring the array in the same call.
 """
@@ -19,16 +20,15 @@ import numpy as np
 from paropt_hpc._deprecation import logger
 from paropt_hpc.averaging import leaves, on_device
 from paropt_hpc.averaging import state as states
-from paropt_hpc.averaging.agreement import Samples, agree, completed, tally
+from paropt_hpc.averaging.agreement import Samples, completed, tally
 from paropt_hpc.averaging.forms import Forms, form_of, lines_of
 from paropt_hpc.averaging.methods import IN_THE_SAME_CALL, ByExchange, ByGossip, Step
 from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.averaging.slots import Slots
 from paropt_hpc.averaging.structure import Structure
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._refusal import note_interruption, refuse
+from paropt_hpc.comm._refusal import agree, note_interruption, refuse
 from paropt_hpc.errors import ConfigError, RankFailed
-from paropt_hpc.exchange import Dense
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.memory import memory_of
 
@@ -42,7 +42,7 @@ _LOSES_LAYOUT = (
 
 
 class Engine:
-    """Starts the method on the arrays that it meets, and takes its steps.
+    """Starts the method on the arrays of the first call, and takes its steps.
 
     Attributes
     ----------
@@ -66,7 +66,7 @@ class Engine:
 
     @property
     def forms(self) -> Forms:
-        """Of the arrays that are known, also from a state."""
+        """The shapes and dtypes of the arrays, from earlier calls or from a loaded state."""
         return self.slots.forms if self.started else states.outline(self._loaded).forms
 
     def warn_once(self, text: str) -> None:
@@ -76,7 +76,7 @@ class Engine:
             logger(__name__).warning("paropt: %s", text)
 
     def try_shortcut(self, arrays: Any, out: Any) -> Any:
-        """Take a usual step without the general checks, which a short one would notice.
+        """Take a step on plain NumPy arrays without the general checks, which take longer.
 
         Return the result, or None if nothing was done. Other ranks may call `average` instead.
         """
@@ -84,7 +84,7 @@ class Engine:
             self.run(self.method.step, *pair)
             return out
         is_list = self._is_list and type(arrays) is list and (out is None or out is arrays)
-        if is_list and (packed := self.packing._pack_natively(arrays, out)):
+        if is_list and (packed := self.packing.pack_natively(arrays, out)):
             source, target, unpack = packed
             assert unpack
             self.run(self.method.step, source, target)
@@ -94,7 +94,7 @@ class Engine:
     def average(
         self, step: Step, structure: Structure, given: Leaves, out: Leaves | None, samples: Samples
     ) -> Leaves:
-        """Return the leaves of the result; `out` itself if it lacked none. Collective."""
+        """Return the leaves of the result, which are `out` unless that has a None; collective."""
         if not self.started:
             samples, _ = tally(self.comm, samples, [])
             self.start(structure, given)
@@ -120,7 +120,11 @@ class Engine:
     def attempt(
         self, step: Step, given: Leaves, out: Leaves | None, samples: Samples, *, objects: bool
     ) -> Leaves:
-        """Average if no rank objects, and if that is free to learn; else return no leaves."""
+        """Try the mean without first asking whether a rank needs a new start; collective.
+
+        A rank that does passes `objects`. The result is empty then, or if the mean cannot be
+        repeated, and the arrays are unchanged.
+        """
         if samples.total is None or not self.method.is_repeatable:
             return []
         return self.transfer(step, given, out, samples, objects)
@@ -175,8 +179,7 @@ class Engine:
             step(source, target)
         except BaseException as error:
             note_interruption(self.comm, error)
-            is_suspect = self._may_grow and isinstance(self.method, ByGossip)
-            if is_suspect and isinstance(error, RankFailed):
+            if self._may_grow and self.method.gossips and isinstance(error, RankFailed):
                 error.add_note(f"a possible cause: {IN_THE_SAME_CALL}")
             raise
 
@@ -204,15 +207,15 @@ class Engine:
         agree(comm, [f"{self.calls} earlier calls"], "load states of the same step")
         self._may_grow = bool(comm.gather_scalars(len(slots.vacant)).any())
         self._stop()
-        gossips = isinstance(self.method, ByGossip)
-        compresses = not (gossips or isinstance(self.method.part, Dense))
-        packing = on_device.placed(comm, packing, arrays, compresses=compresses, gossips=gossips)
+        packing = on_device.placed(
+            comm, packing, arrays, self.method.compresses, self.method.gossips
+        )
         self.method.start(packing, arrays, slots.forms)
         if state and saved.forms and not saved.is_template:
             own, self.held = states.contents(state)
             if len(saved.forms) < len(slots.forms):
                 own = self.method.widened(own, saved.forms, slots.forms)
-            self.method.part.load_state_dict(states.converted(own, packing.xp.asarray))
+            self.method.load_state_dict(states.converted(own, packing.xp.asarray))
         self.slots, self.packing, self.started, self._loaded = slots, packing, True, None
         structure.require(slots.forms)
         self._is_single = structure.is_leaf and slots.are_plain
@@ -242,7 +245,7 @@ class Engine:
         self.started = self._is_single = self._is_list = False
 
     def prepare(self, structure: Structure, like: Leaves) -> None:
-        """Get a state of the final shapes, but let the first call start as usual; collective."""
+        """Give `state_dict` the arrays for `like`; the first call starts anew. Collective."""
         self.start(structure, like)
         self._loaded = self.state_dict(is_template=True)
         self._stop()
@@ -251,7 +254,7 @@ class Engine:
         """Return a copy of this rank's state; local."""
         if not self.started:
             return deepcopy(self._loaded) or self._header()
-        own = states.exported(self.method.part.state_dict(), tensors=self.packing.has_tensors)
+        own = states.exported(self.method.state_dict(), tensors=self.packing.has_tensors)
         outline = self._outline()._replace(is_template=is_template)
         return states.assembled(self._header(), outline, own, self.held)
 

@@ -1,4 +1,4 @@
-"""The uncompressed mean of what a `Packing` gives."""
+"""The uncompressed mean of a vector, or of a list of its pieces."""
 
 from typing import Any
 

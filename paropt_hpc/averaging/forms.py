@@ -1,4 +1,4 @@
-"""What ranks and saved states tell each other about an array, and zeros in its place."""
+"""The shape, dtype and library of an array: to compare ranks and states, and to make zeros."""
 
 import math
 import re

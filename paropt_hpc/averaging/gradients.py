@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc.averaging.agreement import Samples, agree, tally
+from paropt_hpc.averaging.agreement import Samples, tally
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.leaves import is_tensor
 from paropt_hpc.averaging.structure import Structure
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._refusal import refuse
+from paropt_hpc.comm._refusal import agree, refuse
 from paropt_hpc.errors import ConfigError
 
 
@@ -72,7 +72,7 @@ class Gradients:
         return self._structure, params
 
     def _average_dense(self, structure: Structure, grads: list[Any], samples: Samples) -> bool:
-        """Take gradients that all ranks have or none; return whether one is unused this time."""
+        """Average the dense gradients; return whether one is None that was not in earlier steps."""
         engine = self._engine
         if not engine.started and not engine.forms and all(one is None for one in grads):
             return False

@@ -2,13 +2,12 @@
 
 import zlib
 from collections.abc import Callable
-from functools import partial
 from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc._deprecation import added_attributes, logger
+from paropt_hpc._deprecation import added_attributes, compat, logger
 from paropt_hpc.averaging import widening
 from paropt_hpc.averaging.exact_mean import ExactMean
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
@@ -21,10 +20,12 @@ from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import Dense, FewBits
 from paropt_hpc.exchange._direct import DirectFewBits
 from paropt_hpc.exchange.sparse import SparseConfig
-from paropt_hpc.gossip.by_nodes import named_graph
+from paropt_hpc.gossip.choice import choose
+from paropt_hpc.gossip.mixer import Mixer
+from paropt_hpc.gossip.options import Options, check_topology, named_graph
+from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.gossip.weights import default_momentum
-from paropt_hpc.kernels.arrays import Array, namespace
-from paropt_hpc.train.strategies.gossip import Gossip
+from paropt_hpc.kernels.arrays import Array, copied, namespace
 
 # From a vector to another one, or to itself; collective.
 Step = Callable[[Array, Array], None]
@@ -43,12 +44,13 @@ class ByExchange:
     Attributes
     ----------
     is_repeatable : bool
-        Whether a step has no state, and loses nothing by working on a copy on the host.
+        Whether a step may be taken twice: it has no state, and works on a copy on the host anyway.
     has_residual : bool
         Whether a part of a gradient may arrive in later steps.
     """
 
-    _has_warned = False
+    gossips = _has_warned = False
+    _owes = False  # whether dense steps still deliver the residual of a loaded state
 
     def __init__(
         self,
@@ -78,13 +80,13 @@ class ByExchange:
         """Allocate the state and the vector of `packing`; collective."""
         self.part.shapes = shapes_of(forms)
         self.part.start(packing.size, packing.dtype, packing.xp)
-        self._dense = self._is_exact or isinstance(self.part, Dense) or bool(self.part.sent_whole)
+        self._dense = self._is_exact or not self.compresses or bool(self.part.sent_whole)
         self._packing, self._exact = packing, ExactMean(self._comm, packing, arrays)
-        self.takes_lists = self._exact.takes_lists or not self._dense
+        self.takes_lists, self._owes = self._exact.takes_lists or not self._dense, False
         if not self.takes_lists and packing.is_on_host and len(packing.forms) > 1:
             packing.allocate(self._comm.empty)  # for a zero-copy all-reduce
         self._index = self._counts.add(self._comm._transport)
-        is_whole = isinstance(self.part, Dense) or bool(why_whole(packing.size, self._comm.size))
+        is_whole = not self.compresses or bool(why_whole(packing.size, self._comm.size))
         copies = packing.always_copies(self.takes_lists) or packing.size < _CHEAP_COPY
         self.is_repeatable = is_whole and copies and packing.is_on_host and packing.size > 0
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
@@ -100,41 +102,55 @@ class ByExchange:
     def stop(self) -> None:
         """Prepare another `start`, which clears all the state of an exchange."""
 
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of the exchange, without copies."""
+        return self.part.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, after `start`."""
+        self.part.load_state_dict(state)
+        self._owes = self._dense and self._has_unsent()
+
+    def _has_unsent(self) -> bool:
+        if isinstance(self.part, DirectFewBits) and not self.part.sent_whole:
+            return self.part.has_unsent
+        return self.part.residual is not None
+
+    @property
+    def compresses(self) -> bool:
+        """Whether the options name a compressor."""
+        return not isinstance(self.part, Dense)
+
     @property
     def needs_state(self) -> bool:
-        """Whether it would go wrong without its state, rather than estimate its scales anew."""
+        """Whether a lost state is an error. Quantization only has to estimate its scales anew."""
         return not isinstance(self.part, FewBits) or (self.part.bits < 2 and not self._is_exact)
 
     def has_state(self, forms: Forms, ranks: int) -> bool:
-        """Return whether it saves anything for these arrays, or may for unknown ones."""
+        """Return whether these arrays have a state; without `forms`, whether any could."""
         if isinstance(self.part, FewBits):
             return not why_whole(entries_of(forms), ranks) if forms else ranks > 1
         return self._top_k is not None
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
         """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
-        if isinstance(self.part, FewBits):
-            return widening.of_few_bits(self.part, state, old, new)
-        return {} if self._top_k is None else widening.of_top_k(state, old, new)
+        if self._top_k is not None:
+            return widening.of_top_k(state, old, new)
+        return widening.of_few_bits(self.part, state, old, new) if self.compresses else {}
 
     def step(self, source: Array, target: Array) -> None:
         """Average, with compression."""
         self._counts.begun[self._index] += 1
-        # On a single node, a state of several nodes may have brought a residual.
-        if self._is_exact and isinstance(self.part, FewBits):
-            part: Any = self.part
-            if not part.sent_whole and part.has_unsent:
-                self._packing.through_vector(part.average_exactly, source, target)
-            else:
-                self._exact.average(source, target)
-            return
-        if self._dense and self.part.residual is None:
+        if self._dense and not self._owes:
             self._exact.average(source, target)
             return
-        if not (isinstance(source, list) and self.part.try_average_pieces(source, target)):
+        if self._owes and self._top_k is None:
+            self._packing.through_vector(self.part.average_exactly, source, target)
+        elif not (isinstance(source, list) and self.part.try_average_pieces(source, target)):
             self._packing.through_vector(self.part.average_into, source, target)
+        self._owes = self._owes and self._has_unsent()
         if self._top_k is not None and self._top_k.nonfinite:
-            # This result shows them on all ranks. The others would spoil many later steps.
+            # The NaNs that were sent have reached all ranks. The rest would spoil later steps.
             residual = self._top_k.residual
             residual[~namespace(residual).isfinite(residual)] = 0
 
@@ -147,23 +163,21 @@ class ByExchange:
 class ByGossip:
     """A weighted mean over the neighbors in every step."""
 
-    is_repeatable = has_residual = False
-    needs_state = True
+    is_repeatable = has_residual = compresses = False
+    gossips = needs_state = True
 
-    def __init__(
-        self, comm: Communicator, topology: Any, momentum: float | None, **options: Any
-    ) -> None:
-        bits, overlap, hierarchical = options["bits"], options["overlap"], options["hierarchical"]
+    def __init__(self, comm: Communicator, given: Options) -> None:
+        topology, bits, overlap, momentum, hierarchical = given
         if isinstance(topology, str):
             topology = named_graph(topology, comm, hierarchical)
         elif not hasattr(topology, "neighbors"):
             topology = from_matrices(topology)
-        # One that keeps the mean.
-        checked: Any = Gossip(comm, None, topology, hierarchical=hierarchical).topology
+        check_topology(topology, comm, hierarchical)
         if momentum is None:
             momentum = default_momentum(topology, bits, overlap)
-        self._new = partial(Gossip, comm, None, checked, mixing_momentum=momentum, **options)
-        self.part = self._new()
+        self._options = given._replace(topology=topology, momentum=momentum).checked(comm.rank)
+        self._comm, self._mixer, self._steps = comm, Mixer(), StepCounter()
+        self._step = self._updates = 0
         sent = f"bits={bits and int(bits)}, overlap={overlap}"
         self.options = self.saved_options = (
             f"a topology with the checksum {_checksum(topology):08x}, "
@@ -174,18 +188,34 @@ class ByGossip:
 
     def start(self, packing: Packing, arrays: Any, forms: Forms) -> None:
         """Allocate the state and the vector of `packing`; collective."""
-        self.part._start_apart(vector := packing.joined(arrays))
-        self._packing, self._exact = packing, None
-        if self.part.hierarchical and self.part.comm.shape.nodes == 1:
-            self._exact = ExactMean(self.part.comm, packing, arrays)
-            self.takes_lists = self._exact.takes_lists
-        else:
-            self.takes_lists = len(packing.forms) > 1 and self.part._prepare_for_lists(vector)
+        comm, options, vector = self._comm, self._options, packing.joined(arrays)
+        self._steps.start(comm, options.topology, options.text)
+        if options.bits or options.overlap:
+            # The first public copy must be one that all ranks know, and near their values.
+            vector = self._mean(vector)
+        self._mixer = choose(comm, options, vector, lists=len(packing.forms) > 1)
+        is_exact = options.hierarchical and comm.shape.nodes == 1
+        self._packing, self._exact = packing, ExactMean(comm, packing, arrays) if is_exact else None
+        self.takes_lists = (self._exact or self._mixer).takes_lists
 
     def stop(self) -> None:
         """Prepare another `start`."""
-        self.part.load_state_dict(self.part.state_dict())  # this completes open messages
-        self.part = self._new()
+        self._mixer.load_state_dict({})  # this completes open messages
+        self._mixer, self._steps = Mixer(), StepCounter()
+        self._step = self._updates = 0
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state in the format of the strategy `Gossip`, without copies."""
+        counters = {"optimizer": {"steps": self._updates}, "step": self._step}
+        return counters | self._mixer.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, after `start`."""
+        self._step, self._updates = int(state["step"]), int(state["optimizer"]["steps"])
+        self._mixer.load_state_dict(state)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(compat("strategies:by_gossip")(state) if "part" in state else state)
 
     def has_state(self, forms: Forms, ranks: int) -> bool:
         """Return True: it saves at least the number of the step."""
@@ -193,30 +223,40 @@ class ByGossip:
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
         """Return the fresh state at the old step. Gossip has no residual to take along."""
-        return self.part.state_dict() | {name: state[name] for name in ("step", "optimizer")}
+        return self.state_dict() | {name: state[name] for name in ("step", "optimizer")}
 
     def await_all(self) -> None:
-        """Wait until all ranks have a further array; raise on all if one has gone on without."""
+        """Wait until all ranks have brought a new array; raise on all if one has not."""
         try:
-            self.part._compare_steps()
-            self.part.comm.barrier()
+            self._steps.compare(self._options.topology, self._step)
+            self._comm.barrier()
         except RankFailed as error:
             raise RankFailed(f"{IN_THE_SAME_CALL} ({error})") from None
 
     def step(self, source: Array, target: Array) -> None:
         """Mix with the neighbors."""
         if self._exact is not None:
-            self.part._count_step()
+            self._steps.count()
             self._exact.average(source, target)
             return
-        self.part._step_without_optimizer(source if target is source else _filled(target, source))
+        self._steps.begin(self._options.topology, self._step)
+        self._updates += 1
+        self._mixer.mix(source if target is source else _filled(target, source), self._step)
+        self._steps.count()
+        self._step += 1
 
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
         self._packing.through_vector(self._finish, source, target)
 
     def _finish(self, source: Array, target: Array) -> None:
-        self.part.finish(_filled(target, source))
+        self._mixer.check_mean(target, mean := self._mean(_filled(target, source)))
+        target[:] = mean
+        self._mixer.restart(target)
+
+    def _mean(self, vector: Array) -> Array:
+        self._steps.compare(self._options.topology, self._step)
+        return self._comm.allreduce(copied(vector), "mean")
 
 
 def _filled(target: Array, source: Array) -> Array:
@@ -228,7 +268,7 @@ def _filled(target: Array, source: Array) -> Array:
 
 
 def _checksum(topology: Any) -> int:
-    """Weights are rounded, since nodes may have computed them with different libraries."""
+    """Return a checksum of the weights, rounded since the nodes' libraries may differ."""
     steps, ranks = range(topology.period), range(topology.size)
     rows = (topology.neighbors(rank, step) for step in steps for rank in ranks)
     numbers = [number for row in rows for number in (*row.sources, *row.weights)]
@@ -269,4 +309,4 @@ def method_for(
         raise ConfigError(
             f"density={density} and topology exclude each other; compress gossip with bits=4"
         )
-    return ByGossip(comm, topology, momentum, bits=bits, overlap=overlap, hierarchical=hierarchical)
+    return ByGossip(comm, Options(topology, bits, overlap, momentum, hierarchical))

@@ -37,7 +37,7 @@ class DevicePacking(Packing):
 
     @cached_property
     def _memory(self) -> DeviceArray:
-        """From the library of the arrays, whose pool may hold all that is free."""
+        """The vector, allocated by the arrays' library, whose pool may hold all free memory."""
         try:
             memory = device.vector(device.empty(self.size, self.dtype, self._near))
         except (MemoryError, RuntimeError):  # the pool has a limit, which `placed` has not seen
@@ -46,11 +46,11 @@ class DevicePacking(Packing):
         return memory
 
     def direct(self, array: Any, out: Any) -> None:
-        """Return None: an array of the host must take the way of the other ranks."""
+        """Return None: even an array of the host is packed on the GPU, as on the other ranks."""
 
     def joined(self, arrays: Any) -> DeviceArray:
         """Return the values of the first call's arrays as one vector to read."""
-        if len(arrays) == 1 and self._is_uniform:
+        if len(arrays) == 1 and self.is_uniform:
             return device.vector(arrays[0])
         self._kernels.pack(arrays, self._memory)
         return self._memory
@@ -99,7 +99,7 @@ class DevicePacking(Packing):
 
     def _can_work_in(self, target: View, source: View) -> bool:
         is_apart = abs(target.pointer - source.pointer) >= self.size * self.dtype.itemsize
-        return self._is_uniform and (is_apart or target == source)
+        return self.is_uniform and (is_apart or target == source)
 
     def _lend(self, vector: DeviceArray) -> Array:
         """Return the vector as an array of the kind that the exchange takes."""
@@ -119,7 +119,7 @@ class DevicePacking(Packing):
 
 
 def placed(
-    comm: Communicator, host: Packing, given: list[Any], *, compresses: bool, gossips: bool
+    comm: Communicator, host: Packing, given: list[Any], compresses: bool, gossips: bool
 ) -> Packing:
     """Return a packing on the GPU if all ranks can have one, and otherwise `host`; collective."""
     near = first_on_gpu(given)
@@ -131,12 +131,12 @@ def placed(
             xp = device.cupy()
     nbytes = host.size * host.dtype.itemsize * (1 if xp is np else _COMPRESSION_VECTORS)
     in_pool = xp is not np or device.library_of(near) == "cupy"
-    if in_pool and host._is_uniform and not gossips:
+    if in_pool and host.is_uniform and not gossips:
         nbytes = 0  # such a mean always runs on the GPU, since a pool may hold the free memory
     if not stays_on_gpu(comm, near, nbytes, "the Averager"):
         return host
     via_host = compresses and on_any_rank(comm, xp is np)
-    return DevicePacking(given, host._paths, np if via_host else xp, via_host=via_host)
+    return DevicePacking(given, host.paths, np if via_host else xp, via_host=via_host)
 
 
 def first_on_gpu(given: list[Any]) -> Any:
@@ -145,7 +145,7 @@ def first_on_gpu(given: list[Any]) -> Any:
 
 
 def _view(leaf: Any) -> View | None:
-    """JAX's arrays cannot be written. For all that fails, the host's packing has the message."""
+    """Return None for JAX's arrays, which cannot be written, and for all that is on no GPU."""
     try:
         return None if leaves.is_jax(leaf) else device.view(leaf)
     except (AttributeError, KeyError, TypeError, RuntimeError):

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc._deprecation import without_underscore
 from paropt_hpc.averaging import leaves
 from paropt_hpc.averaging.structure import SAME_AS_FIRST
 from paropt_hpc.errors import ConfigError
@@ -25,6 +26,7 @@ Packed = tuple[Vector, Vector, Unpack | None]
 _MIN_ENTRIES = 8192
 
 
+@without_underscore("paths", "is_uniform")
 class Packing:
     """Learns the shapes and dtypes of real arrays, which errors name by their `paths`.
 
@@ -44,8 +46,8 @@ class Packing:
     is_on_host = True  # then arrays on a GPU are copied one by one
 
     def __init__(self, given: list[Any], paths: list[str]) -> None:
-        self._paths, self.has_lost_layout = paths, False
-        names = [f"arrays{path}" for path in self._paths]
+        self.paths, self.has_lost_layout = paths, False
+        names = [f"arrays{path}" for path in self.paths]
         views = list(map(leaves.viewed, given, names))
         self.forms = list(map(leaves.form_of, views, names))
         self.has_tensors = any(map(leaves.is_tensor, given))
@@ -62,7 +64,7 @@ class Packing:
         self._try_copy = native.try_copy_arrays if native else lambda *_: False
         self._are_apart = native.are_apart if native else lambda *_: False
         converts = uniform or self.dtype == np.float32
-        self._native, self._is_uniform = native_module() if converts else None, uniform
+        self._native, self.is_uniform = native_module() if converts else None, uniform
         # The shapes and the dtypes of the arrays, without their memory.
         self._models = [np.broadcast_to(dtype.type(0), shape) for shape, dtype in self.forms]
         self._has_plain_tensors = self.has_tensors and self._are_like(views, self._models, False)
@@ -93,7 +95,7 @@ class Packing:
 
     def always_copies(self, lists: bool) -> bool:
         """Return whether `pack` copies the arrays whatever their layout."""
-        return not self._is_uniform or not (len(self.forms) == 1 or (lists and self._are_large))
+        return not self.is_uniform or not (len(self.forms) == 1 or (lists and self._are_large))
 
     def pack(
         self, given: list[Any], out: list[Any] | None, lists: bool = False, copy: bool = False
@@ -107,7 +109,7 @@ class Packing:
         With `lists`, both may be lists of views of the user's arrays; that can differ between ranks
         and calls. A piece of the result overlaps nothing, except that it may be its own source.
         """
-        if (copy or self.always_copies(lists)) and (packed := self._pack_natively(given, out)):
+        if (copy or self.always_copies(lists)) and (packed := self.pack_natively(given, out)):
             return packed
         sources, plain = self._views(given, "arrays", writable=out is given)
         plain = plain and not copy
@@ -137,7 +139,7 @@ class Packing:
                 return source, targets[0].ravel(), None
         return source, self._vector, lambda: self._scattered(targets, out)
 
-    def _pack_natively(self, given: list[Any], out: list[Any] | None) -> Packed | None:
+    def pack_natively(self, given: list[Any], out: list[Any] | None) -> Packed | None:
         """Copy C-ordered arrays on the host by one call: a view of a small tensor takes longer."""
         if not (read := self._locate(given, out is given)):
             return None
@@ -164,7 +166,7 @@ class Packing:
     def _new_tensors(self, given: list[Any]) -> list[Any]:
         """Copy the vector. Views of one tensor are made faster, but each would be saved whole."""
         torch = sys.modules["torch"]
-        if self._is_uniform:
+        if self.is_uniform:
             self._locate(parts := self._empty_parts(), True).scatter(self._vector)
             return list(map(torch.from_numpy, parts))
         made = [torch.empty_like(one, memory_format=torch.contiguous_format) for one in given]
@@ -180,18 +182,18 @@ class Packing:
 
     @cached_property
     def _blocks(self) -> tuple[list[tuple[int, ...]], list[int]]:
-        """Their shapes, and the number of each array's block."""
+        """The shapes of those blocks, and the number of each array's block."""
         counts = Counter(shapes := [shape for shape, _ in self.forms])
         numbers = {shape: i for i, shape in enumerate(counts)}
         return [(n, *shape) for shape, n in counts.items()], [numbers[one] for one in shapes]
 
     def needs_no_copy(self, arrays: list[Any]) -> bool:
-        """Return whether their layout lets `pack` give lists."""
+        """Return whether the layout of these arrays lets `pack` return lists of views."""
         views, plain = self._views(arrays, "arrays", writable=False)
         return plain and self._are_large and self._are_apart(pieces := _pieces(views), pieces)
 
     def joined(self, arrays: Any) -> Array:
-        """Return their values as one array to read, without keeping a vector that no step needs."""
+        """Return the arrays as one vector, which must not be changed and may be a view."""
         views, plain = self._views(arrays, "arrays", writable=False)
         if plain and self._are_large:
             return np.concatenate(_pieces(views))
@@ -220,7 +222,7 @@ class Packing:
             views = leaves.tensor_views(given)
             if self._are_like(views, self._models, writable):
                 return views, True
-        names = [name + path for path in self._paths]
+        names = [name + path for path in self.paths]
         views = list(map(leaves.viewed, given, names))
         plain = self._are_like(views, self._models, writable)
         for leaf, view, path, expected in zip(given, views, names, self.forms, strict=True):

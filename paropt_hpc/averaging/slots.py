@@ -13,7 +13,7 @@ from paropt_hpc.errors import ConfigError
 
 
 class Slots:
-    """The places of a structure, given the arrays that any rank has passed so far.
+    """Which leaves of a structure have a part of the vector, and their forms.
 
     Attributes
     ----------
@@ -35,12 +35,12 @@ class Slots:
 
     @cached_property
     def vacant_keys(self) -> list[Any]:
-        """Those of the outermost container under which there has never been an array."""
+        """The keys of the outermost container under which there has never been an array."""
         children = self.structure.children.items()
         return [key for key, one in children if self.forms.keys().isdisjoint(one.paths)]
 
     def have_news(self, given: list[Any]) -> bool:
-        """Return whether a vacant one has become an array."""
+        """Return whether a vacant leaf has become an array."""
         return any(given[i] is not None for i in self.vacant)
 
     def arrays(self, given: list[Any]) -> list[Any]:

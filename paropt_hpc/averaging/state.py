@@ -17,10 +17,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc._deprecation import logger
-from paropt_hpc.averaging.agreement import first_difference
 from paropt_hpc.averaging.forms import Forms, lines_of, parsed
 from paropt_hpc.averaging.leaves import is_tensor
 from paropt_hpc.averaging.methods import ByExchange, ByGossip
+from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.errors import ConfigError, VersionError
 from paropt_hpc.kernels.arrays import to_host
 
@@ -39,7 +39,7 @@ class Outline(NamedTuple):
 
     @property
     def origin(self) -> str:
-        """The beginning of an error for other arrays."""
+        """How an error about other arrays begins."""
         return "like= has" if self.is_template else "the state was saved for"
 
 
@@ -161,7 +161,7 @@ def _fit(saved: str, own: str) -> bool:
 
 
 def check_arrays(saved: Outline, own: Outline, origin: str) -> None:
-    """Refuse other arrays, except in place of None; those of a new `Averager` are unknown."""
+    """Raise ConfigError if the arrays differ from the saved ones, other than by a None."""
 
     def lines(one: Outline, vacant: set[str]) -> list[str]:
         return lines_of({path: form for path, form in one.forms.items() if path not in vacant})

@@ -7,6 +7,7 @@ from copy import copy
 from itertools import count
 from typing import Any
 
+from paropt_hpc._deprecation import without_underscore
 from paropt_hpc.averaging.leaves import FOR_MODULES
 from paropt_hpc.errors import ConfigError
 
@@ -14,9 +15,10 @@ SAME_AS_FIRST = "as in the first call; make another Averager for other arrays"
 
 
 class Parameters(dict[str, Any]):
-    """Those of a module by name, with None for frozen ones, which a later dict may leave out."""
+    """A module's parameters by name. Frozen ones are None, and later calls may leave them out."""
 
 
+@without_underscore("path", "definition")
 class Structure:
     """The containers of `tree`. None is a leaf, since another rank or call may have an array there.
 
@@ -30,7 +32,7 @@ class Structure:
     _optional: frozenset[str] = frozenset()
 
     def __init__(self, tree: Any, path: str = "") -> None:
-        self._path, self._keys = path, _keys_of(tree)
+        self.path, self._keys = path, _keys_of(tree)
         self.is_leaf = self._keys is None
         if isinstance(tree, Parameters):
             self._optional = frozenset(key for key, one in tree.items() if one is None)
@@ -41,11 +43,11 @@ class Structure:
         self.children = children
         self._is_flat = all(child.is_leaf for child in children.values())
         below = [path for child in children.values() for path in child.paths]
-        self.paths: list[str] = [self._path] if self.is_leaf else _distinct(below)
+        self.paths: list[str] = [self.path] if self.is_leaf else _distinct(below)
 
     def require(self, paths: Container[str]) -> None:
-        """Refuse dicts without these from now on: an unfrozen parameter must not count as zero."""
-        self._optional = frozenset(k for k in self._optional if self.children[k]._path not in paths)
+        """Refuse later dicts that lack these paths: an unfrozen parameter must not count as 0."""
+        self._optional = frozenset(k for k in self._optional if self.children[k].path not in paths)
 
     def leaves(self, tree: Any, name: str) -> list[Any]:
         """Return the leaves of a tree with this structure; `name` is for errors."""
@@ -88,7 +90,7 @@ class Structure:
         return getattr(kind, "_make", kind)(items.values())  # `_make` is a named tuple's
 
     def _mismatch(self, tree: Any, name: str, expected: str) -> ConfigError:
-        name += self._path
+        name += self.path
         if hasattr(tree, "named_buffers"):
             return ConfigError(f"{name} is a module; {FOR_MODULES}")
         if tree is None:
@@ -101,15 +103,15 @@ class _Registered(Structure):
     """An object that JAX takes apart. Its static fields may change between calls."""
 
     def __init__(self, tree: Any, path: str) -> None:
-        found, self._definition = _flattened(tree)
-        self._path, self._keys, self.is_leaf = path, range(len(found)), False
+        found, self.definition = _flattened(tree)
+        self.path, self._keys, self.is_leaf = path, range(len(found)), False
         self._names = _leaf_names(tree)
         self._expected = f"a {type(tree).__name__} with {', '.join(self._names)[:300]}"
         self._adopt({i: structure_of(x, path + self._names[i]) for i, x in enumerate(found)})
 
     def leaves(self, tree: Any, name: str) -> list[Any]:
         found, definition = _flattened(tree)
-        if definition != self._definition and _leaf_names(tree) != self._names:
+        if definition != self.definition and _leaf_names(tree) != self._names:
             raise self._mismatch(tree, name, self._expected)
         return super().leaves(found, name)
 
@@ -136,7 +138,7 @@ def structure_of(tree: Any, path: str = "") -> Structure:
         return registered
     try:
         rebuilt = plain.rebuilt(tree, iter(plain.leaves(tree, "arrays")))
-        return plain if _flattened(rebuilt)[1] == registered._definition else registered
+        return plain if _flattened(rebuilt)[1] == registered.definition else registered
     except (AttributeError, TypeError, ValueError):  # a constructor with other arguments
         return registered
 

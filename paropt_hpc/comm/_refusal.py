@@ -1,9 +1,9 @@
 """Errors of one rank in a step of all, without a check that every call pays for."""
 
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from typing import Any, TypeVar, cast
 
 from paropt_hpc.comm.communicator import Communicator
@@ -11,7 +11,7 @@ from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.lanes import abandoned
 from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.comm.core.transport import GIVEN_UP, before_sending
-from paropt_hpc.errors import on_every_rank
+from paropt_hpc.errors import ConfigError, on_every_rank
 
 _PATIENCE = 2.0  # seconds
 _F = TypeVar("_F", bound=Callable[..., Any])
@@ -83,6 +83,21 @@ def refuse(comm: Communicator, error: Exception) -> None:
         on_every_rank(error)
     else:
         comm.interrupt(str(error))
+
+
+def agree(comm: Communicator, lines: list[str], duty: str, remedy: str = "") -> None:
+    """Raise ConfigError on every rank unless all have these lines; collective."""
+    first, *others = comm.gather_texts("\n".join(lines))
+    for rank, other in enumerate(others, 1):
+        if other != first and (pair := first_difference(first.splitlines(), other.splitlines())):
+            text = f"all ranks must {duty}, got {pair[0]} on rank 0 and {pair[1]} on rank {rank}"
+            raise on_every_rank(ConfigError(f"{text}; {remedy}" if remedy else text))
+
+
+def first_difference(one: Sequence[str], other: Sequence[str]) -> tuple[str, str] | None:
+    """Return the first lines in which two descriptions differ."""
+    pairs = zip_longest(one, other, fillvalue="no further array")
+    return next((pair for pair in pairs if pair[0] != pair[1]), None)
 
 
 def _all_arrive(comm: Communicator) -> bool:

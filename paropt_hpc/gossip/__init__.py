@@ -1,1 +1,5 @@
-"""Mixing a vector with those of the neighbors."""
+"""Mixing a vector with those of the neighbors, for `Averager` and the strategy `Gossip`.
+
+`choice.choose` turns the `options` into one `mixer.Mixer`. A new rule of mixing is a file with such
+a class, and a line in `choose`. Nothing here knows an optimizer.
+"""

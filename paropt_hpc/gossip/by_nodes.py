@@ -6,40 +6,27 @@ have the same share on the neighboring nodes, and the node gathers the shares.
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
-from paropt_hpc._deprecation import logger
-from paropt_hpc.comm import Communicator, PushTopology, Topology
-from paropt_hpc.comm._node import gather_in_node, nodes_of
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import gather_in_node
 from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import on_gpu
+from paropt_hpc.gossip.mixer import Around, Graph, Mixer
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.memory import FLOATS
 
 
-def named_graph(name: str, comm: Communicator, hierarchical: bool | None) -> Topology:
-    """Return a topology of the ranks or of the nodes, whose number may change in a requeue."""
-    count = comm.shape.nodes if hierarchical else comm.size
-    if hierarchical and name == "hypercube" and count.bit_count() > 1:
-        if comm.rank == 0:
-            logger(__name__).warning(
-                "paropt: a hypercube needs a power of two, so the %d nodes form a mesh", count
-            )
-        name = "mesh"
-    return make(name, count)
-
-
 def messages_per_link(topology: Any, nodes: Sequence[Sequence[int]]) -> tuple[float, float]:
-    """Return how many leave the busiest node in a step: by ranks, and on such a graph of nodes."""
+    """Return the messages that the busiest node sends in a step, without and with hierarchical."""
 
     def busiest(graph: Any, node_of: dict[int, int]) -> float:
         leaving = Counter(
@@ -57,13 +44,13 @@ def messages_per_link(topology: Any, nodes: Sequence[Sequence[int]]) -> tuple[fl
 
 
 class ShareGraph:
-    """A graph of nodes, as a topology of the ranks that have a share.
+    """A topology of ranks that joins the ranks with the same share on neighboring nodes.
 
     A node with more ranks moves less, by the ratio of the smallest node's ranks to its own. The
     moves then cancel over the ranks whenever they would over equal nodes, also on directed graphs.
     """
 
-    def __init__(self, graph: Topology | PushTopology, nodes: Sequence[Sequence[int]]) -> None:
+    def __init__(self, graph: Graph, nodes: Sequence[Sequence[int]]) -> None:
         self._graph, self._nodes, self._smallest = graph, nodes, min(map(len, nodes))
         self._places = {
             rank: (node, local) for node, own in enumerate(nodes) for local, rank in enumerate(own)
@@ -86,57 +73,67 @@ class ShareGraph:
         )
 
 
-class NodeGossip:
-    """What the ranks of a node do together, for vectors of n entries; all methods are collective.
+def nodes_for_gossip(comm: Communicator) -> Nodes:
+    """Return the layout of the ranks, in which a single node is one node."""
+    return Nodes(leaders_of(comm) if comm.shape.nodes > 1 else [0] * comm.size, comm.rank)
+
+
+class NodeGossip(Around):
+    """Averages a vector over the node, and lets an inner mixer mix this rank's share of it.
+
+    The node sums on `gpu`, or with None, which is so on all ranks or on none, on the host.
 
     Attributes
     ----------
-    graph : ShareGraph
-    share : slice
-        The entries that this rank mixes; empty if its node has more ranks than there are shares.
-    layout : int
-        A checksum of which ranks share a node.
-    key : str
-        Names the state of this share: `Strategy.reshard` averages all arrays of one name.
-    gpu : int or None
-        Where the node sums; with None, which is so on all ranks or on none, on the host.
+    regrouped : bool
+        Whether a state from another layout of the ranks was loaded, and no step has followed.
     """
 
-    gpu: int | None = None
+    regrouped = False
 
-    def __init__(self, comm: Communicator, graph: Topology | PushTopology, n: int) -> None:
-        nodes = Nodes(leaders_of(comm) if comm.shape.nodes > 1 else [0] * comm.size, comm.rank)
-        self._comm, self._peers, self._local_size = comm, NodeSum(comm, nodes), nodes.local_size
-        self.graph: Any = ShareGraph(graph, nodes_of(comm))
-        self._shares, self.share = nodes.shares_of(n), nodes.share_of(n)
-        self._one_each = [slice(local, local + 1) for local in range(nodes.local_size)]
-        self.layout = nodes.checksum
-        self.key = nodes.key
+    def __init__(self, inner: Mixer, node: NodeSum, params: Array, gpu: int | None) -> None:
+        self.inner, self._node, self._gpu = inner, node, gpu
+        self._comm, self._nodes, self._local_size = node.comm, node.nodes, node.nodes.local_size
+        self._shares = node.nodes.shares_of(params.size)
+        self._one_each = [slice(local, local + 1) for local in range(self._local_size)]
+        self._is_alone = self._local_size == self._comm.size
+        self.takes_lists = not self._is_alone and node.takes_lists(self._shares, params.nbytes)
 
-    def takes_lists(self, nbytes: int) -> bool:
-        """Return whether `mix` takes a list of arrays for the vector; local."""
-        return self._local_size < self._comm.size and self._peers.takes_lists(self._shares, nbytes)
-
-    def mix(self, vector: Array, between_nodes: Callable[[Array], None]) -> None:
+    def mix(self, params: Array, step: int) -> None:
         """Replace a vector by the mean of the node, mixed with those of its neighbors."""
-        if self._local_size == self._comm.size:
-            self._comm.allreduce(vector, "mean")
-            return
-        with self._share_of_sum(vector, self._shares, self._local_size) as own:
-            if own.size:
-                with self._peers.outlasting(stages=1):
-                    between_nodes(own)
+        if self._is_alone:
+            self._comm.allreduce(params, "mean")
+        else:
+            self._through_shares(params, self._shares, self._local_size, step)
+        self.regrouped = False
+
+    def follow(self, topology: Graph) -> None:
+        """Keep the graph of the start."""
+
+    def restart(self, params: Array) -> None:
+        """Start afresh from this rank's share of the parameters."""
+        self.inner.restart(params[self._shares[self._nodes.local_rank]])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank's share, and the layout that it belongs to."""
+        if self.regrouped:  # without a layout, the ranks that load this state regroup too
+            return {}
+        return {"layout": self._nodes.checksum, self._nodes.key: self.inner.state_dict()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the state of this rank's share, or on another layout start afresh."""
+        self.regrouped = state.get("layout") != self._nodes.checksum
+        self.inner.load_state_dict({} if self.regrouped else state.get(self._nodes.key, {}))
 
     def average(self, vector: Array, divisor: float | None = None) -> None:
         """Replace a vector by its sum over the node, divided by default by the number of ranks."""
         shares = ranges_of(vector.size, self._local_size, ROW)
-        with self._share_of_sum(vector, shares, divisor or self._local_size):
-            pass
+        self._through_shares(vector, shares, divisor or self._local_size)
 
     def average_gradients(self, gradient: Array, samples: int) -> int:
         """Replace a gradient by the mean over the samples of the node; return their number."""
         counts = np.full(self._local_size, samples, np.float64)
-        with self._peers:
+        with self._node:
             gather_in_node(self._comm, counts, self._one_each)
         total = int(counts.sum())
         if (counts == samples).all():
@@ -164,21 +161,28 @@ class NodeGossip:
                 mean[name] = like(values, params)
         return mean
 
-    @contextmanager
-    def _share_of_sum(self, vector: Array, shares: list[slice], divisor: float) -> Iterator[Array]:
-        """Yield this rank's share of the divided sum, and then gather all shares in the vector."""
-        if self.gpu is not None and vector.dtype in FLOATS:
-            with on_gpu(vector, self.gpu) as there, self._peers:
-                device.divide(own := self._peers.reduce(there, shares), divisor)
-                yield own
-                self._peers.gather(there, shares)
+    def _through_shares(
+        self, vector: Array, shares: list[slice], divisor: float, step: int | None = None
+    ) -> None:
+        """Sum over the node and divide; with a `step`, mix the shares before they are gathered."""
+        if self._gpu is not None and vector.dtype in FLOATS:
+            with on_gpu(vector, self._gpu) as there, self._node:
+                device.divide(own := self._node.reduce(there, shares), divisor)
+                self._mix_and_gather(own, there, shares, step)
             return
         host: Array = vector if isinstance(vector, list) else to_host(vector)
-        with self._peers:
-            own = self._peers.reduce(host, shares)
+        with self._node:
+            own = self._node.reduce(host, shares)
             with np.errstate(all="ignore"):
                 own /= divisor
-            yield own
-            self._peers.gather(host, shares, own)
+            self._mix_and_gather(own, host, shares, step)
         if host is not vector:
             copy_to_device(host, vector)
+
+    def _mix_and_gather(
+        self, own: Array, out: Array, shares: list[slice], step: int | None
+    ) -> None:
+        if step is not None and own.size:
+            with self._node.outlasting(stages=1):
+                self.inner.mix(own, step)
+        self._node.gather(out, shares, own)

@@ -3,20 +3,18 @@
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from paropt_hpc.comm import Communicator, PushTopology, Topology
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.buffers import FLOATS
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
+from paropt_hpc.gossip.mixer import Graph, Params
 from paropt_hpc.kernels import backend, few_bits
 from paropt_hpc.kernels.arrays import Array, copy_to_device, to_host
-
-# A vector, or NumPy vectors that do not overlap and stand for their concatenation.
-Params: TypeAlias = Array | list[Array]
 
 MAX_WORKSPACE_BYTES = 32 * 1024 * 1024
 _OPERATION = "neighbor_exchange"
@@ -35,6 +33,11 @@ class Layout(NamedTuple):
     ends: tuple[int, ...] = ()
     calls: int = 1  # as which the traffic counts a step
     workspace_bytes: int = MAX_WORKSPACE_BYTES
+
+
+def max_degree(topology: Graph) -> int:
+    """Return the most sources of any rank in any step, and at least 1."""
+    return max(1, *map(topology.max_degree, range(topology.period)))
 
 
 def scaled(neighbors: Neighbors, gain: float) -> Neighbors:
@@ -56,24 +59,20 @@ def as_vector(params: Params) -> Iterator[Array]:
 
 
 class NativeStep:
-    """The steps with the given neighbors, one for each step of a period; its creation is local.
+    """Takes the `steps` of a topology's period, each by one native call; its creation is local.
 
     Neighbors on a node use shared memory if the topology is of our own classes. All ranks must
     then take each step. With any other, only neighbors need to.
     """
 
     def __init__(
-        self,
-        comm: Communicator,
-        topology: Topology | PushTopology,
-        steps: Sequence[Neighbors],
-        layout: Layout,
+        self, comm: Communicator, topology: Graph, steps: Sequence[Neighbors], layout: Layout
     ) -> None:
         self._comm, self._steps, self._layout = comm, steps, layout
         self._traffic = comm.traffic
         module: Any = comm._transport.module
-        degree = max(1, *map(topology.max_degree, range(len(steps))))
-        segment_bytes, shared = layout.workspace_bytes // (2 * degree), is_periodic(topology)
+        segment_bytes = layout.workspace_bytes // (2 * max_degree(topology))
+        shared = is_periodic(topology)
         neighborhoods = [module.Neighborhood(*step, segment_bytes, shared) for step in steps]
         kernels = backend.implementation().gossip_kernels()
         self._plan = module.gossip_plan(kernels, neighborhoods, layout, Tag.GOSSIP)
@@ -81,7 +80,7 @@ class NativeStep:
     def take(
         self, params: Params, velocity: Array | None, step: int = 0, pending: Sequence[Any] = ()
     ) -> Any:
-        """Take this step of the period, and return what the entry does."""
+        """Take this step of the period; return the counts of NaNs and the open requests."""
         if outcome := self._comm._transport.shortcuts.gossip(
             self._plan, params, velocity, step, pending
         ):
@@ -104,7 +103,7 @@ class NativeStep:
     def _counted(
         self, params: Params, velocity: Array | None, step: int, pending: Sequence[Any]
     ) -> Any:
-        """Take the same step, and count it here, where a listener sees it."""
+        """Take the step, and record its traffic in Python, so that a listener is called."""
         transport, layout, neighbors = self._comm._transport, self._layout, self._steps[step]
         began, waited = transport.begin(), transport.endpoint.usage()[2]
         outcome = transport.entries.gossip(self._plan, params, velocity, step, pending)
@@ -118,10 +117,7 @@ class NativeStep:
 
 
 def native_step(
-    comm: Communicator,
-    topology: Topology | PushTopology,
-    steps: Sequence[Neighbors],
-    layout: Layout,
+    comm: Communicator, topology: Graph, steps: Sequence[Neighbors], layout: Layout
 ) -> NativeStep | None:
     """Return None where Python must take the steps, which is so on all ranks or on none."""
     transport = comm._transport

@@ -20,25 +20,19 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc._deprecation import logger
-from paropt_hpc.comm import Communicator, PushTopology, Topology
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer, OpenTransfer, polling_thread
 from paropt_hpc.comm.transfers.point_to_point import Message
 from paropt_hpc.errors import DivergenceError, on_every_rank
-from paropt_hpc.gossip.native_step import (
-    Layout,
-    NativeStep,
-    Params,
-    as_vector,
-    native_step,
-    scaled,
-)
+from paropt_hpc.gossip.mixer import Graph, Params, WithMomentum
+from paropt_hpc.gossip.native_step import Layout, NativeStep, as_vector, native_step, scaled
 from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import _gossip, few_bits
-from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels.arrays import Array, all_finite, to_host
 
 # Copies stay finite, so a message ends with the number of its sender's parameters that are not, and
 # the number of NaNs among them. Only these raise: infinities may be a mask or a bound.
-_COUNT_BYTES = 16
+COUNT_BYTES = 16
 # Steps in which a loop may undo a NaN itself. `paropt train` reports it sooner, with the loss.
 _NAN_STEPS = 16
 _MIN_HALF_BYTES = 32 * 1024  # below, further messages cost more than they save
@@ -68,29 +62,35 @@ def _segments(params: Array, bits: int, overlap: bool) -> list[_Segment]:
     return [_Segment(slice(half), slice(cut)), _Segment(slice(half, None), slice(cut, None))]
 
 
-class Copies(ABC):
+class Copies(WithMomentum, ABC):
     """The copies of one rank and of its sources; `bits` of 0 sends them uncompressed.
 
-    Attributes
-    ----------
-    own : array
-        This rank's copy. It is the whole state: after `restore` the ranks send their copies anew.
+    The first copy, `params`, is equal on all ranks. Only this rank's is saved: after a state has
+    been loaded, the ranks send theirs anew.
     """
 
-    own: Array
+    own: Array  # this rank's copy
 
     def __init__(
-        self, comm: Communicator, topology: Topology | PushTopology, bits: int, overlap: bool
+        self,
+        comm: Communicator,
+        topology: Graph,
+        rule: Rule,
+        params: Array,
+        bits: int,
+        overlap: bool,
     ) -> None:
-        self._comm, self._bits, self._overlap = comm, bits, overlap
+        super().__init__(rule.momentum, params)
+        self._comm, self._rule, self._bits, self._overlap = comm, rule, bits, overlap
         self._steps = [topology.neighbors(comm.rank, step) for step in range(topology.period)]
         self._nan_steps: dict[int, int] = {}  # in a row, by source; only those with a warning
         self._thread = polling_thread() if overlap else None
         self._restored = self._lost = False
+        self._allocate(topology, params, 1 + max(len(step.sources) for step in self._steps))
 
     @abstractmethod
-    def mix(self, params: Array, velocity: Array | None, step: int) -> None:
-        """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
+    def _allocate(self, topology: Graph, params: Array, count: int) -> None:
+        """Make so many copies and messages: first this rank's, and then those of its sources."""
 
     @abstractmethod
     def _wait(self) -> None:
@@ -100,15 +100,26 @@ class Copies(ABC):
     def _set_own(self, values: Array) -> None:
         """Overwrite this rank's copy, with 0 for values that are not finite."""
 
-    def restore(self, own: Array | None) -> None:
-        """Continue from a saved copy, or from the next parameters; all ranks must call it."""
-        self._wait()
-        self._restored, self._lost = True, own is None
-        if own is not None:
-            self._set_own(own)
+    def restart(self, params: Array) -> None:
+        """Start afresh, with these parameters as the copy."""
+        self.load_state_dict({"public": params})
 
-    def check_finite(self, params: Array) -> None:
-        """Raise on all ranks if their mean would spread a NaN that mixing has not; collective."""
+    def state_dict(self) -> dict[str, Any]:
+        """Return this rank's copy and the velocity."""
+        return {"public": to_host(self.own)} | super().state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue from a saved copy, or without one from the next parameters."""
+        self._wait()
+        self._restored, self._lost = True, state.get("public") is None
+        if not self._lost:
+            self._set_own(state["public"])
+        super().load_state_dict(state)
+
+    def check_mean(self, params: Array, mean: Array) -> None:
+        """Raise on all ranks if the mean would spread a NaN that only some of them have."""
+        if all_finite(mean):
+            return
         counts = self._comm.gather_scalars(int(np.isnan(to_host(params)).sum()))
         if extra := int(counts.max() - counts.min()):
             reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
@@ -139,56 +150,40 @@ class Copies(ABC):
 
 
 class PublicCopies(Copies):
-    """Copies on the host, through which parameters on a GPU pass.
+    """Copies on the host, through which parameters on a GPU pass."""
 
-    The first copy, `params`, is equal on all ranks.
-    """
-
-    def __init__(
-        self,
-        comm: Communicator,
-        topology: Topology | PushTopology,
-        rule: Rule,
-        params: Array,
-        *,
-        bits: int,
-        overlap: bool,
-    ) -> None:
-        super().__init__(comm, topology, bits, overlap)
-        degree = max(len(step.sources) for step in self._steps)
-        # Both lists have this rank's buffer first, and then those of its sources.
-        self._whole = self._messages = _buffers(1 + degree, params.nbytes)
-        if bits:
-            self._messages = _buffers(1 + degree, few_bits.nbytes(params.size, bits))
-        self.own, *self._copies = (one[:-_COUNT_BYTES].view(params.dtype) for one in self._whole)
-        self._message, *self._arrived = (one[:-_COUNT_BYTES] for one in self._messages)
-        self._nonfinite = [one[-_COUNT_BYTES:].view(np.int64) for one in self._messages]
+    def _allocate(self, topology: Graph, params: Array, count: int) -> None:
+        self._whole = self._messages = _buffers(count, params.nbytes)
+        if self._bits:
+            self._messages = _buffers(count, few_bits.nbytes(params.size, self._bits))
+        self.own, *self._copies = (one[:-COUNT_BYTES].view(params.dtype) for one in self._whole)
+        self._message, *self._arrived = (one[:-COUNT_BYTES] for one in self._messages)
+        self._nonfinite = [one[-COUNT_BYTES:].view(np.int64) for one in self._messages]
         self._set_own(params)
         for copy in self._copies:
             copy[:] = self.own
-        self._segments = _segments(params, bits, overlap)
-        self._gain, self._share, self._momentum = rule
+        self._segments = _segments(params, self._bits, self._overlap)
         self._pending: Sequence[Any] = ()  # requests of the native step, one for each segment
-        self._native = self._native_step(topology) if bits or overlap else None
+        self._native = self._native_step(topology)
 
-    def _native_step(self, topology: Topology | PushTopology) -> NativeStep | None:
+    def _native_step(self, topology: Graph) -> NativeStep | None:
         size = self.own.size
         ends = tuple(segment.entries.indices(size)[1] for segment in self._segments)
         layout = Layout(
             size,
             self.own.dtype,
-            self._momentum,
-            self._share,
+            self.momentum,
+            self._rule.share,
             self._bits,
             copies=(self.own, *self._copies),
             messages=tuple(self._messages),
             ends=ends if self._overlap else (),
             calls=int(size > 0),
         )
-        steps = [scaled(step, self._gain) for step in self._steps]
+        steps = [scaled(step, self._rule.gain) for step in self._steps]
         return native_step(self._comm, topology, steps, layout)
 
-    def mix(self, params: Params, velocity: Array | None, step: int) -> None:
+    def mix(self, params: Params, step: int) -> None:
         """Move towards the neighbors; with `overlap`, towards their copies of the step before."""
         if self._restored:
             if self._lost:
@@ -198,19 +193,17 @@ class PublicCopies(Copies):
             self._send(self._whole, step - 1, counted=0).wait()
             self._restored = False
         if self._native:
-            self._mix_natively(self._native, params, velocity, step)
+            self._mix_natively(self._native, params, step)
             return
         with as_vector(params) as host:
-            self._mix_in_python(host, velocity, step)
+            self._mix_in_python(host, step)
 
-    def _mix_natively(
-        self, native: NativeStep, params: Params, velocity: Array | None, step: int
-    ) -> None:
+    def _mix_natively(self, native: NativeStep, params: Params, step: int) -> None:
         last, transport = self._segments[-1], self._comm._transport
         if last.transfer:
             last.transfer.stop_polling()
         counts, self._pending = native.take(
-            params, velocity, step % len(self._steps), self._pending
+            params, self.velocity, step % len(self._steps), self._pending
         )
         if last.transfer:
             last.transfer.forget()
@@ -221,8 +214,8 @@ class PublicCopies(Copies):
         if counts:
             self._check_sources(counts, step - 1 if self._overlap else step)
 
-    def _mix_in_python(self, host: Array, velocity: Array | None, step: int) -> None:
-        nonfinite = 0
+    def _mix_in_python(self, host: Array, step: int) -> None:
+        nonfinite, velocity = 0, self.velocity
         for segment in self._segments:
             vectors = host[segment.entries], None if velocity is None else velocity[segment.entries]
             if self._overlap:
@@ -249,11 +242,11 @@ class PublicCopies(Copies):
         return _gossip.publish(
             params,
             self.own[segment.entries],
-            self._share,
+            self._rule.share,
             self._bits,
             self._message[segment.bytes],
             velocity=velocity,
-            momentum=self._momentum,
+            momentum=self.momentum,
         )
 
     def _pull(self, segment: _Segment, params: Array, velocity: Array | None, step: int) -> None:
@@ -261,14 +254,18 @@ class PublicCopies(Copies):
             self._check_sources([pair.tolist() for pair in self._nonfinite], step)
         decodes, weights = arrived and self._bits, self._steps[step % len(self._steps)].weights
         neighbors = [
-            (copy[segment.entries], message[segment.bytes] if decodes else None, self._gain * w)
+            (
+                copy[segment.entries],
+                message[segment.bytes] if decodes else None,
+                self._rule.gain * w,
+            )
             for copy, message, w in zip(self._copies, self._arrived, weights, strict=False)
         ]
         _gossip.pull(params, self.own[segment.entries], self._bits, neighbors, velocity)
 
 
 def _buffers(count: int, nbytes: int) -> list[Array]:
-    return [np.zeros(nbytes + _COUNT_BYTES, np.uint8) for _ in range(count)]
+    return [np.zeros(nbytes + COUNT_BYTES, np.uint8) for _ in range(count)]
 
 
 def _divergence(rank: int, other: int, count: int) -> str:

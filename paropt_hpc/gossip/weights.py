@@ -4,9 +4,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from paropt_hpc.comm import PushTopology, Topology
+from paropt_hpc.comm import Topology
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import Neighbors
+from paropt_hpc.gossip.mixer import Graph
 
 _ROUNDING = 1e-5  # of a sum of weights, which may have been computed in float32
 # A rounding error returns in later differences, with (1 + a)^2 + a^3 / (2 - a) times its energy
@@ -32,11 +33,11 @@ class Rule(NamedTuple):
     momentum: float
 
 
-def _rows(topology: Topology | PushTopology, step: int = 0) -> list[Neighbors]:
+def _rows(topology: Graph, step: int = 0) -> list[Neighbors]:
     return [topology.neighbors(rank, step) for rank in range(topology.size)]
 
 
-def keeps_mean(topology: Topology | PushTopology) -> bool:
+def keeps_mean(topology: Graph) -> bool:
     """Return whether the weights of every step are doubly stochastic."""
     for step in range(topology.period):
         rows = _rows(topology, step)
@@ -49,7 +50,7 @@ def keeps_mean(topology: Topology | PushTopology) -> bool:
     return True
 
 
-def undirected(topology: Topology | PushTopology) -> Topology:
+def undirected(topology: Graph) -> Topology:
     """Return the topology with every edge in both directions, and so with Metropolis weights."""
     steps = [
         [(i, j) for i, row in enumerate(_rows(topology, step)) for j in row.sources + row.targets]
@@ -58,7 +59,7 @@ def undirected(topology: Topology | PushTopology) -> Topology:
     return Topology(f"undirected {topology.name}", topology.size, steps)
 
 
-def is_symmetric(topology: Topology | PushTopology) -> bool:
+def is_symmetric(topology: Graph) -> bool:
     """Return whether all steps have the same, symmetric mixing matrix."""
     weights = {
         (i, j): w
@@ -70,12 +71,12 @@ def is_symmetric(topology: Topology | PushTopology) -> bool:
     )
 
 
-def takes_momentum(topology: Topology | PushTopology) -> bool:
+def takes_momentum(topology: Graph) -> bool:
     """Return whether momentum is stable; complex eigenvalues or changing edges can break it."""
     return is_periodic(topology) and is_symmetric(topology)
 
 
-def default_momentum(topology: Topology | PushTopology, bits: int | None, overlap: bool) -> float:
+def default_momentum(topology: Graph, bits: int | None, overlap: bool) -> float:
     """Return the momentum that keeps ranks closest under an optimizer's smooth updates, or 0."""
     if not takes_momentum(topology):
         return 0.0
@@ -84,9 +85,7 @@ def default_momentum(topology: Topology | PushTopology, bits: int | None, overla
     return 0.8 if overlap else 0.9
 
 
-def mixing_rule(
-    topology: Topology | PushTopology, bits: int, overlap: bool, momentum: float
-) -> Rule:
+def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> Rule:
     """Return constants that are stable with any momentum below 1.
 
     With momentum, the eigenvalues of I - W are scaled to at most 1. Without overlap, SGD is then
@@ -103,8 +102,8 @@ def mixing_rule(
     return Rule(gain, share, momentum)
 
 
-def _largest_eigenvalue(topology: Topology | PushTopology) -> float:
-    """Return that of I - W, without the last digits, in which processors differ."""
+def _largest_eigenvalue(topology: Graph) -> float:
+    """Return the largest eigenvalue of I - W, rounded so that all processors get the same."""
     rows = _rows(topology)
     diagonal = np.array([1 - row.own_weight for row in rows])
     if topology.size > _MAX_SOLVED_RANKS:
@@ -115,18 +114,14 @@ def _largest_eigenvalue(topology: Topology | PushTopology) -> float:
     return round(-float(np.linalg.eigvalsh(negated)[0]), 7)
 
 
-def stable_factors(
-    topology: Topology | PushTopology, bits: int, overlap: bool
-) -> tuple[float, float]:
+def stable_factors(topology: Graph, bits: int, overlap: bool) -> tuple[float, float]:
     """Return the factor on the weights, and the share of its distance that a copy moves per step.
 
     A share s scales an oscillation from step to step by s / (2 - s), and leaves the slow mixing
     as strong as it is, like the second-order diffusion of Muthukrishnan, Ghosh and Schultz (1998).
     Its delay is safe only for real eigenvalues; otherwise the weights shrink.
     """
-    rows = [
-        topology.neighbors(i, step) for step in range(topology.period) for i in range(topology.size)
-    ]
+    rows = [row for step in range(topology.period) for row in _rows(topology, step)]
     largest = 2 - 2 * min(row.own_weight for row in rows)  # by Gershgorin's theorem
     damped = min(largest, _MAX_EIGENVALUE.get(bits, 2))
     if not overlap or bits == 2:

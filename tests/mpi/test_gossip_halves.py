@@ -24,9 +24,7 @@ def trained(comm, graph, dtype, **options):
         if step == 3:
             gossip.load_state_dict(gossip.state_dict())
     result = params.tobytes(), comm.traffic.bytes_sent
-    assert comm.size == 1 or len(gossip._copies._segments) == 1 + (
-        not public_copies._MIN_HALF_BYTES
-    )
+    assert comm.size == 1 or len(gossip._mixer._segments) == 1 + (not public_copies._MIN_HALF_BYTES)
     gossip.finish(params)
     return result
 

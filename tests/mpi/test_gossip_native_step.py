@@ -10,7 +10,7 @@ from paropt_hpc.comm.topology import Neighbors
 from paropt_hpc.errors import CollectiveTimeout
 from paropt_hpc.gossip import public_copies, uncompressed
 from paropt_hpc.gossip.public_copies import PublicCopies
-from paropt_hpc.gossip.uncompressed import ExactMixing, PlainMixing
+from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
 from paropt_hpc.gossip.weights import Rule
 from paropt_hpc.kernels import backend
 
@@ -31,27 +31,20 @@ def nodes(request):
 
 @pytest.fixture
 def short_segments(monkeypatch):
-    monkeypatch.setattr(uncompressed, "_MAX_WORKSPACE_BYTES", 4096)
+    monkeypatch.setattr(uncompressed, "MAX_WORKSPACE_BYTES", 4096)
     monkeypatch.setattr(public_copies, "_MIN_HALF_BYTES", 0)
 
 
-def mixer(comm, graph, way, x, velocity):
-    """Return the mixing, and its step as a function of the parameters and the step's number."""
+def mixer(comm, graph, way, x):
     bits, overlap, momentum = way
     rule = Rule(0.7, 0.9, momentum)
     if bits or overlap:
-        made = PublicCopies(comm, graph, rule, x, bits=bits, overlap=overlap)
-        return made, lambda params, step: made.mix(params, velocity if momentum else None, step)
-    if momentum:
-        made = ExactMixing(comm, graph, rule, x)
-        return made, lambda params, _: made.mix(params, velocity)
-    made = PlainMixing(comm, graph, x)
-    return made, made.mix
+        return PublicCopies(comm, graph, rule, x, bits, overlap)
+    return MomentumMixer(comm, graph, rule, x) if momentum else ListMixer(comm, graph, x)
 
 
 def mixed(comm, graph, way, n=N, dtype="f", cuts=None):
-    x, velocity = np.zeros((2, n), dtype)
-    made, mix = mixer(comm, graph, way, x, velocity)
+    made = mixer(comm, graph, way, x := np.zeros(n, dtype))
     assert bool(made._native) == (backend.name() == "native")
     comm.traffic.reset()
     for step, update in enumerate(np.random.default_rng(comm.rank).random((3, n), dtype)):
@@ -59,11 +52,10 @@ def mixed(comm, graph, way, n=N, dtype="f", cuts=None):
         x[[0, 300 + comm.rank, -1]] = -np.inf, np.nan, -0.0
         x[512:768] *= 1e-40
         arrays = [part.copy() for part in np.split(x, cuts or [])]
-        mix(arrays if cuts else arrays[0], step)
+        made.mix(arrays if cuts else arrays[0], step)
         x = np.concatenate(arrays)
-    if isinstance(made, PublicCopies):
-        made.restore(None)
-    state = np.concatenate([x, velocity, getattr(made, "own", x)])
+    state = np.concatenate([x, *made.state_dict().values()])
+    made.load_state_dict({})  # this completes the open messages
     counter = comm.traffic.operations["neighbor_exchange"]
     counts = counter.calls, counter.bytes_sent, counter.bytes_received
     return np.where(np.isnan(state), 7, state).tobytes(), counts, getattr(made, "_nan_steps", None)
@@ -115,7 +107,7 @@ def test_changing_graphs_with_idle_ranks(nodes, short_segments):
     edges = [[(rank - 1, rank), (rank, rank - 1)] for rank in range(1, nodes.size)]
     graph = Topology("pairs", nodes.size, [*edges, []])
     x = np.random.default_rng(nodes.rank).random(N)
-    plain, expected = PlainMixing(nodes, graph, x), x.copy()
+    plain, expected = ListMixer(nodes, graph, x), x.copy()
     for step in range(2 * graph.period):
         plain.mix(np.split(x, [5, 1000]), step)
         nodes.neighbor_exchange(expected, graph, step)
@@ -144,7 +136,7 @@ def test_only_other_nodes_get_messages(nodes, way):
 
 def test_strided_parameters_are_mixed_and_wrong_ones_refused(nodes):
     x, strided = np.full(N, float(nodes.rank)), np.full(2 * N, float(nodes.rank))[::2]
-    plain = PlainMixing(nodes, topology.ring(nodes.size), x)
+    plain = ListMixer(nodes, topology.ring(nodes.size), x)
     for wrong in x[1:], x.astype("f"), x.view("i8"), [x, x[:1]]:
         with pytest.raises(ValueError, match=f"must have {N} entries of float64"):
             plain.mix(wrong, 0)

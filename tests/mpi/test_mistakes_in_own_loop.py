@@ -8,6 +8,7 @@ from copy import deepcopy
 import numpy as np
 import pytest
 
+from paropt_hpc import Averager
 from paropt_hpc.comm import Communicator, PushTopology, Topology, topology
 from paropt_hpc.comm.gossip._neighbor_transfer import polling_thread
 from paropt_hpc.compress import Quantize, TopK
@@ -307,26 +308,25 @@ def test_overlap_moves_data_without_a_new_thread(comm, monkeypatch):
     x += 1
     replica.step()
     polling_thread().start(lambda: None).result(timeout=30)
-    assert all(copy.all() for copy in replica.strategy._copies._copies)
+    assert all(copy.all() for copy in replica.strategy._mixer._copies)
 
 
 @pytest.mark.parametrize("options", [*EXACT, *COPIES])
 @pytest.mark.parametrize("saved_at", [0, 3])
 def test_ranks_that_start_apart_keep_their_mean_and_resume(comm, options, saved_at):
-    def mix(strategy, vector, steps):
+    def mix(average, vector, steps):
         for _ in range(steps):
-            strategy.step(vector, vector[:0])
+            average(vector, out=vector)
 
     values = np.random.default_rng(0).standard_normal((comm.size, N))
-    whole, resumed, x = gossip(comm, **options), gossip(comm, **options), values[comm.rank].copy()
-    whole._start_apart(x)
+    x, options = values[comm.rank].copy(), {"topology": "mesh", "mixing_momentum": 0} | options
+    whole, resumed = (Averager(comm, like=x, **options) for _ in range(2))
     assert np.array_equal(x, values[comm.rank])
     mix(whole, x, saved_at)
     state, y = deepcopy(whole.state_dict()), x.copy()
     mix(whole, x, 4)
-    resumed._start_apart(np.zeros(N))
     resumed.load_state_dict(state)
     mix(resumed, y, 4)
     assert np.array_equal(x, y)
-    whole.finish(x)
+    whole.finish(x, out=x)
     np.testing.assert_allclose(x, values.mean(0), atol=1e-13)

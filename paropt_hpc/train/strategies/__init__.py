@@ -11,9 +11,10 @@ import numpy as np
 from paropt_hpc._deprecation import old_members, old_overrides
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.comm._refusal import agree
 from paropt_hpc.compress import CompressConfig, Compressor, why_whole
 from paropt_hpc.compress.compressor import Training
-from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import ExchangeConfig
 from paropt_hpc.exchange.exchange import Exchange, Span, unmeasured
 from paropt_hpc.kernels.arrays import Array
@@ -83,20 +84,11 @@ class Strategy(ABC):
         ConfigError
             On every rank, when the number or the dtype of the parameters differs between ranks.
         """
-        self._check_params(params)
+        own, remedy = f"{params.size} {params.dtype}", "build the same model on every rank"
+        agree(self.comm, [own], "have the same parameters", remedy)
         if self.compressor is not None:
             self.sent_whole = why_whole(params.size, self.comm.size)
         self.comm.broadcast(params)
-
-    def _check_params(self, params: Array) -> None:
-        gathered = self.comm.gather_texts(f"{params.size} {params.dtype}")
-        rank = next((rank for rank, text in enumerate(gathered) if text != gathered[0]), None)
-        if rank is not None:
-            error = ConfigError(
-                f"all ranks must have the same parameters, got {gathered[0]} on rank 0 and "
-                f"{gathered[rank]} on rank {rank}; build the same model on every rank"
-            )
-            raise on_every_rank(error)
 
     def begin(
         self, params: Array, gradient: Array, samples: tuple[int, int] | None = None

@@ -15,56 +15,37 @@ CHOCO                adapt, then mix public copies, which compressed messages up
 """
 
 import logging
-from numbers import Real
 from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field
 
 from paropt_hpc._deprecation import added_attributes, compat
-from paropt_hpc.comm import (
-    Communicator,
-    PushTopology,
-    Topology,
-)
+from paropt_hpc.comm import Communicator, PushTopology, Topology
 from paropt_hpc.comm._adoption import AnyCommunicator
-from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm._refusal import in_step
-from paropt_hpc.comm.gossip._step_counts import StepCounts
-from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic, mix_share
-from paropt_hpc.comm.gpu import _sums, gpu_collectives
-from paropt_hpc.comm.gpu._device_transport import connect
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import CompressConfig, Compressor, RandomK, why_whole
-from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.compress.compressor import value_encoder
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import ExchangeConfig
-from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
-from paropt_hpc.exchange.placement import on_any_rank, on_gpu, stays_on_gpu, write
-from paropt_hpc.gossip.by_nodes import NodeGossip, messages_per_link, named_graph
-from paropt_hpc.gossip.native_step import as_vector
-from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMixing, max_degree
-from paropt_hpc.gossip.public_copies import Copies, PublicCopies
-from paropt_hpc.gossip.uncompressed import ExactMixing, PlainMixing
-from paropt_hpc.gossip.weights import (
-    default_momentum,
-    keeps_mean,
-    mixing_rule,
-    takes_momentum,
-    undirected,
+from paropt_hpc.exchange.placement import connected
+from paropt_hpc.gossip.by_nodes import NodeGossip
+from paropt_hpc.gossip.choice import choose
+from paropt_hpc.gossip.mixer import Mixer
+from paropt_hpc.gossip.options import (
+    NO_MOMENTUM,
+    Options,
+    balanced_for,
+    check_fixed,
+    check_topology,
+    named_graph,
 )
+from paropt_hpc.gossip.plain import PlainMixer
+from paropt_hpc.gossip.steps import StepCounter
+from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels import device
-from paropt_hpc.kernels.arrays import (
-    Array,
-    all_finite,
-    clip,
-    copied,
-    namespace,
-    norm,
-    on_gpu_of,
-    to_host,
-)
-from paropt_hpc.kernels.few_bits import BITS, nbytes
-from paropt_hpc.kernels.memory import FLOATS, HOST, memory_of
+from paropt_hpc.kernels.arrays import Array, clip, copied, namespace, norm, on_gpu_of
 from paropt_hpc.kernels.quantize import ValueType
 from paropt_hpc.train.optimisation import TrainConfig
 from paropt_hpc.train.optimizers import NoOptimizer, Optimizer
@@ -75,10 +56,6 @@ __all__ = ["ORDERS", "ChocoGossip", "Gossip", "Mixing", "MixingConfig", "PushSum
 ORDERS = ("adapt-then-combine", "combine-then-adapt")
 _GAMMA = 0.4
 _NO_TRACKING = "tracking needs exact messages of the same step; leave it out, or bits and overlap"
-_NO_MOMENTUM = (
-    "mixing_momentum is stable only with fixed, symmetric weights, as on a ring or a mesh, without "
-    "tracking, and in the order adapt-then-combine"
-)
 
 
 def _adapts_first(order: str, overlap: bool | None) -> bool:
@@ -90,30 +67,7 @@ def max_gamma(density: float, random: bool, signs: bool) -> float:
     return min(density * (0.5 if random else 2), 0.2 if signs else 1.0)
 
 
-def _check_fixed(topology: Topology) -> None:
-    if topology.period != 1:
-        raise ConfigError(
-            f"compressed gossip needs a topology that stays the same, got {topology.name} "
-            f"of period {topology.period}; use ring, torus, hypercube or exponential"
-        )
-
-
-def _balanced(topology: Topology, rank: int) -> Topology | None:
-    """Return a replacement for a topology whose weights would lead to a wrong optimum."""
-    if not isinstance(topology, Topology | PushTopology) or keeps_mean(topology):
-        return None
-    known = is_periodic(topology)  # a subclass may choose other edges later
-    if rank == 0:
-        logging.getLogger(__name__).warning(
-            "paropt: the weights of the topology %r are not doubly stochastic, so %s; for a "
-            "directed graph with unequal degrees, use PushSum",
-            topology.name,
-            "gossip uses every edge in both directions" if known else "the mean drifts",
-        )
-    return undirected(topology) if known else None
-
-
-@added_attributes(_index=None, _steps_taken=0)
+@added_attributes(_steps=lambda old: StepCounter())
 class Mixing(Strategy):
     """Base of gossip strategies: a topology, a step number, parameters that differ by rank.
 
@@ -131,25 +85,9 @@ class Mixing(Strategy):
         self, comm: AnyCommunicator, optimizer: Optimizer | None, topology: Topology | PushTopology
     ) -> None:
         super().__init__(comm, optimizer_or_idle(optimizer))
-        if not hasattr(topology, "neighbors") or callable(topology.size):
-            raise ConfigError(
-                f"topology must be a Topology, got {type(topology).__name__}; see make, from_edges "
-                "and from_matrices in paropt_hpc.comm.topology"
-            )
-        if self._joins_nodes and topology.size != (nodes := self.comm.shape.nodes):
-            raise ConfigError(
-                f"with hierarchical, the topology needs one row for each of {nodes} nodes, got "
-                f"{topology.name} of {topology.size}; make it for Communicator.shape.nodes"
-            )
-        if not self._joins_nodes and topology.size != comm.size:
-            raise ConfigError(
-                f"topology must be one of {comm.size} ranks, the size of the communicator, "
-                f"got {topology.name} of {topology.size}"
-            )
+        check_topology(topology, self.comm, self._joins_nodes)
         self.topology = topology
-        self._step = 0
-        self._index: int | None = None  # among the step counts of the communicator
-        self._steps_taken = 0  # since `start`, whatever state was loaded
+        self._step, self._steps = 0, StepCounter()
 
     @property
     def synchronizes(self) -> bool:
@@ -158,63 +96,16 @@ class Mixing(Strategy):
 
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
-        self._join()
+        self._steps.start(self.comm, self.topology, self._agreement())
         super().start(params)
 
-    def _join(self) -> None:
-        """Check that all ranks gossip alike, and begin to count the steps; collective."""
-        first, *others = self.comm.gather_texts(self._agreement())
-        for rank, other in enumerate(others, 1):
-            if other != first:
-                error = ConfigError(
-                    f"all ranks must gossip alike, got {first} on rank 0 and {other} on rank "
-                    f"{rank}; pass the same arguments, and give a random graph a seed"
-                )
-                raise on_every_rank(error)
-        if others:  # a single rank can be pickled, which the counts cannot
-            self._counts = self.comm._transport.cached(StepCounts)
-            changes = is_periodic(self.topology) and self.topology.period > 1
-            steps = range(self.topology.period if changes and self._follows_edges else 0)
-            neighbors = sorted({rank for step in steps for rank in self._neighbors_in(step)})
-            if self._follows_edges and not is_periodic(self.topology):  # it may choose any edge
-                neighbors = [rank for rank in range(self.comm.size) if rank != self.comm.rank]
-            shares = self._shares_messages if changes or not is_periodic(self.topology) else None
-            self._index = self._counts.add(self.comm._transport, neighbors, shares)
-            self._steps_taken = 0
-
-    @property
-    def _follows_edges(self) -> bool:
-        """Whether the messages of a step are those along its edges between ranks."""
-        return self.topology.size == self.comm.size
-
-    def _neighbors_in(self, step: int) -> tuple[int, ...]:
-        neighbors = self.topology.neighbors(self.comm.rank, step)
-        return *neighbors.sources, *neighbors.targets
-
-    def _shares_messages(self, rank: int, steps: range) -> bool:
-        """Return whether this rank exchanges messages with another in these steps since `start`."""
-        first = self._step - self._steps_taken
-        return not self._follows_edges or any(rank in self._neighbors_in(first + s) for s in steps)
+    def _agreement(self) -> str:
+        """Return the options that must be the same on all ranks."""
+        return ""
 
     def _begin_step(self) -> None:
         """Note that this rank needs the others to take a further step; may be repeated."""
-        if self._index is not None:
-            self._counts.begun[self._index] = self._steps_taken + 1
-
-    def _count_step(self) -> None:
-        """Count a step whose messages are sent; one that has raised before may be repeated."""
-        self._begin_step()
-        self._steps_taken += 1
-
-    def _compare_steps(self) -> None:
-        if self._index is not None:
-            self._counts.begun[self._index] = self._steps_taken
-            self._counts.compare(self._index)
-
-    def _agreement(self) -> str:
-        """Return what must be the same on all ranks."""
-        edges = getattr(getattr(self.topology, "topology", self.topology), "_sources", ())
-        return f"edges with the checksum {hash(tuple(map(tuple, edges))) % 2**32:08x}"
+        self._steps.begin(self.topology, self._step)
 
     def _adapt(self, params: Array, gradient: Array, samples: tuple[int, int] | None) -> None:
         """Take the optimizer's step; a rank without samples only mixes."""
@@ -231,7 +122,7 @@ class Mixing(Strategy):
     @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a copy; collective."""
-        self._compare_steps()
+        self._steps.compare(self.topology, self._step)
         mean = copied(params)
         self.comm.allreduce(mean, "mean")
         return mean
@@ -279,10 +170,8 @@ class MixingConfig(StrategyConfig):
         return parts.comm, parts.optimizer(), graph
 
 
-@added_attributes(
-    bits=None, overlap=False, mixing_momentum=0.0, _copies=None, _exact=None, _velocity=None
-)
-@added_attributes(hierarchical=None, _node=None, _plain=None, _regrouped=False, _gpu=None)
+@added_attributes(bits=None, overlap=False, mixing_momentum=0.0, hierarchical=None, _node=None)
+@added_attributes(_mixer=lambda old: PlainMixer(old.comm, old.topology))
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -365,40 +254,28 @@ class Gossip(Mixing):
         super().__init__(comm, optimizer, topology)
         if order not in ORDERS:
             raise ConfigError(f"order must be one of {', '.join(ORDERS)}, got {order!r}")
-        if bits is not None:
-            if bits not in BITS:
-                raise ConfigError(f"bits must be 2, 3, 4, 8 or None, got {bits!r}")
-            # On one or two nodes this one is fixed too, but the job may resume on more.
-            grows = hierarchical and topology.name == "one-peer-exponential"
-            _check_fixed(make(topology.name, 4) if grows else topology)
         if tracking and (bits or overlap):
             raise ConfigError(_NO_TRACKING)
-        self.topology = _balanced(topology, comm.rank) or topology
-        if not (isinstance(mixing_momentum, float | Real) and 0 <= mixing_momentum < 1):
-            raise ConfigError(f"mixing_momentum must be in [0, 1), got {mixing_momentum!r}")
-        plain = not tracking and _adapts_first(order, overlap)
-        if mixing_momentum and not (plain and takes_momentum(self.topology)):
+        checked = Options(topology, bits, overlap, mixing_momentum, hierarchical).checked(comm.rank)
+        if mixing_momentum and (tracking or not _adapts_first(order, overlap)):
             raise ConfigError(
-                f"{_NO_MOMENTUM}, got {topology.name}, {tracking=} and {order}; set it to 0"
+                f"{NO_MOMENTUM}, got {topology.name}, {tracking=} and {order}; set it to 0"
             )
-        self.bits, self.overlap, self.mixing_momentum = bits, overlap, float(mixing_momentum)
-        self._velocity: Array | None = None  # its sum over the ranks stays zero
-        self._gpu: int | None = None  # of the state; on all ranks or on none
-        self._exact: ExactMixing | DeviceMixing | None = None
-        self._copies: Copies | None = None
-        self._plain: PlainMixing | None = None
-        self._node: NodeGossip | None = None
-        self._regrouped = False  # the loaded state is of another layout of the ranks
+        self.topology, self.bits, self.overlap = checked.topology, bits, overlap
+        self.mixing_momentum = checked.momentum
+        self._mixer: Mixer = PlainMixer(self.comm, self.topology)
+        self._node: NodeGossip | None = None  # the mixer, if it averages over nodes
         self.order = order
         self.tracking = tracking
         self._tracked: Array | None = None  # estimate of the mean gradient
         self._last: Array | None = None  # this rank's gradient of the step before
 
+    def _options(self) -> Options:
+        momentum = self.mixing_momentum
+        return Options(self.topology, self.bits, self.overlap, momentum, self.hierarchical)
+
     def _agreement(self) -> str:
-        return (
-            f"{super()._agreement()}, mixing_momentum={self.mixing_momentum}, "
-            f"bits={self.bits}, overlap={self.overlap}" + ", hierarchical" * self._joins_nodes
-        )
+        return self._options().text
 
     @property
     def _returns_gradient(self) -> bool:
@@ -408,138 +285,39 @@ class Gossip(Mixing):
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
-        self._allocate(params)
-
-    def _start_apart(self, params: Array) -> None:
-        """Start from parameters that differ between ranks, and leave them alone; collective."""
-        self._join()
-        self._check_params(params)
-        # The first public copy must be one that all ranks know, and should be near their values.
-        self._allocate(self.consensus(params) if self.bits or self.overlap else params)
-
-    def _allocate(self, params: Array) -> None:
         self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
-        bits = 0 if self.sent_whole else int(self.bits or 0)
-        if needs_hint(self.comm, self.hierarchical) and is_periodic(self.topology):
-            size = nbytes(params.size, bits) if bits else params.nbytes * (1 + self.tracking)
-            by_ranks, by_nodes = messages_per_link(self.topology, nodes_of(self.comm))
-            log_hint(self.comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
-        if self.hierarchical and self.comm.size > self.topology.size:
-            self._node = NodeGossip(self.comm, self.topology, params.size)
-        self._place(params, bits)
-        if self.topology.size > 1 and (bits or self.overlap or self.mixing_momentum):
-            self._make_state(params if self._gpu is None else device.vector(params), bits)
-
-    def _place(self, params: Array, bits: int) -> None:
-        """Decide whether to mix on the GPU of the parameters; collective."""
-        self._gpu = device.gpu_of(params)
-        near = params if self._gpu is not None and params.size and params.dtype in FLOATS else None
-        needed = 0 if near is None else self._bytes_on_gpu(device.vector(params), bits)
-        if self.comm.size > 1 and not stays_on_gpu(self.comm, near, needed, "gossip"):
-            self._gpu = None
-        if self._node is not None:
-            self._node.gpu = self._gpu
-
-    def _bytes_on_gpu(self, params: Array, bits: int) -> int:
-        """Return the size of the state, and of the segments in which exact vectors arrive."""
-        share, degree = self._share_of(params), max_degree(self.topology)
-        total = share.nbytes * bool(self.mixing_momentum)
-        if bits or self.overlap:
-            total += (1 + degree) * (share.nbytes + (bits and nbytes(share.size, bits)))
-        if self._node is not None or not (bits or self.overlap):
-            total += min(degree * params.nbytes, _sums.SEGMENT_BYTES)
-        return int(total)
-
-    def _share_of(self, params: Array) -> Array:
-        return params if self._node is None else params[self._node.share]
-
-    def _make_state(self, params: Array, bits: int) -> None:
-        graph = self.topology if self._node is None else self._node.graph
-        share, on_host = self._share_of(params), self._gpu is None
-        rule = mixing_rule(self.topology, bits, self.overlap, self.mixing_momentum)
-        if rule.momentum:
-            self._velocity = (HOST if on_host else memory_of(share)).zeros(share.size, share.dtype)
-        if bits or self.overlap:
-            copies = PublicCopies if on_host else DeviceCopies
-            self._copies = copies(self.comm, graph, rule, share, bits=bits, overlap=self.overlap)
-        else:
-            self._exact = (ExactMixing if on_host else DeviceMixing)(self.comm, graph, rule, share)
-
-    def _prepare_for_lists(self, params: Array) -> bool:
-        """Return whether a step can take a list of vectors; all ranks call it, or none."""
-        if device.is_device(params):
-            return False
-        if self._node is not None:
-            return self._node.takes_lists(params.nbytes)
-        if self.comm.size == 1 or not is_periodic(self.topology):
-            return False
-        if self._copies is None and self._exact is None:
-            self._plain = PlainMixing(self.comm, self.topology, params)
-        return True
-
-    def _step_without_optimizer(self, params: Array) -> None:
-        """Do what `step` does for an `Averager`, whose short steps would notice the rest."""
-        self._begin_step()
-        self.optimizer.steps += 1
-        self._mix_share(params) if self._node is None else self._mix(params)
-        self._count_step()
-        self._step, self._regrouped = self._step + 1, False
+        self._mixer = choose(self.comm, self._options(), params, vectors=1 + self.tracking)
+        self._node = self._mixer if isinstance(self._mixer, NodeGossip) else None
 
     @in_step
     def _mix(self, buffer: Array) -> None:
-        if self._node is None:
-            self._mix_share(buffer)
-        else:
-            self._node.mix(buffer, self._mix_share)
-
-    def _mix_share(self, buffer: Array) -> None:
-        if self._gpu is not None and type(buffer) is not device.DeviceArray:
-            with on_gpu(buffer, self._gpu) as vector:
-                self._mix_share(vector)
-        elif self._copies is not None:
-            self._copies.mix(buffer, self._velocity, self._step)
-        elif self._exact is not None and self._velocity is not None:
-            self._exact.mix(buffer, self._velocity)
-        elif self._plain is not None:
-            self._plain.mix(buffer, self._step)
-        elif self._node is not None:
-            mix = mix_share if self._gpu is None else gpu_collectives.mix_share
-            mix(self.comm._transport, buffer, self._node.graph, self._step)
-        elif self._gpu is None and device.is_device(buffer):
-            with as_vector(buffer) as host:
-                super()._mix(host)
-        else:
-            super()._mix(buffer)
+        self._mixer.follow(self.topology)
+        self._mixer.mix(buffer, self._step)
 
     @on_gpu_of("params")
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
         mean = self.consensus(params)
-        if self._copies is not None and not all_finite(mean):
-            self._copies.check_finite(params)
+        self._mixer.check_mean(params, mean)
         params[:] = mean
-        if self._velocity is not None:
-            write(None, self._velocity)
-        if self._copies is not None:
-            self._copies.restore(self._share_of(params))
+        self._mixer.restart(params)
 
     @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
-        self._begin_step()
+        self._steps.begin(self.topology, self._step)
         if self._node is not None and (self.tracking or type(self.optimizer) is not NoOptimizer):
             samples = self._as_one_rank(self._node, params, gradient, samples)
-        self._regrouped = False
         if self.tracking:
             gradient = self._track(gradient)
         before = not _adapts_first(self.order, self.overlap)
         if before:
             self._mix(params)
-            self._count_step()
+            self._steps.count()
         self._adapt(params, gradient, None if self.tracking else samples)
         if not before:
             self._mix(params)
-            self._count_step()
+            self._steps.count()
         self._step += 1
 
     @in_step
@@ -547,13 +325,14 @@ class Gossip(Mixing):
         self, node: NodeGossip, params: Array, gradient: Array, samples: tuple[int, int] | None
     ) -> tuple[int, int]:
         """Give the ranks of a node the same gradient and state; return the node's samples."""
-        if self._regrouped:
+        if node.regrouped:
             self.optimizer.load_state_dict(node.average_state(self.optimizer.state_dict(), params))
             for vector in params, self._last:
                 if vector is not None:
                     node.average(vector)
         own, total = (1, self.comm.size) if samples is None or self.tracking else samples
-        return node.average_gradients(gradient, own), total
+        own, node.regrouped = node.average_gradients(gradient, own), False
+        return own, total
 
     def _track(self, gradient: Array) -> Array:
         if self._tracked is None or self._last is None:
@@ -574,17 +353,7 @@ class Gossip(Mixing):
         state = super().state_dict()
         if self._tracked is not None and self._last is not None:
             state |= {"tracked": self._tracked, "last": self._last}
-        own = {}
-        if self._copies is not None:
-            own["public"] = to_host(self._copies.own)
-        if self._velocity is not None:
-            own["mixing_velocity"] = to_host(self._velocity)
-        if self._node is None:
-            return state | own
-        # Without a layout, the ranks that load this state still regroup.
-        return state | (
-            {} if self._regrouped else {"layout": self._node.layout, self._node.key: own}
-        )
+        return state | self._mixer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local.
@@ -593,14 +362,7 @@ class Gossip(Mixing):
         their mean parameters and optimizer state, and the mixing momentum starts anew.
         """
         super().load_state_dict(state)
-        own = state
-        if self._node is not None:
-            self._regrouped = state.get("layout") != self._node.layout
-            own = {} if self._regrouped else state.get(self._node.key, {})
-        if self._copies is not None:
-            self._copies.restore(own.get("public"))
-        if self._velocity is not None:
-            write(own.get("mixing_velocity"), self._velocity)
+        self._mixer.load_state_dict(state)
         if "tracked" in state:
             self._tracked, self._last = copied(state["tracked"]), copied(state["last"])
 
@@ -640,7 +402,7 @@ class GossipConfig(MixingConfig):
         momentum = self.mixing_momentum if self._stable_momentum() else 0.0
         # No error: the value may be a default, in the stored settings of a run on another topology.
         if momentum != self.mixing_momentum and parts.comm.rank == 0:
-            logging.getLogger(__name__).warning("strategy.%s; it is not used", _NO_MOMENTUM)
+            logging.getLogger(__name__).warning("strategy.%s; it is not used", NO_MOMENTUM)
         return Gossip(
             *self.mixing(parts),
             self.order,
@@ -682,8 +444,7 @@ class PushSum(Mixing):
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
-        if not on_any_rank(self.comm, not device.is_device(params)):
-            connect(self.comm._transport, params)
+        connected(self.comm, params if device.is_device(params) else None)
         self._biased = namespace(params).ones(params.size + 1, params.dtype)
         self._biased[:-1] = params
         self._scratch, self._outdated = namespace(params).empty_like(params), None
@@ -710,7 +471,7 @@ class PushSum(Mixing):
         The optimizer updates `params`, where the gradient was computed, so that weight decay and
         the norms of layers refer to them. The biased parameters move by the same difference.
         """
-        self._begin_step()
+        self._steps.begin(self.topology, self._step)
         biased = self._biased[:-1]
         biased += self._written(params)
         biased -= params
@@ -720,14 +481,14 @@ class PushSum(Mixing):
         finally:  # the loop may correct its gradient and repeat the step
             biased += params
         self._mix(self._biased)
-        self._count_step()
+        self._steps.count()
         namespace(params).divide(biased, self._biased[-1], out=params)
         self._step += 1
 
     @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a new array; collective."""
-        self._compare_steps()
+        self._steps.compare(self.topology, self._step)
         mean = self._biased.copy()
         mean[:-1] += self._written(params)
         self.comm.allreduce(mean, "mean")
@@ -803,15 +564,15 @@ class ChocoGossip(Mixing):
         gamma: float | None = None,
     ) -> None:
         super().__init__(comm, optimizer, topology)
-        _check_fixed(topology)
+        check_fixed(topology)
         if gamma is None:
-            signs = compressor._values.type is ValueType.SIGN
+            signs = value_encoder(compressor).type is ValueType.SIGN
             gamma = min(
                 _GAMMA, max_gamma(compressor.density, isinstance(compressor, RandomK), signs)
             )
         if not 0 < gamma <= 1:
             raise ConfigError(f"gamma must be in (0, 1], got {gamma}")
-        self._given, self._undirected = topology, _balanced(topology, comm.rank)
+        self._given, self._undirected = topology, balanced_for(topology, comm.rank)
         self.topology = self._undirected or topology
         self.compressor = compressor
         self.gamma = gamma
@@ -825,8 +586,7 @@ class ChocoGossip(Mixing):
         self._public = params.copy()
         self._mixed = params.copy()
         self._scratch = xp.empty_like(params)
-        if not on_any_rank(self.comm, xp is np):
-            connect(self.comm._transport, params)
+        connected(self.comm, None if xp is np else params)
 
     @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
@@ -836,7 +596,8 @@ class ChocoGossip(Mixing):
             subtract = namespace(params).subtract
             subtract(params, self._public, out=self._scratch)
             message = self.compressor.encode(self._scratch)
-        self._count_step()
+        self._steps.begin(self.topology, self._step)
+        self._steps.count()
         self._step += 1
         if self.sent_whole:
             self._mix(params)

@@ -12,7 +12,7 @@ from placed_ranks import placed
 from paropt_hpc import Averager
 from paropt_hpc.comm import topology
 from paropt_hpc.errors import DivergenceError
-from paropt_hpc.gossip import on_device
+from paropt_hpc.gossip import uncompressed
 from paropt_hpc.kernels import device, reduce
 from paropt_hpc.kernels.arrays import to_host
 from paropt_hpc.train import SGD, Gossip
@@ -89,7 +89,7 @@ def test_degrees_may_differ_and_neighbors_change(comm, graph):
     "options", [*OPTIONS[1:-1], pytest.param(ALL, marks=pytest.mark.gate)], ids=str
 )
 def test_a_state_moves_between_cpu_and_gpu(comm, monkeypatch, options):
-    monkeypatch.setattr(on_device, "MAX_WORKSPACE_BYTES", 16_000)
+    monkeypatch.setattr(uncompressed, "MAX_WORKSPACE_BYTES", 16_000)
     gossip, x = started(comm, np.array, options)
     saved = pickle.dumps((gossip.state_dict(), x))
     expected = walk(gossip, x, np.array, range(6))

@@ -1,0 +1,88 @@
+"""Chooses the mixer for the options, the layout of the ranks and the place of the vector."""
+
+from typing import Any
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._node import nodes_of
+from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
+from paropt_hpc.comm.gpu import _sums
+from paropt_hpc.compress import why_whole
+from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
+from paropt_hpc.exchange.nodes.node_sum import NodeSum
+from paropt_hpc.exchange.placement import stays_on_gpu
+from paropt_hpc.gossip.by_nodes import NodeGossip, ShareGraph, messages_per_link, nodes_for_gossip
+from paropt_hpc.gossip.mixer import Mixer
+from paropt_hpc.gossip.native_step import max_degree
+from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMomentumMixer, OnGpu
+from paropt_hpc.gossip.options import Options
+from paropt_hpc.gossip.plain import PlainMixer, ShareMixer
+from paropt_hpc.gossip.public_copies import PublicCopies
+from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
+from paropt_hpc.gossip.weights import mixing_rule
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.few_bits import nbytes
+from paropt_hpc.kernels.memory import FLOATS
+
+
+def choose(
+    comm: Communicator, options: Options, params: Array, *, lists: bool = False, vectors: int = 1
+) -> Mixer:
+    """Return the mixer for checked options; collective.
+
+    With bits or overlap, `params` must be equal on all ranks. `lists` asks for a mixer that
+    `takes_lists` if there is one, and `vectors` says how many a step will mix.
+    """
+    topology, _, overlap, momentum, hierarchical = options
+    bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
+    if needs_hint(comm, hierarchical) and is_periodic(topology):
+        size = nbytes(params.size, bits) if bits else params.nbytes * vectors
+        by_ranks, by_nodes = messages_per_link(topology, nodes_of(comm))
+        log_hint(comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
+    nodes = nodes_for_gossip(comm) if hierarchical and comm.size > topology.size else None
+    graph: Any = ShareGraph(topology, nodes_of(comm)) if nodes else topology
+    share = nodes.share_of(params.size) if nodes else None
+    gpu = _gpu_for(comm, options._replace(bits=bits), params, share)
+    own = params if gpu is None else device.vector(params)
+    own = own if share is None else own[share]
+    lists = lists and not device.is_device(params)
+    lists_in_steps = lists and not nodes and comm.size > 1 and is_periodic(topology)
+
+    mixer: Mixer
+    if topology.size > 1 and (bits or overlap):
+        rule = mixing_rule(topology, bits, overlap, momentum)
+        mixer = (PublicCopies if gpu is None else DeviceCopies)(
+            comm, graph, rule, own, bits, overlap
+        )
+    elif topology.size > 1 and momentum:
+        rule = mixing_rule(topology, bits, overlap, momentum)
+        mixer = (MomentumMixer if gpu is None else DeviceMomentumMixer)(comm, graph, rule, own)
+    elif lists_in_steps:
+        mixer = ListMixer(comm, graph, own)
+    else:
+        mixer = (ShareMixer if nodes else PlainMixer)(comm, graph, on_gpu=gpu is not None)
+    mixer.takes_lists = lists_in_steps
+
+    if gpu is not None:
+        mixer = OnGpu(mixer, gpu)
+    if nodes:
+        mixer = NodeGossip(mixer, NodeSum(comm, nodes), params, gpu)
+        mixer.takes_lists &= lists
+    return mixer
+
+
+def _gpu_for(
+    comm: Communicator, options: Options, params: Array, share: slice | None
+) -> int | None:
+    """Return the GPU of the parameters if all ranks can mix on theirs; collective."""
+    gpu, needed = device.gpu_of(params), 0
+    near = params if gpu is not None and params.size and params.dtype in FLOATS else None
+    if near is not None:
+        whole, degree, bits = device.vector(params), max_degree(options.topology), options.bits
+        own, has_copies = whole if share is None else whole[share], bits or options.overlap
+        needed = own.nbytes * bool(options.momentum)
+        if has_copies:
+            needed += (1 + degree) * (own.nbytes + (nbytes(own.size, bits) if bits else 0))
+        if share is not None or not has_copies:  # the segments in which exact vectors arrive
+            needed += min(degree * whole.nbytes, _sums.SEGMENT_BYTES)
+    return gpu if comm.size == 1 or stays_on_gpu(comm, near, int(needed), "gossip") else None

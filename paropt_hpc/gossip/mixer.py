@@ -1,0 +1,86 @@
+"""The interface of all rules of mixing."""
+
+from typing import Any, TypeAlias
+
+from paropt_hpc.comm import PushTopology, Topology
+from paropt_hpc.exchange.placement import write
+from paropt_hpc.kernels.arrays import Array, to_host
+from paropt_hpc.kernels.memory import HOST, memory_of
+
+Graph: TypeAlias = Topology | PushTopology
+# A vector, or NumPy vectors that do not overlap and stand for their concatenation.
+Params: TypeAlias = Array | list[Array]
+
+
+class Mixer:
+    """A rule of mixing with its state, for vectors of one length."""
+
+    takes_lists = False  # whether `mix` takes a list of arrays without copying them
+
+    def mix(self, params: Params, step: int) -> None:
+        """Move toward the neighbors, in place; collective."""
+        raise NotImplementedError
+
+    def follow(self, topology: Graph) -> None:
+        """Use this topology from now on, if the mixer keeps nothing for the earlier one; local."""
+
+    def check_mean(self, params: Array, mean: Array) -> None:
+        """Raise on all ranks if `mean` must not replace the parameters; collective."""
+
+    def restart(self, params: Array) -> None:
+        """Start afresh from parameters that are equal on all ranks."""
+        self.load_state_dict({})
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state of this rank in NumPy's arrays, which may be the live ones; local."""
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore a state, in which any key may be missing; local, but all ranks must load one."""
+
+
+class WithMomentum(Mixer):
+    """Keeps the last move of the mixing, if there is momentum. Its sum over the ranks stays 0."""
+
+    on_gpu = False  # whether the state is on the GPU of the parameters
+
+    def __init__(self, momentum: float, params: Array) -> None:
+        memory = memory_of(params) if self.on_gpu else HOST
+        self.momentum = momentum
+        self.velocity = memory.zeros(params.size, params.dtype) if momentum else None
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the velocity."""
+        return {} if self.velocity is None else {"mixing_velocity": to_host(self.velocity)}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Restore the velocity, or clear it."""
+        if self.velocity is not None:
+            write(state.get("mixing_velocity"), self.velocity)
+
+
+class Around(Mixer):
+    """Passes all calls on to an inner mixer; a subclass adds work before or after its step."""
+
+    def __init__(self, inner: Mixer) -> None:
+        self.inner = inner
+
+    def follow(self, topology: Graph) -> None:
+        """See `Mixer`."""
+        self.inner.follow(topology)
+
+    def check_mean(self, params: Array, mean: Array) -> None:
+        """See `Mixer`."""
+        self.inner.check_mean(params, mean)
+
+    def restart(self, params: Array) -> None:
+        """See `Mixer`."""
+        self.inner.restart(params)
+
+    def state_dict(self) -> dict[str, Any]:
+        """See `Mixer`."""
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """See `Mixer`."""
+        self.inner.load_state_dict(state)

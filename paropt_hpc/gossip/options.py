@@ -1,0 +1,106 @@
+"""The options of gossip, and the checks that `Averager` and the strategies share; local."""
+
+import logging
+from numbers import Real
+from typing import Any, NamedTuple
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.comm import Communicator, PushTopology, Topology
+from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
+from paropt_hpc.comm.topology import make
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.gossip.weights import keeps_mean, takes_momentum, undirected
+from paropt_hpc.kernels.few_bits import BITS
+
+NO_MOMENTUM = (
+    "mixing_momentum is stable only with fixed, symmetric weights, as on a ring or a mesh, without "
+    "tracking, and in the order adapt-then-combine"
+)
+_log = logging.getLogger("paropt_hpc.train.strategies.gossip")  # programs configure it by this name
+
+
+class Options(NamedTuple):
+    """What selects a mixer; `paropt_hpc.train.Gossip` describes the fields."""
+
+    topology: Any
+    bits: int | None = None
+    overlap: bool = False
+    momentum: float = 0.0
+    hierarchical: bool | None = None
+
+    def checked(self, rank: int) -> "Options":
+        """Return the options with a topology that keeps the mean, or raise ConfigError."""
+        topology, bits, momentum = self.topology, self.bits, self.momentum
+        if bits is not None:
+            if bits not in BITS:
+                raise ConfigError(f"bits must be 2, 3, 4, 8 or None, got {bits!r}")
+            # On one or two nodes this one is fixed too, but the job may resume on more.
+            grows = self.hierarchical and topology.name == "one-peer-exponential"
+            check_fixed(make(topology.name, 4) if grows else topology)
+        balanced = balanced_for(topology, rank) or topology
+        if not (isinstance(momentum, float | Real) and 0 <= momentum < 1):
+            raise ConfigError(f"mixing_momentum must be in [0, 1), got {momentum!r}")
+        if momentum and not takes_momentum(balanced):
+            raise ConfigError(f"{NO_MOMENTUM}, got {topology.name}; set it to 0")
+        return self._replace(topology=balanced, momentum=float(momentum))
+
+    @property
+    def text(self) -> str:
+        """The options other than the topology, for the comparison between ranks."""
+        sent = f", mixing_momentum={self.momentum}, bits={self.bits}, overlap={self.overlap}"
+        return sent + ", hierarchical" * bool(self.hierarchical)
+
+
+def named_graph(name: str, comm: Communicator, hierarchical: bool | None) -> Topology:
+    """Return a topology of the ranks or of the nodes, whose number may change in a requeue."""
+    count = comm.shape.nodes if hierarchical else comm.size
+    if hierarchical and name == "hypercube" and count.bit_count() > 1:
+        if comm.rank == 0:
+            logger("paropt_hpc.gossip.by_nodes").warning(
+                "paropt: a hypercube needs a power of two, so the %d nodes form a mesh", count
+            )
+        name = "mesh"
+    return make(name, count)
+
+
+def check_topology(topology: Any, comm: Communicator, hierarchical: bool | None) -> None:
+    """Raise ConfigError unless it has a row for each rank, or with `hierarchical` for each node."""
+    if not hasattr(topology, "neighbors") or callable(topology.size):
+        raise ConfigError(
+            f"topology must be a Topology, got {type(topology).__name__}; see make, from_edges "
+            "and from_matrices in paropt_hpc.comm.topology"
+        )
+    if hierarchical and topology.size != (nodes := comm.shape.nodes):
+        raise ConfigError(
+            f"with hierarchical, the topology needs one row for each of {nodes} nodes, got "
+            f"{topology.name} of {topology.size}; make it for Communicator.shape.nodes"
+        )
+    if not hierarchical and topology.size != comm.size:
+        raise ConfigError(
+            f"topology must be one of {comm.size} ranks, the size of the communicator, "
+            f"got {topology.name} of {topology.size}"
+        )
+
+
+def check_fixed(topology: Topology) -> None:
+    """Raise ConfigError unless all steps have the same edges."""
+    if topology.period != 1:
+        raise ConfigError(
+            f"compressed gossip needs a topology that stays the same, got {topology.name} "
+            f"of period {topology.period}; use ring, torus, hypercube or exponential"
+        )
+
+
+def balanced_for(topology: Topology, rank: int) -> Topology | None:
+    """Return a replacement for a topology whose weights would lead to a wrong optimum."""
+    if not isinstance(topology, Topology | PushTopology) or keeps_mean(topology):
+        return None
+    known = is_periodic(topology)  # a subclass may choose other edges later
+    if rank == 0:
+        _log.warning(
+            "paropt: the weights of the topology %r are not doubly stochastic, so %s; for a "
+            "directed graph with unequal degrees, use PushSum",
+            topology.name,
+            "gossip uses every edge in both directions" if known else "the mean drifts",
+        )
+    return undirected(topology) if known else None
