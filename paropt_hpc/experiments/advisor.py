@@ -12,6 +12,7 @@ accumulate N        ``t0 + t1 B / P + allreduce / N``: one exchange for N batche
 Top-k               as measured on the started ranks; with ``--network``: select, decode,
                     ``2 ceil(log2 P) a + (P - 1) m / b`` for messages of m bytes, and their lengths
                     before them
+Top-k in 2 bits     1.5 selections and one such round; from five nodes on, twice as much
 few bits            ``exchange.few_bits_cost``'s model without overlap: the better of 4 and 8 bits,
                     and the best of fewer, with the start of those below 2
 gossip              ``2 a + 2 n / b`` on a ring, half of it with one peer
@@ -46,7 +47,8 @@ from typing import NamedTuple
 from paropt_hpc._deprecation import old_arguments
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.comm.topology import make
-from paropt_hpc.compress import why_whole
+from paropt_hpc.compress import TopK, why_whole
+from paropt_hpc.exchange._bounded import MAX_GATHERING_NODES, link_bits
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.experiments._link_load import ENTRY_BYTES, link_load
@@ -67,11 +69,13 @@ HIGH = 0.30  # share of communication above which it is worth changing something
 WORTH_TUNING = 1.1
 DENSITY = 0.01
 _TOP_K = f"Top-k {DENSITY:.0%}"
-_TOP_K_BY_NODES = f"{_TOP_K} by nodes"
+_QUANTIZED = 0.04, 2  # density and bits, for as many bytes
+_TOP_K_BITS = "Top-k {:.0%}, {} bits".format(*_QUANTIZED)
 _SERVER = "parameter server"
 _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
-_STEPS[_TOP_K_BY_NODES] = _STEPS[_TOP_K]
+_STEPS[_TOP_K_BITS] = 1.3
+_STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
 _STEPS[_SERVER] = 1.1  # if it speculates
 ACCUMULATE = 4
 PERIOD = 8  # steps of local SGD between two averages
@@ -234,6 +238,7 @@ def ways(work: Workload, machine: Machine) -> list[Way]:
     return [
         *_dense(work, machine, plain),
         *([] if whole else [*_few_bits(work, machine, plain), _sparse(work, machine, plain)]),
+        *([] if whole else [_quantized_top_k(work, machine, plain)]),
         *_drifting(work, machine, plain),
         *(_by_nodes(work, machine, plain) if machine.shape.has_levels else []),
         _server(work, machine, plain.memory),
@@ -369,6 +374,23 @@ def _sparse(work: Workload, machine: Machine, plain: _Plain) -> Way:
     )
 
 
+def _quantized_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
+    """Predict Top-k with quantized values, by the scheme "bounded"."""
+    shape, stages = machine.shape, 1 + (machine.ranks > MAX_GATHERING_NODES)
+    sizes = [shape.node_size] * shape.nodes if shape.has_levels else [1] * shape.ranks
+    on_link = link_bits(*_QUANTIZED, sizes)[0] * work.parameters / 8
+    if work.updates:  # its warm-up sends about four times as much
+        on_link *= 1 + 3 * min(1, TopK(_QUANTIZED[0], bits=2).warmup_steps / work.updates)
+    talk = machine.message(on_link / max(sizes)) + (stages - 1) * machine.message(0)
+    seconds = plain.seconds + 1.5 * stages * work.select_seconds
+    return _Plain(seconds, plain.losses, work.memory(machine.ranks, extra=1)).way(
+        _TOP_K_BITS,
+        talk,
+        'compress.method = "topk"\ncompress.density = {}\ncompress.bits = {}'.format(*_QUANTIZED),
+        f"a few percent more steps with SGD, and {_STEPS[_TOP_K_BITS]} times as many with Adam",
+    )
+
+
 def _drifting(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     """Predict strategies that let the parameters of the ranks differ."""
     n, plain = work.gradient_bytes, plain.synchronising(PERIOD)
@@ -404,13 +426,14 @@ def _by_nodes(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     links = replace(machine.of(nodes, 1), sparse_seconds=None)
     if not why_whole(work.parameters, machine.ranks):
         shared = replace(work, select_seconds=work.select_seconds / shares)
-        way = _sparse(shared, links, plain._replace(losses=plain.losses + in_node))
-        yield way._replace(
-            name=_TOP_K_BY_NODES,
-            memory=plain.memory + n / shares,
-            settings=f"{way.settings}\nexchange.hierarchical = true",
-            remark="selects from the sum of a node, with exchange.hierarchical = true",
-        )
+        for predict in _sparse, _quantized_top_k:
+            way = predict(shared, links, plain._replace(losses=plain.losses + in_node))
+            yield way._replace(
+                name=f"{way.name} by nodes",
+                memory=plain.memory + n / shares,
+                settings=f"{way.settings}\nexchange.hierarchical = true",
+                remark="selects from the sum of a node, with exchange.hierarchical = true",
+            )
     for name in ("ring", "mesh"):
         peers = len(make(name, min(nodes, _MAX_GRAPH_RANKS)).neighbors(0).targets)
         yield plain.synchronising(PERIOD).way(

@@ -53,6 +53,7 @@ def test_a_loss_gets_a_setting_that_has_run_for_this_collective(name):
         "sparse_allreduce": 'scheme="dense"',
         "allreduce_4bit": "bits=None",
         "gossip_4bit": "bits=None",
+        "topk_2bit": "density=None, bits=None",
     }
     assert {loss.setting for loss in swept(name)[1]} == {expected.get(name)}
 
@@ -76,6 +77,7 @@ def test_a_collective_that_does_nothing_is_not_timed(monkeypatch, name):
     [
         ("allreduce_4bit", 0.12, 0.15),
         ("gossip_4bit", 0.12, 0.15),
+        ("topk_2bit", 0.01, 0.03),
         ("sparse_allreduce", 0.005, 0.05),
     ],
 )

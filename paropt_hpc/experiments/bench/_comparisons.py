@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +32,7 @@ class Comparison(NamedTuple):
     collectives_per_call: int = 1
     baseline_bytes: float | None = None  # what the baseline sends, if we compress
     is_exact: bool = True
+    is_sparse: bool = False  # whether ours delays most entries of the first buffer
     mixing: tuple[str, ...] = ()  # those of ours that gossip with other weights than the baseline
 
 
@@ -142,11 +143,20 @@ def _gossip(comm: Communicator, x: Vector) -> Comparison:
     return plain._replace(ours={**plain.ours, **ours}, mixing=tuple(ours))
 
 
-def _quantized_mean(comm: Communicator, x: Vector) -> Comparison:
+def _compressed_mean(comm: Communicator, x: Vector, **options: Any) -> Comparison:
     dense, weight = _allreduce(comm, x), np.float32(1 / comm.size)
     mean = dense._replace(baseline=lambda: (dense.baseline(), np.multiply(x, weight, x)))
-    ours, whole = (partial(Averager(comm, bits=bits), x, out=x) for bits in (4, None))
+    ours, whole = (partial(Averager(comm, **one), x, out=x) for one in (options, {}))
     return _quantized(mean, {"Averager": ours}, whole)
+
+
+def _top_k_mean(comm: Communicator, x: Vector) -> Comparison:
+    """Read another buffer: in place, a loop would select from its own sparse result."""
+    top_k = Averager(comm, density=0.04, bits=2, warmup_steps=0, hierarchical=comm.shape.has_levels)
+    ours = {"Averager": partial(top_k, source := np.zeros_like(x), out=x)}
+    mean = _compressed_mean(comm, x)
+    settings = {"density=None, bits=None": mean.settings["bits=None"]}
+    return mean._replace(ours=ours, buffers=(x, source), settings=settings, is_sparse=True)
 
 
 def _quantized_gossip(comm: Communicator, x: Vector) -> Comparison:
@@ -155,7 +165,7 @@ def _quantized_gossip(comm: Communicator, x: Vector) -> Comparison:
 
 
 def _quantized(dense: Comparison, ours: Mapping[str, Call], whole: Call) -> Comparison:
-    """Put an `Averager` with 4 bits beside the baseline of an uncompressed collective."""
+    """Put an `Averager` that compresses beside the baseline of an uncompressed collective."""
     (x,) = dense.buffers
     return dense._replace(
         ours=ours,
@@ -255,8 +265,9 @@ COLLECTIVES = {
     "gossip": Collective(_gossip, "Sendrecv and NumPy"),
     "sparse_allreduce": Collective(_sparse, "Allgather and NumPy", title="sparse sum"),
     "allreduce_4bit": Collective(
-        _quantized_mean, "Allreduce and NumPy", _compressible, "4-bit mean"
+        partial(_compressed_mean, bits=4), "Allreduce and NumPy", _compressible, "4-bit mean"
     ),
+    "topk_2bit": Collective(_top_k_mean, "Allreduce and NumPy", _compressible, "2-bit Top-k"),
     "gossip_4bit": Collective(
         _quantized_gossip, "Sendrecv and NumPy", _compressible, "4-bit gossip"
     ),

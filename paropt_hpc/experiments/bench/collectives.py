@@ -86,6 +86,10 @@ class Sweeps(Placement):
                 mean, squares = self._spread(own)
                 self._expect(case, abs(mean - start[0]).max() <= 1e-4 and squares < 0.9 * start[1])
                 continue
+            if calls.is_sparse:
+                agrees = own @ expected[: own.size] > 0
+                self._expect(case, agrees and np.count_nonzero(own) < own.size / 4)
+                continue
             error = _result(returned, (self._on_host(own), *calls.buffers[1:]))
             self._expect(case, error.shape == expected.shape)
             np.abs(np.subtract(error, expected, error), error)

@@ -142,14 +142,29 @@ def test_a_slow_network_needs_compression(bandwidth, bits):
     assert "more steps" in advice.why
 
 
+def best_of_few_bits(**changes):
+    found = advise(replace(WORK, **changes), machine(12.5e6)).ways
+    return next(way for way in found if "few-bits" in way.settings)
+
+
 def test_the_measured_work_below_2_bits_counts():
-    assert advise(replace(WORK, top_k_seconds=1.0), machine(12.5e6)).chosen.name == "4 bits"
+    assert best_of_few_bits(top_k_seconds=1.0).name == "4 bits"
+
+
+def test_top_k_in_2_bits_is_advised_where_low_rank_takes_too_long():
+    chosen = advise(replace(WORK, top_k_seconds=1.0), machine(12.5e6)).chosen
+    assert chosen.settings == 'compress.method = "topk"\ncompress.density = 0.04\ncompress.bits = 2'
+
+
+def test_the_traffic_of_top_k_in_2_bits_stops_growing():
+    five, many = (named(ways(WORK, machine(1e5, n)), "Top-k 4%, 2 bits") for n in (5, 64))
+    assert many.seconds < 1.25 * five.seconds
 
 
 def test_the_start_of_a_short_run_counts():
-    short, endless = (advise(replace(WORK, updates=n), machine(12.5e6)).chosen for n in (200, None))
+    short, endless = (best_of_few_bits(updates=n) for n in (200, None))
     assert short.to_loss > 1.5 * endless.to_loss
-    assert advise(replace(WORK, updates=50), machine(12.5e6)).chosen.to_loss > short.to_loss
+    assert best_of_few_bits(updates=50).to_loss > short.to_loss
 
 
 def test_the_shortest_step_is_not_advised_if_it_needs_too_many():
