@@ -76,7 +76,8 @@ def train(xp, average, gossips):
 
 local_rank = comm.Split_type(MPI.COMM_TYPE_SHARED).rank
 cupy.cuda.Device(local_rank % cupy.cuda.runtime.getDeviceCount()).use()  # Numba follows
-for name, options in ("Top-k", {"density": 0.05}), ("gossip", {"topology": "ring", "bits": 4}):
+methods = {"Top-k": {"density": 0.05, "bits": 2}, "gossip": {"topology": "ring", "bits": 4}}
+for name, options in methods.items():
     on_gpus, on_cpus = (
         train(xp, Averager(comm, hierarchical=True, **options), name == "gossip")
         for xp in (cupy, np)

@@ -1,10 +1,11 @@
-"""Compare the time to loss of four ways to train a small network over a slow link.
+"""Compare the time to loss of five ways to train a small network over a slow link.
 
     python examples/demo.py --mpiexec mpiexec
 
 Two ranks on this machine first train with dense all-reduce. Then 4-bit quantization, low-rank plus
-Top-k at one bit, and quantized gossip each train at least as long, and until they reach the same
-loss. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK says otherwise.
+Top-k at one bit, Top-k at 1% of the bytes, and quantized gossip each train at least as long, and
+until they reach the same loss. The link is emulated, with 100 Mbit/s and 1 ms unless PAROPT_LINK
+says otherwise.
 """
 
 import argparse
@@ -21,6 +22,7 @@ WAYS = {
     "dense": "dense all-reduce",
     "few_bits": "4-bit quantization",
     "one_bit": "low-rank + Top-k, 1 bit",
+    "topk": "Top-k, 1% of the bytes",
     "gossip": "gossip, 4 bits, overlap",
 }
 FOLDERS = {way: Path("runs") / f"demo-{way}" for way in WAYS}

@@ -18,7 +18,7 @@ train = np.flatnonzero(np.arange(len(x)) % 5)[comm.rank :: comm.size]  # every f
 w1, w2 = weights = comm.bcast([rng.normal(0, 0.1, shape) for shape in ((64, 256), (256, 10))])
 
 if method == "topk":  # of the sum of each node; a single node gets the exact mean
-    average = Averager(comm, density=0.05, hierarchical=True)  # new
+    average = Averager(comm, density=0.04, bits=2, hierarchical=True)  # new
 else:
     average = Averager(comm, bits=float(method))  # new
 for batch in rng.choice(train, (600, 32)):

@@ -15,7 +15,7 @@ with world() as comm:
     torch.manual_seed(comm.rank)  # each rank draws other batches
     model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.003)
-    replica = Replica(AllReduce(comm, exchange=TopK(0.1)), model.parameters())
+    replica = Replica(AllReduce(comm, exchange=TopK(0.1, bits=2)), model.parameters())
     for batch in torch.randint(len(y), (600, 32)):
         optimizer.zero_grad()
         nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()

@@ -187,7 +187,7 @@ def cases(task: str, seeds: list[int]) -> Iterator[Result]:
         "images": [*shorter, *((STEPS, one) for one in (new, (4, 0.05, 2), plain))],
         "split": [(STEPS, new)],  # the dense runs are those of the images
         "long": [(LONG, dense), (LONG * 5 // 6, dense), (LONG, new)],
-        "gpt": [(800, new)],
+        "gpt": [(800, new), (800, (8, 0.04, 2))],
     }[task]
     seeds = {"long": seeds[:1], "gpt": [0, 1, 2]}.get(task, seeds)  # as in tuned_ddp.json
     for steps, (ranks, density, bits) in ways:

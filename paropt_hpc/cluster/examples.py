@@ -29,7 +29,14 @@ _FILL = (
 def examples() -> dict[str, str]:
     """Return the text of each file by its name; pure."""
     texts = [
-        _example("train", "run.toml [--set KEY=VALUE ...]", cpus_per_task=2),
+        _example(
+            "train",
+            "run.toml [--set KEY=VALUE ...]",
+            "On a slow network, Top-k sends 1% of the bytes of each node's sum:",
+            "  --set compress.method=topk --set compress.density=0.04 --set compress.bits=2",
+            "  --set exchange.hierarchical=true",
+            cpus_per_task=2,
+        ),
         _example(
             "gpu",
             "run.toml [--set KEY=VALUE ...]",

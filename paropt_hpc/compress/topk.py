@@ -29,6 +29,8 @@ Density = Annotated[float, Field(gt=0, le=1)]
 # What `bits` stands for.
 _VALUES = {2: "two_bit", 4: "qsgd4", 8: "int8"}
 _OVERSHOOT, _WARMUP_STEPS = 1.5, 30
+# The defaults without `bits`, as objects that tell them from the same numbers given by a caller.
+_NO_WARMUP, _NO_OVERSHOOT = type("Default", (int,), {})(0), type("Default", (float,), {})(1)
 
 
 @old_overrides("_pick")
@@ -209,12 +211,12 @@ class TopK(Sparsifier):
         needs far fewer steps. `paropt_hpc.exchange.Sparse` then takes the scheme ``"bounded"``.
     momentum : float
         Momentum correction and momentum factor masking [3]_; see `Sparsifier`.
-    warmup_steps : int, optional
+    warmup_steps : int
         Steps during which the density falls from 1 to `density` in a geometric series, because
         early gradients change too fast to be sent late [3]_. Default: 30 with `bits`, else 0.
     values : {"float16", "bfloat16", "int8", "qsgd4", "sign", "two_bit"}, optional
         Quantize the values that are sent; see `Sparsifier`. Default: no quantization.
-    overshoot : float, optional
+    overshoot : float
         Multiply the selected entries by this factor in [1, 2) before they are sent. The residual
         keeps the difference, of the opposite sign. An entry that is sent every T steps is T / 2
         steps late on average, and about half of that with a factor of 1.5. That is the default with
@@ -258,16 +260,16 @@ class TopK(Sparsifier):
         *,
         bits: int | None = None,
         momentum: float = 0.0,
-        warmup_steps: int | None = None,
-        overshoot: float | None = None,
+        warmup_steps: int | None = _NO_WARMUP,
+        overshoot: float = _NO_OVERSHOOT,
         values: str | None = None,
         seed: int = 0,
     ) -> None:
         if bits is not None:
             values = _values_for(bits, values, momentum)
-        if warmup_steps is None:
+        if warmup_steps is None or warmup_steps is _NO_WARMUP:
             warmup_steps = _WARMUP_STEPS if bits else 0
-        if overshoot is None:
+        if overshoot is _NO_OVERSHOOT:
             overshoot = _OVERSHOOT if bits else 1.0
         super().__init__(momentum, values, seed)
         if warmup_steps < 0:

@@ -124,7 +124,7 @@ class BoundedMean:
                 target if type(target) is list else [target],
             )
             arguments = *lists, top_k.residual, self._sender.rule(), self._plan, self._sums_natively
-            done = self._comm._fast.top_k(*arguments)
+            done = self._comm._transport.shortcuts.top_k(*arguments)
         if done is None:
             if type(own) is not list:
                 length = self._n if self._sums_natively else len(top_k.residual)

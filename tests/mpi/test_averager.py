@@ -17,6 +17,7 @@ pytestmark = pytest.mark.mpi
 
 GOSSIP = [{"topology": "ring"}, {"topology": "mesh", "bits": 4, "overlap": True}]
 METHODS = [{}, {"density": 0.05}, {"bits": 4}, {"bits": 2}, {"bits": 1}, *GOSSIP]
+METHODS.append({"density": 0.05, "bits": 2})
 SHAPES = [(70, 64), (64,), ()]
 Pair = namedtuple("Pair", "first second")
 
@@ -183,7 +184,7 @@ def test_refuses_a_state_that_it_cannot_continue(world, comm):
 
 def test_refuses_options(comm):
     for options, text in [
-        ({"density": 0.1, "bits": 4}, "exclude each other"),
+        ({"density": 0.1, "bits": 3}, "bits must be 2, 4 or 8"),
         ({"density": 0.1, "topology": "ring"}, "exclude each other"),
         ({"overlap": True}, "pass a topology too"),
         ({"mixing_momentum": 0.9}, "pass a topology too"),

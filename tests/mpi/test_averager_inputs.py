@@ -13,7 +13,7 @@ from paropt_hpc.errors import ConfigError, RankFailed
 pytestmark = pytest.mark.mpi(min_size=2)
 
 MEANS = [{}, {"density": 0.1}, {"density": 0.1, "hierarchical": True}]
-MEANS += [{"bits": 4}, {"bits": 2}, {"bits": 1}]
+MEANS += [{"bits": 4}, {"bits": 2}, {"bits": 1}, {"density": 0.1, "bits": 2, "hierarchical": True}]
 GOSSIP = [{"topology": "ring"}, {"topology": "ring", "bits": 4, "overlap": True}]
 GOSSIP += [{"topology": "ring", "bits": 4, "hierarchical": True}]
 every_mean = pytest.mark.parametrize("options", MEANS, ids=str)
@@ -79,7 +79,7 @@ def test_an_array_may_appear_on_one_rank(comm, n):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("options", [*MEANS[1:3], {"bits": 2}, {"bits": 1}], ids=str)
+@pytest.mark.parametrize("options", [*MEANS[1:3], *MEANS[4:]], ids=str)
 def test_a_later_array_loses_no_residual(comm, options):
     """The errors before the change are made up for, so the final error is unrelated to them."""
     average, errors = Averager(comm, **options), []

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.mpi
 
 SHAPES = [(3,), (301, 257), (0, 2), (1,), (301, 257), (90001,), (17,)]
 METHODS = [{}, *({"density": x} for x in (0.01, 0.1, 0.9)), *({"bits": x} for x in (1, 2, 4))]
+METHODS.append({"density": 0.05, "bits": 2})
 
 
 @pytest.fixture

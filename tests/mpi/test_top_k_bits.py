@@ -9,7 +9,7 @@ from mpi4py import MPI
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.compress import TopK
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import Sparse, _bounded
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.train import Averager
@@ -198,3 +198,17 @@ def test_bad_options_are_refused(options, text):
 def test_the_scheme_refuses_plain_values():
     with pytest.raises(ConfigError, match="needs a TopK with bits"):
         Sparse(WORLD, TopK(0.04), "bounded")
+
+
+@pytest.mark.slow
+@pytest.mark.mpi(min_size=4)
+def test_all_ranks_name_the_one_that_is_missing(scheme):
+    comm = Communicator(WORLD, node_size=2)
+    exchange, last = started(comm), WORLD.size - 1
+    mean_by(exchange, gradient(0))
+    comm.timeout = 1
+    if WORLD.rank != last:
+        with pytest.raises(CollectiveTimeout, match=f"rank {last}"):
+            mean_by(exchange, gradient(1))
+    WORLD.Barrier()
+    comm.abandon()

@@ -70,13 +70,13 @@ def test_the_demo_runs_on_a_fast_link(tmp_path, monkeypatch):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-5]
+    assert "on an emulated link of 100Gbit,1us:" in done.stdout.splitlines()[-6]
     lines = (done.stdout + done.stderr).splitlines()
-    assert [line[:5] for line in lines[1:5]] == ["[1/4]", "[2/4]", "[3/4]", "[4/4]"]
+    assert [line[:5] for line in lines[1:6]] == [f"[{number}/5]" for number in range(1, 6)]
     assert len(lines) <= 40
     assert (tmp_path / "runs" / "demo.png").stat().st_size > 10_000
     dense, *others = map(read_summary, DEMO.FOLDERS.values())
-    for run, fewer_bytes in zip(others, (5.5, 20, 4), strict=True):
+    for run, fewer_bytes in zip(others, (5.5, 20, 60, 4), strict=True):
         assert run["final_loss"] <= dense["final_loss"]
         assert run["steps"] <= 1.3 * dense["steps"]
         assert dense["bytes_sent_per_rank"] > fewer_bytes * run["bytes_sent_per_rank"]
@@ -94,12 +94,14 @@ def test_the_demo_gives_a_speedup_only_at_the_same_loss(tmp_path, monkeypatch):
     write_run("dense", 20, 6.0, 0.1)
     write_run("few_bits", 30, 3.0, 0.1)
     write_run("one_bit", 30, 12.0, 0.09)
+    write_run("topk", 20, 1.5, 0.1)
     write_run("gossip", 40, 3.0, 0.2)
     assert [" ".join(line.split()) for line in DEMO.verdict("1Gbit").splitlines()] == [
         "To the dense run's final loss, on an emulated link of 1Gbit:",
         "dense all-reduce 20 steps 6.0 s loss 0.1000 accuracy 90.0% speedup 1.00",
         "4-bit quantization 30 steps 3.0 s loss 0.1000 accuracy 90.0% speedup 2.00",
         "low-rank + Top-k, 1 bit 30 steps 12.0 s loss 0.0900 accuracy 90.0% speedup 0.50",
+        "Top-k, 1% of the bytes 20 steps 1.5 s loss 0.1000 accuracy 90.0% speedup 4.00",
         "gossip, 4 bits, overlap 40 steps 3.0 s loss 0.2000 accuracy 90.0% not reached",
     ]
 
@@ -112,7 +114,7 @@ def test_the_runs_continue_until_they_reach_the_dense_loss(tmp_path, monkeypatch
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(DEMO.main.__globals__, "train", train)
     DEMO.train_to_the_same_loss("mpiexec")
-    assert [read_summary(one)["steps"] for one in DEMO.FOLDERS.values()] == [10, *[epochs] * 3]
+    assert [read_summary(one)["steps"] for one in DEMO.FOLDERS.values()] == [10, *[epochs] * 4]
 
 
 def paropt(*arguments, ranks=1):

@@ -88,7 +88,13 @@ def test_the_residual_of_an_unused_parameter_arrives_at_its_next_use(mpi):
 @pytest.mark.filterwarnings("ignore::UserWarning:torch")
 @pytest.mark.parametrize(
     "options",
-    [{}, {"density": 0.1}, *({"bits": x} for x in (1, 2, 4)), {"topology": "ring", "bits": 4}],
+    [
+        {},
+        {"density": 0.1},
+        {"density": 0.1, "bits": 2},
+        *({"bits": x} for x in (1, 2, 4)),
+        {"topology": "ring", "bits": 4},
+    ],
     ids=str,
 )
 def test_a_distributed_checkpoint_resumes_bitwise(mpi, options, tmp_path):

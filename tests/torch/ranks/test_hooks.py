@@ -114,6 +114,7 @@ def test_training_converges(rank):
 
 STATES = {
     "topk": lambda: TopKState(0.05, warmup_steps=6),
+    "topk in 2 bits": lambda: TopKState(0.05, bits=2),
     "momentum": lambda: TopKState(0.05, momentum=0.9),
     "int8": QuantizeState,
     "qsgd4": lambda: QuantizeState("qsgd4"),

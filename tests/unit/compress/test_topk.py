@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
 from paropt_hpc.compress import TopK
+from paropt_hpc.compress.compressor import Training
+from paropt_hpc.compress.topk import TopKConfig
 from paropt_hpc.errors import ConfigError
 
 
@@ -68,3 +70,17 @@ def test_an_overshoot_is_corrected_later():
 def test_overshoot_has_bounds(overshoot):
     with pytest.raises(ConfigError, match=r"overshoot must be in \[1, 2\)"):
         TopK(0.1, overshoot=overshoot)
+
+
+def test_bits_bring_their_defaults_to_the_class_and_the_settings():
+    training = Training(seed=0, rank_seed=0, steps_per_epoch=10)
+    for top_k in TopK(0.04, bits=2), TopKConfig(bits=2).build(training):
+        assert (top_k.bits, top_k.overshoot, top_k.warmup_steps) == (2, 1.5, 30)
+    given = TopKConfig(bits=2, overshoot=1.0, warmup_epochs=0.5).build(training)
+    assert (given.overshoot, given.warmup_steps) == (1, 5)
+    for other in {"values": "sign"}, {"momentum_correction": True}:
+        with pytest.raises(ValueError, match="exclude each other"):
+            TopKConfig(bits=2, **other)
+    for other in {"values": "sign"}, {"momentum": 0.9}:
+        with pytest.raises(ValueError, match="exclude each other"):
+            TopK(0.04, bits=2, **other)

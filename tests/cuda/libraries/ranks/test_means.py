@@ -10,7 +10,7 @@ import pytest
 from paropt_hpc import Averager
 from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange import FewBits
+from paropt_hpc.exchange import FewBits, _bounded
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.kernels.arrays import placed, to_host
 
@@ -77,6 +77,22 @@ def test_top_k_on_nodes(world, layout):
             for xp in (np, cupy)
         )
     np.testing.assert_allclose(here, there, atol=1e-4)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize(
+    ("layout", "gathering", "dtype", "bits"),
+    [("round-robin", 4, "f4", 2), ("round-robin", 1, "f8", 4), ("unequal", 1, "f4", 8)],
+)
+def test_top_k_with_bits_equals_the_native_step(world, monkeypatch, layout, gathering, dtype, bits):
+    monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", gathering)
+    options = {"density": 0.1, "bits": bits, "warmup_steps": 1, "hierarchical": True}
+    with on_nodes(world, layout) as comm:
+        here, there = Averager(comm, **options), Averager(comm, **options)
+        for step in range(3):
+            gradient = drawn(world.rank, step, N).astype(dtype) * step
+            assert np.array_equal(there(cupy.asarray(gradient)).get(), here(gradient))
+            there.load_state_dict(there.state_dict())
 
 
 @pytest.mark.parametrize("dtype", ["f4", "f2"])

@@ -55,7 +55,10 @@ def test_gossip(options, comm):
     assert_as_on_the_host(run, comm)
 
 
-@pytest.mark.parametrize("options", [{}, {"density": 0.1}, {"bits": 4}, {"topology": "ring"}])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"density": 0.1}, {"density": 0.1, "bits": 2}, {"bits": 4}, {"topology": "ring"}],
+)
 def test_averager(options, comm):
     assert_as_on_the_host(lambda x: Averager(comm, **options)(x, out=x), comm)
 
