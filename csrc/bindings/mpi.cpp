@@ -196,7 +196,7 @@ PyMethodDef entry_table[] = {
     entry<&CollectiveCall::scatter, 3>("scatter", "(buffer, out, root)"),
     entry<&CollectiveCall::barrier, 0>("barrier", "()"),
     entry<&CollectiveCall::average_pieces, 2>("average_pieces", "(sources, targets)"),
-    entry<&CollectiveCall::in_node, 4>("in_node", "(arrays, shares, own, reduces)"),
+    entry<&CollectiveCall::in_node, 4>("in_node", "(arrays, shares, own, divisor)"),
     entry<&CollectiveCall::sparse_allreduce, 9>(
         "sparse_allreduce", "(message, out, scheme, op, keep, after, bounds, union, plan_for)"),
     entry<&TopKCall::step, 6>("top_k", "(gradient, mean, residual, rule, plan, sums)"),

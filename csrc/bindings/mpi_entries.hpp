@@ -150,7 +150,8 @@ class CollectiveCall : public Call {
     SharedAllreduce& shared = lane_.shared();
     const Array own = array(2, true);
     const auto dtype = own.reduced_as(Op::sum);
-    const bool reduces = arguments_[3] == Py_True;
+    const int divisor = below(INT_MAX, arguments_[3]).value();  // of the sum; 0 gathers
+    const bool reduces = divisor > 0;
     Ranges places;  // by their addresses
     std::size_t lowest = SIZE_MAX;
     for (const py::handle given : py::handle(arguments_[0])) {
@@ -177,7 +178,7 @@ class CollectiveCall : public Call {
     return run({Operation::allreduce, "the all-reduce"}, [&](Lane&) {
       char* const data = reinterpret_cast<char*>(lowest);
       if (!reduces) return shared_allgather(group, shares, own.data, data, bytes);
-      shared.reduce_scatter(data, own.data, bytes, {*dtype, Op::sum, 1}, shares, true);
+      shared.reduce_scatter(data, own.data, bytes, {*dtype, Op::sum, divisor}, shares, true);
     });
   }
 

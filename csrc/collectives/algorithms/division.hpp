@@ -94,6 +94,12 @@ struct ThreadLimits {
   void copy(Division::Copy how, void* out, const void* in, std::size_t bytes) const {
     divide(2 * bytes, [&](Division& work) { work.copy(how, out, in, bytes); });
   }
+
+  void fold(const Fold& fold, const void* first, const void* second, void* out,
+            std::size_t bytes) const {
+    const void* const in[] = {first, second};
+    divide(3 * bytes, [&](Division& work) { work.fold(fold, in, 2, &out, 1, bytes); });
+  }
 };
 
 }  // namespace paropt

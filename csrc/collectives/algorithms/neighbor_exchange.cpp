@@ -6,8 +6,8 @@
 namespace paropt {
 
 template <class T>
-void neighbor_exchange(Channel& channel, const ThreadLimits& threads, const T* in, T* out,
-                       std::size_t n, const Neighborhood& neighborhood) {
+void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
+                       const Neighborhood& neighborhood) {
   const int tag = channel.tags.neighbors;
   constexpr std::size_t kMaxScratch = 8 * 1024 * 1024;
   const std::vector<int>&sources = neighborhood.sources, &targets = neighborhood.targets;
@@ -36,15 +36,13 @@ void neighbor_exchange(Channel& channel, const ThreadLimits& threads, const T* i
     }
     // The sends too: mixing in place overwrites the memory that they read.
     for (std::size_t j = edges; j-- > 0;) transfers[t % window * edges + j].wait(channel.waiting);
-    mix(threads, neighborhood, in + t * stride, out + t * stride, length(t),
+    mix(channel.threads, neighborhood, in + t * stride, out + t * stride, length(t),
         [&](std::size_t j) { return slot(t, j); });
   }
   counts().rounds += 1;
 }
 
-template void neighbor_exchange(Channel&, const ThreadLimits&, const float*, float*, std::size_t,
-                                const Neighborhood&);
-template void neighbor_exchange(Channel&, const ThreadLimits&, const double*, double*, std::size_t,
-                                const Neighborhood&);
+template void neighbor_exchange(Channel&, const float*, float*, std::size_t, const Neighborhood&);
+template void neighbor_exchange(Channel&, const double*, double*, std::size_t, const Neighborhood&);
 
 }  // namespace paropt

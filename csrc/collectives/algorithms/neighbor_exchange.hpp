@@ -64,7 +64,7 @@ void mix(const ThreadLimits& threads, const Neighborhood& neighborhood, const T*
 // every product is rounded before it is added. Throws as Transfer::wait does; `out` is then
 // undefined.
 template <class T>
-void neighbor_exchange(Channel& channel, const ThreadLimits& threads, const T* in, T* out,
-                       std::size_t n, const Neighborhood& neighborhood);
+void neighbor_exchange(Channel& channel, const T* in, T* out, std::size_t n,
+                       const Neighborhood& neighborhood);
 
 }  // namespace paropt

@@ -57,8 +57,16 @@ class Hypercube {
   // Send one range of `in`, and fold another with what arrives. That sum begins at `sum`.
   void swap_and_fold(int other, const Fold& fold, const char* in, Range given, Range kept,
                      char* sum) const {
+    const auto add = [&](const char* arrived, Range piece) {
+      const char* own = in + piece.begin;
+      if (other < team_.own) std::swap(own, arrived);
+      channel_.threads.fold(fold, own, arrived, sum + (piece.begin - kept.begin), piece.bytes);
+    };
     const std::size_t most = std::max({given.bytes, kept.bytes, fold.item()});
     const std::size_t length = std::min(most, channel_.segment(fold.item(), most));
+    if (given.bytes == length && kept.bytes == length) {
+      return add(swap_one(other, in + given.begin, length), kept);
+    }
     const std::size_t items = ceil_div(most, length), window = std::min(items, window_for(length));
     char* const scratch = channel_.scratch(window * length);
     const auto slot = [&](std::size_t t) { return scratch + t % window * length; };
@@ -67,12 +75,7 @@ class Hypercube {
         [&](std::size_t t) {
           return Incoming{team_.ranks[other], slot(t), kept.segment(t, length).bytes};
         },
-        [&](std::size_t t) {
-          const Range piece = kept.segment(t, length);
-          const char *first = in + piece.begin, *second = slot(t);
-          if (other < team_.own) std::swap(first, second);
-          fold(first, second, sum + (piece.begin - kept.begin), piece.bytes);
-        });
+        [&](std::size_t t) { add(slot(t), kept.segment(t, length)); });
   }
 
   // Fold the vectors of a pair, and return where this rank's vector then is.
@@ -109,6 +112,18 @@ class Hypercube {
 
  private:
   int first_of(int any_corner) const { return any_corner + std::min(any_corner, pairs_); }
+  // A single message each way, which takes hardly longer than setting up a Pipeline. The send is
+  // completed while the other message travels.
+  const char* swap_one(int other, const char* given, std::size_t bytes) const {
+    char* const arrived = channel_.scratch(bytes);
+    Transfer receive, send;
+    send.send(channel_.comm, team_.ranks[other], channel_.tags.collective, given, bytes);
+    receive.receive(channel_.comm, team_.ranks[other], channel_.tags.collective, arrived, bytes);
+    send.test();
+    receive.wait(channel_.waiting), send.wait(channel_.waiting);
+    counts().rounds += 1;
+    return arrived;
+  }
   Outgoing outgoing(int other, const char* data, Range piece) const {
     return {team_.ranks[other], data + piece.begin, piece.bytes};
   }

@@ -110,7 +110,7 @@ void ring_reduce_scatter(Channel& channel, const Stripes& stripes, const Fold& f
       [&](std::size_t t) {
         const Range piece = ring.piece(t, 2);
         const Fold step = ring.chunk(t, 2) == ring.team.own ? fold : fold.partial();
-        step(in + piece.begin, slot(t), sum(t, 2), piece.bytes);
+        channel.threads.fold(step, in + piece.begin, slot(t), sum(t, 2), piece.bytes);
       },
       ring.once_per_step(prepare, 2));
 }
@@ -154,7 +154,7 @@ void ring_allreduce(Channel& channel, const Team& team, const Fold& fold, const 
         const Range piece = ring.piece(t, 2);
         const Fold step = ring.chunk(t, 2) == team.own ? fold : fold.partial();
         in.for_each(piece.begin, piece.bytes, [&](char* own, std::size_t at, std::size_t bytes) {
-          step(own, slot(t) + at, out.find(piece.begin + at).first, bytes);
+          channel.threads.fold(step, own, slot(t) + at, out.find(piece.begin + at).first, bytes);
         });
       });
   pipeline.run(

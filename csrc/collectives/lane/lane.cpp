@@ -28,6 +28,7 @@ Lane::Lane(MPI_Comm comm, std::vector<std::vector<int>> nodes, std::shared_ptr<S
   if (group_) {
     shared_ = std::make_unique<SharedAllreduce>(*group_);
     waiting().crowded = !group_->own_core() && !on_one_node();
+    channel_.threads = group_->threads();
     channel_.lent = group_->scratch(group_->rank());
     channel_.lent_bytes = group_->scratch_bytes();
   }

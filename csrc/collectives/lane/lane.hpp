@@ -91,7 +91,7 @@ class Lane {
   Channel& channel() { return channel_; }
   Waiting& waiting() const { return channel_.waiting; }
   SharedGroup* group() const { return group_.get(); }
-  ThreadLimits threads() const { return group_ ? group_->threads() : ThreadLimits(); }
+  const ThreadLimits& threads() const { return channel_.threads; }
   // Throws std::invalid_argument where the node cannot share memory.
   SharedAllreduce& shared() const;
   // Bytes that this lane has allocated.

@@ -167,7 +167,7 @@ void Lane::mix(const char* in, char* out, std::size_t n, Dtype dtype,
     if (neighborhood.shared && on_one_node()) {
       shared_gossip(*group_, ++shared_mixes_, from, to, n, neighborhood);
     } else {
-      neighbor_exchange(channel_, threads(), from, to, n, neighborhood);
+      neighbor_exchange(channel_, from, to, n, neighborhood);
     }
   };
   dtype == Dtype::float32 ? run(reinterpret_cast<float*>(out))

@@ -8,6 +8,7 @@
 #include <memory>
 
 #include "base/common.hpp"
+#include "collectives/algorithms/division.hpp"
 #include "transfer.hpp"
 
 namespace paropt {
@@ -55,6 +56,7 @@ struct Channel {
   char* lent = nullptr;  // memory that is free while messages travel
   std::size_t lent_bytes = 0;
   Buffer own = {};
+  ThreadLimits threads = {};  // for the sums of what arrives
 
   // The limit for the messages of a buffer of that length. Two ranks each send before they receive,
   // so on their one connection the answer to a long message precedes the data of the other
