@@ -74,7 +74,7 @@ TEST_MARKS := $(or $(MARKS),not slow and not medium)
 COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
   data_movement sparse_allreduce neighbor_exchange exchange)
 # Two ranks cannot be two nodes of which one has a sum.
-BY_NODES := $(patsubst %,tests/mpi/test_%.py,top_k_nodes few_bits_nodes gossip_nodes node_faults)
+BY_NODES := tests/mpi/exchange/nodes tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py
 ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3
 # Plain `make test` repeats a quarter of the collectives in checking mode. The gate sets MARKS, and repeats all.
 test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives and methods by nodes on 3
@@ -263,6 +263,7 @@ test-torch-ranks: build $(VENV)/.torch
 RELEASE ?= $(shell git rev-list --no-walk $(notdir $(wildcard tests/fixture/releases/*)) 2>/dev/null | head -c 7)
 test-release: MARKS = not slow
 test-release: private BIN := $(CURDIR)/$(BIN)
+# Releases from 0.8.0 on, which have gossip by nodes, are also compared bit by bit.
 # A new warning breaks no program. The tests of PyTorch get processes of their own: once one has
 # started MPI, a test of a failing command would abort that process.
 test-release: PYTEST += -p expected_failures -W ignore -rfE --continue-on-collection-errors
@@ -276,6 +277,8 @@ test-release: build $(VENV)/.torch $(VENV)/release/package-$(RELEASE)  ## the la
 	$(call in_workers,torch,3) $(OWN_TARGETS) tests/torch tests/guide tests/unit || failed=1; \
 	for tests in tests/mpi tests/torch/ranks; do ($(call on_ranks,2,$$tests)) || failed=1; done; \
 	PYTHONPATH= $(BIN)/python "$(CURDIR)/tests/release/compare_programs.py" ../package-$(RELEASE) || failed=1; \
+	if [ -f tests/mpi/test_gossip_nodes.py -o -d tests/mpi/gossip ]; then \
+	  PYTHONPATH= $(BIN)/python "$(CURDIR)/tests/release/compare_bits.py" ../package-$(RELEASE) || failed=1; fi; \
 	exit $$failed
 
 # A release, installed in a folder of its own.
@@ -343,7 +346,8 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
             ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib
 SANITIZED_MPI := $(COLLECTIVES) $(patsubst %,tests/mpi/test_%.py,communicator point_to_point requests failures \
-  mismatch folds layouts sparse_layouts random_calls averager averager_lists gossip_native_step gossip_nodes top_k_nodes)
+  mismatch folds layouts sparse_layouts random_calls) $(patsubst %,tests/mpi/%.py,averaging/test_averager \
+  averaging/test_packing gossip/test_native_step gossip/test_by_nodes exchange/nodes/test_sparse)
 sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer, UBSan and ThreadSanitizer
 	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
 	  PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \

@@ -17,7 +17,7 @@ from paropt_hpc.train import Config, train
 
 pytestmark = pytest.mark.mpi(min_size=3)
 
-FIXTURE = Path(__file__).parents[1] / "fixture" / "few_bits"
+FIXTURE = Path(__file__).parents[3] / "fixture" / "few_bits"
 SHAPES = [(96, 128), (96,), (2, 64, 80), (7,)]
 N = 96 * 129 + 2 * 64 * 80 + 7
 LAYOUTS = {

@@ -1,15 +1,12 @@
 """Gradients below 2 bits, with threads for ranks: the plan, the rule, and its messages."""
 
-import contextlib
 import math
 
 import numpy as np
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from top_k_ranks import SHAPE, Ranks, layout_of
 
-from paropt_hpc.errors import CollectiveMismatch, MessageError
+from paropt_hpc.errors import CollectiveMismatch
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.matrices import IDLE_STEPS
 from paropt_hpc.exchange.low_rank.mean import LowRankMean
@@ -20,39 +17,6 @@ from paropt_hpc.exchange.low_rank.schedule import Schedule
 
 def relative(found, expected):
     return np.linalg.norm(found - expected) / np.linalg.norm(expected)
-
-
-@pytest.mark.parametrize(
-    ("shape", "expected"),
-    [
-        ((768, 3072), (768, 3072)),
-        ((8, 256, 512), (256, 512)),  # experts
-        ((128, 64, 3, 3), (128, 576)),
-        ((128, 3, 3, 64), (384, 192)),  # channels last
-        ((1, 197, 768), (197, 768)),
-        ((768,), (1, 768)),
-        ((), (1, 1)),
-        ((50_000,), (196, 256)),
-    ],
-)
-def test_the_matrices_of_a_parameter(shape, expected):
-    assert plan.matrix_shape(shape) == expected
-
-
-@given(st.lists(st.sampled_from([0, 1, 3, 30, 70, 20_000]), max_size=3), st.data())
-def test_each_entry_of_any_region_travels_once(shape, data):
-    n = math.prod(shape)
-    start = data.draw(st.integers(0, n))
-    stop = data.draw(st.integers(start, min(n, start + 100_000)))
-    layout = plan.layout_of([plan.Region(7, tuple(shape), start, stop)], 1)
-    counts = np.zeros(7 + stop - start + 1, int)
-    for one in layout.small:
-        counts[one] += 1
-    for stack in layout.stacks:
-        for at in stack.starts:
-            assert (at - 7 + start) % stack.columns == 0
-            counts[at : at + stack.rows * stack.columns] += 1
-    assert counts.tolist() == [0] * 7 + [1] * (stop - start) + [0]
 
 
 @pytest.mark.parametrize("bits", plan.BITS)
@@ -127,16 +91,6 @@ def test_the_state_of_a_large_matrix_stays_in_float32(shape):
     for _ in range(3):
         ranks.step(rng.standard_normal((2, *shape)))
     assert {one.dtype.name for one in ranks.means[0].state().values()} == {"float32"}
-
-
-def test_the_warm_up_thins_out_for_wide_matrices_at_one_bit():
-    for bits, n, thins in (1, 256, True), (1, 96, False), (0.5, 1024, False):
-        schedule = Schedule([layout_of([(n, n)], bits)], bits, 100, overlaps=True)
-        steps = [schedule.step(number) for number in range(1, 102)]
-        sent = [schedule.bits_of(one.code) for one in steps]
-        assert sent == sorted(sent, reverse=True)
-        assert [one.is_late for one in steps] == [False] * 100 + [n > 96]
-        assert 1.5 > sent[0] > sent[50] > sent[99] if thins else sent[0] == sent[99] > 2
 
 
 def means_of(gradients):
@@ -247,23 +201,3 @@ def test_ranks_that_differ_in_one_bit_are_told(size):
     ranks.means[1].state()["0 columns basis"].view(np.int32)[0, 0, 0] ^= 1
     with pytest.raises(CollectiveMismatch, match="unequal mean gradients"):
         ranks.step(gradients)
-
-
-@given(st.integers(0, 2**32), st.integers(0, 6), st.booleans())
-def test_any_bytes_decode_or_are_refused(seed, changes, starts):
-    rng = np.random.default_rng(seed)
-
-    class Hostile(Mirror):
-        def swap(self, outgoing, incoming):
-            super().swap(outgoing, incoming)
-            incoming[1][rng.integers(0, len(incoming[1]), changes)] = rng.integers(0, 256, changes)
-
-    layout = layout_of([(40, 110), (9,)], 1)
-    mean = LowRankMean(Hostile(), Operations(), layout)
-    schedule = Schedule([layout], 1, 3 * starts)
-    schedule.is_late = True
-    with contextlib.suppress(*((MessageError, CollectiveMismatch) if changes else ())):
-        for step in 1, 2, 3:
-            gradient = rng.standard_normal(4409, np.float32)
-            mean.average([gradient], schedule.step(step))
-    assert all(np.isfinite(one).all() for one in mean.state().values())

@@ -1,0 +1,16 @@
+"""The hint at the option `hierarchical`."""
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
+
+
+def test_only_rank_0_hints_and_only_if_the_option_is_unset(world):
+    with Communicator(world, node_size=2) as comm:
+        found = [needs_hint(comm, option) for option in (None, False, True)]
+        assert found == [comm.rank == 0 and comm.size > 2, False, False]
+
+
+def test_each_method_hints_once(comm, caplog):
+    for method in "gossip", "Top-k", "gossip":
+        log_hint(comm, method, "strategy", 4e6, 1e6)
+    assert [text.split()[1] for text in caplog.messages] == ["gossip", "Top-k"]

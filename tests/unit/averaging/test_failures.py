@@ -1,0 +1,22 @@
+"""An exception that ends one rank's loop ends the other ranks."""
+
+import sys
+
+import pytest
+
+from paropt_hpc import Averager
+from paropt_hpc.averaging import failures
+from paropt_hpc.comm import SerialCommunicator
+from paropt_hpc.errors import on_every_rank
+
+
+@pytest.mark.parametrize("on_all", [False, True])
+def test_the_others_are_told_unless_they_have_raised_too(monkeypatch, on_all):
+    average, told, error = Averager(SerialCommunicator()), [], KeyError("x")
+    assert average.comm in failures.watched
+    monkeypatch.setattr(failures, "watched", [average.comm])
+    monkeypatch.setattr(average.comm, "interrupt", told.append)
+    monkeypatch.setitem(sys.modules, "mpi4py.MPI", type("MPI", (), {"Is_finalized": bool}))
+    monkeypatch.setattr(sys, "last_value", on_every_rank(error) if on_all else error, raising=False)
+    failures._report_failure()
+    assert told == ([] if on_all else ["KeyError: 'x'"])
