@@ -18,6 +18,9 @@ from paropt_hpc.kernels import device
 
 _OPERATION = "swap"
 _MAX_CARRIED = 256 * 1024  # bytes that SharedGroup passes in one record, and so only as one vector
+_MAX_DIVISOR = 2**31 - 1
+
+_Arrays = Sequence[NDArray[Any]]
 
 
 def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
@@ -25,25 +28,33 @@ def nodes_of(comm: Communicator) -> tuple[tuple[int, ...], ...]:
     return comm._transport.nodes
 
 
-def reduce_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[slice]) -> None:
-    """Replace this rank's share by its sum over the node, in the order of the ranks."""
+def reduce_in_node(
+    comm: Communicator, vector: NDArray[Any], shares: Sequence[slice], divisor: int = 1
+) -> None:
+    """Replace this rank's share by its sum over the node, in the order of the ranks, and divide."""
+    own = vector[shares[comm.node_ranks.index(comm.rank)]]
     if device.is_device(vector):
         _on_device(comm, _sums.reduce_in_node, vector, shares)
-        return
-    if _in_memory(comm, vector, shares, reduces=True):
-        return
-    own = vector[shares[comm.node_ranks.index(comm.rank)]]
-    rows = np.empty((len(shares), own.size), own.dtype)
-    _swap(comm, [vector[share] for share in shares], list(rows))
-    with np.errstate(all="ignore"):
-        own[:] = reduce(np.add, rows.astype(np.float32) if own.itemsize == 2 else rows)
+        if divisor != 1:
+            device.divide(own, divisor)
+    elif comm._transport.group is not None:
+        reduce_arrays(comm, [vector], shares, own, divisor)
+    else:
+        if len(shares) > 1:
+            rows = np.empty((len(shares), own.size), own.dtype)
+            _swap(comm, [vector[share] for share in shares], list(rows))
+            with np.errstate(all="ignore"):
+                own[:] = reduce(np.add, rows.astype(np.float32) if own.itemsize == 2 else rows)
+        _divide(own, divisor)
 
 
 def gather_in_node(comm: Communicator, vector: NDArray[Any], shares: Sequence[slice]) -> None:
     """Give every rank the shares of all."""
     if device.is_device(vector):
         _on_device(comm, _sums.gather_in_node, vector, shares)
-    elif not _in_memory(comm, vector, shares, reduces=False):
+    elif comm._transport.group is not None:
+        gather_arrays(comm, [vector], shares, vector[shares[comm.node_ranks.index(comm.rank)]])
+    elif len(shares) > 1:
         parts = [vector[share] for share in shares]
         _swap(comm, [parts[comm.node_ranks.index(comm.rank)]] * len(parts), parts)
 
@@ -58,37 +69,42 @@ def _on_device(
         comm._transport.count_wait(_OPERATION, began)
 
 
-def _in_memory(
-    comm: Communicator, vector: NDArray[Any], shares: Sequence[slice], *, reduces: bool
-) -> bool:
-    if comm._transport.group is None:
-        return len(shares) == 1
-    own = vector[shares[comm.node_ranks.index(comm.rank)]]
-    with_arrays(comm, [vector], shares, own, reduces=reduces)
-    return True
-
-
 def takes_arrays(comm: Communicator, nbytes: int) -> bool:
-    """Return whether `with_arrays` takes several, of so many bytes in all; local."""
+    """Return whether the next two functions take several arrays, of so many bytes in all; local."""
     return comm._transport.group is not None and nbytes > _MAX_CARRIED
 
 
-def with_arrays(
-    comm: Communicator,
-    arrays: Sequence[NDArray[Any]],
-    shares: Sequence[slice],
-    own: NDArray[Any],
-    *,
-    reduces: bool,
+def reduce_arrays(
+    comm: Communicator, arrays: _Arrays, shares: Sequence[slice], own: NDArray[Any], divisor: int
 ) -> None:
-    """Sum this rank's share of the concatenated arrays into `own`, or else gather them from it.
+    """Do what `reduce_in_node` does on other ranks, from concatenated arrays into `own`."""
+    # The kernel would round 16-bit floats only after the division.
+    in_one_pass = own.dtype.char in "fd" and divisor < _MAX_DIVISOR
+    _in_memory(comm, arrays, shares, own, divisor if in_one_pass else 1)
+    if not in_one_pass:
+        _divide(own, divisor)
 
-    Other ranks may call `reduce_in_node` or `gather_in_node` instead.
-    """
+
+def gather_arrays(
+    comm: Communicator, arrays: _Arrays, shares: Sequence[slice], own: NDArray[Any]
+) -> None:
+    """Do what `gather_in_node` does on other ranks, from `own` into concatenated arrays."""
+    _in_memory(comm, arrays, shares, own, 0)
+
+
+def _divide(own: NDArray[Any], divisor: int) -> None:
+    if divisor != 1:
+        with np.errstate(all="ignore"):
+            own /= divisor
+
+
+def _in_memory(
+    comm: Communicator, arrays: _Arrays, shares: Sequence[slice], own: NDArray[Any], divisor: int
+) -> None:
     transport = comm._transport
     began = transport.begin()
     with transport.announce("allreduce"):
-        transport.entries.in_node(arrays, shares, own, reduces)
+        transport.entries.in_node(arrays, shares, own, divisor)
     transport.finish(_OPERATION, began, 0, 0)
 
 

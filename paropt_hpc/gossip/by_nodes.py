@@ -19,7 +19,6 @@ from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import on_gpu
 from paropt_hpc.gossip.mixer import Around, Graph, Mixer
-from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.memory import FLOATS
@@ -125,7 +124,7 @@ class NodeGossip(Around):
         self.regrouped = state.get("layout") != self._nodes.checksum
         self.inner.load_state_dict({} if self.regrouped else state.get(self._nodes.key, {}))
 
-    def average(self, vector: Array, divisor: float | None = None) -> None:
+    def average(self, vector: Array, divisor: int | None = None) -> None:
         """Replace a vector by its sum over the node, divided by default by the number of ranks."""
         shares = ranges_of(vector.size, self._local_size, ROW)
         self._through_shares(vector, shares, divisor or self._local_size)
@@ -162,19 +161,17 @@ class NodeGossip(Around):
         return mean
 
     def _through_shares(
-        self, vector: Array, shares: list[slice], divisor: float, step: int | None = None
+        self, vector: Array, shares: list[slice], divisor: int, step: int | None = None
     ) -> None:
         """Sum over the node and divide; with a `step`, mix the shares before they are gathered."""
         if self._gpu is not None and vector.dtype in FLOATS:
             with on_gpu(vector, self._gpu) as there, self._node:
-                device.divide(own := self._node.reduce(there, shares), divisor)
+                own = self._node.reduce(there, shares, divisor)
                 self._mix_and_gather(own, there, shares, step)
             return
         host: Array = vector if isinstance(vector, list) else to_host(vector)
         with self._node:
-            own = self._node.reduce(host, shares)
-            with np.errstate(all="ignore"):
-                own /= divisor
+            own = self._node.reduce(host, shares, divisor)
             self._mix_and_gather(own, host, shares, step)
         if host is not vector:
             copy_to_device(host, vector)

@@ -7,7 +7,13 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import gather_in_node, reduce_in_node, takes_arrays, with_arrays
+from paropt_hpc.comm._node import (
+    gather_arrays,
+    gather_in_node,
+    reduce_arrays,
+    reduce_in_node,
+    takes_arrays,
+)
 from paropt_hpc.errors import CollectiveTimeout, RankFailed
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.owners import ranges_of
@@ -49,18 +55,18 @@ class NodeSum:
         """Return whether a list of arrays may stand for the vector; local."""
         return _are_even(shares) and takes_arrays(self.comm, nbytes)
 
-    def reduce(self, source: Array, shares: Sequence[slice]) -> Array:
-        """Return this rank's share of the sum: in place for a vector, and apart from a list."""
+    def reduce(self, source: Array, shares: Sequence[slice], divisor: int = 1) -> Array:
+        """Return this rank's share of the divided sum: in place for a vector, apart from a list."""
         share = shares[self.nodes.local_rank]
         if isinstance(source, list):
             own = self._room.take(share.stop - share.start, source[0].dtype, np)
-            with_arrays(self.comm, source, shares, own, reduces=True)
+            reduce_arrays(self.comm, source, shares, own, divisor)
             return own
         if _are_even(shares):
-            reduce_in_node(self.comm, source, shares)
+            reduce_in_node(self.comm, source, shares, divisor)
         else:  # a further copy costs less than leaving the sums to a few ranks
             even = ranges_of(len(source), len(shares), ROW)
-            reduce_in_node(self.comm, source, even)
+            reduce_in_node(self.comm, source, even, divisor)
             gather_in_node(self.comm, source, even)
         return source[share]
 
@@ -70,7 +76,7 @@ class NodeSum:
             return  # a further error would hide the one that is being raised
         with self.outlasting(stages=2):
             if isinstance(target, list):
-                with_arrays(self.comm, target, shares, own, reduces=False)
+                gather_arrays(self.comm, target, shares, own)
             else:
                 gather_in_node(self.comm, target, shares)
 
