@@ -7,6 +7,7 @@ import hashlib
 import json
 import logging
 import math
+import re
 import sys
 import traceback
 from copy import deepcopy
@@ -207,7 +208,7 @@ def main():
     layouts = {"one node": Communicator(world), "nodes of 2": Communicator(world, node_size=2)}
     for (layout, comm), other in zip(layouts.items(), reversed(layouts.values()), strict=True):
         for name, case in cases(comm, other):
-            if sys.argv[2] in (name := f"{name} on {layout}"):
+            if re.search(sys.argv[2], name := f"{name} on {layout}"):
                 comm.traffic.reset()
                 case(comm, record := Record())
                 record.add(comm.traffic.operations["neighbor_exchange"].bytes_sent)

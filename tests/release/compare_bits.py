@@ -1,6 +1,6 @@
 """Compare `Averager` and the strategies with a release: the same bits, and no more Python calls.
 
-    python tests/release/compare_bits.py FOLDER_OF_THE_RELEASE [--ranks 3] [--gpu] [--only TEXT]
+    python tests/release/compare_bits.py FOLDER_OF_THE_RELEASE [--ranks 3] [--gpu] [--only REGEX]
 
 Each side is one job of bit_cases.py, which needs release 0.8.0 or later. Without a GPU, start it
 as ``python tests/cuda/runtime python tests/release/compare_bits.py ... --gpu``.
@@ -49,7 +49,7 @@ def main() -> int:
     parser.add_argument("release", type=Path)
     parser.add_argument("--ranks", type=int, default=3)
     parser.add_argument("--gpu", action="store_true", help="with arrays of CuPy")
-    parser.add_argument("--only", default="", help="the cases with this text in their names")
+    parser.add_argument("--only", default="", help="a regular expression for the names of cases")
     given = parser.parse_args()
     old, new = results(given.release, given), results(None, given)
     found = differences(old, new)

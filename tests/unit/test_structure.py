@@ -1,6 +1,7 @@
 """The borders of `averaging`, `gossip` and `exchange`, beyond the layers that the linter checks."""
 
 import ast
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -59,3 +60,18 @@ def test_no_class_uses_a_private_member_of_another(pattern):
 @pytest.mark.medium
 def test_a_first_call_loads_nothing_of_training():
     subprocess.run([sys.executable, "-c", FIRST_CALLS], check=True, timeout=120)
+
+
+def test_the_table_of_parts_names_files_that_exist():
+    root = Path(__file__).parents[2]
+    page = (root / "docs" / "design" / "architecture.md").read_text(encoding="utf-8")
+    rows = page.partition("|---|\n")[2].partition("\n\n")[0].splitlines()
+    folders = "paropt_hpc", "csrc", "csrc/cuda", "tests", "benchmarks"
+    files = [
+        root / folder / name
+        for row in rows
+        for folder, cell in zip(folders, row.split("|")[2:-1], strict=True)
+        for name in re.findall("`(.*?)`", cell)
+    ]
+    assert len(rows) == 6
+    assert [file for file in files if not file.exists()] == []

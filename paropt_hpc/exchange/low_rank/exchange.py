@@ -54,7 +54,7 @@ class LowRankShare:
             return 0
         if self._announces:
             self._announces = False
-            logger(__name__).warning("exchange.bits: %s", self._schedule.announcement(self._steps))
+            logger(__name__).warning("paropt: %s", self._schedule.announcement(self._steps))
         self._steps += 1
         step = self._schedule.step(self._steps)._replace(retained=self.clipping.take())
         return self._mean.average(own if isinstance(own, list) else [own], step)
