@@ -52,7 +52,13 @@ def gossip_publish(
     /,
 ) -> None: ...
 def gossip_pull(
-    vectors: _Vectors, bits: int, neighbors: _Neighbors, workspace: int, stream: int, /
+    vectors: _Vectors,
+    bits: int,
+    neighbors: _Neighbors,
+    retention: float,
+    workspace: int,
+    stream: int,
+    /,
 ) -> None: ...
 def weighted_sum(
     vectors: _Vectors, own_weight: float, neighbors: _Neighbors, workspace: int, stream: int, /

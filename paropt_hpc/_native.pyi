@@ -78,6 +78,7 @@ def gossip_pull(
     bits: int,
     neighbors: list[tuple[_T, _Bytes | None, float]],
     velocity: _T | None,
+    retention: float,
     /,
 ) -> None: ...
 def try_adam_step(

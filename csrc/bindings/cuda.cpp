@@ -171,9 +171,10 @@ void gossip_publish(const GossipVectors& vectors, double momentum, double share,
 }
 
 void gossip_pull(const GossipVectors& vectors, int bits, const GossipNeighbors& neighbors,
-                 Address workspace, Address stream) {
-  with_vectors(vectors, [&](auto v, auto) {
-    gossip::pull(v, bits, neighbors_of(neighbors), at<void>(workspace), at<CUstream_st>(stream));
+                 double retention, Address workspace, Address stream) {
+  with_vectors(vectors, [&](auto v, auto zero) {
+    gossip::pull<decltype(zero)>(v, bits, neighbors_of(neighbors), retention, at<void>(workspace),
+                                 at<CUstream_st>(stream));
   });
 }
 

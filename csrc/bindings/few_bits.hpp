@@ -102,7 +102,7 @@ std::size_t gossip_publish(py::array_t<T> params, py::array copy, T share, int b
 template <class T>
 void gossip_pull(py::array_t<T> params, py::array own, int bits,
                  const std::vector<std::tuple<py::array, std::optional<py::array>, T>>& given,
-                 std::optional<py::array> velocity) {
+                 std::optional<py::array> velocity, T retention) {
   const std::size_t n = params.size();
   std::vector<paropt::gossip::Neighbor<T>> neighbors;
   for (const auto& [copy, message, weight] : given) {
@@ -112,7 +112,7 @@ void gossip_pull(py::array_t<T> params, py::array own, int bits,
   T *to = entries<T>(params, n), *moves = entries<T>(velocity, n);
   const T* known = entries<const T>(own, n);
   const py::gil_scoped_release release;
-  paropt::gossip::pull(to, known, n, bits, neighbors, moves);
+  paropt::gossip::pull(to, known, n, bits, neighbors, moves, retention);
 }
 
 template <class T>
@@ -121,7 +121,7 @@ void define_gossip(py::module_& m) {
   m.def("gossip_publish", &gossip_publish<T>, py::arg().noconvert(), py::arg(), py::arg(),
         py::arg(), py::arg(), py::arg(), py::arg());
   m.def("gossip_pull", &gossip_pull<T>, py::arg().noconvert(), py::arg(), py::arg(), py::arg(),
-        py::arg());
+        py::arg(), py::arg());
 }
 
 void define_few_bits(py::module_& m) {

@@ -39,6 +39,7 @@ py::capsule gossip_plan(const py::object& kernels, std::vector<Neighborhood> ste
   plan->dtype = dtype_with('f', plan->item).value();
   plan->share = layout.attr("share").cast<double>();
   plan->momentum = layout.attr("momentum").cast<double>();
+  plan->retention = layout.attr("retention").cast<double>();
   plan->copies = buffers_of(layout.attr("copies"), plan->n * plan->item);
   plan->messages =
       buffers_of(layout.attr("messages"), plan->message_bytes(plan->n) + sizeof(gossip::Nonfinite));

@@ -110,12 +110,13 @@ __device__ __forceinline__ Row<T> update_copy(Neighbor neighbor, std::size_t row
 }
 
 template <class T>
-__device__ __forceinline__ void add_moves(Vectors<T> v, const Row<T>& moves, std::size_t row) {
+__device__ __forceinline__ void add_moves(Vectors<T> v, const Row<T>& moves, T retention,
+                                          std::size_t row) {
   Row<T> params(v.params, row, v.n), velocity(v.velocity, row, v.n);
 #pragma unroll
   for (unsigned k = 0; k < kEach; ++k) {
     params.at[k] += moves.at[k];
-    velocity.at[k] = or_zero(velocity.at[k] + moves.at[k]);
+    velocity.at[k] = or_zero(velocity.at[k] + retention * moves.at[k]);
   }
   params.store(v.params, row, v.n);
   velocity.store(v.velocity, row, v.n);
@@ -123,7 +124,7 @@ __device__ __forceinline__ void add_moves(Vectors<T> v, const Row<T>& moves, std
 
 template <int kBits, class T>
 __global__ void __launch_bounds__(kThreads, 2)
-    pull_kernel(Vectors<T> v, const Neighbor* neighbors, std::size_t degree) {
+    pull_kernel(Vectors<T> v, T retention, const Neighbor* neighbors, std::size_t degree) {
   const bool sums = v.velocity != nullptr;  // of the moves alone, which then go to both vectors
   for (std::size_t row = first_row(); row * kRow < v.n; row += row_step()) {
     Row<T> own(v.own, row, v.n), total(v.params, row, sums ? 0 : v.n);
@@ -138,7 +139,7 @@ __global__ void __launch_bounds__(kThreads, 2)
         total.at[k] += !sums ? or_zero(move) : copy.at[k] == own.at[k] ? 0 : move;
       }
     }
-    sums ? add_moves(v, total, row) : total.store(v.params, row, v.n);
+    sums ? add_moves(v, total, retention, row) : total.store(v.params, row, v.n);
   }
 }
 
@@ -192,11 +193,11 @@ void publish(Vectors<T> vectors, T momentum, T share, int bits, std::uint8_t* me
 }
 
 template <class T>
-void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, void* workspace,
-          cudaStream_t stream) {
+void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, T retention,
+          void* workspace, cudaStream_t stream) {
   with_bits_or_zero(bits, [&](auto constant) {
     launch(pull_kernel<decltype(constant)::value, T>, grid_of(vectors.n), stream, vectors,
-           upload(neighbors, workspace, stream), neighbors.size());
+           retention, upload(neighbors, workspace, stream), neighbors.size());
   });
 }
 
@@ -215,7 +216,7 @@ void keep_finite(T* values, std::size_t n, cudaStream_t stream) {
 #define PAROPT_CUDA_GOSSIP(T)                                                                   \
   template void extrapolate(Vectors<T>, T, cudaStream_t);                                       \
   template void publish(Vectors<T>, T, T, int, std::uint8_t*, void*, cudaStream_t);             \
-  template void pull(Vectors<T>, int, const std::vector<Neighbor>&, void*, cudaStream_t);       \
+  template void pull(Vectors<T>, int, const std::vector<Neighbor>&, T, void*, cudaStream_t);    \
   template void weighted_sum(Vectors<T>, T, const std::vector<Neighbor>&, void*, cudaStream_t); \
   template void keep_finite(T*, std::size_t, cudaStream_t);
 PAROPT_CUDA_GOSSIP(float)

@@ -34,8 +34,8 @@ void publish(Vectors<T> vectors, T momentum, T share, int bits, std::uint8_t* me
              cudaStream_t stream);
 
 template <class T>
-void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, void* workspace,
-          cudaStream_t stream);
+void pull(Vectors<T> vectors, int bits, const std::vector<Neighbor>& neighbors, T retention,
+          void* workspace, cudaStream_t stream);
 
 // params = own_weight * own + the weighted copies of the neighbors, added in their order.
 template <class T>

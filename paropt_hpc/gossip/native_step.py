@@ -33,6 +33,7 @@ class Layout(NamedTuple):
     ends: tuple[int, ...] = ()
     calls: int = 1  # as which the traffic counts a step
     workspace_bytes: int = MAX_WORKSPACE_BYTES
+    retention: float = 1.0
 
 
 def max_degree(topology: Graph) -> int:

@@ -71,13 +71,20 @@ def gossip_publish(
         device.required().gossip_publish(vectors, momentum, share, bits, *outputs, stream)
 
 
-def gossip_pull(params: Any, own: Any, bits: int, neighbors: Sequence[Any], velocity: Any) -> None:
+def gossip_pull(
+    params: Any,
+    own: Any,
+    bits: int,
+    neighbors: Sequence[Any],
+    velocity: Any,
+    retention: float = 1.0,
+) -> None:
     """Move toward each neighbor's (copy, message, weight); with `bits`, all have a message."""
     table = [(_address(copy), _address(message), weight) for copy, message, weight in neighbors]
     arrays = (array for neighbor in neighbors for array in neighbor[:2])
     with _launch(params, own, velocity, *arrays) as (vectors, stream):
         workspace = _workspace(len(table), params, stream)
-        device.required().gossip_pull(vectors, bits, table, workspace, stream)
+        device.required().gossip_pull(vectors, bits, table, retention, workspace, stream)
 
 
 @contextmanager

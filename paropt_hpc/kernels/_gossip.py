@@ -46,11 +46,12 @@ def pull(
     bits: int,
     neighbors: Sequence[tuple[Array, Array | None, float]],
     velocity: Array | None = None,
+    retention: float = 1.0,
 ) -> None:
     """Add ``weight * (copy - own)`` to `params` for each neighbor's (copy, message, weight).
 
-    A message that is not None is first added to the copy. `params` may be `own` itself. With a
-    `velocity`, the sum of the moves is added to both, and a NaN in a copy reaches `params`.
+    A message that is not None is first added to the copy. `params` may be `own` itself. A
+    `velocity` gains `retention` times the sum of the moves; a NaN in a copy then reaches `params`.
     """
     kernels = fast_path(params, own) or reference
-    kernels.gossip_pull(params, own, bits, neighbors, velocity)
+    kernels.gossip_pull(params, own, bits, neighbors, velocity, retention)

@@ -162,7 +162,7 @@ void run_gossip(std::size_t n, int bits) {
   auto* workspace = allocate<gossip::Neighbor>(1);
   const std::vector<gossip::Neighbor> neighbors = {{upload(normal(n)), message, 0.5}};
   gossip::publish(vectors, 0.9f, 1.0f, bits, message, allocate<Count>(2), nullptr);
-  gossip::pull(vectors, bits, neighbors, workspace, nullptr);
+  gossip::pull(vectors, bits, neighbors, 0.5f, workspace, nullptr);
   gossip::weighted_sum(vectors, 0.5f, neighbors, workspace, nullptr);
 }
 

@@ -81,6 +81,7 @@ def test_public_copies(n, momentum, bits, dtype):
     noise = np.random.default_rng(0).integers(256, size=sent.size, dtype=np.uint8)
     neighbors = list(zip(copies, [sent, noise] if bits else [None, None], [0.3, 0.1], strict=True))
     check("gossip_pull", params, own, bits, neighbors, velocity)
+    check("gossip_pull", params, own, bits, neighbors, velocity, 0.6)
     check("gossip_pull", params, own, bits, [], velocity)
 
 

@@ -122,7 +122,7 @@ class Step {
     return std::get<RunPass<T>>(plan_.kernels->run)(
         {given_.params, first, n, velocity, own, plan_.bits, pulled, publishes,
          static_cast<T>(plan_.momentum), static_cast<T>(plan_.share),
-         plan_.bits ? records(0, first) : nullptr});
+         plan_.bits ? records(0, first) : nullptr, static_cast<T>(plan_.retention)});
   }
 
   void find_copies(const Neighborhood& neighborhood, std::size_t first, bool decodes) {

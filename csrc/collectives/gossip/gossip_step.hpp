@@ -17,7 +17,7 @@ struct Plan {
   std::size_t n, item;              // of float or double
   std::vector<Neighborhood> steps;  // of a period
   int bits;
-  double share, momentum;
+  double share, momentum, retention;
   // Of this rank, and then of its sources; none for exact messages of the same step. A message ends
   // with a Nonfinite. With 0 bits, which needs overlap, it begins with the copy itself.
   std::vector<char*> copies, messages;

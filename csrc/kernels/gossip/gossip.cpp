@@ -79,8 +79,11 @@ std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::u
 
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
-          const std::vector<Neighbor<T>>& neighbors, T* velocity) {
-  run<T>({Pieces(params, n * sizeof(T)), 0, n, velocity, const_cast<T*>(own), bits, &neighbors});
+          const std::vector<Neighbor<T>>& neighbors, T* velocity, T retention) {
+  const Pieces whole(params, n * sizeof(T));
+  Pass<T> pass{whole, 0, n, velocity, const_cast<T*>(own), bits, &neighbors};
+  pass.retention = retention;
+  run(pass);
 }
 
 template void extrapolate(float*, float*, std::size_t, float);
@@ -89,8 +92,8 @@ template std::size_t publish(float*, float*, std::size_t, float, int, std::uint8
 template std::size_t publish(double*, double*, std::size_t, double, int, std::uint8_t*, double*,
                              double);
 template void pull(float*, const float*, std::size_t, int, const std::vector<Neighbor<float>>&,
-                   float*);
+                   float*, float);
 template void pull(double*, const double*, std::size_t, int, const std::vector<Neighbor<double>>&,
-                   double*);
+                   double*, double);
 
 }  // namespace paropt::gossip

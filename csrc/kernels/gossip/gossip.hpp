@@ -31,10 +31,10 @@ std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::u
                     T* velocity, T momentum);
 
 // For each neighbor: add its message to its copy, then params += weight * (its copy - own). Unless
-// `velocity` is null, the sum of these moves is added to both. `params` may be `own` itself.
+// `velocity` is null, it gains `retention` times the sum of these moves. `params` may be `own`.
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
-          const std::vector<Neighbor<T>>& neighbors, T* velocity);
+          const std::vector<Neighbor<T>>& neighbors, T* velocity, T retention);
 
 // Numbers of parameters, as a message ends with them.
 struct Nonfinite {
@@ -56,6 +56,7 @@ struct Pass {
   bool publishes = false;
   T momentum = 0, share = 0;
   std::uint8_t* message = nullptr;
+  T retention = 1;
 };
 
 template <class T>

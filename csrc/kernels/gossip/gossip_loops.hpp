@@ -148,6 +148,7 @@ template <class T>
 struct GossipTile {
   T *params, *velocity, *own;
   std::size_t at, n;
+  T retention;
 };
 
 template <bool kDecodes, class T>
@@ -162,7 +163,7 @@ PAROPT_TARGET void pull_directly(const GossipTile<T> tile, T* copy, const float*
 
 template <class T>
 PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_at(const GossipTile<T>& tile, T move, std::size_t i) {
-  const T velocity = or_zero(tile.velocity[i] + move);
+  const T velocity = or_zero(tile.velocity[i] + tile.retention * move);
   // A NaN keeps its bits. Which of two NaNs a sum returns would be up to the compiler.
   tile.params[i] += zero_unless(tile.params[i] == tile.params[i], move);
   tile.velocity[i] = velocity;
@@ -259,9 +260,12 @@ PAROPT_TARGET Nonfinite gossip_pass(const Pass<T>& pass, T* params, std::size_t 
   const std::size_t length = pass.neighbors ? kGossipTile : n;
   Nonfinite found;
   for (std::size_t done = 0, at = first; done < n; done += length, at += length) {
-    const GossipTile<T> tile{params + done, pass.velocity ? pass.velocity + at : nullptr,
-                             pass.own ? pass.own + at : params + done, at,
-                             std::min(length, n - done)};
+    const GossipTile<T> tile{params + done,
+                             pass.velocity ? pass.velocity + at : nullptr,
+                             pass.own ? pass.own + at : params + done,
+                             at,
+                             std::min(length, n - done),
+                             pass.retention};
     if (pass.neighbors) pull_tile(pass, codec, tile);
     if (!pass.publishes) continue;
     if (pass.own == nullptr) {

@@ -48,7 +48,12 @@ def gossip_publish(
 
 @np.errstate(all="ignore")
 def gossip_pull(
-    params: _Array, own: _Array, bits: int, neighbors: Sequence[Any], velocity: _Array | None
+    params: _Array,
+    own: _Array,
+    bits: int,
+    neighbors: Sequence[Any],
+    velocity: _Array | None,
+    retention: float = 1.0,
 ) -> None:
     """Move toward each neighbor's (copy, message, weight)."""
     total = params if velocity is None else np.zeros_like(params)
@@ -59,7 +64,7 @@ def gossip_pull(
         total += _or_zero(move) if velocity is None else np.where(copy == own, 0, move)
     if velocity is not None:
         params += total
-        velocity[:] = _or_zero(velocity + total)
+        velocity[:] = _or_zero(velocity + retention * total)
 
 
 def _add(message: _Array, bits: int, copy: _Array) -> None:
