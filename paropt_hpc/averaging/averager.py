@@ -69,12 +69,18 @@ class Averager:
         With `topology`, the momentum on the move toward the neighbors; see `Gossip`. By default it
         is 0.6 to 0.9 for fixed, symmetric weights, and otherwise 0. Values can then leave the range
         of the neighbors' values. With 0, and without `bits` and `overlap`, a call multiplies by the
-        mixing matrix.
+        mixing matrix, as algorithms that build on a mixing step require.
     hierarchical : bool, optional
         Average the ranks of a node exactly, so that a link carries one message per node. Top-k then
         selects from a node's sum, and the topology joins nodes: a graph or matrix of your own has
         one row per node. On a single node the result is the exact mean. By default, Top-k and
         gossip treat every rank as a node.
+    exact : bool
+        With `topology`, remove the bias that unequal data cause, by exact diffusion; see `Gossip`.
+        It needs fixed, symmetric weights, and excludes 2 bits and `mixing_momentum`.
+    pairwise_weights : bool
+        With `topology` and `hierarchical`, let a small node weaken only its own edges. It needs
+        fixed, symmetric weights. `exact` includes it.
     like : arrays as in a call, or a PyTorch module, optional
         Gives the shapes and dtypes before the first call; the values do not matter. `state_dict`
         then has all its arrays at once, so that ``torch.distributed.checkpoint`` and Flax can fill
@@ -103,6 +109,8 @@ class Averager:
         overlap: bool = False,
         mixing_momentum: float | None = None,
         hierarchical: bool | None = None,
+        exact: bool = False,
+        pairwise_weights: bool = False,
         like: Any = None,
     ) -> None:
         traced.await_callbacks()
@@ -119,6 +127,8 @@ class Averager:
                 momentum=mixing_momentum,
                 hierarchical=hierarchical,
                 warmup_steps=warmup_steps,
+                exact=exact,
+                pairwise_weights=pairwise_weights,
             )
         options = [self._method.options, f"hierarchical={bool(hierarchical)}"]
         options.append("no like=" if like is None else "like=")

@@ -22,7 +22,7 @@ from paropt_hpc.exchange._direct import DirectFewBits
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
-from paropt_hpc.gossip.options import Options, check_topology, named_graph
+from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
 from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.gossip.weights import default_momentum
 from paropt_hpc.kernels.arrays import Array, copied, namespace
@@ -33,6 +33,11 @@ Step = Callable[[Array, Array], None]
 IN_THE_SAME_CALL = (
     "in gossip, what has always been None must become an array on all ranks in the same call; "
     "otherwise give the Averager all arrays in advance, by like="
+)
+_OWN_MATRIX = (
+    "gossip adds mixing_momentum={} to your matrix, with which methods such as EXTRA and exact "
+    "diffusion may diverge; pass mixing_momentum=0 to multiply by the matrix alone, or this value "
+    "to silence the warning"
 )
 _CHEAP_COPY = 1 << 16  # entries, which take about as long to copy as a message between nodes
 
@@ -167,18 +172,22 @@ class ByGossip:
     gossips = needs_state = True
 
     def __init__(self, comm: Communicator, given: Options) -> None:
-        topology, bits, overlap, momentum, hierarchical = given
+        topology, bits, overlap, momentum, hierarchical, exact, _ = given
         if isinstance(topology, str):
             topology = named_graph(topology, comm, hierarchical)
         elif not hasattr(topology, "neighbors"):
             topology = from_matrices(topology)
         check_topology(topology, comm, hierarchical)
         if momentum is None:
-            momentum = default_momentum(topology, bits, overlap)
+            momentum = 0.0 if exact else default_momentum(topology, bits, overlap)
         self._options = given._replace(topology=topology, momentum=momentum).checked(comm.rank)
+        is_own = topology.name == "mixing matrices" and topology.size > 1
+        if is_own and momentum and given.momentum is None:
+            warn_once(comm, _OWN_MATRIX.format(momentum))
         self._comm, self._mixer, self._steps = comm, Mixer(), StepCounter()
         self._step = self._updates = 0
         sent = f"bits={bits and int(bits)}, overlap={overlap}"
+        sent += "".join(f", {flag}=True" for flag in given.flags)
         self.options = self.saved_options = (
             f"a topology with the checksum {_checksum(topology):08x}, "
             f"{sent}, mixing_momentum={float(momentum)}"
@@ -285,13 +294,15 @@ def method_for(
     momentum: Any,
     hierarchical: Any,
     warmup_steps: Any = None,
+    **flags: Any,
 ) -> ByExchange | ByGossip:
-    """Return the method, or raise ConfigError; local."""
+    """Return the method, or raise ConfigError; local. `flags` are further options of gossip."""
     for name, value in ("density", density), ("bits", bits):
         if isinstance(value, bool) or not isinstance(value, Real | None):
             raise ConfigError(f"{name} must be a number or None, got {value!r}")
-    if hierarchical not in (None, False, True):
-        raise ConfigError(f"hierarchical must be True, False or None, got {hierarchical!r}")
+    for name, value in {"hierarchical": hierarchical, **flags}.items():
+        if value not in (None, False, True):
+            raise ConfigError(f"{name} must be True, False or None, got {value!r}")
     if warmup_steps is not None:
         if isinstance(warmup_steps, bool) or not isinstance(warmup_steps, Integral):
             raise ConfigError(f"warmup_steps must be an integer or None, got {warmup_steps!r}")
@@ -301,12 +312,14 @@ def method_for(
             )
         warmup_steps = int(warmup_steps)
     if topology is None:
-        if overlap or momentum:
-            option = "overlap=True" if overlap else f"mixing_momentum={momentum}"
-            raise ConfigError(f"{option} is for gossip; pass a topology too, or leave it out")
+        for name, value in {"overlap": overlap, "mixing_momentum": momentum, **flags}.items():
+            if value:
+                raise ConfigError(
+                    f"{name}={value} is for gossip; pass a topology too, or leave it out"
+                )
         return ByExchange(comm, density, bits, hierarchical, warmup_steps)
     if density is not None:
         raise ConfigError(
             f"density={density} and topology exclude each other; compress gossip with bits=4"
         )
-    return ByGossip(comm, Options(topology, bits, overlap, momentum, hierarchical))
+    return ByGossip(comm, Options(topology, bits, overlap, momentum, hierarchical, **flags))

@@ -154,9 +154,10 @@ def check_complete(state: Mapping[str, Any], method: ByExchange | ByGossip) -> N
 
 
 def _fit(saved: str, own: str) -> bool:
-    """Compare only bits and overlap for a graph of nodes, which changes with the layout."""
+    """Compare only bits, overlap and exact for a graph of nodes, which changes with the layout."""
     if "hierarchical" in saved + own:
-        return saved.split(", ")[1:3] == own.split(", ")[1:3]
+        is_alike = ("exact" in saved) == ("exact" in own)
+        return is_alike and saved.split(", ")[1:3] == own.split(", ")[1:3]
     return saved == own
 
 

@@ -12,13 +12,14 @@ from typing import Any
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import gather_in_node
+from paropt_hpc.comm._node import gather_in_node, nodes_of
 from paropt_hpc.comm.topology import TOPOLOGIES, Neighbors, make
 from paropt_hpc.exchange.nodes.layout import Nodes, leaders_of
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.owners import ranges_of
 from paropt_hpc.exchange.placement import on_gpu
 from paropt_hpc.gossip.mixer import Around, Graph, Mixer
+from paropt_hpc.gossip.options import warn_once
 from paropt_hpc.kernels.arrays import Array, copy_to_device, like, to_host
 from paropt_hpc.kernels.few_bits import ROW
 from paropt_hpc.kernels.memory import FLOATS
@@ -47,15 +48,20 @@ class ShareGraph:
 
     A node with more ranks moves less, by the ratio of the smallest node's ranks to its own. The
     moves then cancel over the ranks whenever they would over equal nodes, also on directed graphs.
+    With `pairwise`, the smaller end of each edge takes the place of the smallest node, as in the
+    Metropolis-Hastings rule. That needs symmetric weights, and raises no eigenvalue of I - W above
+    the largest on equal nodes.
     """
 
-    def __init__(self, graph: Graph, nodes: Sequence[Sequence[int]]) -> None:
+    def __init__(
+        self, graph: Graph, nodes: Sequence[Sequence[int]], pairwise: bool = False
+    ) -> None:
         self._graph, self._nodes, self._smallest = graph, nodes, min(map(len, nodes))
         self._places = {
             rank: (node, local) for node, own in enumerate(nodes) for local, rank in enumerate(own)
         }
         self.size, self.period, self.name = len(self._places), graph.period, graph.name
-        self.max_degree = graph.max_degree
+        self.max_degree, self._pairwise = graph.max_degree, pairwise
 
     def neighbors(self, rank: int, step: int = 0) -> Neighbors:
         """Return the ranks with the same share on the neighboring nodes."""
@@ -63,12 +69,30 @@ class ShareGraph:
         if local >= self._smallest:
             return Neighbors((), (), 1.0, ())
         targets, sources, own_weight, weights = self._graph.neighbors(node, step)
-        scale = self._smallest / len(self._nodes[node])
+        size = len(self._nodes[node])
+        if self._pairwise:
+            scales = [min(1, len(self._nodes[other]) / size) for other in sources]
+            own_weight += sum((1 - scale) * w for scale, w in zip(scales, weights, strict=True))
+        else:
+            scales = [scale := self._smallest / size] * len(sources)
+            own_weight = scale * own_weight + (1 - scale)
         return Neighbors(
             tuple(self._nodes[other][local] for other in targets),
             tuple(self._nodes[other][local] for other in sources),
-            scale * own_weight + (1 - scale),
-            tuple(scale * weight for weight in weights),
+            own_weight,
+            tuple(scale * w for scale, w in zip(scales, weights, strict=True)),
+        )
+
+
+def warn_of_small_node(comm: Communicator) -> None:
+    """Warn if the smallest node takes more than half of the weight from some edges."""
+    sizes = [len(node) for node in nodes_of(comm)]
+    if 2 * min(sizes) < max(sizes):
+        warn_once(
+            comm,
+            f"the smallest node has {min(sizes)} of the {max(sizes)} ranks of the largest, which "
+            "slows the gossip between all nodes; spread the ranks evenly, or on a ring or a mesh "
+            "set pairwise_weights or exact, with which a node weakens only its own edges",
         )
 
 

@@ -10,7 +10,13 @@ from paropt_hpc.compress import why_whole
 from paropt_hpc.exchange.nodes.link_hint import log_hint, needs_hint
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.placement import stays_on_gpu
-from paropt_hpc.gossip.by_nodes import NodeGossip, ShareGraph, messages_per_link, nodes_for_gossip
+from paropt_hpc.gossip.by_nodes import (
+    NodeGossip,
+    ShareGraph,
+    messages_per_link,
+    nodes_for_gossip,
+    warn_of_small_node,
+)
 from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.native_step import max_degree
 from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMomentumMixer, OnGpu
@@ -18,7 +24,6 @@ from paropt_hpc.gossip.options import Options
 from paropt_hpc.gossip.plain import PlainMixer, ShareMixer
 from paropt_hpc.gossip.public_copies import PublicCopies
 from paropt_hpc.gossip.uncompressed import ListMixer, MomentumMixer
-from paropt_hpc.gossip.weights import mixing_rule
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
 from paropt_hpc.kernels.few_bits import nbytes
@@ -33,16 +38,19 @@ def choose(
     With bits or overlap, `params` must be equal on all ranks. `lists` asks for a mixer that
     `takes_lists` if there is one, and `vectors` says how many a step will mix.
     """
-    topology, _, overlap, momentum, hierarchical = options
+    topology, overlap, hierarchical = options.topology, options.overlap, options.hierarchical
     bits = 0 if why_whole(params.size, comm.size) else int(options.bits or 0)
     if needs_hint(comm, hierarchical) and is_periodic(topology):
         size = nbytes(params.size, bits) if bits else params.nbytes * vectors
         by_ranks, by_nodes = messages_per_link(topology, nodes_of(comm))
         log_hint(comm, "gossip", "strategy", by_ranks * size, by_nodes * size)
     nodes = nodes_for_gossip(comm) if hierarchical and comm.size > topology.size else None
-    graph: Any = ShareGraph(topology, nodes_of(comm)) if nodes else topology
+    graph: Any = ShareGraph(topology, nodes_of(comm), options.is_pairwise) if nodes else topology
+    if nodes and not options.is_pairwise:
+        warn_of_small_node(comm)
     share = nodes.share_of(params.size) if nodes else None
-    gpu = _gpu_for(comm, options._replace(bits=bits), params, share)
+    options = options._replace(bits=bits)
+    gpu = _gpu_for(comm, options, params, share)
     own = params if gpu is None else device.vector(params)
     own = own if share is None else own[share]
     lists = lists and not device.is_device(params)
@@ -50,12 +58,12 @@ def choose(
 
     mixer: Mixer
     if topology.size > 1 and (bits or overlap):
-        rule = mixing_rule(topology, bits, overlap, momentum)
+        rule = options.rule()
         mixer = (PublicCopies if gpu is None else DeviceCopies)(
             comm, graph, rule, own, bits, overlap
         )
-    elif topology.size > 1 and momentum:
-        rule = mixing_rule(topology, bits, overlap, momentum)
+    elif topology.size > 1 and (options.momentum or options.exact):
+        rule = options.rule()
         mixer = (MomentumMixer if gpu is None else DeviceMomentumMixer)(comm, graph, rule, own)
     elif lists_in_steps:
         mixer = ListMixer(comm, graph, own)
@@ -80,7 +88,7 @@ def _gpu_for(
     if near is not None:
         whole, degree, bits = device.vector(params), max_degree(options.topology), options.bits
         own, has_copies = whole if share is None else whole[share], bits or options.overlap
-        needed = own.nbytes * bool(options.momentum)
+        needed = own.nbytes * bool(options.momentum or options.exact)
         if has_copies:
             needed += (1 + degree) * (own.nbytes + (nbytes(own.size, bits) if bits else 0))
         if share is not None or not has_copies:  # the segments in which exact vectors arrive

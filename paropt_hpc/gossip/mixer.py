@@ -49,6 +49,14 @@ class WithMomentum(Mixer):
         self.momentum = momentum
         self.velocity = memory.zeros(params.size, params.dtype) if momentum else None
 
+    def restart(self, params: Array) -> None:
+        """Start afresh, with these parameters as the public copy if there is one.
+
+        With a momentum of 1 the velocity stays: it is the correction for this rank's data.
+        """
+        kept = WithMomentum.state_dict(self) if self.momentum == 1 else {}
+        self.load_state_dict(kept | {"public": params})
+
     def state_dict(self) -> dict[str, Any]:
         """Return the velocity."""
         return {} if self.velocity is None else {"mixing_velocity": to_host(self.velocity)}

@@ -109,7 +109,7 @@ class DeviceCopies(Copies):
         self._restored = False
 
     def _publish(self, params: Array, step: int) -> None:
-        (_, share, momentum), sent = self._rule, self._messages[0]
+        (_, share, momentum, _), sent = self._rule, self._messages[0]
         counts, message = sent[:COUNT_BYTES].view(np.int64), sent[COUNT_BYTES:]
         self._kernels.gossip_publish(
             params, self.own, share, self._bits, message, self.velocity, momentum, counts
@@ -127,7 +127,9 @@ class DeviceCopies(Copies):
                 self._copies[1:], self._messages[1:], weights, strict=False
             )
         ]
-        self._kernels.gossip_pull(params, self.own, bits, neighbors, self.velocity)
+        self._kernels.gossip_pull(
+            params, self.own, bits, neighbors, self.velocity, self._rule.retention
+        )
         for place, message in enumerate(self._messages):
             device.begin_copy(message[:COUNT_BYTES], self._counts[place * COUNT_BYTES :])
         return arrived

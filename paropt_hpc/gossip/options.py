@@ -9,13 +9,21 @@ from paropt_hpc.comm import Communicator, PushTopology, Topology
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
 from paropt_hpc.comm.topology import make
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.gossip.weights import keeps_mean, takes_momentum, undirected
+from paropt_hpc.gossip.weights import (
+    Rule,
+    exact_rule,
+    keeps_mean,
+    mixing_rule,
+    takes_momentum,
+    undirected,
+)
 from paropt_hpc.kernels.few_bits import BITS
 
 NO_MOMENTUM = (
     "mixing_momentum is stable only with fixed, symmetric weights, as on a ring or a mesh, without "
-    "tracking, and in the order adapt-then-combine"
+    "tracking or exact, and in the order adapt-then-combine"
 )
+_DIRECTED = "exponential", "one-peer-exponential"
 _log = logging.getLogger("paropt_hpc.train.strategies.gossip")  # programs configure it by this name
 
 
@@ -27,10 +35,13 @@ class Options(NamedTuple):
     overlap: bool = False
     momentum: float = 0.0
     hierarchical: bool | None = None
+    exact: bool = False
+    pairwise_weights: bool = False
 
     def checked(self, rank: int) -> "Options":
         """Return the options with a topology that keeps the mean, or raise ConfigError."""
         topology, bits, momentum = self.topology, self.bits, self.momentum
+        self._check_flags()
         if bits is not None:
             if bits not in BITS:
                 raise ConfigError(f"bits must be 2, 3, 4, 8 or None, got {bits!r}")
@@ -44,11 +55,47 @@ class Options(NamedTuple):
             raise ConfigError(f"{NO_MOMENTUM}, got {topology.name}; set it to 0")
         return self._replace(topology=balanced, momentum=float(momentum))
 
+    def _check_flags(self) -> None:
+        name = self.topology.name
+        for flag in self.flags:
+            # On a few ranks these are symmetric too, but the same program must run on more.
+            graph = make(name, 4) if name in _DIRECTED else self.topology
+            if not takes_momentum(graph):
+                raise ConfigError(
+                    f"{flag} needs fixed, symmetric weights, got the topology {name!r}; use ring, "
+                    "mesh, hypercube or a symmetric matrix"
+                )
+        if self.exact and self.bits == 2:
+            raise ConfigError("exact and bits=2 exclude each other; use 3 bits or more")
+        if self.exact and self.momentum:
+            raise ConfigError(
+                f"exact and mixing_momentum={self.momentum} exclude each other; exact has a "
+                "momentum of its own, so leave mixing_momentum out"
+            )
+        if self.pairwise_weights and not self.hierarchical:
+            raise ConfigError("pairwise_weights is for nodes; set hierarchical, or leave it out")
+
+    @property
+    def flags(self) -> list[str]:
+        """The names of those of `exact` and `pairwise_weights` that are set."""
+        return [name for name in ("exact", "pairwise_weights") if getattr(self, name)]
+
+    @property
+    def is_pairwise(self) -> bool:
+        """Whether an edge between nodes is scaled by the sizes of its two ends alone."""
+        return bool(self.exact or self.pairwise_weights)
+
+    def rule(self) -> Rule:
+        """Return the constants of a step."""
+        if self.exact:
+            return exact_rule(self.topology, self.bits or 0, self.overlap)
+        return mixing_rule(self.topology, self.bits or 0, self.overlap, self.momentum)
+
     @property
     def text(self) -> str:
         """The options other than the topology, for the comparison between ranks."""
         sent = f", mixing_momentum={self.momentum}, bits={self.bits}, overlap={self.overlap}"
-        return sent + ", hierarchical" * bool(self.hierarchical)
+        return ", ".join([sent + ", hierarchical" * bool(self.hierarchical), *self.flags])
 
 
 def named_graph(name: str, comm: Communicator, hierarchical: bool | None) -> Topology:
@@ -104,3 +151,14 @@ def balanced_for(topology: Topology, rank: int) -> Topology | None:
             "gossip uses every edge in both directions" if known else "the mean drifts",
         )
     return undirected(topology) if known else None
+
+
+class _Warned(set[str]):
+    """The warnings that a communicator has logged."""
+
+
+def warn_once(comm: Communicator, text: str) -> None:
+    """Log a warning on rank 0, unless this communicator has logged it before."""
+    if comm.rank == 0 and text not in (warned := comm._transport.cached(_Warned)):
+        warned.add(text)
+        _log.warning("paropt: %s", text)

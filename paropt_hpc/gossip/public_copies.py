@@ -100,10 +100,6 @@ class Copies(WithMomentum, ABC):
     def _set_own(self, values: Array) -> None:
         """Overwrite this rank's copy, with 0 for values that are not finite."""
 
-    def restart(self, params: Array) -> None:
-        """Start afresh, with these parameters as the copy."""
-        self.load_state_dict({"public": params})
-
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's copy and the velocity."""
         return {"public": to_host(self.own)} | super().state_dict()
@@ -175,6 +171,7 @@ class PublicCopies(Copies):
             self.momentum,
             self._rule.share,
             self._bits,
+            retention=self._rule.retention,
             copies=(self.own, *self._copies),
             messages=tuple(self._messages),
             ends=ends if self._overlap else (),
@@ -261,7 +258,8 @@ class PublicCopies(Copies):
             )
             for copy, message, w in zip(self._copies, self._arrived, weights, strict=False)
         ]
-        _gossip.pull(params, self.own[segment.entries], self._bits, neighbors, velocity)
+        own = self.own[segment.entries]
+        _gossip.pull(params, own, self._bits, neighbors, velocity, self._rule.retention)
 
 
 def _buffers(count: int, nbytes: int) -> list[Array]:

@@ -36,6 +36,7 @@ def segments(params: Array, topology: Graph) -> list[slice]:
 class _InSegments(WithMomentum):
     def __init__(self, comm: Communicator, topology: Graph, rule: Rule, params: Array) -> None:
         super().__init__(rule.momentum, params)
+        self._retention = rule.retention
         self._transport, self._segments = comm._transport, segments(params, topology)
         period, calls = range(topology.period), len(self._segments)
         self._steps = [scaled(topology.neighbors(comm.rank, step), rule.gain) for step in period]
@@ -43,6 +44,7 @@ class _InSegments(WithMomentum):
             params.size,
             params.dtype,
             rule.momentum,
+            retention=rule.retention,
             calls=calls,
             workspace_bytes=MAX_WORKSPACE_BYTES,
         )
@@ -81,7 +83,7 @@ class MomentumMixer(_InSegments):
         extrapolate(x, velocity, self.momentum)
         for entries, own, rows in self._exchanged(x, now := self._steps[0]):
             neighbors = [[row, None, w] for row, w in zip(rows, now.weights, strict=True)]
-            pull(own, own, 0, neighbors, velocity[entries])
+            pull(own, own, 0, neighbors, velocity[entries], self._retention)
 
 
 class ListMixer(_InSegments):

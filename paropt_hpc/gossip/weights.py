@@ -22,15 +22,19 @@ _LATE_GAIN = 2
 # Momentum repeats a rounding error too. These factors on the weights keep the energy that returns
 # at what `_MAX_EIGENVALUE` admits without momentum.
 _MOMENTUM_DAMPING = {2: 0.38, 3: 0.75}
+# Exact diffusion is stable while a (2 + retention) is below 4 for every eigenvalue a of I - W. The
+# rest of that range damps rounding errors.
+_MAX_EXACT_EIGENVALUE, _MAX_EXACT_PRODUCT = 1.4, 3.7
 _MAX_SOLVED_RANKS = 512  # above, eigenvalues take too long and a bound serves
 
 
 class Rule(NamedTuple):
-    """The constants of a step; `stable_factors` explains the first two."""
+    """The constants of a step; `stable_factors` and `exact_rule` explain them."""
 
     gain: float
     share: float
     momentum: float
+    retention: float = 1.0
 
 
 def _rows(topology: Graph, step: int = 0) -> list[Neighbors]:
@@ -86,7 +90,7 @@ def default_momentum(topology: Graph, bits: int | None, overlap: bool) -> float:
 
 
 def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> Rule:
-    """Return constants that are stable with any momentum below 1.
+    """Return constants that are stable with any momentum up to 1.
 
     With momentum, the eigenvalues of I - W are scaled to at most 1. Without overlap, SGD is then
     stable wherever it is with all-reduce. With overlap, an oscillation from step to step gets the
@@ -100,6 +104,26 @@ def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> R
         share = max(0.5, 1 - 1.5 * (1 - momentum))
         gain *= _MAX_LATE_EIGENVALUE * (2 - share) / share * (1 + momentum) / (1 + 2 * momentum)
     return Rule(gain, share, momentum)
+
+
+def exact_rule(topology: Graph, bits: int, overlap: bool) -> Rule:
+    """Return the constants of exact diffusion (Yuan et al., 2019; D^2 in Tang et al., 2018).
+
+    It is mixing with a momentum of 1. The velocity then rests only once all ranks agree, where it
+    cancels what a rank's update differs from the mean update. The velocities sum to zero, so that
+    the mean update must be zero too.
+
+    The papers' weights have no negative eigenvalue, which leaves a rank much of its own update. A
+    network with split classes then diverges at ordinary rates, since each rank's loss is more
+    curved than their mean. So the weights grow until a rank keeps only its part of an exact mean,
+    as far as that is stable. For this the velocity takes in only the `retention` of each move.
+    """
+    largest = _largest_eigenvalue(topology)
+    if overlap or bits == 3 or largest <= 0:  # delays and coarse rounding leave no room
+        return mixing_rule(topology, bits, overlap, 1.0)
+    given_away = max(1 - row.own_weight for row in _rows(topology))
+    gain = min(_MAX_EXACT_EIGENVALUE / largest, (1 - 1 / topology.size) / given_away)
+    return Rule(gain, 1.0, 1.0, min(1.0, _MAX_EXACT_PRODUCT / (gain * largest) - 2))
 
 
 def _largest_eigenvalue(topology: Graph) -> float:

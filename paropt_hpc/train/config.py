@@ -345,8 +345,8 @@ def changed_setting(saved: dict[str, Any], config: Config) -> tuple[str, Any, An
         had_no_effect = then.get("overlap") is None or now["tracking"]
         now["overlap"] = then.get("overlap", False) if had_no_effect else bool(now["overlap"])
     for section in "strategy", "exchange":  # a state moves between ranks and nodes
-        if "hierarchical" in tables[section]:
-            tables[section]["hierarchical"] = saved.get(section, {}).get("hierarchical")
+        for key in tables[section].keys() & {"hierarchical", "pairwise_weights"}:
+            tables[section][key] = saved.get(section, {}).get(key)
     if tables.pop("seed") != saved.get("seed"):
         return "run.seed", saved.get("seed"), config.run.seed
     for section, values in tables.items():

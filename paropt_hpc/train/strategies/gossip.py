@@ -7,6 +7,7 @@ adapt-then-combine   x <- W (x - lr g(x))
 combine-then-adapt   x <- W x - lr g(x)
 gradient tracking    y <- W y + g - (last g), then adapt-then-combine with y for g
 mixing momentum      adapt, then x <- W (x + m p), with p the last move of the mixing
+exact diffusion      the same with m = 1
 push-sum             the same on (x, 1) with columns that sum to one, for directed graphs
 CHOCO                adapt, then mix public copies, which compressed messages update
 ===================  ==================================================================
@@ -60,6 +61,13 @@ _NO_TRACKING = "tracking needs exact messages of the same step; leave it out, or
 
 def _adapts_first(order: str, overlap: bool | None) -> bool:
     return order == "adapt-then-combine" or bool(overlap)
+
+
+def _check_exact(tracking: bool, order: str, overlap: bool | None) -> None:
+    if tracking:
+        raise ConfigError("exact and tracking exclude each other; either removes the bias alone")
+    if not _adapts_first(order, overlap):
+        raise ConfigError(f"exact diverges in the order {order}; use adapt-then-combine")
 
 
 def max_gamma(density: float, random: bool, signs: bool) -> float:
@@ -171,6 +179,7 @@ class MixingConfig(StrategyConfig):
 
 
 @added_attributes(bits=None, overlap=False, mixing_momentum=0.0, hierarchical=None, _node=None)
+@added_attributes(exact=False, pairwise_weights=False)
 @added_attributes(_mixer=lambda old: PlainMixer(old.comm, old.topology))
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
@@ -209,6 +218,15 @@ class Gossip(Mixing):
         Average the ranks of a node exactly, and gossip between nodes. The topology then has one row
         for each of ``comm.shape.nodes``. A node averages its gradients before the optimizer, and
         its ranks share the copies and the momentum. The mean over all ranks is preserved.
+    exact : bool
+        Remove the bias that unequal data cause, by exact diffusion [6]_ [7]_: at a constant rate,
+        gradient descent reaches the optimum over all samples. It takes one vector and no more
+        traffic. The weights must be fixed and symmetric, and are rescaled. It excludes 2 bits,
+        `tracking`, `mixing_momentum`, and mixing before the update.
+    pairwise_weights : bool
+        With `hierarchical`, scale the weight that a node of n ranks gives to a neighbor of m ranks
+        by min(1, m / n). By default, m is the size of the smallest node of the job, which thus
+        weakens all edges. The weights must be fixed and symmetric. `exact` includes this option.
 
     Notes
     -----
@@ -216,6 +234,12 @@ class Gossip(Mixing):
     is below (1 - m)(1 + e) / e, where -e is the lowest eigenvalue of the weights. For m = 0.9 that
     is 0.4 on an even ring and 0.27 on a mesh of 16 ranks, against 3.8 with all-reduce. With
     `mixing_momentum` and without `overlap`, the limit is that of all-reduce.
+
+    `exact` balances the ranks' updates, whichever optimizer makes them. If Adam or clipping scales
+    each rank's gradient differently, a bias remains, which only `tracking` removes. Without
+    `overlap`, and if the ranks' losses are equally curved, SGD is stable up to the rate of
+    all-reduce, or with momentum to about 0.6 times that. `finish` keeps the correction. Its
+    rounding errors never fade, so start from equal parameters, and restore both together.
 
     Parameters on a GPU are mixed there. If the copies and the momentum would take more than half of
     any GPU's free memory, they stay on the host, with a warning. The results are the same.
@@ -235,6 +259,9 @@ class Gossip(Mixing):
     .. [4] H. Tang et al., "Communication compression for decentralized training", NeurIPS 2018.
     .. [5] Y. Nesterov, "A method of solving a convex programming problem with convergence
        rate O(1/k^2)", 1983.
+    .. [6] K. Yuan, B. Ying, X. Zhao, A. Sayed, "Exact diffusion for distributed optimization and
+       learning", IEEE Trans. Signal Process. 67(3), 2019.
+    .. [7] H. Tang et al., "D^2: Decentralized training over decentralized data", ICML 2018.
     """
 
     def __init__(
@@ -249,6 +276,8 @@ class Gossip(Mixing):
         overlap: bool = False,
         mixing_momentum: float = 0.0,
         hierarchical: bool | None = None,
+        exact: bool = False,
+        pairwise_weights: bool = False,
     ) -> None:
         self.hierarchical, self._joins_nodes = hierarchical, bool(hierarchical)
         super().__init__(comm, optimizer, topology)
@@ -256,13 +285,16 @@ class Gossip(Mixing):
             raise ConfigError(f"order must be one of {', '.join(ORDERS)}, got {order!r}")
         if tracking and (bits or overlap):
             raise ConfigError(_NO_TRACKING)
-        checked = Options(topology, bits, overlap, mixing_momentum, hierarchical).checked(comm.rank)
+        if exact:
+            _check_exact(tracking, order, overlap)
+        self.bits, self.overlap, self.mixing_momentum = bits, overlap, mixing_momentum
+        self.exact, self.pairwise_weights = exact, pairwise_weights
+        checked = self._options().checked(comm.rank)
         if mixing_momentum and (tracking or not _adapts_first(order, overlap)):
             raise ConfigError(
                 f"{NO_MOMENTUM}, got {topology.name}, {tracking=} and {order}; set it to 0"
             )
-        self.topology, self.bits, self.overlap = checked.topology, bits, overlap
-        self.mixing_momentum = checked.momentum
+        self.topology, self.mixing_momentum = checked.topology, checked.momentum
         self._mixer: Mixer = PlainMixer(self.comm, self.topology)
         self._node: NodeGossip | None = None  # the mixer, if it averages over nodes
         self.order = order
@@ -271,8 +303,8 @@ class Gossip(Mixing):
         self._last: Array | None = None  # this rank's gradient of the step before
 
     def _options(self) -> Options:
-        momentum = self.mixing_momentum
-        return Options(self.topology, self.bits, self.overlap, momentum, self.hierarchical)
+        rule = self.mixing_momentum, self.hierarchical, self.exact, self.pairwise_weights
+        return Options(self.topology, self.bits, self.overlap, *rule)
 
     def _agreement(self) -> str:
         return self._options().text
@@ -380,10 +412,13 @@ class GossipConfig(MixingConfig):
     mixing_momentum: Annotated[float, Field(ge=0, lt=1)] = 0.0
     # average the gradients of a node exactly, and let the topology join nodes
     hierarchical: bool | None = None
+    exact: bool = False  # remove the bias of unequal data, by exact diffusion
+    # with `hierarchical`, let a small node weaken only its own edges; `exact` includes it
+    pairwise_weights: bool | None = None
 
     def _stable_momentum(self) -> float:
         """Return the momentum for a new run, which may resume on any number of ranks."""
-        if self.tracking or not _adapts_first(self.order, self.overlap):
+        if self.tracking or self.exact or not _adapts_first(self.order, self.overlap):
             return 0.0
         # On fewer ranks, the directed topologies are symmetric too.
         return default_momentum(make(self.topology, 4), self.bits, bool(self.overlap))
@@ -393,6 +428,15 @@ class GossipConfig(MixingConfig):
         super().check(train, compress, exchange)
         if self.tracking and self.bits:
             raise ValueError(f"strategy.{_NO_TRACKING}")
+        flags = self.exact, bool(self.pairwise_weights)
+        try:
+            if self.exact:
+                _check_exact(self.tracking, self.order, self.overlap)
+            if any(flags):
+                graph = make(self.topology, 4)
+                Options(graph, self.bits, False, 0, self.hierarchical, *flags).checked(0)
+        except ConfigError as error:
+            raise ValueError(f"strategy.{error}") from None
 
     def build(self, parts: Parts) -> Gossip:
         """Return the strategy."""
@@ -411,6 +455,8 @@ class GossipConfig(MixingConfig):
             overlap=overlap,
             mixing_momentum=momentum,
             hierarchical=self.hierarchical,
+            exact=self.exact,
+            pairwise_weights=bool(self.pairwise_weights),
         )
 
 
