@@ -55,7 +55,9 @@ def run_ranks(
         with SlowNetwork(ranks // per_host, *link) as network:
             gloo = {"MASTER_ADDR": network.addresses[0], "MASTER_PORT": "29500"}
             gloo["GLOO_SOCKET_IFNAME"] = "eth0"
-            network.mpiexec(mpiexec(), per_host, command, variables | gloo)
+            network.mpiexec(
+                Path(sys.executable).with_name("mpiexec"), per_host, command, variables | gloo
+            )
         return
     variables["GLOO_SOCKET_IFNAME"] = "lo"
     if link:

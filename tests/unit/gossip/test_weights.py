@@ -6,7 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paropt_hpc.comm import topology
-from paropt_hpc.gossip.weights import default_momentum, mixing_rule
+from paropt_hpc.gossip.by_nodes import ShareGraph
+from paropt_hpc.gossip.weights import default_momentum, exact_rule, mixing_rule
 from paropt_hpc.kernels import _gossip, few_bits
 
 BITS, MOMENTA = st.sampled_from([0, *few_bits.BITS]), st.floats(0.01, 0.99)
@@ -32,7 +33,7 @@ def mix(state, graph, rule, overlap, bits=0):
     def pull(i):
         _, sources, _, weights = graph.neighbors(i)
         others = [(copies[j], None, rule.gain * w) for j, w in zip(sources, weights, strict=True)]
-        _gossip.pull(x[i], copies[i], 0, others, velocities[i])
+        _gossip.pull(x[i], copies[i], 0, others, velocities[i], rule.retention)
 
     for phase in (pull, publish) if overlap else (publish, pull):
         for rank in range(graph.size):
@@ -78,6 +79,44 @@ def test_quantized_gossip_reaches_the_mean(graph, bits, overlap):
     for _ in range(400):
         mix(state, graph, rule, overlap, bits)
     assert abs(state[0] - values.mean(0)).max() < 1e-4
+
+
+@given(graphs(), st.sampled_from([0, 3, 4]), st.booleans(), st.floats(0, 0.99), st.floats(0.01, 1))
+def test_exact_diffusion_is_stable_up_to_the_usual_rate(graph, bits, overlap, momentum, rate):
+    # The sum of the velocities never changes, which is an eigenvalue of 1.
+    assert growth(graph, exact_rule(graph, bits, overlap), overlap, rate, momentum) < 1 + 1e-6
+
+
+@pytest.mark.parametrize("name", ["ring", "mesh", "hypercube"])
+def test_exact_diffusion_in_4_bits_reaches_the_optimum_of_unequal_data(name):
+    graph, state = topology.make(name, 8), np.zeros((3, 8, 256))
+    curvatures, optima = np.random.default_rng(0).uniform(1, 4, (2, 8, 256))
+    rule = exact_rule(graph, 4, False)
+    for _ in range(120):
+        state[0] -= 0.2 * curvatures * (state[0] - optima)
+        mix(state, graph, rule, False, 4)
+    assert rule.retention < 1
+    assert abs(state[0] - np.average(optima, 0, curvatures)).max() < 1e-6
+
+
+def test_exact_diffusion_on_a_complete_graph_is_the_mean():
+    assert exact_rule(topology.complete(5), 4, False) == pytest.approx((1, 1, 1, 1))
+
+
+@given(graphs(6), st.lists(st.integers(1, 9), min_size=6, max_size=6))
+def test_a_node_weakens_only_its_own_edges(graph, sizes):
+    sizes = np.array(sizes[: graph.size])
+    nodes = [one.tolist() for one in np.split(np.arange(sizes.sum()), sizes.cumsum()[:-1])]
+    of_ranks, found = ShareGraph(graph, nodes, pairwise=True), np.zeros((graph.size, graph.size))
+    for node, ranks in enumerate(nodes):
+        _, _, found[node, node], weights = of_ranks.neighbors(ranks[0])
+        found[node, list(graph.neighbors(node).sources)] = weights
+    given = topology.mixing_matrix(graph)
+    unchanged = (sizes[:, None] <= sizes) & ~np.eye(graph.size, dtype=bool)
+    np.testing.assert_array_equal(found[unchanged], given[unchanged])
+    np.testing.assert_allclose(found.sum(1), 1)
+    np.testing.assert_allclose(sizes @ found, sizes)  # the mean over the ranks is kept
+    assert np.linalg.eigvals(found).real.min() >= np.linalg.eigvalsh(given)[0] - 1e-9
 
 
 def test_directed_and_changing_graphs_get_no_momentum():

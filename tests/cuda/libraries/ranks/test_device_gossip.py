@@ -21,7 +21,8 @@ pytestmark = pytest.mark.mpi(min_size=2)
 
 N = 4501
 ALL = {"bits": 4, "overlap": True, "mixing_momentum": 0.8}
-OPTIONS = [{}, {"mixing_momentum": 0.9}, {"overlap": True}, {"bits": 2}, ALL]
+EXACT = [{"exact": True}, {"exact": True, "bits": 4}]
+OPTIONS = [{}, {"mixing_momentum": 0.9}, {"overlap": True}, {"bits": 2}, *EXACT, ALL]
 
 
 @pytest.fixture(params=["pinned", "aware_mpi", "nccl"])
