@@ -51,6 +51,22 @@ class CollectiveJob final : public Job {
   double patience_ = endpoint_.for_requests.timeout - endpoint_.background_timeout;
 };
 
+// Marks this thread as the one in a blocking collective; Python raises if another one is.
+class Turn {
+ public:
+  explicit Turn(Endpoint& endpoint) : endpoint_(endpoint) {
+    const std::thread::id own = std::this_thread::get_id();
+    if (!endpoint.runner.compare_exchange_strong(before_, own) && before_ != own) {
+      endpoint.hooks.owner().attr("refuse_thread")();
+    }
+  }
+  ~Turn() { endpoint_.runner.store(before_, std::memory_order_release); }
+
+ private:
+  Endpoint& endpoint_;
+  std::thread::id before_;
+};
+
 class Call {
  public:
   Call(Entries& entries, PyObject* const* arguments)
@@ -83,6 +99,8 @@ class Call {
   template <class Work>
   Result run(const Description& call, Work&& work) {
     Board& board = *endpoint_.board;
+    std::optional<Turn> turn;
+    if (size_ > 1) turn.emplace(endpoint_);
     counted(call, lane_.waiting(), [&] {
       if (entries_.counts) board.enter(static_cast<int>(call.operation));
       endpoint_.run(lane_, call.name, board.calls(), [&] { work(lane_); });

@@ -238,6 +238,7 @@ struct Endpoint {
   std::shared_ptr<Board> board;
   Hooks hooks;
   bool has_threads = allows_threads();
+  std::atomic<std::thread::id> runner{};  // the thread that is in a blocking collective
   std::function<void()> look_from_lane = [this] { look(missing(*lane, board->calls())); };
   Waiting for_requests;  // each of their waits takes a copy, since any thread may wait
   std::atomic<double> background_timeout{0};  // without Communicator.patience

@@ -10,6 +10,7 @@ import numpy as np
 
 from paropt_hpc.averaging import failures, module_state, traced
 from paropt_hpc.averaging.agreement import Samples, checked_samples
+from paropt_hpc.averaging.compiling import marked, uncompiled
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.gradients import Gradients, expected_gradients
 from paropt_hpc.averaging.methods import ByGossip, method_for
@@ -98,6 +99,7 @@ class Averager:
         On every rank, if options are invalid, exclude each other, or differ between ranks.
     """
 
+    @uncompiled
     def __init__(
         self,
         comm: AnyCommunicator,
@@ -138,11 +140,12 @@ class Averager:
         if like is not None:
             self._prepare(like)
 
+    @marked
     def __call__(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
         """Return the mean over all ranks or, with `topology`, take a step of gossip.
 
         It works inside a ``jax.jit`` on one device, but not under ``grad``, ``vmap``, ``pmap`` or
-        ``shard_map``.
+        ``shard_map``. Under ``torch.compile`` it ends the graph, and runs as it is.
 
         Parameters
         ----------
@@ -175,9 +178,12 @@ class Averager:
             traced.await_callbacks()
         if samples is None and (result := engine.try_shortcut(arrays, out)) is not None:
             engine.calls += 1
+            if "jax" in sys.modules:
+                traced.check_not_tracing(engine)
             return result
         return self._apply(arrays, out, samples, False)
 
+    @uncompiled
     def gradients(self, model: Any, *, samples: Any = None) -> None:
         """Replace the gradients of a PyTorch module by their mean, in place and in their layouts.
 
@@ -201,6 +207,7 @@ class Averager:
         self._gradients.average(model, self._samples(samples))
         self._engine.calls += self._engine.started
 
+    @uncompiled
     def finish(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
         """Return the uncompressed mean over all ranks; further calls may follow.
 
@@ -222,6 +229,7 @@ class Averager:
             module_state.average(self.comm, buffers.values(), True)
         return out
 
+    @uncompiled
     def note_clipping(self, factor: float) -> None:
         """Say by what the loop has multiplied the last mean; local.
 
@@ -289,13 +297,14 @@ class Averager:
         frozen = engine.slots.vacant_keys if engine.started else named
         return Parameters(dict.fromkeys(frozen) | mixed)
 
+    @uncompiled
     def _apply(self, arrays: Any, out: Any, samples: Any, is_exact: bool) -> Any:
         if type(arrays) not in _PLAIN or type(out) not in _PLAIN:
             if out is arrays and self._method.gossips and module_state.is_module(out):
                 self._apply(params := self._mixed(out), params, samples, is_exact)
                 return out
             if out is None and self._method.gossips and isinstance(arrays, Iterator):
-                warnings.warn(_RETURNS_COPIES, stacklevel=3)
+                warnings.warn(_RETURNS_COPIES, stacklevel=4)
             arrays, out = (_listed(out),) * 2 if out is arrays else (_listed(arrays), _listed(out))
         engine = self._engine
         try:
@@ -312,6 +321,8 @@ class Averager:
         except Exception as error:
             refuse(self.comm, error)
             raise
+        if "jax" in sys.modules:
+            traced.check_not_tracing(engine)
         results = self._average(is_exact, structure, given, samples, targets)
         if results is targets:
             return out

@@ -175,6 +175,7 @@ class Engine:
 
     def run(self, step: Step, source: Any, target: Any) -> None:
         """Take a step on the results of `Packing.pack`."""
+        turn = self.comm._transport.take_turn()
         try:
             step(source, target)
         except BaseException as error:
@@ -182,6 +183,9 @@ class Engine:
             if self._may_grow and self.method.gossips and isinstance(error, RankFailed):
                 error.add_note(f"a possible cause: {IN_THE_SAME_CALL}")
             raise
+        finally:
+            if turn is not None:
+                turn.release()
 
     def start(self, structure: Structure, given: Leaves) -> None:
         """Lay out the vector for the arrays of all ranks, if there is any; collective."""

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from paropt_hpc.averaging import mistakes
 from paropt_hpc.averaging.agreement import Samples, tally
 from paropt_hpc.averaging.engine import Engine
 from paropt_hpc.averaging.leaves import is_tensor
@@ -32,7 +33,7 @@ class Gradients:
         structure, params = self._parameters(model)
         grads = [one.grad for one in params]
         missing, sparse, copied = _make_plain(grads)
-        is_done = False
+        is_done, is_first = False, not engine.started
         if engine.started and self._is_regular:
             objects = bool(sparse) or missing != engine.slots.vacant
             step = engine.method.step
@@ -47,11 +48,22 @@ class Gradients:
                 grads[i] = _dense_gradient(params[i]).contiguous()
                 copied.append(i)
             has_unused = self._average_dense(structure, grads, samples)
+            if is_first and engine.started and not engine.packing.is_on_host:
+                self._check_tables(model)
             for i in np.flatnonzero(is_sparse & ~is_dense):
                 _average_sparse(self._comm, params[i], samples)
             self._is_regular &= not (has_unused or (is_sparse | is_dense & is_missing).any())
         for i in copied:
             params[i].grad.detach().copy_(grads[i])
+
+    def _check_tables(self, model: Any) -> None:
+        """Judge by the layers what on the host is judged by the values."""
+        watch, nn = getattr(self._engine.method, "watch", None), sys.modules["torch"].nn
+        layers = getattr(model, "modules", tuple)()
+        tables = (one for one in layers if isinstance(one, nn.Embedding | nn.EmbeddingBag))
+        has_zeros = any(one.weight.requires_grad and not one.sparse for one in tables)
+        if has_zeros and watch is not None and watch.bits == 2:
+            watch.warn(mistakes.NO_ZERO)
 
     def _parameters(self, model: Any) -> tuple[Structure, list[Any]]:
         engine = self._engine
@@ -65,8 +77,10 @@ class Gradients:
             refuse(self._comm, error)
             raise
         if self._structure is None:
+            mistakes.check_order(self._comm, getattr(model, "named_parameters", tuple)())
             lines = [f"parameter {i} of shape {tuple(one.shape)}" for i, one in enumerate(params)]
             agree(self._comm, lines, "have the same parameters")
+            mistakes.check_start(self._comm, params)
             self._structure = Structure(params)
             self._usual_type = type(model) if _has_only_registered(model, params) else None
         return self._structure, params

@@ -11,6 +11,7 @@ from paropt_hpc._deprecation import added_attributes, compat, logger
 from paropt_hpc.averaging import widening
 from paropt_hpc.averaging.exact_mean import ExactMean
 from paropt_hpc.averaging.forms import Forms, entries_of, shapes_of
+from paropt_hpc.averaging.mistakes import CompressionWatch
 from paropt_hpc.averaging.packing import Packing
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gossip._step_counts import StepCounts
@@ -55,6 +56,7 @@ class ByExchange:
     """
 
     gossips = _has_warned = False
+    watch: CompressionWatch | None = None
     _owes = False  # whether dense steps still deliver the residual of a loaded state
 
     def __init__(
@@ -95,6 +97,9 @@ class ByExchange:
         copies = packing.always_copies(self.takes_lists) or packing.size < _CHEAP_COPY
         self.is_repeatable = is_whole and copies and packing.is_on_host and packing.size > 0
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
+        if self.watch is None and not self._dense:
+            bits = None if self._top_k is not None else self.part.bits
+            self.watch = CompressionWatch(self._comm, bits)
         has_scalars = any(not one.shape for one in forms.values())
         if has_scalars and not self._dense and self._comm.rank == 0 and not self._has_warned:
             self._has_warned = True
@@ -149,6 +154,8 @@ class ByExchange:
         if self._dense and not self._owes:
             self._exact.average(source, target)
             return
+        if self.watch is not None and self.watch.is_due():
+            self.watch.look(source if isinstance(source, list) else self._packing.pieces_of(source))
         if self._owes and self._top_k is None:
             self._packing.through_vector(self.part.average_exactly, source, target)
         elif not (isinstance(source, list) and self.part.try_average_pieces(source, target)):

@@ -15,6 +15,11 @@ def is_module(given: Any) -> bool:
     return not (isinstance(given, Iterable) and all(hasattr(one, "detach") for one in given))
 
 
+def named(module: Any) -> list[tuple[str, Any]]:
+    """Return the parameters and the buffers with their names."""
+    return [*module.named_parameters(), *module.named_buffers()]
+
+
 def trained(module: Any) -> list[Any]:
     """Return the parameters that require a gradient."""
     return [one for one in module.parameters() if one.requires_grad]

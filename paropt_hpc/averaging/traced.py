@@ -16,6 +16,12 @@ from paropt_hpc.averaging.forms import form_of
 from paropt_hpc.comm._refusal import refuse
 from paropt_hpc.errors import ConfigError
 
+_CONSTANT = (
+    "inside jax.jit or a loop of jax.lax, an Averager got no traced array, so it runs only while "
+    "JAX traces, and every later call reuses that result; pass arrays of JAX, as by "
+    "jax.numpy.float32(count), or take the mean outside"
+)
+
 has_callbacks = False  # of any Averager, since several may share a communicator
 
 
@@ -34,6 +40,14 @@ def is_traced(given: Leaves, samples: Any = None) -> bool:
         kinds.add(type(jax.numpy.negative(0)))
     kinds.update(map(type, samples if isinstance(samples, (tuple, list)) else [samples]))
     return any(issubclass(kind, jax.core.Tracer) for kind in kinds)
+
+
+def check_not_tracing(engine: Engine) -> None:
+    """Warn if JAX is compiling a call that has only constants."""
+    # Asking by an operation takes longer than a short mean, and would start JAX's backend.
+    context = getattr(sys.modules.get("jax._src.core"), "trace_ctx", None)
+    if not (context and context.is_top_level()) and is_traced([None]):
+        engine.warn_once(_CONSTANT)
 
 
 def call_later(function: Callable[..., Any], shapes: Any, *arguments: Any) -> Any:

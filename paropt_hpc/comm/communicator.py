@@ -57,7 +57,8 @@ class Communicator(Collectives):
 
     Creation is collective: every rank passes the same MPI communicator, which is duplicated.
     Methods are collective unless noted otherwise: every rank calls them in the same order with
-    matching arguments. With one rank they return at once. Not thread-safe.
+    matching arguments. With one rank they return at once. Threads must take turns in blocking
+    collectives; a second one gets a RuntimeError, and the communicator is given up.
 
     Parameters
     ----------
@@ -219,11 +220,11 @@ class Communicator(Collectives):
         with transport.collective("split"):
             transport.entries.barrier()
         place = self.rank if key is None else key
-        transport.announce("split")
+        guard = transport.announce("split")
         try:
             return self._made_by("split", lambda: transport.mpi.Split(color, place))
         finally:
-            transport.endpoint.leave()
+            guard.__exit__(None, None, None)  # an error here leaves no message unmatched
 
     def subgroup(self, ranks: Sequence[int]) -> Communicator:
         """Return a new communicator of some ranks; collective over these ranks only.

@@ -9,10 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc._deprecation import added_attributes
-from paropt_hpc.averaging import failures, module_state
+from paropt_hpc.averaging import failures, mistakes, module_state
+from paropt_hpc.averaging.compiling import uncompiled
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import note_earlier_message
 from paropt_hpc.errors import ConfigError, on_every_rank
+from paropt_hpc.exchange import FewBits
 from paropt_hpc.exchange.exchange import Exchange
 from paropt_hpc.train._dealing import Dealer, check_not_busy
 from paropt_hpc.train._loop_warnings import SharedState, UnchangedParameters
@@ -36,6 +38,7 @@ _FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
     _module=None,
     _dealer=None,
     _unchanged=None,
+    _watch=None,
     _shared=lambda old: SharedState(old.strategy),
 )
 class Replica:
@@ -71,6 +74,7 @@ class Replica:
     if it changes the parameters. Every step copies them there and back.
     """
 
+    @uncompiled
     def __init__(self, strategy: Strategy, params: Iterable[Any] | Any) -> None:
         self.strategy = strategy
         comm = strategy.comm
@@ -84,6 +88,8 @@ class Replica:
             if isinstance(strategy.optimizer, TorchOptimizer):
                 strategy.optimizer.bind(self._given)
         untrained = [] if self._module is None else module_state.untrained(self._module)
+        named = module_state.named(self._module) if self._module is not None else ()
+        mistakes.check_order(comm, named)
         _check_equal(comm, self._params + untrained)
         module_state.broadcast(comm, untrained)
         sizes = [array.size for array in self._params]
@@ -105,6 +111,10 @@ class Replica:
         watched = strategy._mixes and not optimizes and comm.size > 1
         self._unchanged = UnchangedParameters(comm, flat) if watched else None
         self._shared = SharedState(strategy)
+        exchange = strategy.exchange if isinstance(strategy, AllReduce) else None
+        is_few_bits = isinstance(exchange, FewBits) and not exchange.sent_whole
+        bits = getattr(exchange, "bits", None)
+        self._watch = mistakes.CompressionWatch(comm, bits) if is_few_bits else None
         self._dealer: Dealer | None = None
         failures.watched.add(comm)
 
@@ -168,6 +178,7 @@ class Replica:
         yield self._flat
         self._scatter(self._flat, self._params)
 
+    @uncompiled
     def step(
         self, gradients: Iterable[Any] | None = None, samples: tuple[int, int] | None = None
     ) -> bool:
@@ -217,14 +228,21 @@ class Replica:
             self._gather(arrays, self._gradient)
         if self._reads:
             self._gather(self._params, self._flat)
+        if self._watch is not None and self._watch.is_due():
+            self._watch.look(arrays)
+        turn = self.strategy.comm._transport.take_turn() if waits else None
         try:
             self.strategy.step(self._flat, self._gradient, samples)
         except Exception as error:
             if waits:  # the next step would begin with `_agreed` again
                 note_earlier_message(self.strategy.comm, error)
             raise
+        finally:
+            if turn is not None:
+                turn.release()
         return self._hand_back(arrays)
 
+    @uncompiled
     def flush(self, gradients: Iterable[Any] | None = None) -> bool:
         """Apply an incomplete group of accumulated steps, at the end of an epoch; collective.
 
@@ -241,6 +259,7 @@ class Replica:
             self.strategy.end_epoch(self._flat)
         return self._hand_back(arrays)
 
+    @uncompiled
     def finish(self) -> None:
         """Bring the parameters to the result of the run, equal on all ranks; collective.
 

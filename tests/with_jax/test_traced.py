@@ -209,3 +209,13 @@ def test_a_compiled_call_cannot_change_the_tree():
     assert first({"a": x})["a"].tolist() == [1, 1, 1]
     with pytest.raises(Exception, match="ConfigError"):
         jax.block_until_ready(second({"b": x}))
+
+
+@pytest.mark.parametrize("constant", [2.0, [np.ones(3), np.ones(2)]])
+def test_constants_inside_jit_get_a_warning(comm, caplog, constant):
+    average = Averager(comm)
+    average(constant)
+    jax.grad(lambda x: (average(constant), x)[1])(1.0)  # runs in every call
+    assert not caplog.messages
+    jax.jit(lambda: average(constant))()
+    assert ["only while JAX traces" in one for one in caplog.messages] == [True]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -49,6 +49,11 @@ GIVEN_UP = (CollectiveTimeout, RankFailed, KeyboardInterrupt, SystemExit)
 _CALL_BYTES = 96  # length of the text that ranks compare in checking mode
 _CODES = {name: code for code, name in enumerate(OPERATIONS)}
 
+_TWO_THREADS = (
+    "two threads are in blocking collectives of one communicator at the same time, which would mix "
+    "their arrays; give each thread its own communicator, by comm.Dup() in mpi4py or comm.split(0)"
+)
+
 _Kept = TypeVar("_Kept")
 
 
@@ -80,11 +85,14 @@ class _Guard(NamedTuple):
 
     transport: Transport
     operation: str = ""
+    turn: threading.RLock | None = None
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if self.turn is not None:
+            self.turn.release()
         if error is not None:
             self.transport.note_error(error)
         if self.operation and not self.transport.failed:
@@ -132,9 +140,13 @@ class Transport:
         Seconds spent waiting in collectives of the MPI library.
     exchanges : int
         Number of the user's own exchanges with neighbors, which can stand in for steps of gossip.
+    turn : threading.RLock or None
+        Held by the thread that is in a blocking collective or a step; None on a single rank.
     """
 
     exchanges = 0
+    turn: threading.RLock | None = None
+    _has_two_threads = False
     shortcuts: Entries  # `fast`, or none while Python must see every call
 
     def __init__(
@@ -189,6 +201,7 @@ class Transport:
         comm.Set_errhandler(MPI.ERRORS_RETURN)  # mpi4py raises them as exceptions
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         self._failures = Failures(comm)
+        self.turn = threading.RLock() if self.size > 1 else None
         layout = lay_out(comm, self.options.node_size, self.options.leaders)
         if self.module is None:
             layout.free()
@@ -235,6 +248,8 @@ class Transport:
         `fault` says what has not happened, if the caller knows for whom it waits.
         """
         self.endpoint.beat()
+        if self._has_two_threads:
+            raise RankFailed(_TWO_THREADS)
         self._look_for_failures()
         if self.watch is not None:
             self.watch()
@@ -307,6 +322,8 @@ class Transport:
         """Begin a collective; return the start time for :meth:`finish`."""
         if self._freed:
             raise ValueError("the communicator is freed; make a new one")
+        if self._has_two_threads:
+            raise RuntimeError(_TWO_THREADS)
         if self.failed:
             raise RuntimeError("a collective of this communicator has failed; make a new one")
         _before.sent, _before.received, waited = self.endpoint.usage()
@@ -340,8 +357,22 @@ class Transport:
 
     def announce(self, operation: str) -> _Guard:
         """As :meth:`collective`, without the comparison."""
+        turn = None if operation == "iallreduce" else self.take_turn()
         self.endpoint.enter(_CODES.get(operation, len(OPERATIONS) - 1))
-        return _Guard(self, operation)
+        return _Guard(self, operation, turn)
+
+    def take_turn(self) -> threading.RLock | None:
+        """Acquire and return `turn`, which the caller releases; raise if another thread has it."""
+        if (turn := self.turn) is not None and not turn.acquire(False):
+            self.refuse_thread()
+        return turn
+
+    def refuse_thread(self) -> NoReturn:
+        """Raise in a second thread, and give up: other ranks may have met the first one instead."""
+        self._has_two_threads = True
+        if not self.failed:
+            self.interrupt(_TWO_THREADS)
+        raise RuntimeError(_TWO_THREADS)
 
     def _compare_calls(self, operation: str, detail: str) -> None:
         text = f"call {self._calls}, {operation}{detail and f' ({detail})'}"

@@ -61,8 +61,9 @@ _TEXTS = {
     "schedule of a single process do not carry over; pass policy='speculate'",
     Finding.LOADER: "the server deals out each batch when it is needed, so the DataLoader's "
     "num_workers and any __iter__ of its own are not used; if loading is slow, start more ranks",
-    Finding.CHECKPOINT: "a worker's state_dict lacks the server's updates of the current epoch; "
-    "save it after the loop over the batches, or after finish",
+    Finding.CHECKPOINT: "a worker's state_dict lacks the server's updates of the current epoch, "
+    "and so do those of its optimizer and scheduler; save a checkpoint after the loop over the "
+    "batches, or after finish",
     Finding.OTHER_DATA: "the ranks seem to have different data, or batches in different orders, so "
     "an epoch repeats some samples and misses others; give every rank all of the data, split it by "
     "the same seed, and pass the DataLoader itself or batches of indices",
@@ -100,6 +101,17 @@ class LoopWatch:
         self._gradients = self._late_gradients = 0
         self._some_left = False
         self._scheduled = self._scheduler_steps()
+
+    def watch_checkpoints(self) -> None:
+        """Notice when the loop asks PyTorch's optimizer for its state; on workers only."""
+        if isinstance(self._optimizer, TorchOptimizer):
+            with suppress(AttributeError):  # a wrapper need not have hooks
+                self._optimizer.inner.register_state_dict_pre_hook(self.note_checkpoint)
+
+    def note_checkpoint(self, *_: object) -> None:
+        """Note that a worker's state is read, which is stale during a phase."""
+        if self.fingerprint is not None:
+            self.found |= Finding.CHECKPOINT
 
     def remember(self, params: Array) -> None:
         """Note what a worker hands to the user's loop."""

@@ -227,6 +227,8 @@ class ParameterServer(Asynchronous):
         self._losses = np.zeros(self.workers)
         self._dropped: set[int] = set()
         self._watch = LoopWatch(self.optimizer, comm.size == 1)
+        if comm.rank not in self.servers:
+            self._watch.watch_checkpoints()
         self._waiting = False  # for an answer; it stays so if that has failed
 
     @on_gpu_of("params")
@@ -594,6 +596,7 @@ class ParameterServer(Asynchronous):
         self.outcome = Outcome(int(reached), mean, int(signal), int(faulty))
         if self._mail is not None:
             self._watch.compare_ranks(self.comm, self.servers.start)
+            self._watch.end_phase()  # or our own reading of the state would count as a checkpoint
             self._share_optimizer()
         self._open()
         if self._mail is None:
@@ -627,8 +630,7 @@ class ParameterServer(Asynchronous):
             state |= self._slice.state_dict(with_group=not self._speculates)
         elif self._torch is not None:
             state["optimizer"] = self._torch.state_dict()
-            if self._watch.fingerprint is not None:
-                self._watch.found |= Finding.CHECKPOINT
+            self._watch.note_checkpoint()
         if self.compressors:
             states = [placed(compressor.state_dict(), to_host) for compressor in self.compressors]
             state["compressor"] = _joined(states)

@@ -1,0 +1,97 @@
+"""Warnings of what gives a poor result in a user's loop without an error. Rank 0 logs them."""
+
+import logging
+import re
+import sys
+import traceback
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.comm import Communicator
+from paropt_hpc.comm._refusal import first_difference
+
+_log = logging.getLogger(__name__)
+
+NO_ZERO = (
+    "2 bits have no code for zero, so the zeros in the gradient of an embedding or of sparse "
+    "features get noise, which can ruin the model; pass bits=3 or bits=1"
+)
+_EXACT_SUMS = (
+    "{} relies on exact gradients, and with compression may stop far from the minimum; give it an "
+    "Averager without options"
+)
+_SAMPLED = 512  # entries of an array
+_MIN_ENTRIES = 2048  # a shorter array is no table
+
+
+def check_order(comm: Communicator, named: Iterable[tuple[str, Any]]) -> None:
+    """Warn if the ranks list the same tensors of a module in different orders; collective."""
+    own = (re.sub(r"\b(_orig_mod|module)\.", "", name) for name, _ in named)  # of wrappers
+    texts = comm.gather_texts("\n".join(own))
+    for rank, text in enumerate(texts if comm.rank == 0 else ()):
+        if text != texts[0] and sorted(other := text.split("\n")) == sorted(texts[0].split("\n")):
+            _log.warning(
+                "paropt: tensors are paired by position, but the ranks have them in different "
+                "orders, so %s of rank 0 is mixed with %s of rank %d; build the model in one order "
+                "on all ranks, as from sorted(names) instead of a set",
+                *first_difference(texts[0].split("\n"), other) or (),
+                rank,
+            )
+            return
+
+
+def check_start(comm: Communicator, params: Iterable[Any]) -> None:
+    """Warn if the trained PyTorch parameters begin with other values on some rank; collective."""
+    checksum = 0
+    for one in params:
+        with suppress(RuntimeError, TypeError, ValueError):  # sparse, sharded or lazy
+            if one.requires_grad:
+                checksum = zlib.crc32(repr(one.detach().flatten()[:8].tolist()).encode(), checksum)
+    if len(set(comm.gather_scalars(checksum))) > 1 and comm.rank == 0:
+        _log.warning(
+            "paropt: the ranks start from different parameters, and averaging gradients keeps them "
+            "apart; seed all ranks alike before you build the model, or broadcast its parameters"
+        )
+
+
+class CompressionWatch:
+    """Looks at steps 1, 4, 16 and so on, for gradients that their compression does not suit."""
+
+    def __init__(self, comm: Communicator, bits: float | None) -> None:
+        self.bits, self._steps, self._next = bits, 0, int(comm.rank == 0)
+
+    def is_due(self) -> bool:
+        """Count a step, and return whether to `look` at it."""
+        self._steps += 1
+        return self._steps == self._next
+
+    def look(self, arrays: Iterable[Any]) -> None:
+        """Warn at most once. Arrays on a GPU are not read, since that would wait for it."""
+        self._next *= 4
+        if self.bits == 2 and any(map(self._is_sparse, arrays)):
+            self.warn(NO_ZERO)
+        for frame, _ in traceback.walk_stack(sys._getframe()):
+            caller = str(frame.f_globals.get("__name__"))
+            if re.match(r"scipy\.optimize\..*(bfgs|optimize|minimize)", caller):
+                self.warn(_EXACT_SUMS.format("scipy.optimize"))
+            elif caller == "torch.optim.lbfgs" and self.bits != 8:
+                self.warn(_EXACT_SUMS.format("L-BFGS"))
+
+    def warn(self, text: str) -> None:
+        """Log this, unless there has been a warning."""
+        if self._next:
+            _log.warning("paropt: %s", text)
+        self._next = 0
+
+    def _is_sparse(self, array: Any) -> bool:
+        if not isinstance(array, np.ndarray) or array.size < _MIN_ENTRIES:
+            return False
+        # A fixed stride could meet the same column of every row.
+        sample = array.flat[np.arange(_SAMPLED) * 2654435761 % array.size]
+        zeros = _SAMPLED - np.count_nonzero(sample)
+        # Behind a layer that starts at zero, the first gradient is all zeros.
+        return bool(zeros > _SAMPLED / 3 and (zeros < _SAMPLED or self._steps > 1))

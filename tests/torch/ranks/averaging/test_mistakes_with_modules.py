@@ -1,0 +1,78 @@
+"""An `Averager`, a `Replica` and the server in the loops that PyTorch's users write."""
+
+import pytest
+import torch
+from mpi4py import MPI
+
+from paropt_hpc import Averager, ParameterServer, Replica
+from paropt_hpc.train import AllReduce
+
+WORLD = MPI.COMM_WORLD
+SEVERAL = WORLD.size > 1
+
+
+def said(caplog, words):
+    return WORLD.allreduce(sum(words in one for one in caplog.messages))
+
+
+@pytest.mark.parametrize("kind", ["gradients", "replica", "buffers"])
+@pytest.mark.parametrize("is_swapped", [False, True])
+def test_tensors_in_another_order_get_a_warning(caplog, kind, is_swapped):
+    model = torch.nn.Linear(1, 1).apply(lambda one: [x.data.zero_() for x in one.parameters()])
+    for name in "ba" if is_swapped and WORLD.rank == 1 else "ab":
+        if kind == "buffers":
+            model.register_buffer(name, torch.zeros(3))
+        else:
+            model.register_parameter(name, torch.nn.Parameter(torch.zeros(3)))
+    if kind == "gradients":
+        Averager(WORLD).gradients(model)
+    else:
+        Replica(AllReduce(WORLD), model)
+    assert said(caplog, "a of rank 0 is mixed with b of rank 1") == (is_swapped and SEVERAL)
+    assert not said(caplog, "start from different")
+
+
+def test_unequal_initial_parameters_get_a_warning(caplog):
+    torch.manual_seed(WORLD.rank)
+    Averager(WORLD).gradients(torch.nn.Linear(2, 2))
+    assert said(caplog, "start from different") == SEVERAL
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_the_optimizers_state_inside_the_servers_loop_gets_a_warning(caplog, is_inside):
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+    replica = Replica(ParameterServer(WORLD, optimizer, policy="speculate"), model)
+    for _ in range(2):
+        for part in replica.batches(list(torch.ones(3, 8, 4))):
+            model(part).mean().backward()
+            replica.step()
+            if is_inside:
+                optimizer.state_dict()
+        assert optimizer.state_dict()["state"]
+    assert said(caplog, "optimizer and scheduler") == (is_inside and SEVERAL)
+
+
+@pytest.mark.parametrize("kind", ["gradients", "call", "gossip", "replica"])
+def test_a_compiled_step_works_from_its_first_call(kind):
+    torch.compiler.reset()
+    torch.manual_seed(0)
+    model, graphs = torch.nn.Linear(4, 1, bias=False), []
+    average = Averager(WORLD, topology="ring" if kind == "gossip" else None)
+    replica = Replica(AllReduce(WORLD), model)
+
+    @torch.compile(backend=lambda graph, _: graphs.append(graph) or graph)
+    def step(x):
+        model.weight.grad = x + 1
+        if kind == "gradients":
+            average.gradients(model)
+        elif kind == "replica":
+            replica.step()
+        else:
+            average([model.weight.grad], out=[model.weight.grad])
+        return 2 * model.weight.grad
+
+    for _ in range(3):
+        total = WORLD.allreduce(step(torch.full((1, 4), float(WORLD.rank)))[0, 0].item())
+        assert total == pytest.approx(WORLD.size * (WORLD.size + 1))
+    assert len(graphs) <= 2  # before and after the call, and none of the package
