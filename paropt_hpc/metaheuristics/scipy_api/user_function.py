@@ -24,6 +24,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     checked_value,
     from_columns,
 )
+from paropt_hpc.metaheuristics.scipy_api._mapped_rows import MatchingMap
 from paropt_hpc.metaheuristics.scipy_api._worker import adopt, evaluate
 from paropt_hpc.metaheuristics.scipy_api.scipy_constraints import SciPyConstraints
 from paropt_hpc.metaheuristics.space import Rows, Space
@@ -37,6 +38,10 @@ _DIED = (
     "a worker process has died; likely f has crashed, has run out of memory, or uses threads or a "
     "GPU that were started before the fork, as a parallel Numba function that has been called; "
     "use workers=1, or mpiexec"
+)
+_MISSING = (
+    "the map in workers has not returned the result of a point; with a sampler or asynchronous it "
+    "is called from several threads at once, so use a pool that allows this, or generations"
 )
 
 
@@ -127,7 +132,8 @@ class UserFunction:
             return
         single = self.single()
         if callable(workers):
-            yield _Mapped(self, partial(workers, single), at_once or 1)
+            missing = _without_value(single, Status.FATAL, {0: _MISSING})
+            yield _Mapped(self, MatchingMap(workers, single, missing), at_once or 1)
             return
         if not isinstance(workers, int | np.integer) or not (workers > 1 or workers == -1):
             raise ConfigError(f"workers must be at least 1, -1 or like map, got {workers!r}")
@@ -237,5 +243,9 @@ class _Mapped:
         """Return the result of a row whose worker has died; raising would strand other ranks."""
         time.sleep(_SETTLE)
         status, texts = (SKIPPED, {}) if stop_signal() else (Status.FATAL, {0: _DIED})
-        columns = np.full((1, self.outputs + self.constrained), np.nan)
-        return from_columns(columns, np.array([status], np.uint8), texts, 0.0, self)
+        return _without_value(self, status, texts)
+
+
+def _without_value(objective: Objective, status: int, texts: dict[int, str]) -> Results:
+    columns = np.full((1, objective.outputs + objective.constrained), np.nan)
+    return from_columns(columns, np.array([status], np.uint8), texts, 0.0, objective)
