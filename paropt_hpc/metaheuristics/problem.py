@@ -13,6 +13,9 @@ from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["Problem", "broadcast_records", "point_keys", "rows_of"]
 
+#: points that a search by generations remembers, at least
+MIN_KNOWN = 1_000_000
+
 
 @dataclass(frozen=True)
 class Problem:
@@ -30,6 +33,8 @@ class Problem:
     exact_budget: bool = False
     #: of a calibration: end if the whole first batch of outputs lacks the measured quantities
     doubts_names: bool = False
+    #: how many of the latest points are not evaluated again, if a variable is real
+    max_known: int = MIN_KNOWN
 
 
 def point_keys(space: Space, rows: Rows) -> list[bytes]:

@@ -197,6 +197,8 @@ class AsyncMigration:
                 self._wait()
                 continue
             for island in ready:
+                if any(one.stopped for one in islands) and island.algorithm.generation and not log:
+                    continue
                 if self._round(island, rounds, evaluator, budget, should_stop):
                     left.remove(island)
             report()

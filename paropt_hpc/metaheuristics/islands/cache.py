@@ -4,7 +4,9 @@ The algorithm gets the same values as without the cache, so it takes the same wa
 """
 
 import json
+from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import islice
 
 import numpy as np
 
@@ -15,15 +17,16 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Results,
     from_columns,
 )
-from paropt_hpc.metaheuristics.problem import point_keys, rows_of
+from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of
 from paropt_hpc.metaheuristics.record import Record
-from paropt_hpc.metaheuristics.space import Rows, Space
+from paropt_hpc.metaheuristics.space import Space
 
 __all__ = ["Cache", "Cost"]
 
 _CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time
 _FREE = 1000  # evaluations that are kept however short they are
 _MAX_GENERATION = 100_000  # rows; nobody has more with an expensive objective
+_SLACK = 1 / 16  # share by which the cache exceeds its bound before it forgets
 
 
 class Cost:
@@ -49,14 +52,20 @@ class Cache:
     objective : Objective
     generation : int
         Rows of a generation.
+    bound : int
+        How many of the latest points it keeps, if the space has a real variable; otherwise all.
+        A count, unlike a time, leaves the results the same on all machines.
     """
 
-    def __init__(self, space: Space, objective: Objective, generation: int) -> None:
+    def __init__(
+        self, space: Space, objective: Objective, generation: int, bound: int = MIN_KNOWN
+    ) -> None:
+        self._bound = bound if np.isinf(space.levels).any() else None
         self._space, self._objective = space, objective
         self.cost = Cost()
         self.cost.is_cheap = generation > _MAX_GENERATION
         self._known: dict[bytes, list[float]] = {}
-        self._new: list[bytes] = []  # since the last exchange
+        self._new: deque[bytes] = deque(maxlen=self._bound)  # since the last exchange
         self._exchanges = True
         self.idle = 0  # rows since the last generation with a new point
 
@@ -65,33 +74,45 @@ class Cache:
         done = [record for record in records if record.values]
         keys = point_keys(self._space, rows_of(done, self._space))
         self._known.update((key, [0, *one.values]) for key, one in zip(keys, done, strict=True))
+        self._forget()
+
+    def _forget(self) -> None:
+        if self._bound and len(self._known) > (1 + _SLACK) * self._bound:
+            # Deleting entries one by one would double the table of the dict.
+            self._known = dict(islice(self._known.items(), len(self._known) - self._bound, None))
+
+    def rename(self, keys: Sequence[bytes], others: Sequence[bytes]) -> None:
+        """Note that the last results of some keys are those of other points."""
+        for key, other in zip(keys, others, strict=True):
+            if key != other and key in self._known:
+                self._known[other] = self._known.pop(key)
 
     @property
     def is_full(self) -> bool:
         """Whether it has all points of the space."""
         return len(self._known) >= self._space.count
 
-    def affordable(self, x: Rows, calls: int) -> int:
-        """Return how many leading rows take at most this number of evaluations."""
+    def affordable(self, keys: list[bytes], calls: int) -> int:
+        """Return how many leading points take at most this number of evaluations."""
         new = set()
-        for place, key in enumerate(point_keys(self._space, x) if calls < len(x) else ()):
+        for place, key in enumerate(keys if calls < len(keys) else ()):
             if key not in self._known:
                 new.add(key)
             if len(new) > calls:
                 return place
-        return len(x)
+        return len(keys)
 
     def complete(
-        self, x: Rows, evaluate: Callable[[Sequence[int]], Results]
-    ) -> tuple[Results, Results]:
-        """Return the results of all rows, and of the new ones, whose indices `evaluate` gets."""
-        keys = point_keys(self._space, x)
+        self, keys: list[bytes], evaluate: Callable[[Sequence[int]], Results]
+    ) -> tuple[Results, Results, list[int]]:
+        """Return the results of all keys, those of the new ones, and the indices of these."""
+        self._forget()
         places: dict[bytes, int] = {}
         for place, key in enumerate(keys):
             if key not in self._known:
                 places.setdefault(key, place)
-        fresh = evaluate(list(places.values()))
-        self.idle = 0 if places else self.idle + len(x)
+        fresh = evaluate(new := list(places.values()))
+        self.idle = 0 if places else self.idle + len(keys)
         lines = np.column_stack([fresh.status, fresh.columns()]).tolist()
         found = dict(zip(places, lines, strict=True))
         # An objective that always fails must be called until `max_failures` ends the search.
@@ -99,12 +120,12 @@ class Cache:
             ended = {key: line for key, line in found.items() if line[0] != SKIPPED}
             self._known |= ended
             self._new += ended
-        if len(places) == len(x):
-            return fresh, fresh
+        if len(places) == len(keys):
+            return fresh, fresh, new
         whole = np.array([found.get(key) or self._known[key] for key in keys], np.float64)
         status = whole[:, 0].astype(np.uint8)
         results = from_columns(whole[:, 1:], status, {}, fresh.seconds, self._objective)
-        return results._replace(stop=fresh.stop), fresh
+        return results._replace(stop=fresh.stop), fresh, new
 
     def exchange(self, comm: Communicator, *, sends: bool) -> None:
         """Learn the new points of the other groups, of which one rank `sends`; collective."""
@@ -112,7 +133,7 @@ class Cache:
             return
         own = None
         if sends and not self.cost.is_cheap:
-            own = {key.hex(): self._known[key] for key in self._new}
+            own = {key.hex(): self._known[key] for key in self._new if key in self._known}
         self._new.clear()
         parts = [json.loads(text) for text in comm.gather_texts(json.dumps(own))]
         self._exchanges = any(part is not None for part in parts)

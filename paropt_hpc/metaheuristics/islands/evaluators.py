@@ -5,6 +5,7 @@ evaluation of its rows is distributed. The result does not depend on the number 
 """
 
 import time
+from collections.abc import Callable
 from typing import Any, Literal, Protocol
 
 import numpy as np
@@ -24,6 +25,8 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
 from paropt_hpc.metaheuristics.objectives.numbering import numbered_from
 
 __all__ = ["Evaluator", "RowSplit", "Serial"]
+
+DIFFERENT_POPULATIONS = "the ranks have different populations; use the same seed on all ranks"
 
 
 class Evaluator(Protocol):
@@ -64,6 +67,8 @@ class Local:
     objective: Objective
     table: EvaluationTable | None = None
     total = 0.0
+    #: whether a search's time is up; asked after the evaluations, and sent with their values
+    is_late: Callable[[], bool] = bool
 
     @property
     def keeps(self) -> bool:
@@ -79,7 +84,7 @@ class Local:
 
     def evaluate_all_here(self, x: Rows, stop: bool) -> Results:
         """Evaluate a population on its only rank."""
-        results = self.evaluate_here(x)._replace(stop=stop)
+        results = self.evaluate_here(x)._replace(stop=stop or self.is_late())
         self.total = results.seconds
         return results
 
@@ -126,6 +131,9 @@ class RowSplit(Local):
     replicate : {"auto", "never", "always"}
         Whether every rank may evaluate all rows.
     """
+
+    #: None: refuse rows that differ between ranks. Otherwise whether the last ones did.
+    _differed: bool | None = None
 
     def __init__(
         self,
@@ -182,6 +190,7 @@ class RowSplit(Local):
         # A failure does not tell how long a success takes.
         success = own.seconds if (own.status == 0).any() else 0.0
         same = _digest(columns) if whole else 0.0
+        stop = stop or self.is_late()
         packet[:_HEAD] = own.seconds, _digest(x), stop, self._collective, same, success
         packet[_HEAD : _HEAD + end - begin] = own.status[part]
         values = packet[_HEAD + width :]
@@ -208,13 +217,12 @@ class RowSplit(Local):
         return joined._replace(stop=bool(packets[:, 2].any()))
 
     def _check(self, packets: Rows) -> None:
-        if (packets[:, 1] != packets[0, 1]).any():
-            raise on_every_rank(
-                EvaluationError(
-                    "the ranks have different populations; use the same seed on all ranks, and "
-                    "replicate='never' if the objective is random"
-                )
-            )
+        differ = bool((packets[:, 1] != packets[0, 1]).any())
+        if self._differed is not None:
+            self._differed = differ
+        elif differ:
+            remedy = ", and replicate='never' if the objective is random"
+            raise on_every_rank(EvaluationError(DIFFERENT_POPULATIONS + remedy))
 
     def _decide(self, packets: Rows, whole: bool) -> None:
         """Choose between splitting and replication, from measurements that all ranks have."""

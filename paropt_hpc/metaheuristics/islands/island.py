@@ -11,9 +11,10 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
 from paropt_hpc.metaheuristics.budget import Budget
+from paropt_hpc.metaheuristics.islands._agreement import Agreement
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
-from paropt_hpc.metaheuristics.islands.evaluators import Evaluator
+from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.level import Level
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
@@ -23,7 +24,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Vectorised,
 )
 from paropt_hpc.metaheuristics.objectives.numbering import numbered
-from paropt_hpc.metaheuristics.problem import Problem, rows_of
+from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
 
 __all__ = ["Budget", "Island", "Report"]
 
@@ -94,6 +95,7 @@ class Island:
     """
 
     _repeats = 0  # known points that no later new ones have made up for
+    _agreement: Agreement | None = None
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
         self.number = number
@@ -153,14 +155,17 @@ class Island:
             return circles or self.cache.is_full or self.cache.idle >= _MAX_IDLE
         return self.share is None and budget.generations is None and self.cache.is_full
 
-    def _affordable(self, x: Rows) -> Rows:
-        """Return the rows of a generation that the budget allows."""
+    def _affordable(self, x: Rows, keys: list[bytes]) -> int:
+        """Return how many rows of a generation the budget allows."""
         if not self._exact or self.share is None:
-            return x
+            return len(x)
         left = self.share - self._spent
-        if self.cache is None or self.cache.cost.is_cheap:
-            return x[:left]
-        return x[: self.cache.affordable(x, left)]
+        return self.cache.affordable(keys, left) if self.cache and keys else min(left, len(x))
+
+    def _keys(self, x: Rows) -> list[bytes]:
+        """Return the keys of rows in the cache; none if it is not in use."""
+        is_used = self.cache is not None and not self.cache.cost.is_cheap
+        return point_keys(self.algorithm.space, x) if is_used else []
 
     def advance(
         self, evaluator: Evaluator, until: int, budget: Budget, should_stop: Callable[[], bool]
@@ -168,12 +173,14 @@ class Island:
         """Run the algorithm up to generation `until`; collective over the evaluator's ranks."""
         algorithm = self.algorithm
         self.stopped = False
+        agreement = self._agreement = self._agreement or Agreement()
+        if not isinstance(evaluator, RowSplit):  # only that one notices a later difference
+            agreement.distrust()
         while algorithm.generation < until and not self.finished(budget):
             if self._advance_natively(evaluator, until - 1, budget, should_stop):
                 continue
             self._fit_to_budget(budget)
-            x = self._ask(evaluator.comm)
-            results, fresh = self._results(self._affordable(x), evaluator, should_stop())
+            x, results, fresh = self._generation(evaluator, agreement, should_stop)
             skipped = bool((results.status == SKIPPED).any())
             if skipped and not self.tally.is_exhausted_by(fresh.status):
                 self.stopped = True  # a resumed run evaluates the rest
@@ -183,6 +190,7 @@ class Island:
             if last:
                 self._update_statistics(x, results.f)
             self._tell(x, results)
+            agreement.state(evaluator.comm, algorithm)
             self._level.add(x, results)
             self.tally.add(fresh)
             if getattr(algorithm, "_ends_on_repeats", False):
@@ -195,6 +203,27 @@ class Island:
                 return
         if self.finished(budget) and algorithm.generation < until:
             self._update_statistics(*algorithm.population())
+
+    def _generation(
+        self, evaluator: Evaluator, agreement: Agreement, should_stop: Callable[[], bool]
+    ) -> tuple[Rows, Results, Results]:
+        """Return the next rows, the same on all ranks, and their `_results`; collective."""
+        comm = evaluator.comm
+        x = self._ask(comm)
+        x, keys = agreement.rows(comm, x, self._keys(x))
+        count = self._affordable(x, keys)
+        if isinstance(evaluator, RowSplit):
+            evaluator._differed = False
+        results, fresh, places = self._results(x[:count], keys[:count], evaluator, should_stop())
+        if isinstance(evaluator, RowSplit) and evaluator._differed:
+            # Each value belongs to the row of the rank that has computed it.
+            agreement.distrust()
+            own, x = x[places], x.copy()
+            x[places] = divided_rows(comm, lambda begin, end: own[begin:end], len(own))
+            x, others = agreement.rows(comm, x, self._keys(x))
+            if self.cache is not None and others:
+                self.cache.rename(keys, others)
+        return x, results, fresh
 
     def _fit_to_budget(self, budget: Budget) -> None:
         """Tell an algorithm with a schedule its share, and how many more rows it can expect."""
@@ -248,19 +277,22 @@ class Island:
         self.algorithm.evaluations -= beyond
         self.algorithm.failures -= beyond
 
-    def _results(self, x: Rows, evaluator: Evaluator, stop: bool) -> tuple[Results, Results]:
-        """Return the minimised results of a generation, and the results of its new points."""
-        if self.cache is None or self.cache.cost.is_cheap:
+    def _results(
+        self, x: Rows, keys: list[bytes], evaluator: Evaluator, stop: bool
+    ) -> tuple[Results, Results, Sequence[int]]:
+        """Return the minimised results of a generation, and results and places of its new rows."""
+        places: Sequence[int] = range(len(x))
+        if self.cache is None or not keys:
             results = fresh = self._evaluated(x, evaluator, stop)
         else:
-            results, fresh = self.cache.complete(
-                x, lambda places: self._evaluated(x[places], evaluator, stop, places)
+            results, fresh, places = self.cache.complete(
+                keys, lambda new: self._evaluated(x[new], evaluator, stop, new)
             )
             if len(fresh.status) and not self._exact:  # or its result would depend on the clock
                 self.cache.cost.add(evaluator.total, len(fresh.status))
         if self._signs is not None:
             results = results._replace(f=results.f * self._signs)
-        return results, fresh
+        return results, fresh, places
 
     def _evaluated(
         self, x: Rows, evaluator: Evaluator, stop: bool, places: Sequence[int] | None = None

@@ -107,7 +107,7 @@ class ManagerWorker(Local):
         if self.comm.size == 1:
             return self.evaluate_all_here(x, stop)
         if self._cheap:
-            self._split.table = self.table
+            self._split.table, self._split.is_late = self.table, self.is_late
             results = self._split.evaluate(x, stop)
             self.total = self._split.total
             self._cheap = self.total < _CHEAP
@@ -128,7 +128,7 @@ class ManagerWorker(Local):
             failed, table = done.results.status.any(), self.table
             if failed and table is not None and table.tally.is_exhausted_by(values[:m, 0]):
                 feed.close()
-        values[m, :2] = self._stop, self._mean * m
+        values[m, :2] = self._stop or self.is_late(), self._mean * m
         self.comm.broadcast(values)
         self._stop, self.total = bool(values[m, 0]), float(values[m, 1])
         self._cheap = self.total < _CHEAP

@@ -12,7 +12,8 @@ emigrants to neighbouring islands only. In between, groups do not wait for one a
 import json
 import math
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
@@ -31,7 +32,7 @@ from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.front import pareto_front
 from paropt_hpc.metaheuristics.islands.asynchronous import AsyncMigration, MigrationLog, shared
 from paropt_hpc.metaheuristics.islands.cache import Cache
-from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
+from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, Local, RowSplit
 from paropt_hpc.metaheuristics.islands.island import (
     Island,
     Report,
@@ -163,7 +164,8 @@ class Search:
         """Pass a problem to this group's islands, and return the cache that they share."""
         cache = None
         if problem.distinct:
-            cache = Cache(problem.columns.space, objective, self.algorithms[0].population_size)
+            size = self.algorithms[0].population_size
+            cache = Cache(problem.columns.space, objective, size, problem.max_known)
             cache.add(problem.earlier)
         for island in self._islands:
             island.prepare(problem, cache)
@@ -219,7 +221,7 @@ class Search:
         budget = self._share_out(budget)
         clock = Clock(budget.seconds, observer if self.comm.rank == 0 else None)
         self._policy = SavePolicy()
-        with self._requested() as request:
+        with self._requested() as request, self._timed(clock):
             while True:
                 is_stepwise = watch is not None or self._doubts_names
                 until = self._synced + 1 if is_stepwise else self._next(every, budget)
@@ -227,8 +229,9 @@ class Search:
                 reason = self._reason(reports, budget)
                 stopped = any(report.stopped for report in reports)
                 self._check_names(reports)
-                if watch is not None and not stopped:
-                    halt, watch = self._watched(watch, reports[0])
+                signal, late = self._why(stopped, clock, request)
+                if watch is not None and not signal:
+                    halt, watch = self._watched(watch, reports[0], clock)
                     reason = reason or halt
                 moment = self._moment(reports)
                 clock.tell(moment, last=bool(stopped or reason))
@@ -236,7 +239,6 @@ class Search:
                     self._migrate(until)
                     self._synced = until
                     self._note(until, moment)
-                signal, late = self._why(stopped, clock, request)
                 if checkpoints is not None:
                     due = until % every == 0 if every else self._is_due(reports)
                     if due or reason or stopped:
@@ -293,7 +295,7 @@ class Search:
         def reports() -> list[Report]:
             return [island.report(budget) for island in self._islands]
 
-        with self._requested() as request:
+        with self._requested() as request, self._timed(clock):
             try:
                 self._patience.raise_on_all_ranks(
                     lambda: exchange.run(
@@ -363,6 +365,17 @@ class Search:
         self._table.stops = lambda: request.number > 0
         return request
 
+    @contextmanager
+    def _timed(self, clock: Clock) -> Iterator[None]:
+        """Let the evaluator read the clock at the end of each generation."""
+        if isinstance(self.evaluator, Local):
+            self.evaluator.is_late = lambda: clock.up
+        try:
+            yield
+        finally:
+            if isinstance(self.evaluator, Local):
+                del self.evaluator.is_late
+
     def _share_out(self, budget: Budget) -> Budget:
         """Divide the evaluations; return the budget of the islands, which always minimise."""
         k, total = len(self.algorithms), budget.evaluations
@@ -405,8 +418,11 @@ class Search:
     def _advance_own(
         self, until: int, budget: Budget, should_stop: Callable[[], bool]
     ) -> list[Report]:
+        stopped = False
         for island in self._islands:
-            island.advance(self.evaluator, until, budget, should_stop)
+            if not (stopped and island.algorithm.generation):
+                island.advance(self.evaluator, until, budget, should_stop)
+                stopped |= island.stopped
         return [island.report(budget) for island in self._islands]
 
     def _migrate(self, generation: int) -> None:
@@ -467,7 +483,7 @@ class Search:
             if len(causes) >= FIRST_BATCH:
                 raise on_every_rank(wrong_names(causes))
 
-    def _watched(self, watch: Watch, report: Report) -> tuple[str, Watch | None]:
+    def _watched(self, watch: Watch, report: Report, clock: Clock) -> tuple[str, Watch | None]:
         """Return why a watch ends the search, and the watch if it is still active; collective."""
         algorithm, front, answer = self.algorithms[0], self._front(), None
         with self._patience.waiting(), self.comm.raise_on_all_ranks():
@@ -481,7 +497,7 @@ class Search:
                     self._sign * report.best_f, report.best_violation, front,
                     (x, f * self._columns().signs), bool(report.counts[Status.SHAPE]),
                 )  # fmt: skip
-                answer = watch(standing), watch.is_active
+                answer = watch(standing) or "seconds" * clock.up, watch.is_active
         reason, is_active = json.loads(self.comm.gather_texts(json.dumps(answer))[0])
         return reason, watch if is_active else None
 

@@ -33,6 +33,7 @@ __all__ = ["Call", "OptimizeResult", "described", "known_outputs"]
 _log = logging.getLogger(__name__)
 _MAX_DETECTED = 5  # objectives; more values are rather residuals that should have been summed
 _SAMPLE = 32  # evaluations of each rank that show the spread of the values
+_NO_TIME = 1e-9  # seconds; a limit must be positive
 _SHAPE = Status.SHAPE.label
 _BUDGETS = ("generations", "evaluations", "seconds")
 _UNCONVERGED = ", but the values have not converged; raise maxiter or evaluations, or tol"
@@ -111,6 +112,9 @@ class Call:
         ):
             self._wasted, self.watch.doubts_outputs = outcome.evaluations - outcome.reused, False
             self.settings["run"] |= {"resume": False, "overwrite": True}
+            if seconds := self.settings["budget"]["seconds"]:
+                spent = float(self.comm.gather_scalars(outcome.seconds).max())
+                self.settings["budget"]["seconds"] = max(seconds - spent, _NO_TIME)
             config, outcome = self._search(returned, polish and returned == 1)
         self._check(outcome)
         fault = None
