@@ -5,6 +5,8 @@ only at the next migration if the space has over a million points, or if there a
 members. Asynchronous islands on different ranks share none, and array jobs only finished ones.
 """
 
+from paropt_hpc.metaheuristics.algorithms._box_cmaes import BoxCMAES
+from paropt_hpc.metaheuristics.algorithms._eigen_swarm import EigenSwarm
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
     ALGORITHMS,
     Algorithm,
@@ -131,8 +133,10 @@ from paropt_hpc.metaheuristics.record import (
     Record,
 )
 from paropt_hpc.metaheuristics.samplers._steady_cmaes import (
+    SteadyBoxCMAES,
     SteadyCMAES,
 )
+from paropt_hpc.metaheuristics.samplers._steady_swarm import SteadySwarm
 from paropt_hpc.metaheuristics.samplers.catcma import (
     CatCMA,
 )
@@ -208,6 +212,7 @@ __all__ = [
     "Binary",
     "BinarySwarm",
     "BipopCMAES",
+    "BoxCMAES",
     "Budget",
     "CatCMA",
     "Categorical",
@@ -216,6 +221,7 @@ __all__ = [
     "Compiled",
     "Constraints",
     "DifferentialEvolution",
+    "EigenSwarm",
     "Evaluator",
     "FeasibilityRules",
     "Finished",
@@ -260,8 +266,10 @@ __all__ = [
     "Sobol",
     "Space",
     "Status",
+    "SteadyBoxCMAES",
     "SteadyCMAES",
     "SteadyState",
+    "SteadySwarm",
     "Tour",
     "Trial",
     "TrialPruned",

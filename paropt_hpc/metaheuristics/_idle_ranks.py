@@ -109,8 +109,8 @@ class Advice:
     def _afterwords(self) -> str:
         text = " (a resumed run keeps its size)" * self.config.run.resume
         if self._name == "sa":
-            is_shared = self.space.is_only("permutation") or self.space.is_only("binary")
-            better = CHAIN if is_shared and len(self.space.variables) == 1 else "auto"
+            is_shared = "permutation" not in self.space.kinds or len(self.space.variables) == 1
+            better = CHAIN if is_shared else "auto"
             text += f"; but more chains hardly help, so prefer the algorithm {better!r}"
         return text
 

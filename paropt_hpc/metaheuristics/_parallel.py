@@ -14,7 +14,12 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._schedules import fitted_options
 from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, make
-from paropt_hpc.metaheuristics.algorithms.shared_annealing import _OWN_TRIALS, _TRIALS
+from paropt_hpc.metaheuristics.algorithms.shared_annealing import (
+    _OWN_TRIALS,
+    _TRIALS,
+    default_trials,
+    has_numbers,
+)
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import default_algorithm
 from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS, make_sampler
@@ -28,15 +33,19 @@ MAX_LAG = 8
 #: of a sampler; a larger generation was slower even on 1,024 ranks
 MAX_MEMBERS = 128
 CHAIN = "shared-sa"
-_CHAIN_ROUNDS = 200
+_SWARM = "steady-pso"
+_CHAIN_ROUNDS, _NUMBER_ROUNDS = 200, 100
 _OWN_MOVE_ROUNDS = 50  # at least; each may be a walk of many moves
 _BATCHES = 20  # rounds of a sampler without a population
 _CMA_ROUNDS, _ROUNDS = 50, 100  # times the root of the dimension
 _CMA_GROWTH = 0.75  # exponent by which the evaluations of CMA-ES grow with its population
+_CHAIN_GROWTH = 0.5  # and those of a chain among numbers
 _RESERVE = 1.25  # for polishing, or the repeats of a noisy objective
 _STEADY: dict[str, dict[str, Any]] = {
     **{name: {"name": "steady-cmaes"} for name in ("cmaes", "ipop-cmaes", "bipop-cmaes")},
     "sep-cmaes": {"name": "steady-cmaes", "separable": True},
+    "box-cmaes": {"name": "steady-box-cmaes"},
+    "eigen-pso": {"name": _SWARM},
     "ga": {"name": "steady-ga"},
     "nsga2": {"name": "steady-ga"},
 }
@@ -93,10 +102,15 @@ class Sizes(NamedTuple):
         return all("cma" in name for name in self._names)
 
     @property
+    def _is_number_chain(self) -> bool:
+        has_move = (self.algorithm.model_extra or {}).get("move")
+        return {*self._names} == {CHAIN} and has_numbers(self.space) and not has_move
+
+    @property
     def rounds(self) -> int:
         """The rounds in which the algorithm converges on an easy problem."""
         if {*self._names} == {CHAIN}:
-            return _CHAIN_ROUNDS
+            return _NUMBER_ROUNDS if self._is_number_chain else _CHAIN_ROUNDS
         if {"sa", "tempering"} & {*self._names}:  # a chain gains nothing from the others
             return moves_to_settle(self.space)
         return round((_CMA_ROUNDS if self._is_cma else _ROUNDS) * math.sqrt(self.space.dimension))
@@ -111,6 +125,8 @@ class Sizes(NamedTuple):
             return int(fitted["population"])
         if {*self._names} == {CHAIN} and given.get("move") and evaluations:
             return min(max(_OWN_TRIALS, evaluations // _OWN_MOVE_ROUNDS), _TRIALS)
+        if self._is_number_chain:
+            return default_trials(self.space, None)
         return max(_default_population(name, self.space) for name in self._names)
 
     def population(
@@ -118,7 +134,11 @@ class Sizes(NamedTuple):
     ) -> int:
         """Return the population of each island for `parallel` evaluations at a time."""
         share = max(1, parallel // self.islands)
-        if self.algorithm.is_sampler:
+        ways = self.islands
+        if self.algorithm.name == _SWARM:
+            wanted = share
+        elif self.algorithm.is_sampler:
+            ways = 2  # generations that are running
             wanted = min(share // 2, MAX_MEMBERS)
         elif {*self._names} == {CHAIN}:  # the fewer moves it tries at once, the fewer it wastes
             wanted, usual = share, min(usual, share)
@@ -126,8 +146,6 @@ class Sizes(NamedTuple):
             wanted = math.ceil(usual / share) * share
         if evaluations:
             rounds = min(self.rounds, generations or self.rounds)
-            # A sampler has two generations running.
-            ways = 2 if self.algorithm.is_sampler else self.islands
             wanted = min(wanted, evaluations // (rounds * ways))
         return max(usual, wanted)
 
@@ -139,7 +157,8 @@ class Sizes(NamedTuple):
         points = population * self.islands
         if self.algorithm.is_sampler:
             points = self.at_once(parallel, population, None)
-        growth = max(1, points / self.usual(default)) ** (_CMA_GROWTH if self._is_cma else 1)
+        exponent = _CMA_GROWTH if self._is_cma else _CHAIN_GROWTH if self._is_number_chain else 1
+        growth = max(1, points / self.usual(default)) ** exponent
         return round(max(default * growth, self.enough(min(points, parallel))))
 
     def enough(self, parallel: int) -> int:

@@ -5,12 +5,15 @@ They never depend on the number of ranks, or the result would too.
 """
 
 from collections.abc import Mapping, Sequence
+from inspect import signature
 from typing import Any
 
 from paropt_hpc.metaheuristics.algorithms._steering import moves_to_settle
+from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS
 from paropt_hpc.metaheuristics.algorithms.shared_annealing import fitted_cycle
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.default_algorithm import exploration
+from paropt_hpc.metaheuristics.samplers.sampler import SAMPLERS
 from paropt_hpc.metaheuristics.space import Space
 
 #: the option of each algorithm that sets the length of its schedule
@@ -56,7 +59,7 @@ def fitted_options(
         # Within a number of generations, fewer members would only mean fewer evaluations.
         if (budget.generations or evaluations) * _LAST_MEMBERS >= evaluations:
             values["budget"], values["restart"] = evaluations, True
-    values["cycle"] = fitted_cycle(given, budget, islands)
+    values["cycle"] = fitted_cycle(given, space, budget, islands)
     return {key: value for key, value in values.items() if key in unset}
 
 
@@ -65,6 +68,18 @@ def own_options(name: str, names: Sequence[str], options: Mapping[str, Any]) -> 
     others = {LENGTHS.get(one) for one in names if one != name}
     others |= {companion for key, companion in _COMPANIONS.items() if key in others}
     return {key: value for key, value in options.items() if key not in others}
+
+
+def cut_short(
+    names: Sequence[str], options: Mapping[str, Any], generations: int, evaluations: int
+) -> str | None:
+    """Return an algorithm whose schedule is longer than these counts of an island."""
+    for name in filter(LENGTHS.__contains__, names):
+        option = signature(ALGORITHMS.get(name) or SAMPLERS[name]).parameters[LENGTHS[name]]
+        length = options.get(option.name, option.default)
+        if length and (generations if option.name == "steps" else evaluations) < length:
+            return name
+    return None
 
 
 def _steps(space: Space, budget: Budget, affordable: int | None) -> int:

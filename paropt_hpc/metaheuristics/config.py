@@ -1,6 +1,7 @@
 """The settings of a search, and the objects that they define."""
 
 import logging
+import os
 import re
 import tomllib
 from collections.abc import Iterable, Mapping
@@ -13,8 +14,10 @@ import numpy as np
 from pydantic import Field, model_validator
 
 from paropt_hpc._deprecation import old_members
+from paropt_hpc.comm.launcher import launched_rank
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.metaheuristics._parallel import (
+    CHAIN,
     PER_VARIABLE,
     Sizes,
     asynchronous_form,
@@ -22,7 +25,11 @@ from paropt_hpc.metaheuristics._parallel import (
 )
 from paropt_hpc.metaheuristics.algorithms.algorithm import ALGORITHMS, Algorithm
 from paropt_hpc.metaheuristics.budget import Budget
-from paropt_hpc.metaheuristics.default_algorithm import default_algorithm, for_own_operators
+from paropt_hpc.metaheuristics.default_algorithm import (
+    FOR_PARALLEL,
+    default_algorithm,
+    for_own_operators,
+)
 from paropt_hpc.metaheuristics.islands.migration import Migration, make_islands
 from paropt_hpc.metaheuristics.objectives.build import build_objective
 from paropt_hpc.metaheuristics.objectives.config import MAY_CHANGE, ObjectiveConfig
@@ -362,9 +369,35 @@ class SearchConfig(Section):
             settings, reason = {"name": LEAST_SQUARES}, "there are measurements, and real variables"
         if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":
             settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
+        if self._takes_successor(settings["name"]):
+            settings = {"name": FOR_PARALLEL[settings["name"]]}
         log = "algorithm %r, since %s; algorithm.name sets another one"
         _LOG.info(log, settings["name"], reason)
+        if settings["name"] == "ga" and options <= options_of(CHAIN):
+            self._recommend_chain(space)
         return self._with(self.algorithm.model_dump() | settings | own)
+
+    def _takes_successor(self, name: str) -> bool:
+        """Return whether a default gives way to its entry in `FOR_PARALLEL`."""
+        about, budget = self.algorithm, self.budget
+        own = about.model_extra or {}
+        is_guess = {*own} <= {"start"} and isinstance(own.get("start", {}), dict)
+        if about.constraints != "rules" or not is_guess:
+            return False
+        if name == "sep-cmaes" and {*budget.model_dump(exclude_none=True)} == {"target"}:
+            return False  # it ends by itself if the target is out of reach; restarts would not
+        is_stored = self.run.resume and self.folder and (self.folder / "checkpoints").exists()
+        return bool(self.run.parallel and name in FOR_PARALLEL and not is_stored)
+
+    def _recommend_chain(self, space: Space) -> None:
+        """Warn if only a detail of the call has made ``ga`` the default for a permutation."""
+        is_order = space.is_only("permutation") and len(space.variables) == 1
+        if is_order and not self.objective.noisy and not launched_rank(os.environ):
+            _LOG.warning(
+                "with a callback, a tolerance, a number of generations, a population or islands, "
+                "a permutation gets 'ga', which often ends far worse than %r; set method (in a "
+                "file algorithm.name) to %r, or to 'ga' to keep it", CHAIN, CHAIN,
+            )  # fmt: skip
 
     def _with(self, algorithm: dict[str, Any]) -> "SearchConfig":
         return validate(SearchConfig, self.model_dump() | {"algorithm": algorithm}, "the search")

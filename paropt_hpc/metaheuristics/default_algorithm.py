@@ -9,13 +9,19 @@ from importlib.util import find_spec
 from typing import Any
 
 from paropt_hpc.errors import install_hint
+from paropt_hpc.metaheuristics.algorithms._box_cmaes import MAX_FULL
 from paropt_hpc.metaheuristics.algorithms._own_operators import is_own
 
 __all__ = ["default_algorithm"]
 
 _FEW = 500  # evaluations, for which a model of the objective pays
-_MANY = 200  # variables, from which on the covariance matrix of CMA-ES is too large
 _EXPLORE = 0.4  # share of the evaluations before the refinement
+#: what takes the place of a default in a new search with ``run.parallel``
+FOR_PARALLEL = {
+    "ipop-cmaes": "box-cmaes",
+    "sep-cmaes": "box-cmaes",
+    "steady-cmaes": "steady-box-cmaes",
+}
 
 
 def exploration(evaluations: int) -> int:
@@ -81,6 +87,6 @@ def default_algorithm(
         missing = f" ({few}: better algorithms for that need {install_hint('optuna', 'cmaes')})"
     if not real:
         return {"name": "ga", **size}, f"there are categories{missing}"
-    if dimension > _MANY:
+    if dimension > MAX_FULL:
         return {"name": "sep-cmaes"}, f"there are {dimension} variables{missing}"
     return {"name": "ipop-cmaes"}, f"all variables are numbers{missing}"

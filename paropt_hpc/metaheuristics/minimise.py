@@ -7,7 +7,8 @@ from typing import Any
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
-from paropt_hpc.metaheuristics._schedules import fitted_options, open_options
+from paropt_hpc.metaheuristics._parallel import PER_VARIABLE, Sizes
+from paropt_hpc.metaheuristics._schedules import LENGTHS, cut_short, fitted_options, open_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
 from paropt_hpc.metaheuristics.config import SearchConfig
 from paropt_hpc.metaheuristics.earlier import earlier_files, read_earlier
@@ -17,7 +18,7 @@ from paropt_hpc.metaheuristics.folder import (
     warn_of_other_objective,
 )
 from paropt_hpc.metaheuristics.objectives.evaluation import Objective, Scalar, Status
-from paropt_hpc.metaheuristics.problem import Problem, broadcast_records
+from paropt_hpc.metaheuristics.problem import MIN_KNOWN, Problem, broadcast_records
 from paropt_hpc.metaheuristics.progress import Moment, Outcome, Watch, summary_of
 from paropt_hpc.metaheuristics.run import Ended, Observer, Run
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
@@ -124,8 +125,9 @@ def search(
     # Whoever sets this limit has said how long to try.
     doubts_names &= config.run.max_failures == type(config.run)().max_failures
     problem = Problem(
-        columns, guess, earlier, config.avoids_repeats, given is not None, doubts_names
-    )
+        columns, guess, earlier, config.avoids_repeats, given is not None, doubts_names,
+        max_known=max(MIN_KNOWN, _default_budget(config, space)),
+    )  # fmt: skip
     with ExitStack() as held:
         folder = None
         with comm.raise_on_all_ranks():
@@ -138,6 +140,32 @@ def search(
             folder.write_history(ended.outcome.history)
             folder.finish(summary)
     return ended.outcome, summary
+
+
+def _default_budget(config: SearchConfig, space: Space) -> int:
+    """Return the evaluations that `minimize` would spend on a search by generations."""
+    about, parallel = config.algorithm, config.run.parallel
+    budget = PER_VARIABLE * space.dimension
+    if parallel and not about.is_sampler:
+        size = (about.model_extra or {}).get("population")
+        budget = Sizes(about, space, config.islands.count).budget(parallel, size)
+    # With `maxiter` they follow from the generations.
+    return max(budget, (config.budget.generations and config.budget.evaluations) or 0)
+
+
+def _warn_of_cut_schedule(run: Run, outcome: Outcome) -> None:
+    about = run.config.algorithm
+    names = [about.name] if isinstance(about.name, str) else about.name
+    counts = outcome.generations, outcome.evaluations // run.config.islands.count
+    if name := cut_short(names, about.model_extra or {}, *counts):
+        is_call = run.problem.exact_budget
+        fitting = outcome.evaluations - outcome.reused * is_call + run.config.repeats
+        logging.getLogger(__name__).warning(
+            "%s ended %r before the end of its schedule, so the result may be poor; "
+            "set %s%d, which fits into this time, and leave the option %s unset",
+            "seconds" if is_call else "budget.seconds", name,
+            "evaluations=" if is_call else "budget.evaluations = ", fitting, LENGTHS[name],
+        )  # fmt: skip
 
 
 def with_schedule(
@@ -185,6 +213,8 @@ def _schedule(
         else:
             assert objective is not None
             ended = run.islands(objective, method)
+        if ended.outcome.reason == "seconds" and run.comm.rank == 0:
+            _warn_of_cut_schedule(run, ended.outcome)
         if run.config.objective.noisy:
             ended = run.repeat_best(trial, ended, threads)
         if run.config.measured and run.config.run.parts == 1:  # no part knows that it ends last

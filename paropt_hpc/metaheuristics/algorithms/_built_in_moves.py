@@ -21,7 +21,7 @@ class BuiltInMoves:
         if not self._is_order and (space.levels != 2).any():
             found = ", ".join(one.kind for one in list(space.variables.values())[:5])
             raise ConfigError(
-                f"'shared-sa' has moves for one permutation or for bits, got {found}; "
+                f"'shared-sa' has moves for a permutation only if it is alone, got {found}; "
                 "set its option move, or use 'sa' or 'ga'"
             )
         self._kinds = np.array(ORDER_MOVES if self._is_order else BIT_MOVES, np.uint32)

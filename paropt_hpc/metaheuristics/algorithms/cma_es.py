@@ -52,12 +52,12 @@ class _Rates:
     length: float  # expected length of a standard normal vector
 
     @classmethod
-    def of(cls, n: int, samples: int, separable: bool) -> "_Rates":
+    def of(cls, n: int, samples: int, separable: bool, boost: float = 1.0) -> "_Rates":
         raw = math.log((samples + 1) / 2) - np.log(np.arange(1, samples + 1))  # (49)
         mu = samples // 2
         mu_eff = raw[:mu].sum() ** 2 / (raw[:mu] ** 2).sum()
         mu_eff_minus = raw[mu:].sum() ** 2 / (raw[mu:] ** 2).sum()
-        speedup = (n + 2) / 3 if separable else 1.0  # R. Ros and N. Hansen, PPSN 2008
+        speedup = (n + 2) / 3 if separable else boost  # R. Ros and N. Hansen, PPSN 2008
         one = speedup * 2 / ((n + 1.3) ** 2 + mu_eff)
         many = 2 * (0.25 + mu_eff + 1 / mu_eff - 2) / ((n + 2) ** 2 + mu_eff)
         one = min(one, 0.5)
@@ -135,7 +135,7 @@ class CMAES(Algorithm):
         "run_budget": "_run_budget",
     }
     _added_state: ClassVar[dict[str, Any]] = {"relative_tolerance": False}
-    _separable: ClassVar[bool] = False
+    _separable = False
 
     def __init__(
         self,
@@ -223,9 +223,12 @@ class CMAES(Algorithm):
             self._has_start = True
 
     def _loaded(self) -> None:
-        self._rates = _Rates.of(self.space.dimension, self._samples, self._separable)
+        self._rates = self._rates_for(self._samples)
         self._factor: Rows | None = None
         self._z: Rows | None = None  # the samples as standard normal vectors
+
+    def _rates_for(self, samples: int) -> _Rates:
+        return _Rates.of(self.space.dimension, samples, self._separable)
 
     def _restart(self) -> None:
         """Start the next run, or end the algorithm."""
@@ -256,10 +259,8 @@ class CMAES(Algorithm):
     # ---- ask -----------------------------------------------------------------------------------
 
     def _ask(self) -> Rows:
-        n, kernel = self.space.dimension, implementation()
         self._z = None  # frees memory for the new samples
-        self._z = z = np.empty((self._samples, n))
-        kernel.normals(kernel.generation_key(self._streams, self.generation), z)
+        self._z = z = self._normals()
         if self.generation == 0 and self._guess is not None:
             z[0] = 0  # the guess is the mean
         count = min(len(self._guests), self._samples // 2)
@@ -277,6 +278,16 @@ class CMAES(Algorithm):
         if count:
             x[-count:] = self._guests[:count]
         return x
+
+    def _normals(self) -> Rows:
+        """Return the standard normal vectors of this generation."""
+        z, kernel = np.empty((self._samples, self.space.dimension)), implementation()
+        kernel.normals(kernel.generation_key(self._streams, self.generation), z)
+        return z
+
+    def _spread(self) -> Rows:
+        """Return the standard deviation of each column, in units of sigma."""
+        return np.sqrt(self._c if self._separable else np.diag(self._c))
 
     def _root(self) -> Rows:
         """Return the Cholesky factor A of the covariance matrix; if separable, its diagonal."""
@@ -407,9 +418,8 @@ class CMAES(Algorithm):
             root = self._root()
         except np.linalg.LinAlgError:
             return True
-        spread = np.sqrt(self._c if self._separable else np.diag(self._c))
-        size = self._sigma * max(float(spread.max()), float(np.abs(self._path).max()))
-        edges = np.abs(root if self._separable else np.diag(root))
+        spread = self._spread()
+        size, edges = self._extent(spread, np.abs(root if self._separable else np.diag(root)))
         if not (np.isfinite(size) and edges.min() > 1e-7 * edges.max()):  # condition of 1e14
             return True
         if size < 1e-15 * self._first_sigma or size > 1e4 * max(self._first_sigma, 0.01):
@@ -421,6 +431,10 @@ class CMAES(Algorithm):
         if self._age > self._max_age:
             return True
         return self._is_flat(keys, size) or (self._age % 10 == 0 and self._stagnates(r))
+
+    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
+        """Return the longest step, and the diagonal of A as far as it shows a bad condition."""
+        return self._sigma * max(float(spread.max()), float(np.abs(self._path).max())), edges
 
     @property
     def _max_age(self) -> float:
@@ -539,4 +553,4 @@ class SeparableCMAES(CMAES):
     complexity", PPSN 2008. The options are those of `CMAES`.
     """
 
-    _separable: ClassVar[bool] = True
+    _separable = True

@@ -16,6 +16,8 @@ import numpy as np
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms._built_in_moves import KINDS, BuiltInMoves, combined
+from paropt_hpc.metaheuristics.algorithms._chain_moves import FIRST_STEP
+from paropt_hpc.metaheuristics.algorithms._number_moves import NumberMoves, extended
 from paropt_hpc.metaheuristics.algorithms._own_move import OwnMove
 from paropt_hpc.metaheuristics.algorithms._thermostat import planned_share, temperature_for
 from paropt_hpc.metaheuristics.algorithms.algorithm import (
@@ -42,12 +44,25 @@ _ROUNDING = 1e-14  # relative; sums in another order differ by this much
 _FLAT = 1e-3  # share of their distance to the best value by which penalties may differ
 _RETURN = 0.8  # share of a cycle after which the chain goes back to the best point
 _GOOD_START = 0.4  # share of the first cooling that a good start skips
+# Numbers need a descent to reach many digits. Only their wide moves set the temperature.
+_DESCENT, _WIDE_RISES = 0.5, 512  # share of a cycle before it, and recent rises
+_FIRST_SHARE, _COOLING = 0.03, 0.01  # of those rises that pass, and the last share over the first
 
 
-def fitted_cycle(given: Mapping[str, Any], budget: Budget, islands: int) -> int:
+def has_numbers(space: Space) -> bool:
+    """Return whether a space gets `NumberMoves`: it has no permutation, and not only bits."""
+    return "permutation" not in space.kinds and bool((space.levels != 2).any())
+
+
+def default_trials(space: Space, move: object) -> int:
+    """Return the default population of a chain."""
+    return _OWN_TRIALS if move is not None or has_numbers(space) else _TRIALS
+
+
+def fitted_cycle(given: Mapping[str, Any], space: Space, budget: Budget, islands: int) -> int:
     """Return a `cycle` with which a chain with the `given` options is cold when a budget ends."""
     limits = [max(1, budget.evaluations // islands)] if budget.evaluations else []
-    size = given.get("population") or (_OWN_TRIALS if given.get("move") else _TRIALS)
+    size = given.get("population") or default_trials(space, given.get("move") or None)
     if budget.generations and isinstance(size, int):
         limits.append(budget.generations * size)
     first = size * _ROUNDS if isinstance(size, int) and size > 0 else 1  # or `make` refuses it
@@ -60,11 +75,14 @@ def fitted_cycle(given: Mapping[str, Any], budget: Budget, islands: int) -> int:
 
 @register("shared-sa")
 class SharedAnnealing(PopulationAlgorithm):
-    """One chain of annealing that all ranks share, for a permutation, bits, or a move of your own.
+    """One chain of annealing that all ranks share, for numbers, bits, a permutation or your move.
 
     The temperature is steered so that a falling share of the rises is accepted. Reversals, swaps,
     insertions and shifts, or flips and exchanges of bits, are drawn by how much they have paid.
     Improvements at different places are tried together in the next generation.
+
+    Numbers, which may be mixed with choices and bits, move one or two at a time, or onward in the
+    chain's recent direction. They cool down in half of a cycle, and descend in the other half.
 
     Parameters
     ----------
@@ -72,7 +90,7 @@ class SharedAnnealing(PopulationAlgorithm):
         See `PopulationAlgorithm`.
     population : int, optional
         Points that are tried at a time; at least 1. Fewer make better use of each evaluation.
-        Default: 100, or 8 with `move`.
+        Default: 100, or 8 for numbers or with `move`.
     cycle : int, optional
         Evaluations in which the chain cools down. It is then reheated, each time for twice as long.
         Default: 200 generations; `minimize` and ``paropt optimize`` fit it to their budget.
@@ -122,16 +140,21 @@ class SharedAnnealing(PopulationAlgorithm):
         constraints: Constraints | None = None,
     ) -> None:
         if population is None:
-            population = _TRIALS if move is None else _OWN_TRIALS
+            population = default_trials(space, move)
         super().__init__(space, seed=seed, population=population, constraints=constraints)
         for name, value in (("cycle", cycle), ("walk", walk)):
             if value is not None and value < 1:
                 raise ConfigError(f"{name} must be at least 1, got {value}")
         if walk and move is None:
             raise ConfigError("walk needs a move that returns its change of the value; set move")
-        self._moves = (
-            BuiltInMoves(space, self._rng("survey")) if move is None else OwnMove(move, space, walk)
-        )
+        self._moves: OwnMove | NumberMoves | BuiltInMoves
+        if move is not None:
+            self._moves = OwnMove(move, space, walk)
+        elif has_numbers(space):
+            self._moves = NumberMoves(space)
+            self._steps, self._trail = np.full(space.dimension, FIRST_STEP), self._x[:0].copy()
+        else:
+            self._moves = BuiltInMoves(space, self._rng("survey"))
         self._cycle, self._streams = int(cycle or _ROUNDS * population), self._key()
         self._x = space.snapped(self._x)
         self._point, self._point_f, self._point_violation = self._x[0].copy(), math.inf, math.inf
@@ -150,7 +173,19 @@ class SharedAnnealing(PopulationAlgorithm):
         self._walked: Rows | None = None  # the change and some rises of each walk
         if isinstance(self._moves, OwnMove):
             return self._own_trials(self._moves, key)
+        if isinstance(self._moves, NumberMoves):
+            return self._number_trials(self._moves)
         return self._built_in_trials(self._moves, key)
+
+    def _number_trials(self, moves: NumberMoves) -> Rows:
+        if not self.generation:
+            return self._x
+        rng, first = self._rng("moves"), self._combined[: self._combined_count]
+        rows = moves.draw(self._point, self._size - len(first), self._steps, self._trail, rng)
+        if not self._energy() < self._worst:  # without a slope only chance helps
+            jumps = rng.random(len(rows)) < 0.5
+            rows[jumps] = self.space.sample(int(jumps.sum()), rng)
+        return np.vstack([first, rows])
 
     def _built_in_trials(self, moves: BuiltInMoves, key: int) -> Rows:
         if not self.generation:
@@ -255,8 +290,9 @@ class SharedAnnealing(PopulationAlgorithm):
         rises[rises > max(0, (1 - _FLAT) * (self._worst - energy))] = math.inf
         margins = rises - self._temperature * self._rng("accept").standard_exponential(len(f))
         before, at = self._point, int(margins.argmin())
+        numbers = self._moves if isinstance(self._moves, NumberMoves) else None
         if self._walked is None:
-            self._note_rises(rises)
+            self._note_rises(rises if numbers is None else numbers.wide_rises(rises))
             passes = margins[at] <= 0
         else:
             self._learn_from_walks(self._walked, f, (rises < math.inf) & (violation == 0))
@@ -267,6 +303,11 @@ class SharedAnnealing(PopulationAlgorithm):
         if isinstance(self._moves, BuiltInMoves):
             self._tags = self._new_tags
             self._learn_gains(np.where(margins <= 0, np.abs(rises), 0))
+            self._combine(before, x, rises)
+        elif numbers is not None:
+            self._steps = numbers.adapted(self._steps, rises)
+            if (before != self._point).any():
+                self._trail = extended(self._trail, before)
             self._combine(before, x, rises)
 
     def _go_to(self, row: Rows, f: float, violation: float) -> None:
@@ -329,19 +370,33 @@ class SharedAnnealing(PopulationAlgorithm):
         spent = self.evaluations + self._size
         length = self._cycle << (spent // self._cycle + 1).bit_length() - 1
         spent -= length - self._cycle  # in the earlier cycles
-        if spent - self._size < _RETURN * length <= spent:
+        is_numbers = isinstance(self._moves, NumberMoves)
+        turn = (_DESCENT if is_numbers else _RETURN) * length
+        if spent - self._size < turn <= spent:
             self._return_to_best()
         skipped = self._skipped if length == self._cycle else 0
-        progress = skipped + (1 - skipped) * spent / length
-        share = planned_share(progress, self.space.dimension, length * self._walk_length)
-        rises = np.sort(self._rises[self._rises > 0])
-        self._temperature = temperature_for(share, rises, self._temperature)
+        progress = skipped + (1 - skipped) * spent / (turn if is_numbers else length)
+        if is_numbers:
+            share = _FIRST_SHARE * _COOLING**progress
+            rises = self._rises[: _WIDE_RISES if spent < turn else 0]  # none: no temperature
+        else:
+            share = planned_share(progress, self.space.dimension, length * self._walk_length)
+            rises = self._rises
+        self._temperature = temperature_for(share, np.sort(rises[rises > 0]), self._temperature)
 
     def _replaced(self, places: Array) -> None:
         """Go on from an immigrant that is better than the chain's point."""
         for at in places[self._f[places] < math.inf]:
             if (0, self._f[at]) < (self._point_violation, self._point_f):
                 self._go_to(self._x[at], self._f[at], 0)
+
+    def _names(self) -> dict[str, str]:
+        own = {"steps": "_steps", "trail": "_trail"} if isinstance(self._moves, NumberMoves) else {}
+        return super()._names() | own
+
+    def _check_state(self, name: str, value: Any) -> None:
+        if name != "trail":  # its length varies
+            super()._check_state(name, value)
 
     def _contract(self) -> bool:
         return False  # all trials are near the chain's point already

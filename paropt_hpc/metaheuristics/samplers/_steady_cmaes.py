@@ -12,19 +12,20 @@ widen it at first, and it would otherwise get lost among the mirror images of th
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
+from paropt_hpc.metaheuristics.algorithms._box_cmaes import BoxCMAES
+from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES
 from paropt_hpc.metaheuristics.record import Record, best_of
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler, register_sampler
 from paropt_hpc.metaheuristics.space import Rows
 
-__all__ = ["SteadyCMAES"]
+__all__ = ["SteadyBoxCMAES", "SteadyCMAES"]
 
 _BLOCK = 32  # samples that are drawn at once
 _FAILURES = 3  # for each member and running evaluation, after which a generation ends incomplete
@@ -88,7 +89,7 @@ class _Distribution(IpopCMAES):
     def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
         rates = usual = self._rates
         if succeeded < len(order):  # select, and learn as slowly, as a generation of that size
-            rates = _Rates.of(self.space.dimension, max(4, succeeded), self._separable)
+            rates = self._rates_for(max(4, succeeded))
         self._rates = replace(
             rates,
             # A late point is bad because the mean has moved on. A negative weight for it would
@@ -115,6 +116,16 @@ class _Distribution(IpopCMAES):
 
 class _Diagonal(_Distribution):
     _separable = True
+
+
+class _InBox(_Distribution, BoxCMAES):
+    """The same with the updates of `BoxCMAES`."""
+
+    _has_pairs = False  # they would fall into different generations
+
+    @property
+    def _diagonal_rate(self) -> float:
+        return super()._diagonal_rate / self._lag
 
 
 @register_sampler("steady-cmaes")
@@ -145,21 +156,23 @@ class SteadyCMAES(Sampler):
 
     def __post_init__(self) -> None:
         if self.outputs > 1:
-            raise ConfigError("'steady-cmaes' is for one objective; use 'steady-ga'")
+            raise ConfigError(f"{self.name!r} is for one objective; use 'steady-ga'")
         if "permutation" in self.space.kinds:
-            raise ConfigError("'steady-cmaes' does not support permutations; use 'steady-ga'")
+            raise ConfigError(f"{self.name!r} does not support permutations; use 'steady-ga'")
         if self.population is not None:
             self._check_population(self.population, 4)
-        self._cma = (_Diagonal if self.separable else _Distribution)(
-            self.space, seed=self.seed, population=self.population, sigma=self.sigma,
-            tolerance=self.tolerance,
-        )  # fmt: skip
+        self._cma = self._distribution(
+            seed=self.seed, population=self.population, sigma=self.sigma, tolerance=self.tolerance
+        )
         self.population = self._cma.population_size
         self._running: dict[int, tuple[Rows, Rows, int]] = {}  # row, rounded row, and run
         self._block: dict[int, tuple[Rows, Rows]] = {}  # the last one of this generation
         self._members: list[_Member] = []
         self._failures = 0
         self._has_start = self._is_lost = False
+
+    def _distribution(self, **options: Any) -> _Distribution:
+        return (_Diagonal if self.separable else _Distribution)(self.space, **options)
 
     def start_from(self, row: Rows) -> None:
         """Center the first distribution on a guess."""
@@ -213,3 +226,22 @@ class SteadyCMAES(Sampler):
         if self._members:
             self._cma.learn(self._members, len(self._running))
             self._members, self._block = [], {}
+
+
+@register_sampler("steady-box-cmaes")
+@dataclass(kw_only=True, eq=False)
+class SteadyBoxCMAES(SteadyCMAES):
+    """The asynchronous form of `BoxCMAES`.
+
+    Parameters
+    ----------
+    space, seed, outputs, constrained, population, sigma, tolerance
+        See `SteadyCMAES`.
+    separable : bool, optional
+        See `BoxCMAES`.
+    """
+
+    separable: bool | None = None  # type: ignore[assignment]
+
+    def _distribution(self, **options: Any) -> _Distribution:
+        return _InBox(self.space, separable=self.separable, **options)

@@ -113,15 +113,17 @@ def minimize(
     target : float, optional
         End at this value or a better one.
     seconds : float, optional
-        Start no generation, or no evaluation of a sampler, after this time.
+        Start no further generation, or evaluation of a sampler, after this time. The first one
+        always runs, and so do the repeats of `noisy`.
     parallel : int, optional
         The number of evaluations at a time, usually that of all ranks or workers. It sizes the
         population, and the default of `evaluations`; the result is still the same on any number of
         ranks. If a given budget leaves too few generations, the population stays smaller, and a
-        warning says how many ranks it can use. A resumed search keeps its stored value.
+        warning says how many ranks it can use. A resumed search keeps its stored value. Without
+        `options`, it makes ``box-cmaes`` the default for numbers.
     asynchronous : bool
         Give each rank or worker a new point as soon as it is free; the result then depends on
-        timing. CMA-ES becomes ``steady-cmaes``, and ``ga`` and ``nsga2`` become ``steady-ga``.
+        timing. CMA-ES, ``eigen-pso``, ``ga`` and ``nsga2`` become their ``steady-`` samplers.
         Without `workers`, rank 0 of several only dispatches. Not with `maxiter`, `tol` or `atol`.
     maximize : bool or sequence of bool
         Search for the largest value, of all objectives or of each.
@@ -155,7 +157,8 @@ def minimize(
         Another name of `seed`.
     workers : int or callable
         Processes that share the evaluations of each rank, -1 for one on each of its cores; or a
-        function like `map`.
+        function like `map`. A sampler with `parallel` calls it from several threads at once. Each
+        call may return the results of any call, in any order, but none may get lost.
     vectorized : bool
         `f` and the constraints take x of shape (n, m), and return m values. Not with `workers`.
     updating : {"deferred", "immediate"}
@@ -280,7 +283,9 @@ def minimize(
                 maxiter is not None and not noisy
             )
             objects |= {"strategy": strategy} if callable(strategy) else {}
-            agreed = {"x0": _plain(guess), "outputs": outputs}
+            # The last digit of a logarithm depends on the processor.
+            point = None if guess is None else space.vectors(guess, fixed=False)
+            agreed = {"x0": _plain(point), "outputs": outputs}
             if callable(strategy) and ranks.size > 1:
                 agreed["strategy (it must draw only from rng)"] = _trial(strategy, space)
         check_agreement(ranks, agreed)

@@ -25,9 +25,11 @@ from paropt_hpc.metaheuristics.islands.migration import emigrants
 SPACE = Space(Real(-3, 5, size=4))
 REAL = [
     "bipop-cmaes",
+    "box-cmaes",
     "classic-de",
     "cmaes",
     "de",
+    "eigen-pso",
     "ga",
     "ipop-cmaes",
     "jde",
@@ -35,12 +37,14 @@ REAL = [
     "pso",
     "sa",
     "sep-cmaes",
+    "shared-sa",
     "tempering",
 ]
 OPTIONS = {"lshade": {"population": 30, "budget": 4000}, "sa": {"steps": 800}}
+OPTIONS["shared-sa"] = {"population": 30}
 # Slow algorithms, and the factor on their number of generations.
 LONGER = {"sa": 10, "tempering": 10}
-OTHERS = {"binary-pso", "mmas", "nsga2", "shared-sa"}  # tested in other files
+OTHERS = {"binary-pso", "mmas", "nsga2"}  # tested in other files
 
 
 def sphere(x):
@@ -225,7 +229,7 @@ LARGE = [
     *[(n, NUMBERS) for n in ("de", "ga", "pso", "sa", "cmaes", "sep-cmaes", "nsga2")],
     *[(n, BITS) for n in ("ga", "binary-pso", "nsga2")],
     ("ga", ORDER),
-    ("lshade", NUMBERS),
+    *[(n, NUMBERS) for n in ("lshade", "box-cmaes", "eigen-pso")],
 ]
 
 

@@ -48,7 +48,8 @@ def resolved(parallel, asynchronous=False, x=REALS, evaluations=None, **tables):
     ],
 )
 def test_the_population_grows_as_far_as_the_budget_allows(parallel, evaluations, waiting, steady):
-    for asynchronous, name, size in (False, "ipop-cmaes", waiting), (True, "steady-cmaes", steady):
+    cases = (False, "box-cmaes", waiting), (True, "steady-box-cmaes", steady)
+    for asynchronous, name, size in cases:
         config = resolved(parallel, asynchronous, evaluations=evaluations)
         assert (config.algorithm.name, config.algorithm.population) == (name, size)
         budget = config.budget.evaluations
@@ -62,7 +63,7 @@ def test_every_algorithm_is_sized(name):
     config = resolved(200, x=x, algorithm={"name": name})
     assert config.budget.evaluations >= 10_000
     options = with_schedule(config, config.columns().space).algorithm.options()
-    assert options.get("population", 100) == (200 if name in ALGORITHMS else 100)
+    assert options.get("population", 100) == (200 if name in {*ALGORITHMS, "steady-pso"} else 100)
 
 
 def test_islands_share_it_and_a_given_population_wins():
@@ -72,8 +73,8 @@ def test_islands_share_it_and_a_given_population_wins():
 
 def test_the_asynchronous_algorithm_suits_the_space():
     assert {resolved(8, True, x).algorithm.name for x in (ORDER, BITS)} == {"steady-ga"}
-    assert resolved(8, True, evaluations=100).algorithm.name == "steady-cmaes"
-    assert resolved(8, True, REALS | {"size": 300}).algorithm.separable
+    assert resolved(8, True, evaluations=100).algorithm.name == "steady-box-cmaes"
+    assert resolved(None, True, REALS | {"size": 300}).algorithm.separable
     assert resolved(8, True, algorithm={"name": "ga"}).algorithm.name == "steady-ga"
     result = minimize(lambda x: (x[0], -x[0]), BOX, None, 20, asynchronous=True)
     assert (result.method, result.fun.shape) == ("steady-ga", (19, 2))

@@ -106,8 +106,8 @@ def test_it_resumes_bitwise_after_every_generation(variable, population):
 
 
 def test_other_variables_need_a_move():
-    with pytest.raises(ConfigError, match="got real; set its option move"):
-        make("shared-sa", Space(Real(0, 1)))
+    with pytest.raises(ConfigError, match="got real, permutation; set its option move"):
+        make("shared-sa", Space({"x": Real(0, 1), "order": Permutation(3)}))
 
 
 @pytest.mark.parametrize(("evaluations", "generations"), [(200, 4), (600, 6)])

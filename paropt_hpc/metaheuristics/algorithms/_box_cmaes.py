@@ -1,0 +1,198 @@
+"""CMA-ES for a box, made to need few generations.
+
+It differs from `CMAES` in five ways:
+
+- A wide distribution learns the reflected samples, not the drawn ones, or it would wander among the
+  mirror images of the box. A narrow one learns the drawn ones, which finds a minimum on a bound
+  sooner.
+- The variances adapt as fast as in ``sep-cmaes``, until correlations appear (Y. Akimoto and N.
+  Hansen, "Diagonal acceleration for covariance matrix adaptation evolution strategies",
+  Evolutionary Computation 28, 2020).
+- An integer keeps a standard deviation of a part of its step (N. Hansen, "A CMA-ES for
+  mixed-integer nonlinear optimization", INRIA report 7751, 2011).
+- With a full matrix, samples come in opposite pairs, and with few variables in orthogonal groups
+  (H. Wang, M. Emmerich and T. Bäck, "Mirrored orthogonal sampling with pairwise selection in
+  evolution strategies", SAC 2014).
+- With a diagonal matrix, the step size adapts faster. By the tutorial's constants it falls by at
+  most about mu_eff / n per generation, so with 1,000 variables it lags far behind the mean.
+"""
+
+import math
+from dataclasses import replace
+from typing import ClassVar
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from paropt_hpc.metaheuristics.algorithms.algorithm import Rows, blocks, register
+from paropt_hpc.metaheuristics.algorithms.cma_es import IpopCMAES, _Rates
+from paropt_hpc.metaheuristics.algorithms.constraints import Constraints
+from paropt_hpc.metaheuristics.space import Space
+
+__all__ = ["BoxCMAES"]
+
+#: variables up to which the whole covariance matrix is learned by default
+MAX_FULL = 200
+_MAX_FEW = 32  # variables; with more, orthogonal samples and faster learning spoil the variances
+_FASTER = 1.5  # factor on the learning rates of the covariance matrix, with few variables
+# Standard deviations, relative to the range, at which a variable becomes narrow, and wide again.
+# With one limit for both, a distribution on its way to a bound would stall there.
+_NARROW, _WIDE = 0.05, 0.2
+_MIN_DEVIATION = 0.2  # of an integer, in steps
+# With a diagonal matrix: the factor on the damping of the step size, and the rate that limits it
+_DAMPING, _MAX_RATE = 0.15, 0.35
+
+
+@register("box-cmaes")
+class BoxCMAES(IpopCMAES):
+    """CMA-ES with restarts that needs few generations, for real and integer variables.
+
+    Its bounds do not mislead it, it learns the scales of the variables quickly, and integers do not
+    get stuck. Each restart doubles the population.
+
+    Parameters
+    ----------
+    space, seed, population, sigma, start, tolerance, constraints
+        See `CMAES`.
+    separable : bool, optional
+        Adapt only the diagonal of the covariance matrix, in linear time and memory. Default: above
+        200 variables.
+    """
+
+    _state: ClassVar[dict[str, str]] = {**IpopCMAES._state, "wide": "_is_wide"}
+    _has_pairs = True
+    _is_reflected: NDArray[np.bool_] | None = None  # of the samples
+
+    def __init__(
+        self,
+        space: Space,
+        *,
+        seed: int = 0,
+        population: int | None = None,
+        sigma: float = 0.2,
+        start: ArrayLike | None = None,
+        tolerance: float | None = None,
+        separable: bool | None = None,
+        constraints: Constraints | None = None,
+    ) -> None:
+        self._separable = space.dimension > MAX_FULL if separable is None else separable
+        self._has_few = space.dimension <= _MAX_FEW and not self._separable
+        if self._separable and population is None:  # restarts are rare, so that of `sep-cmaes`
+            population = 4 + int(3 * math.log(space.dimension))
+        super().__init__(
+            space, seed=seed, population=population, sigma=sigma, start=start, tolerance=tolerance,
+            constraints=constraints,
+        )  # fmt: skip
+        self._is_real = np.isinf(space.levels)
+        self._is_logarithm = np.zeros(space.dimension, bool)
+        for name, variable in space.variables.items():
+            is_log = variable.kind == "integer" and getattr(variable, "log", False)
+            self._is_logarithm[space.columns[name]] = is_log
+
+    def _begin(self, samples: int, sigma: float, *, small: bool, budget: int) -> None:
+        super()._begin(samples, sigma, small=small, budget=budget)
+        self._is_wide = np.full(self.space.dimension, sigma > _NARROW)
+
+    def _rates_for(self, samples: int) -> _Rates:
+        n = self.space.dimension
+        rates = _Rates.of(n, samples, self._separable, _FASTER if self._has_few else 1.0)
+        if self._separable:
+            # A small population would shrink its steps before it has reached a bound.
+            damping = max(
+                max(_DAMPING, 4 / rates.mu_eff) * rates.d_sigma, rates.c_sigma / _MAX_RATE
+            )
+            rates = replace(rates, d_sigma=min(damping, rates.d_sigma))
+        if self._separable or not self._has_pairs:
+            return rates
+        # Opposite samples cancel in the mean. Without this, noise would shrink the step size.
+        share = 1 - (rates.mu_eff - 1) / (samples - 1)
+        return replace(rates, length=rates.length * math.sqrt(share))
+
+    def _normals(self) -> Rows:
+        z = super()._normals()
+        if self._separable:  # with many variables on a bound, pairs make the step size collapse
+            return z
+        pairs, n = len(z) // 2, self.space.dimension
+        whole = (len(z) - pairs) // n * n
+        for groups in z[:whole].reshape(-1, n, n), z[None, whole:-pairs]:
+            if self._has_few and groups.size:  # each sample keeps its length
+                q, r = np.linalg.qr(groups.swapaxes(1, 2))
+                lengths = np.copysign(np.linalg.norm(groups, axis=2), np.diagonal(r, 0, 1, 2))
+                groups[:] = q.swapaxes(1, 2) * lengths[..., None]
+        np.negative(z[:pairs], out=z[-pairs:])
+        return z
+
+    def _ask(self) -> Rows:
+        x = super()._ask()
+        assert self._z is not None
+        is_wide = self._is_wide
+        self._is_reflected = np.zeros(len(x), bool)
+        parts = zip(blocks(x), blocks(self._z), blocks(self._is_reflected), strict=True)
+        for rows, z, is_reflected in parts if is_wide.any() else ():
+            drawn = self._mean + self._sigma * self._colour(z)
+            is_outside = is_wide & ((drawn < 0) | (drawn > 1))
+            is_reflected[:] = is_outside.any(axis=1)
+            learned = np.where(is_outside, rows, self.space.lower + drawn * self._range)
+            z[is_reflected] = self._whiten(self._steps_of(learned[is_reflected]))
+        return x
+
+    def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
+        scale, rates = self._diagonal_step(order, succeeded), self._rates
+        if self._is_reflected is not None:
+            # Reflected steps stand out where the distribution is thin. Negative weights for them
+            # would make it thinner still, until the step size explodes.
+            is_spared = self._is_reflected[order] & (rates.weights < 0)
+            self._rates = replace(rates, weights=np.where(is_spared, 0, rates.weights))
+        super()._update(order, succeeded)
+        self._rates = rates
+        if not self._is_real.all():
+            with np.errstate(invalid="ignore"):  # a negative variance ends the run
+                scale = np.fmax(scale, self._least_deviation() / (self._sigma * self._spread()))
+        self._rescale(scale)
+        self._return_to_box()
+        with np.errstate(invalid="ignore"):
+            self._is_wide = self._sigma * self._spread() > np.where(self._is_wide, _NARROW, _WIDE)
+
+    @property
+    def _diagonal_rate(self) -> float:
+        return min(0.5, self._rates.c_mu * (self.space.dimension + 2) / 3)
+
+    def _diagonal_step(self, order: NDArray[np.intp], succeeded: int) -> Rows:
+        """Return the factors on the standard deviations, from how far the best samples went."""
+        assert self._z is not None
+        if self._separable or succeeded < self._rates.mu:
+            return np.ones(self.space.dimension)
+        weights = self._rates.weights[:succeeded]
+        weights = np.where(weights < 0, weights / -(weights[weights < 0].sum() or 1), weights)
+        excess = weights @ self._z[order[:succeeded]] ** 2 - weights.sum()
+        # This ratio is 1 without correlations.
+        damping = max(1, 2 * (self._spread() / np.diag(self._root())).max() ** 2 - 1.5)
+        factors: Rows = np.exp(self._diagonal_rate * excess / (2 * damping))
+        return factors
+
+    def _least_deviation(self) -> Rows:
+        """Return the least standard deviation of each column in the unit cube; 0 if it is real."""
+        step = 1 / self.space.levels
+        if (is_log := self._is_logarithm).any():
+            value = np.exp((self.space.lower + self._mean.clip(0, 1) * self._range)[is_log])
+            step[is_log] = np.log1p(1 / value) / self._range[is_log]
+        return min(_MIN_DEVIATION, self._rates.mu_eff / self.space.dimension) * step
+
+    def _rescale(self, scale: Rows) -> None:
+        self._c = self._c * (scale**2 if self._separable else np.outer(scale, scale))
+        self._factor = None
+
+    def _return_to_box(self) -> None:
+        """Replace a distribution outside the box by its mirror image, which has the same rows."""
+        folded = self._mean - 2 * np.rint(self._mean / 2)
+        if self._mean.min() < 0 or self._mean.max() > 1:
+            signs = np.where(folded < 0, -1.0, 1.0)
+            self._mean = signs * folded
+            self._path, self._path_sigma = signs * self._path, signs * self._path_sigma
+            self._rescale(signs)
+
+    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
+        # Integers never converge, and unequal variances alone do no harm to the Cholesky factor.
+        steps = np.maximum(spread, np.abs(self._path))
+        size = (steps[self._is_real] if self._is_real.any() else steps).max()
+        return self._sigma * float(size), edges / spread
