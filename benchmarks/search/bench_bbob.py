@@ -6,8 +6,9 @@ PYTHON is the interpreter of an environment that has coco-experiment and the bas
 bench-search`). Targets are 51 precisions from 1e2 to 1e-8, evenly spaced in the logarithm; the
 result of a problem is the share of them that a run reaches. No times are measured.
 
-The settings of our algorithms were chosen on instances 1 to 5; instances 6 to 10 check them.
-`--instances`, `--dimensions` and `--solvers` select a part, whose results are added to the file.
+Our algorithms search BBOB's box of [-5, 5] with their defaults; pycma has no bounds. Their settings
+were chosen on instances 1 to 5. `--dimensions` and `--solvers` select a part, whose results are
+added to those that the file has for the same `--instances`.
 """
 
 import argparse
@@ -39,12 +40,8 @@ def ours(name: str, **options: object) -> Solver:
 
     def solve(problem, budget: int, seed: int) -> None:
         d = problem.dimension
-        # CMA-ES is nearly unconstrained, as in pycma: bounds far away, the start in [-4, 4].
-        high = 20.0 if name.endswith("cmaes") else 5.0
-        space = Space.box(np.full(d, -high), np.full(d, high))
+        space = Space.box(np.full(d, -5.0), np.full(d, 5.0))
         given = {key: value(budget) if callable(value) else value for key, value in options.items()}
-        if name.endswith("cmaes"):
-            given |= {"start": np.array([[-4.0], [4.0]]).repeat(d, axis=1), "sigma": 2 / (2 * high)}
         algorithm = make(name, space, seed=seed, **given)
         while problem.evaluations < budget and not problem.final_target_hit:
             x = algorithm.ask()
@@ -86,6 +83,7 @@ def pygmo_cmaes(problem, budget: int, seed: int) -> None:
 
 
 OURS = {
+    "paropt box-cmaes": ours("box-cmaes"),
     "paropt ipop-cmaes": ours("ipop-cmaes"),
     "paropt lshade": ours("lshade", budget=lambda budget: budget),
     "paropt de": ours("de", population=40),
@@ -140,11 +138,12 @@ def measure(solvers: dict[str, Solver], instances: str, dimension: int) -> dict[
     return {name: float(np.mean(values)) for name, values in shares.items()}
 
 
-def keep(path: Path, shares: dict[str, dict[str, dict[str, float]]]) -> None:
-    """Add shares, by instances, dimension and solver, to those of a file."""
+def keep(path: Path, shares: dict[str, dict[str, dict[str, float]]], kept: list[str]) -> None:
+    """Add shares, by instances, dimension and solver, to a file's of the `kept` instances."""
     result = {"subject": "bbob", "budget": BUDGET, "baselines": [*BASELINES], "shares": {}}
     if path.exists():
-        result["shares"] = json.loads(path.read_text(encoding="utf-8"))["shares"]
+        old = json.loads(path.read_text(encoding="utf-8"))["shares"]
+        result["shares"] = {name: old[name] for name in kept if name in old}
     for instances, by_dimension in shares.items():
         for dimension, row in by_dimension.items():
             table = result["shares"].setdefault(instances, {})
@@ -163,7 +162,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--json", type=Path, help="add the shares to this file")
     parser.add_argument("--baselines", help="interpreter of the environment with the baselines")
-    parser.add_argument("--instances", nargs="+", default=["1-5", "6-10"])
+    parser.add_argument("--instances", nargs="+", default=["6-10"])
     parser.add_argument("--dimensions", type=int, nargs="+", default=[5, 20])
     parser.add_argument(
         "--solvers", nargs="+", choices=[*OURS, *BASELINES], default=[*OURS, *BASELINES]
@@ -180,7 +179,7 @@ def main() -> None:
             table.add_row(name, *(f"{row[name]:.3f}" for row in shares.values()))
         Console().print(table)
         if options.json:
-            keep(options.json, {instances: shares})
+            keep(options.json, {instances: shares}, options.instances)
 
 
 if __name__ == "__main__":

@@ -5,9 +5,10 @@
 PYTHON is the interpreter of an environment with the baselines (`make bench-search`). The objective
 counts its calls, and the result of a run is its best value within the budget. Nothing is timed.
 
-Our algorithms run through `minimize` with their defaults. Annealing was developed on these kinds of
-problems, with other seeds; `sa` has not seen Ackley or eil101. Small budgets get more seeds, since
-their bad runs matter. ``--only`` repeats some families of our algorithms, and keeps the other rows.
+Each family is represented by the method that the manual recommends, through `minimize` with its
+defaults. Annealing was developed on these kinds of problems, with other seeds. Small budgets get
+more seeds, since their bad runs matter.
+``--only`` repeats some families of our algorithms, and keeps the other rows.
 """
 
 import json
@@ -34,6 +35,7 @@ from paropt_hpc.metaheuristics.objectives.tsplib import read_tsplib
 FUNCTIONS = {"sphere": 5.12, "rastrigin": 5.12, "rosenbrock": 5.12, "ackley": 32.768}  # half widths
 TOURS = {"berlin52": 7542, "eil101": 629}  # optimal lengths
 VARIABLES = 10
+RECOMMENDED = {"sa": "shared-sa", "ga": "ga", "pso": "eigen-pso"}
 SMALL_VARIABLES, SMALL_BUDGET, SMALL_SEEDS = 3, 500, range(200, 220)
 
 
@@ -70,10 +72,11 @@ class Task:
         return values
 
 
-def ours(method: str, task: Task, seed: int, *, polish: bool = False) -> None:
-    """Run one of our algorithms."""
+def ours(family: str, task: Task, seed: int) -> None:
+    """Run our algorithm of a family."""
     space = [task.bounds] * task.size if task.bounds else Space(Permutation(task.size))
-    keys = {"vectorized": True, "comm": SerialCommunicator(), "polish": polish}
+    keys = {"vectorized": True, "comm": SerialCommunicator()}
+    method = RECOMMENDED.get(family, family)
     minimize(lambda x: task(x.T), space, None, task.budget, method, seed, **keys)
 
 
@@ -135,7 +138,6 @@ def pymoo(method: str, task: Task, seed: int) -> None:
 SOLVERS = [
     ("auto", "paropt", partial(ours, "auto"), FUNCTIONS | TOURS | SMALL),
     ("sa", "paropt", partial(ours, "sa"), FUNCTIONS | TOURS | SMALL),
-    ("sa", "paropt with `polish`", partial(ours, "sa", polish=True), FUNCTIONS),
     ("sa", "SciPy's `dual_annealing`", scipy_annealing, FUNCTIONS | SMALL),
     (
         "sa",
@@ -193,6 +195,7 @@ def main() -> None:
             rows += kept or [case | measured(solve, name, options.seeds)]
             print(f"{family}, {solver}, {name}: {np.median(rows[-1]['best']):.4g}", flush=True)
     about = {"seeds": options.seeds, "variables": VARIABLES, "optima": TOURS, "versions": versions}
+    about["methods"] = RECOMMENDED
     about["small"] = {"problems": [*SMALL], "variables": SMALL_VARIABLES}
     write(options.json, about | {"rows": rows}, adds=bool(options.only))
 

@@ -3,11 +3,12 @@
     python benchmarks/search/bench_search_clock.py --baselines PYTHON --json FILE
 
 PYTHON and the targets are those of bench_bbob.py. The algorithms run, but the clock is simulated,
-so the machine's load does not matter. `steady-cmaes` was tuned on instance 1. The baselines run
-only on the first of the instances.
+so the machine's load does not matter. Our algorithms were tuned on instances 1 and 2. The baselines
+run only on the first of the instances. ``--only`` repeats some solvers, and keeps the other rows.
 """
 
 import itertools
+import json
 import math
 import sys
 from collections.abc import Callable, Iterator
@@ -28,14 +29,15 @@ _MAXITER = 1000  # SciPy's default
 Case = tuple[str, str, int, list[Course]]  # solver, durations, ranks
 
 
-def tasks_of(instance: int, durations: str) -> list[Task]:
+def tasks_of(instance: int, durations: str, variables: int = VARIABLES) -> list[Task]:
     """Return the 24 functions of an instance."""
     import cocoex
 
     def task(number: int) -> Task:
-        problem = cocoex.BareProblem("bbob", number, VARIABLES, instance)
+        problem = cocoex.BareProblem("bbob", number, variables, instance)
         least, first = problem.best_value(), float(problem.best_parameter()[0])
-        return Task(lambda x: problem(x) - least, first, durations, 100 * instance + number)
+        seed = 100 * instance + number
+        return Task(lambda x: problem(x) - least, first, durations, seed, variables)
 
     return [task(number) for number in range(1, 25)]
 
@@ -97,7 +99,7 @@ def of_table(instance: int) -> Iterator[Case]:
         yield "asynchronous", durations, COMPARED, courses
     tasks = tasks_of(instance, clock.LOG_NORMAL)
     yield from timed("default", partial(clock.generations, parallel=None), tasks, RANKS)
-    for ranks in RANKS[2:]:
+    for ranks in RANKS[1:]:
         yield from timed("parallel", partial(clock.generations, parallel=ranks), tasks, (ranks,))
     courses = [clock.asynchronous(task, COMPARED) for task in tasks]
     yield "asynchronous", clock.LOG_NORMAL, COMPARED, courses
@@ -109,7 +111,7 @@ def of_chart(instance: int) -> Iterator[Case]:
     yield from timed("scipy", scipy, tasks, RANKS)
     for ranks in RANKS:
         yield from timed("pycma", partial(pycma, ranks=ranks), tasks, (ranks,))
-        if ranks < COMPARED:
+        if ranks == 1:
             sized = partial(clock.generations, parallel=ranks)
             yield from timed("parallel", sized, tasks, (ranks,))
         if ranks != COMPARED:
@@ -123,17 +125,24 @@ def main() -> None:
     parser.add_argument("--baselines", help="interpreter of the environment with the baselines")
     parser.add_argument("--instances", type=int, nargs="+", default=[6, 7, 8])
     parser.add_argument("--share", type=float, default=0.5, help="of the targets")
+    parser.add_argument("--only", nargs="+", help="solvers to repeat; needs the file of --json")
     options, rows = parser.parse_args(), []
+    old = json.loads(options.json.read_text("utf-8"))["rows"] if options.only else []
+    old = [row for row in old if row["solver"] not in options.only]
     if options.baselines:
         import_from(options.baselines)
     parts = [*itertools.product([of_table], options.instances), (of_chart, options.instances[0])]
     for cases_of, instance in parts:
         for solver, durations, ranks, courses in cases_of(instance):
             case = {"instance": instance, "solver": solver, "durations": durations, "ranks": ranks}
+            if kept := [row for row in old if case.items() <= row.items()]:
+                rows += kept
+                continue
             time = clock.time_to(courses, TARGETS.tolist(), options.share, _LIMIT)
             rows.append(case | {"time": time})
             print(*rows[-1].values(), flush=True)
-    write(options.json, {"variables": VARIABLES, "share": options.share, "rows": rows})
+    result = {"variables": VARIABLES, "share": options.share, "rows": rows}
+    write(options.json, result, adds=bool(old))
 
 
 if __name__ == "__main__":

@@ -31,6 +31,7 @@ class Task(NamedTuple):
     optimum: float
     durations: str
     seed: int
+    variables: int = VARIABLES
 
     def fails(self, first: Any) -> Any:
         """Return whether points with this first variable fail."""
@@ -43,16 +44,17 @@ class Task(NamedTuple):
         return rng.lognormal(-(sigma**2) / 2, sigma, count) / (1 + 9 * is_quick)
 
 
-def _method(task: Task, **run: Any) -> Any:
-    """Return the default algorithms, or the sampler, of these settings of ``[run]``."""
-    space = {"x": {"low": -BOUND, "high": BOUND, "size": VARIABLES}}
-    config = SearchConfig(space=space, run={"seed": task.seed, **run}).resolved(samplers=False)
+def _method(task: Task, name: str, **run: Any) -> Any:
+    """Return the algorithms, or the sampler, of these settings of ``[run]``."""
+    space = {"x": {"low": -BOUND, "high": BOUND, "size": task.variables}}
+    config = SearchConfig(space=space, algorithm={"name": name}, run={"seed": task.seed, **run})
+    config = config.resolved(samplers=False)
     return config.build_method(Vectorised(task.function), config.columns().space, exact_budget=True)
 
 
-def generations(task: Task, parallel: int | None) -> Generations:
-    """Run the default algorithm."""
-    (algorithm,) = _method(task, parallel=parallel)
+def generations(task: Task, parallel: int | None, name: str = "auto") -> Generations:
+    """Run a population algorithm."""
+    (algorithm,) = _method(task, name, parallel=parallel)
     while True:
         x = algorithm.ask()
         algorithm.tell(x, np.where(task.fails(x[:, 0]), math.nan, task.function(x)))
@@ -76,9 +78,9 @@ def waiting(task: Task, search: Generations, ranks: int, *, dynamic: bool = Fals
         yield float(now), best
 
 
-def asynchronous(task: Task, ranks: int) -> Course:
-    """Give each free rank a point of the default sampler; of several, rank 0 only dispatches."""
-    sampler = _method(task, parallel=ranks, asynchronous=True)
+def asynchronous(task: Task, ranks: int, name: str = "auto") -> Course:
+    """Give each free rank a point of a sampler; of several, rank 0 only dispatches."""
+    sampler = _method(task, name, parallel=ranks, asynchronous=True)
     now, best, running, rng = 0.0, math.inf, [], np.random.default_rng(task.seed)
     for number in itertools.count():
         row = sampler.suggest(number)
