@@ -12,6 +12,7 @@ from placed_ranks import movement_faults, placed
 from paropt_hpc import Averager, _cores, _native
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
+from paropt_hpc.comm.core.polling import poll
 from paropt_hpc.errors import ConfigError
 
 pytestmark = pytest.mark.mpi(min_size=2)
@@ -38,6 +39,10 @@ def threads(count, forced="1"):
     finally:
         _native.set_openmp_threads(usual[0])
         _native.set_entries_per_thread(usual[1])
+
+
+def tasks():
+    return len([*Path("/proc/self/task").iterdir()])
 
 
 def values(comm, n, dtype=np.float32):
@@ -162,9 +167,6 @@ def test_a_team_needs_cores_of_its_own_and_a_long_vector(world, monkeypatch, cor
 
 
 def test_no_other_thread_starts_a_team(world):
-    def tasks():
-        return len([*Path("/proc/self/task").iterdir()])
-
     def on_another_thread():
         _native.set_openmp_threads(3)
         allreduce(comm, SHORT)
@@ -176,6 +178,23 @@ def test_no_other_thread_starts_a_team(world):
         (thread := threading.Thread(target=on_another_thread)).start()
         thread.join()
     assert counts[1] <= counts[0]
+
+
+@pytest.mark.slow
+def test_a_collective_that_moves_to_the_progress_thread_starts_no_team(world):
+    """PyTorch's requests run in the rounds of blocking collectives."""
+    with threads(3) as touched, placed(world, 0) as comm:
+        assert touched(lambda: allreduce(comm, SHORT)).all()
+        start, vector = comm._transport.deferred.allreduce, np.zeros(LONG, np.float32)
+        start(vector, "sum", "auto", None).wait()
+        before = tasks()
+        for polls in range(1, 30, 4):
+            request = start(vector, "sum", "auto", None)
+            for _ in range(polls):
+                request.done()
+            poll(request._has_succeeded, 30)
+        after = tasks()
+    assert after <= before
 
 
 def test_a_wrong_switch_is_refused(world):

@@ -56,11 +56,13 @@ void Division::add_fold(Fold fold, std::vector<const void*> in, std::vector<void
 void Division::run_tasks() const {
   std::size_t total = 0;
   for (const Task& task : tasks_) total += task.bytes;
-  on_threads(threads_, [&](std::size_t thread) {
+  // A fiber may have gone on in another thread while the tasks were collected.
+  const std::size_t threads = std::min(threads_, available_threads());
+  on_threads(threads, [&](std::size_t thread) {
     std::size_t before = 0;  // bytes of the earlier tasks
     for (const Task& task : tasks_) {
       const auto start_of = [&](std::size_t any_thread) {
-        const std::size_t at = std::max(total * any_thread / threads_, before) - before;
+        const std::size_t at = std::max(total * any_thread / threads, before) - before;
         return at >= task.bytes ? task.bytes : at / kUnit * kUnit;
       };
       const std::size_t begin = start_of(thread), end = start_of(thread + 1);

@@ -40,9 +40,9 @@ def _own_cores(local_ranks: int) -> int:
         return 1
     if _KERNELS in sys.modules or "torch" in sys.modules:  # the program may still set the threads
         return cores
-    # Loading OpenMP fixes its settings for the whole process, so it is not loaded in vain.
+    # Loading OpenMP fixes its settings for the whole process, so that takes the user's request.
     wanted = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
-    return cores if 1 < (int(wanted) if wanted.isdecimal() else mask) <= cores else 1
+    return cores if wanted.isdecimal() and 1 < int(wanted) <= cores else 1
 
 
 def in_this_float_mode(call: Callable[[], _T]) -> Callable[[], _T]:

@@ -115,7 +115,8 @@ class Lane:
         self.native = lane(Tag.COLLECTIVE, self.group)
         board = module.Board(*node, comm.Get_size(), OPERATIONS)
         # The first `iallreduce` could not make it without waiting for the other ranks.
-        second = self.group and self._in_all_nodes(lambda: module.SharedGroup(*node, True, threads))
+        alone = module.ThreadLimits(1, any_size=False)  # as the progress thread is
+        second = self.group and self._in_all_nodes(lambda: module.SharedGroup(*node, True, alone))
         hooks = Hooks(weakref.ref(owner), _as_array, warn_of_private_memory, *_constants(module))
         self.endpoint = module.Endpoint(self.native, lane(Tag.IALLREDUCE, second), board, hooks)
         _endpoints.add(self.endpoint)

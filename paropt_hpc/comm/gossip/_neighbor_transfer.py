@@ -70,8 +70,10 @@ class OpenTransfer:
                 self._forget_if_ended()
 
     def _forget_if_ended(self) -> None:
+        if self._batch.must_be_completed or self.transport.failed or self.transport.freed:
+            return
         with suppress(Exception):  # the batch keeps its error for `wait`
-            if not (self.transport.failed or self.transport.freed) and self._batch.Test():
+            if self._batch.Test():
                 self.forget()
 
 

@@ -154,6 +154,8 @@ def _post_sizes(
 class _Batch(Message):
     """The messages with the sizes of a group of transfers, whose arrays it keeps alive."""
 
+    must_be_completed = True  # or NCCL would be aborted at the end
+
     def __init__(self, route: Nccl, tag: int, sends: Addressed, receives: Addressed) -> None:
         self._route, transport = route, route._transport
         self._sends, self._receives = (

@@ -33,6 +33,8 @@ _LOOK_SECONDS = 0.02  # between two looks for ranks that have failed
 class Message:
     """Requests of the endpoint that are awaited together; an emulated link may still delay some."""
 
+    must_be_completed = False  # even if it has ended and nobody needs its data
+
     def __init__(self, transport: Transport, *parts: Any) -> None:
         self._transport, self._parts = transport, parts
 
