@@ -347,7 +347,7 @@ SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-fi
             ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib
 SANITIZED_MPI := $(COLLECTIVES) $(patsubst %,tests/mpi/test_%.py,communicator point_to_point requests failures \
   mismatch folds layouts sparse_layouts random_calls) $(patsubst %,tests/mpi/%.py,averaging/test_averager \
-  averaging/test_packing gossip/test_native_step gossip/test_by_nodes exchange/nodes/test_sparse)
+  averaging/test_packing gossip/test_native_step gossip/test_by_nodes exchange/nodes/test_sparse exchange/test_bounded)
 sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer, UBSan and ThreadSanitizer
 	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
 	  PAROPT_BUILD_FLAGS="$(SANITIZE)" PAROPT_BUILD_BINDING_FLAGS=-O0 \

@@ -387,7 +387,7 @@ def _quantized_top_k(work: Workload, machine: Machine, plain: _Plain) -> Way:
         _TOP_K_BITS,
         talk,
         'compress.method = "topk"\ncompress.density = {}\ncompress.bits = {}'.format(*_QUANTIZED),
-        f"a few percent more steps with SGD, and {_STEPS[_TOP_K_BITS]} times as many with Adam",
+        f"up to 10% more steps with SGD, and {_STEPS[_TOP_K_BITS]} times as many with Adam",
     )
 
 

@@ -22,9 +22,9 @@ from paropt_hpc.compress.topk import Sparsifier
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
-from paropt_hpc.kernels import reduce, topk
+from paropt_hpc.kernels import topk
 from paropt_hpc.kernels.arrays import copied, like, namespace, placed, to_host
-from paropt_hpc.kernels.memory import index_dtype
+from paropt_hpc.kernels.memory import index_dtype, memory_of
 from paropt_hpc.kernels.topk import Selection
 
 VECTORS = ("residual", "velocity")  # in the state of a compressor
@@ -87,19 +87,20 @@ class NodeTopK(TopK):
         limits, spare = np.minimum(self._lengths, k), k // (2 * self._nodes.shares) + 1
         offers = np.minimum(self._offers if self._offers.any() else 4 * spare, limits)
         own = topk.select(vector, int(offers[rank]), residual, hint=self._hint)
+        put_back = memory_of(residual).kernels().scatter_add  # exact: the residual is 0 there
         while True:
             # Candidates are in the order of their indices, so ties still go to the lowest.
             candidates = self._gathered(own.values, offers)
             chosen = topk.select(candidates, min(k, candidates.size))
-            starts = np.append(0, offers.cumsum()).astype(chosen.indices.dtype)
+            starts = np.array([0, *offers.cumsum()]).astype(chosen.indices.dtype)
             cuts = _places(chosen.indices, starts)
-            counts = np.diff(cuts)
+            counts = cuts[1:] - cuts[:-1]
             exhausted = (counts == offers) & (offers < limits)
             if not exhausted.any():
                 break
             offers = np.where(exhausted, np.minimum(_GROWTH * offers, limits), offers)
             if exhausted[rank]:
-                reduce.scatter_add(residual, own.indices, own.values)
+                put_back(residual, own.indices, own.values, 1.0)
                 own = topk.select(
                     namespace(residual).zeros_like(residual), int(offers[rank]), residual
                 )
@@ -109,7 +110,7 @@ class NodeTopK(TopK):
         self._chosen = chosen.values, counts
         places = chosen.indices[cuts[rank] : cuts[rank + 1]] - starts[rank]
         values, own.values[places] = own.values[places], 0
-        reduce.scatter_add(residual, own.indices, own.values)  # exact: the residual is 0 there
+        put_back(residual, own.indices, own.values, 1.0)
         return Selection(own.indices[places], values, own.nonfinite)
 
     def _gathered(self, own: NDArray[Any], counts: Iterable[int]) -> NDArray[Any]:
