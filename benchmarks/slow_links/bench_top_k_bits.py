@@ -181,13 +181,14 @@ def train(
 def cases(task: str, seeds: list[int]) -> Iterator[Result]:
     """Yield the runs of a task; one rank stands for dense training."""
     dense, plain, new = (1, 1.0, 32), (4, 0.01, 32), (4, 0.04, 2)
+    # The second density of a task is the highest that sends at most 1.4 bits.
     shorter = [(steps, dense) for steps in (STEPS, 500, 350)]
     ways = {
         "text": [*shorter, *((STEPS, one) for one in (new, (4, 0.05, 2), (16, 0.04, 2), plain))],
         "images": [*shorter, *((STEPS, one) for one in (new, (4, 0.05, 2), plain))],
         "split": [(STEPS, new)],  # the dense runs are those of the images
         "long": [(LONG, dense), (LONG * 5 // 6, dense), (LONG, new)],
-        "gpt": [(800, new), (800, (8, 0.04, 2))],
+        "gpt": [(800, new), (800, (4, 0.06, 2))],
     }[task]
     seeds = {"long": seeds[:1], "gpt": [0, 1, 2]}.get(task, seeds)  # as in tuned_ddp.json
     for steps, (ranks, density, bits) in ways:
