@@ -4,7 +4,9 @@
 
 Its default gossip takes turns with Sendrecv and NumPy, and each method on 16 arrays with the same
 on one flat array. With --other, jobs that time 4-bit gossip alternate between the two versions.
-The calls of the README, which return new arrays, take turns with a mean by Allreduce.
+The calls of the README, which return new arrays, take turns with a mean by Allreduce, and its
+Top-k with plain Top-k of the same bytes. These also run on two hosts of two ranks, where
+`hierarchical` takes effect.
 """
 
 import sys
@@ -24,14 +26,15 @@ from paropt_hpc.comm import Communicator, world
 from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
 from paropt_hpc.experiments.bench.timing import Timer, in_a_row
 
-PLACES = {"one node": None, "two hosts": (1e10, 0.0)}
+PLACES = {"one node": None, "two hosts": (1e10, 0.0), "two hosts of two ranks": (1e10, 0.0)}
 METHODS = {
     "dense": {},
     "4 bits": {"bits": 4},
     "Top-k": {"density": 0.01},
     "gossip": {"topology": "ring"},
 }
-README = {"README's Top-k": {"density": 0.01}, "README's gossip": {"topology": "mesh", "bits": 4}}
+TOP_K = {"density": 0.04, "bits": 2, "warmup_steps": 0}  # as after its warm-up
+README = {"README's Top-k": TOP_K, "README's gossip": {"topology": "mesh", "bits": 4}}
 ARRAYS, MAX_TURNS, JOBS = 16, 2000, 3
 
 Step = tuple[Callable[[], object], list[np.ndarray]]  # a call, and the arrays that it overwrites
@@ -83,12 +86,24 @@ def time_pairs(lengths: list[int], seconds: float) -> list[Result]:
                 make, case = partial(averaging, comm, n, **options), f"{name}, {ARRAYS} arrays"
                 times = pair(own_s=make(ARRAYS), baseline_s=make(1))
                 rows.append({"case": case, "baseline": "one array", "entries": n, **times})
-            # On one node, hierarchical would not compress.
-            nodes = {"hierarchical": True} if comm.shape.nodes > 1 else {}
+    return rows + time_readme(lengths, seconds)
+
+
+def time_readme(lengths: list[int], seconds: float) -> list[Result]:
+    """Time the README's calls beside Allreduce, and its Top-k beside that without `bits`."""
+    rows = []
+    with world() as comm:
+        # On one node, hierarchical would not compress.
+        nodes = {"hierarchical": True} if comm.shape.nodes > 1 else {}
+        for n in lengths:
+            pair, x = partial(in_turns, comm, n, seconds), np.zeros(n, np.float32)
             for case, options in README.items():
                 own = partial(Averager(comm, **options, **nodes), x), [x]
                 times = pair(own_s=own, baseline_s=(partial(dense_mean, x), [x]))
                 rows.append({"case": case, "baseline": "Allreduce", "entries": n, **times})
+            make, case = partial(averaging, comm, n, **nodes), {"case": "Top-k in 2 bits"}
+            times = pair(own_s=make(**TOP_K), baseline_s=make(**METHODS["Top-k"]))
+            rows.append(case | {"baseline": "`density=0.01`", "entries": n, **times})
     return rows
 
 
@@ -114,8 +129,11 @@ def main() -> None:
         job = partial(
             launch, ranks=2, link=PLACES[place], with_torch=False, lengths=options.lengths
         )
-        found = job(time_pairs, seconds=options.seconds)
-        if options.other:
+        if has_levels := place.endswith("two ranks"):
+            found = job(time_readme, ranks=4, per_host=2, seconds=options.seconds)
+        else:
+            found = job(time_pairs, seconds=options.seconds)
+        if options.other and not has_levels:
             quantized = partial(job, time_4_bits, seconds=options.seconds / JOBS)
             turns = [[quantized(package=one) for one in (None, options.other)] for _ in range(JOBS)]
             for n, own, other in zip(options.lengths, *np.median(turns, axis=0), strict=True):
@@ -125,7 +143,7 @@ def main() -> None:
             rows.append(row | {"place": place})
             text = "{place}, {entries:,} entries, {case}: {0:.2f} times as fast as {baseline}"
             print(text.format(row["baseline_s"] / row["own_s"], **rows[-1]))
-    write(options.json, {"rows": rows}, 2)
+    write(options.json, {"rows": rows}, [2, 4])
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ COLOURS = {
     "below 2 bits": "#009e73",
     "PeriodicSync": "#e69f00",
     "Top-k": "#8c564b",
+    "Top-k in 2 bits": "#6a3d9a",
     "gossip on a ring": "#f1a7d4",
     "gossip on a mesh": "#cc3d9a",
     "parameter server": "#a5a514",

@@ -37,7 +37,7 @@ def texts() -> dict[str, str]:
     rows = [(case, other, *(cell(case, n) for n in lengths)) for case, other in cases.items()]
     return {
         "averager": wrapped(
-            f"Each cell gives two speedups, on {places}, by the number of entries. Two ranks run "
+            f"Each cell gives speedups on {places}, by the number of entries. The ranks run "
             f"on {hardware(result)}; the hosts have 10 Gbit/s. The README's calls return new "
             "arrays, and are timed without `hierarchical` on one node. The others work in place. "
             "Our gossip has its default `mixing_momentum`, while NumPy only takes a mean."

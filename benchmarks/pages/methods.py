@@ -7,6 +7,7 @@ from harness.colours import COLOURS
 from harness.layout import save, table
 from harness.results import Result, read
 from matplotlib.figure import Figure
+from pages import top_k_bits
 from pages.few_bits import ddp_losses
 from slow_links.curves import best_rate, rate_text, steps_over_ddp
 
@@ -22,6 +23,7 @@ NAMES = {
     "1 bits": "`compress_gradients`, 1 bit",
     "PeriodicSync": "`PeriodicSync`",
     "Top-k": "plain Top-k, 1%",
+    "Top-k in 2 bits": "Top-k, 4% in 2 bits",
     **{name: f"{name}, 4 bits" for name in ("gossip on a ring", "gossip on a mesh")},
     "parameter server": "parameter server, `speculate`",
 }
@@ -86,6 +88,9 @@ def recommended(ranks: int) -> dict[str, Point]:
     points.setdefault("gossip on a mesh", points["gossip on a ring"])  # a mesh of four is a ring
     server = {"task": "gpt-adamw", "policy": "speculate", "case": "equal", "warmup": 60}
     replace("parameter server", "server_steps", 1, workers=ranks, **server)
+    if runs := top_k_bits.runs_of(task="gpt", ranks=ranks, density=0.04):
+        sent = mean(run["sent_bits"] for run in runs)
+        points["Top-k in 2 bits"] = point_of(runs, "DDP's", sent, tuned)
     return points
 
 

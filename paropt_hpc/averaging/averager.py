@@ -51,8 +51,8 @@ class Averager:
         The ranks that average together.
     density : float, optional
         Send this share of the entries, by Top-k with error feedback. Combine it with `bits`:
-        ``density=0.04, bits=2`` sends 1% of the bytes, and with SGD needs about the steps of dense
-        training. Alone it sends whole values, and should be at least 20 over the steps of the run.
+        ``density=0.04, bits=2`` sends 1% of the bytes, for up to 10% more steps with SGD. Alone
+        it sends whole values, costs far more, and should be at least 20 over the steps of the run.
         With Adam, ``bits=1`` without a density needs fewer steps than either.
     bits : {0.25, 0.5, 1, 2, 3, 4, 8}, optional
         Send so many bits per entry of a gradient, as `FewBits` does. Gossip takes 2 or more.

@@ -188,13 +188,13 @@ def check_density(density: float) -> float:
     return density
 
 
-def _values_for(bits: int, values: str | None, momentum: float) -> str:
+def _values_for(bits: float, values: str | None, momentum: float) -> str:
     if isinstance(bits, bool) or bits not in tuple(_VALUES):
         raise ConfigError(f"with density, bits must be 2, 4 or 8, got {bits!r}")
     if values is not None or momentum:
         other = f"momentum={momentum}" if values is None else f"values={values!r}"
         raise ConfigError(f"bits={bits} and {other} exclude each other; leave one out")
-    return _VALUES[bits]
+    return _VALUES[int(bits)]
 
 
 @added_attributes(bits=None)
@@ -258,7 +258,7 @@ class TopK(Sparsifier):
         self,
         density: float,
         *,
-        bits: int | None = None,
+        bits: float | None = None,
         momentum: float = 0.0,
         warmup_steps: int | None = _NO_WARMUP,
         overshoot: float = _NO_OVERSHOOT,
@@ -276,7 +276,7 @@ class TopK(Sparsifier):
             raise ConfigError(f"warmup_steps must be at least 0, got {warmup_steps}")
         if not 1.0 <= overshoot < 2.0:
             raise ConfigError(f"overshoot must be in [1, 2), got {overshoot}")
-        self.bits = bits and int(bits)
+        self.bits = None if bits is None else int(bits)
         self.overshoot = overshoot
         self.density = check_density(density)
         self.warmup_steps = warmup_steps

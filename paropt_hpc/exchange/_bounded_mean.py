@@ -132,7 +132,8 @@ class BoundedMean:
             if type(target) is not list:
                 self._check("gradient", target, self._n, writable=True)
             if not self._plan:
-                self._reference_step(*map(namespace(top_k.residual).asarray, (own, target)), span)
+                xp = namespace(top_k.residual)
+                self._reference_step(xp.asarray(own), xp.asarray(target), span)
                 return
             done = self._counted_step(arguments)
         top_k.nonfinite = done[0]

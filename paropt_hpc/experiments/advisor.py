@@ -74,7 +74,7 @@ _TOP_K_BITS = "Top-k {:.0%}, {} bits".format(*_QUANTIZED)
 _SERVER = "parameter server"
 _NAMES = {bits: "1 bit" if bits == 1 else f"{bits} bits" for bits in STEPS}
 _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3}  # with AdamW
-_STEPS[_TOP_K_BITS] = 1.3
+_STEPS[_TOP_K_BITS] = 1.4
 _STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
 _STEPS[_SERVER] = 1.1  # if it speculates
 ACCUMULATE = 4
