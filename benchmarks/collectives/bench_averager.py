@@ -2,8 +2,10 @@
 
     sudo python benchmarks/collectives/bench_averager.py --json FILE [--other FOLDER]
 
-Its default gossip takes turns with Sendrecv and NumPy, and each method on 16 arrays with the same
-on one flat array. With --other, jobs that time 4-bit gossip alternate between the two versions.
+Its default gossip takes turns with Sendrecv and NumPy, which take a plain mean or have the same
+momentum; --only-momentum times just the latter, and Open MPI's Python can run it on two hosts. Each
+method on 16 arrays takes turns with the same on one flat array.
+With --other, jobs that time 4-bit gossip alternate between the two versions.
 The calls of the README, which return new arrays, take turns with a mean by Allreduce, and its
 Top-k with plain Top-k of the same bytes. These also run on two hosts of two ranks, where
 `hierarchical` takes effect.
@@ -55,6 +57,25 @@ def dense_mean(x: np.ndarray) -> None:
     x *= 1 / MPI.COMM_WORLD.size
 
 
+def gossip_by_hand(comm: Communicator, n: int) -> Step:
+    """Return the default step of gossip on two ranks, by Sendrecv and NumPy without temporaries."""
+    from mpi4py import MPI
+
+    x, velocity, move = np.zeros((3, n), np.float32)
+    momentum, weight, other = np.float32(0.9), np.float32(0.5), 1 - comm.rank
+
+    def step() -> None:
+        np.multiply(velocity, momentum, velocity)
+        np.add(x, velocity, x)
+        MPI.COMM_WORLD.Sendrecv(x, other, 0, move, other)
+        np.subtract(move, x, move)
+        np.multiply(move, weight, move)
+        np.add(x, move, x)
+        np.add(velocity, move, velocity)
+
+    return step, [x]
+
+
 def in_turns(comm: Communicator, n: int, seconds: float, **steps: Step) -> Result:
     """Return the median seconds of each step, which gets new values in every call."""
     rng = np.random.default_rng(comm.rank)
@@ -73,6 +94,17 @@ def in_turns(comm: Communicator, n: int, seconds: float, **steps: Step) -> Resul
     return {name: median(each) for name, each in timer.measure(calls, lambda: None).items()}
 
 
+def time_momentum(lengths: list[int], seconds: float) -> list[Result]:
+    """Time the default gossip beside the same arithmetic by hand."""
+    rows, case = [], {"case": "gossip with momentum", "baseline": "the same by Sendrecv and NumPy"}
+    with world() as comm:
+        for n in lengths:
+            own, by_hand = averaging(comm, n, topology="ring"), gossip_by_hand(comm, n)
+            times = in_turns(comm, n, seconds, own_s=own, baseline_s=by_hand)
+            rows.append(case | {"entries": n, **times})
+    return rows
+
+
 def time_pairs(lengths: list[int], seconds: float) -> list[Result]:
     """Time gossip beside mpi4py, and many arrays beside one."""
     rows = []
@@ -86,7 +118,7 @@ def time_pairs(lengths: list[int], seconds: float) -> list[Result]:
                 make, case = partial(averaging, comm, n, **options), f"{name}, {ARRAYS} arrays"
                 times = pair(own_s=make(ARRAYS), baseline_s=make(1))
                 rows.append({"case": case, "baseline": "one array", "entries": n, **times})
-    return rows + time_readme(lengths, seconds)
+    return rows + time_momentum(lengths, seconds) + time_readme(lengths, seconds)
 
 
 def time_readme(lengths: list[int], seconds: float) -> list[Result]:
@@ -104,6 +136,9 @@ def time_readme(lengths: list[int], seconds: float) -> list[Result]:
             make, case = partial(averaging, comm, n, **nodes), {"case": "Top-k in 2 bits"}
             times = pair(own_s=make(**TOP_K), baseline_s=make(**METHODS["Top-k"]))
             rows.append(case | {"baseline": "`density=0.01`", "entries": n, **times})
+            mesh = partial(make, **README["README's gossip"])
+            times = pair(own_s=mesh(exact=True), baseline_s=mesh())
+            rows.append({"case": "`exact`", "baseline": "4-bit gossip", "entries": n, **times})
     return rows
 
 
@@ -120,6 +155,7 @@ def main() -> None:
     parser.add_argument("--places", nargs="+", choices=PLACES, default=list(PLACES))
     parser.add_argument("--lengths", type=int, nargs="+", default=[10**n for n in range(4, 8)])
     parser.add_argument("--seconds", type=float, default=0.8, help="of each case")
+    parser.add_argument("--only-momentum", action="store_true", help="in the places of two ranks")
     parser.add_argument("--other", type=Path, help="the PYTHONPATH of another installed version")
     parser.add_argument("--other-name", default="the other version", help="for the table")
     options, rows = parser.parse_args(), []
@@ -132,7 +168,8 @@ def main() -> None:
         if has_levels := place.endswith("two ranks"):
             found = job(time_readme, ranks=4, per_host=2, seconds=options.seconds)
         else:
-            found = job(time_pairs, seconds=options.seconds)
+            timed = time_momentum if options.only_momentum else time_pairs
+            found = job(timed, seconds=options.seconds)
         if options.other and not has_levels:
             quantized = partial(job, time_4_bits, seconds=options.seconds / JOBS)
             turns = [[quantized(package=one) for one in (None, options.other)] for _ in range(JOBS)]
