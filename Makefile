@@ -74,7 +74,8 @@ TEST_MARKS := $(or $(MARKS),not slow and not medium)
 COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
   data_movement sparse_allreduce neighbor_exchange exchange)
 # Two ranks cannot be two nodes of which one has a sum.
-BY_NODES := tests/mpi/exchange/nodes tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py
+BY_NODES := tests/mpi/exchange/nodes tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py \
+  tests/mpi/test_divided_collectives.py::test_methods_by_nodes_give_the_bits_of_one_thread
 ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3
 # Plain `make test` repeats a quarter of the collectives in checking mode. The gate sets MARKS, and repeats all.
 test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives and methods by nodes on 3
@@ -346,7 +347,7 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
             ASAN_OPTIONS=detect_leaks=0 PYTHONPATH=$(VENV)/sanitized/lib
 SANITIZED_MPI := $(COLLECTIVES) $(patsubst %,tests/mpi/test_%.py,communicator point_to_point requests failures \
-  mismatch folds layouts sparse_layouts random_calls) $(patsubst %,tests/mpi/%.py,averaging/test_averager \
+  divided_collectives mismatch folds layouts sparse_layouts random_calls) $(patsubst %,tests/mpi/%.py,averaging/test_averager \
   averaging/test_packing gossip/test_native_step gossip/test_by_nodes exchange/nodes/test_sparse exchange/test_bounded)
 sanitize: build $(VENV)/.test-tools  ## test the kernels and all collectives under AddressSanitizer, UBSan and ThreadSanitizer
 	@PAROPT_BUILD_CUDA=0 PAROPT_BUILD_MPI=1 PAROPT_BUILD_MPICXX=$(CURDIR)/$(BIN)/mpicxx \
