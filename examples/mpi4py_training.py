@@ -34,3 +34,6 @@ if comm.rank == 0:
     accuracy = np.mean((np.maximum(x[::5] @ w1, 0) @ w2).argmax(1) == labels[::5])
     sent = average.comm.traffic.bytes_sent
     print(f"{accuracy:.0%} of unseen digits read correctly, {sent / 1e6:.1f} MB sent")
+report = average.report()  # new: where the time of a step goes
+if comm.rank == 0:
+    print(report)

@@ -7,6 +7,7 @@ from typing import Any
 
 from paropt_hpc._compat.lookup import inherited
 from paropt_hpc._deprecation import warn
+from paropt_hpc.averaging.trace import Trace
 from paropt_hpc.comm import Communicator
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.kernels.arrays import namespace
@@ -16,7 +17,6 @@ from paropt_hpc.train.data import Dataset
 from paropt_hpc.train.layers import Reduce
 from paropt_hpc.train.models import summing
 from paropt_hpc.train.step import Spans, TrainingStep
-from paropt_hpc.train.trace import Trace
 
 
 class Timeline(Spans):

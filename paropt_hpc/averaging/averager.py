@@ -1,13 +1,16 @@
 """One call in place of an ``Allreduce``, with compression or by gossip."""
 
+import os
 import sys
 import warnings
 from collections.abc import Iterator, ValuesView
+from contextlib import contextmanager
 from functools import cached_property, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.averaging import failures, module_state, traced
 from paropt_hpc.averaging.agreement import Samples, checked_samples
 from paropt_hpc.averaging.compiling import marked, uncompiled
@@ -22,6 +25,9 @@ from paropt_hpc.comm._refusal import agree, refuse
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.errors import ConfigError
 
+if TYPE_CHECKING:
+    from paropt_hpc.averaging.report import Report
+
 _PLAIN = (np.ndarray, list, tuple, dict, Parameters, type(None))
 _RETURNS_COPIES = (
     "gossip returns new arrays and leaves its input alone; to mix the parameters of a PyTorch "
@@ -33,6 +39,7 @@ _FILLS_OUT = (
 )
 
 
+@added_attributes(_options=lambda old: {})
 class Averager:
     """Averages arrays over all ranks, or mixes them with those of the neighbors.
 
@@ -115,6 +122,11 @@ class Averager:
         pairwise_weights: bool = False,
         like: Any = None,
     ) -> None:
+        self._options = {
+            name: one
+            for name, one in locals().items()
+            if name not in ("self", "comm", "like") and one is not None and one is not False
+        }
         traced.await_callbacks()
         self.comm = as_communicator(comm)
         if not isinstance(self.comm, Communicator):
@@ -134,8 +146,15 @@ class Averager:
             )
         options = [self._method.options, f"hierarchical={bool(hierarchical)}"]
         options.append("no like=" if like is None else "like=")
+        path = os.environ.get("PAROPT_TRACE")
+        options.append("PAROPT_TRACE" if path else "no PAROPT_TRACE")
         agree(self.comm, options, "pass the same options")
         self._engine = Engine(self.comm, self._method)
+        if path:
+            from paropt_hpc.averaging.loop_trace import LoopTrace
+
+            with self.comm.raise_on_all_ranks():
+                self._engine.recorder.trace = LoopTrace(path, self.comm)
         failures.watched.add(self.comm)
         if like is not None:
             self._prepare(like)
@@ -176,12 +195,16 @@ class Averager:
         engine = self._engine
         if traced.has_callbacks:
             traced.await_callbacks()
-        if samples is None and (result := engine.try_shortcut(arrays, out)) is not None:
-            engine.calls += 1
-            if "jax" in sys.modules:
-                traced.check_not_tracing(engine)
-            return result
-        return self._apply(arrays, out, samples, False)
+        engine.recorder.begin()
+        try:
+            if samples is None and (result := engine.try_shortcut(arrays, out)) is not None:
+                engine.calls += 1
+                if "jax" in sys.modules:
+                    traced.check_not_tracing(engine)
+                return result
+            return self._apply(arrays, out, samples, False)
+        finally:
+            engine.recorder.end(engine.calls)
 
     @uncompiled
     def gradients(self, model: Any, *, samples: Any = None) -> None:
@@ -204,8 +227,9 @@ class Averager:
                 "gradients() is for an Averager without a topology; gossip mixes the parameters, "
                 "by gossip(model, out=model) after the optimizer's step"
             )
-        self._gradients.average(model, self._samples(samples))
-        self._engine.calls += self._engine.started
+        with self._recorded():
+            self._gradients.average(model, self._samples(samples))
+            self._engine.calls += self._engine.started
 
     @uncompiled
     def finish(self, arrays: Any, *, out: Any = None, samples: Any = None) -> Any:
@@ -219,15 +243,37 @@ class Averager:
             module's parameters are left alone.
         """
         traced.await_callbacks()
-        is_module = out is arrays and module_state.is_module(arrays)
-        if self._method.gossips or not is_module:
-            out = self._apply(arrays, out, samples, True)
-        if is_module:
-            buffers = dict(arrays.named_buffers())
-            lines = [f"{name} of shape {tuple(one.shape)}" for name, one in buffers.items()]
-            agree(self.comm, lines, "have the same buffers")
-            module_state.average(self.comm, buffers.values(), True)
+        with self._recorded():
+            is_module = out is arrays and module_state.is_module(arrays)
+            if self._method.gossips or not is_module:
+                out = self._apply(arrays, out, samples, True)
+            if is_module:
+                buffers = dict(arrays.named_buffers())
+                lines = [f"{name} of shape {tuple(one.shape)}" for name, one in buffers.items()]
+                agree(self.comm, lines, "have the same buffers")
+                module_state.average(self.comm, buffers.values(), True)
+            self._write_trace()
         return out
+
+    @uncompiled
+    def report(self) -> "Report":
+        """Say where the time of a step goes, and which arguments to pass; collective.
+
+        It covers the calls since the last report: at least 10 if there are so many, and at most
+        512. All time between two calls counts as computation, also that of another `Averager`.
+
+        Returns
+        -------
+        Report
+            The same on all ranks. It prints as four lines, and has the numbers as attributes.
+        """
+        from paropt_hpc.averaging.report import gather  # a first call need not load the advisor
+
+        traced.await_callbacks()
+        with self._recorded():
+            found = gather(self._engine, self._options)
+            self._write_trace()
+        return found
 
     @uncompiled
     def note_clipping(self, factor: float) -> None:
@@ -267,6 +313,18 @@ class Averager:
             self._engine = Engine(self.comm, self._method)
             if attributes["_loaded"]:
                 self.load_state_dict(attributes["_loaded"])
+
+    @contextmanager
+    def _recorded(self) -> Iterator[None]:
+        self._engine.recorder.begin()
+        try:
+            yield
+        finally:
+            self._engine.recorder.end(self._engine.calls)
+
+    def _write_trace(self) -> None:
+        if (trace := self._engine.recorder.trace) is not None:
+            trace.save()
 
     @cached_property
     def _gradients(self) -> Gradients:
@@ -323,6 +381,7 @@ class Averager:
             raise
         if "jax" in sys.modules:
             traced.check_not_tracing(engine)
+            traced.await_values(engine, given)
         results = self._average(is_exact, structure, given, samples, targets)
         if results is targets:
             return out

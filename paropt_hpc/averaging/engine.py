@@ -17,13 +17,14 @@ from typing import Any
 
 import numpy as np
 
-from paropt_hpc._deprecation import logger
+from paropt_hpc._deprecation import added_attributes, logger
 from paropt_hpc.averaging import leaves, on_device
 from paropt_hpc.averaging import state as states
 from paropt_hpc.averaging.agreement import Samples, completed, tally
 from paropt_hpc.averaging.forms import Forms, form_of, lines_of
 from paropt_hpc.averaging.methods import IN_THE_SAME_CALL, ByExchange, ByGossip, Step
 from paropt_hpc.averaging.packing import Packing
+from paropt_hpc.averaging.recorder import Recorder
 from paropt_hpc.averaging.slots import Slots
 from paropt_hpc.averaging.structure import Structure
 from paropt_hpc.comm import Communicator
@@ -41,6 +42,7 @@ _LOSES_LAYOUT = (
 )
 
 
+@added_attributes(recorder=lambda old: Recorder(old.comm))
 class Engine:
     """Starts the method on the arrays of the first call, and takes its steps.
 
@@ -63,6 +65,12 @@ class Engine:
         self.held: dict[str, Any] = {}
         self._loaded: dict[str, Any] | None = None  # a state that waits for the first call
         self._warnings: set[str] = set()
+        self.recorder = Recorder(comm)
+
+    @property
+    def is_on_gpu(self) -> bool:
+        """Whether any array is on a GPU."""
+        return self._gpu is not None
 
     @property
     def forms(self) -> Forms:
@@ -247,6 +255,7 @@ class Engine:
             self.method.stop()
             del self.slots, self.packing
         self.started = self._is_single = self._is_list = False
+        self.recorder.restart(self.calls)
 
     def prepare(self, structure: Structure, like: Leaves) -> None:
         """Give `state_dict` the arrays for `like`; the first call starts anew. Collective."""
@@ -275,6 +284,7 @@ class Engine:
             raise
         self._stop()
         self.calls, self.held = int(state["calls"]), {}
+        self.recorder.restart(self.calls)
         if saved.forms or self.calls or not own.is_template:
             self._loaded = deepcopy(dict(state))
 

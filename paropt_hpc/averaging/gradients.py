@@ -59,7 +59,7 @@ class Gradients:
     def _check_tables(self, model: Any) -> None:
         """Judge by the layers what on the host is judged by the values."""
         watch, nn = getattr(self._engine.method, "watch", None), sys.modules["torch"].nn
-        layers = getattr(model, "modules", tuple)()
+        layers: Iterable[Any] = getattr(model, "modules", tuple)()
         tables = (one for one in layers if isinstance(one, nn.Embedding | nn.EmbeddingBag))
         has_zeros = any(one.weight.requires_grad and not one.sparse for one in tables)
         if has_zeros and watch is not None and watch.bits == 2:

@@ -233,6 +233,16 @@ class ByGossip:
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(compat("strategies:by_gossip")(state) if "part" in state else state)
 
+    @property
+    def given(self) -> Options:
+        """The options, with the topology as an object."""
+        return self._options
+
+    @property
+    def steps_taken(self) -> int:
+        """The steps of mixing so far."""
+        return self._step
+
     def has_state(self, forms: Forms, ranks: int) -> bool:
         """Return True: it saves at least the number of the step."""
         return True

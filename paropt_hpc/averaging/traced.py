@@ -4,6 +4,7 @@ Tracing never communicates: a rank may compile again on its own, as for a shorte
 """
 
 import sys
+import time
 from collections.abc import Callable
 from types import NoneType
 from typing import Any
@@ -40,6 +41,14 @@ def is_traced(given: Leaves, samples: Any = None) -> bool:
         kinds.add(type(jax.numpy.negative(0)))
     kinds.update(map(type, samples if isinstance(samples, (tuple, list)) else [samples]))
     return any(issubclass(kind, jax.core.Tracer) for kind in kinds)
+
+
+def await_values(engine: Engine, given: Leaves) -> None:
+    """Count the time until JAX has computed these as the user's; packing would wait for it."""
+    for one in given:
+        if hasattr(one, "block_until_ready") and not engine.is_on_gpu:
+            one.block_until_ready()
+            engine.recorder.entered = time.perf_counter()
 
 
 def check_not_tracing(engine: Engine) -> None:
@@ -82,7 +91,11 @@ def average_later(
         for i, path in enumerate(paths):
             if values[i] is None and path in known:
                 values[i] = np.zeros(known[path].shape, known[path].dtype)
-        results = zip(paths, shapes, average(values, counts), strict=True)
+        engine.recorder.begin()
+        try:
+            results = zip(paths, shapes, average(values, counts), strict=True)
+        finally:
+            engine.recorder.end(engine.calls)
         return [_dropped(engine, path, x) if shape is None else x for path, shape, x in results]
 
     return list(call_later(on_host, shapes, given, samples))

@@ -7,11 +7,12 @@ from typing import Annotated
 
 import typer
 
+from paropt_hpc.averaging import advisor
 from paropt_hpc.cli import console
 from paropt_hpc.comm import world
 from paropt_hpc.comm.network.cost_model import Shape
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments import advisor, calibration
+from paropt_hpc.experiments import calibration
 from paropt_hpc.train import load_config
 
 __all__ = ["advise_command"]

@@ -10,6 +10,7 @@ from statistics import median
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.averaging.advisor import DENSITY, Workload
 from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.network.cost_model import CostModel, Shape, Table, table_path
@@ -19,7 +20,6 @@ from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Sparse
 from paropt_hpc.exchange.low_rank.operations import Operations
 from paropt_hpc.exchange.low_rank.rehearsal import rehearsal
-from paropt_hpc.experiments.advisor import DENSITY, Workload
 from paropt_hpc.kernels import few_bits
 from paropt_hpc.train import Config, Trainer
 from paropt_hpc.train.build import shapes_of

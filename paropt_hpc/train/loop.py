@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paropt_hpc._deprecation import accepts, compat, old_arguments, old_members
+from paropt_hpc.averaging.trace import Trace
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.launcher import local_device
@@ -59,7 +60,6 @@ from paropt_hpc.train.step import TrainingStep, check_finite
 from paropt_hpc.train.strategies.asynchronous import Asynchronous
 from paropt_hpc.train.strategies.gossip import Mixing
 from paropt_hpc.train.strategies.parameter_server import ParameterServerConfig
-from paropt_hpc.train.trace import Trace
 from paropt_hpc.train.trained import MODEL_FILE, save_model
 
 __all__ = ["Summary", "Trainer", "train"]

@@ -3,10 +3,11 @@
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
+from paropt_hpc.averaging.diagnosis import Straggler, find_straggler
 from paropt_hpc.comm import Communicator
 from paropt_hpc.train.step import Spans
 
@@ -16,35 +17,6 @@ KINDS = ("compute", "compress", "communicate", "wait", "update")
 
 # Called on rank 0 after every step with (steps done, steps in total, last known loss).
 Observer = Callable[[int, int, float], None]
-
-
-class Straggler(NamedTuple):
-    """The rank that the others wait for."""
-
-    rank: int
-    factor: float  # its time to compute a step over the median of the others
-
-
-def find_straggler(seconds: list[float], steps: list[int], limit: float = 1.3) -> Straggler | None:
-    """Return the rank that computes a step most slowly, if it is much slower than the others.
-
-    Parameters
-    ----------
-    seconds : list of float
-        Computing time of each rank.
-    steps : list of int
-        Steps of each rank; ranks without any, such as servers, are ignored.
-    limit : float
-        Lowest ratio of its time per step to the median of the others.
-    """
-    times = {r: s / n for r, (s, n) in enumerate(zip(seconds, steps, strict=True)) if n}
-    if len(times) < 2:
-        return None
-    rank = max(times, key=lambda r: times[r])
-    usual = float(np.median([seconds for r, seconds in times.items() if r != rank]))
-    if usual <= 0 or times[rank] < limit * usual:
-        return None
-    return Straggler(rank, times[rank] / usual)
 
 
 class Meter:

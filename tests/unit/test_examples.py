@@ -207,6 +207,8 @@ def test_some_features_are_better_than_all():
 @pytest.mark.parametrize("bits", [4, 1])
 def test_a_program_of_mpi4py_gains_compression(bits):
     output = mpiexec(2, "-m", "mpi4py", EXAMPLES / "mpi4py_training.py", str(bits))
-    accuracy, megabytes = map(float, re.findall(r"[\d.]+", output))
+    result, *_, advice = output.splitlines()
+    assert advice.startswith("recommendation: ")
+    accuracy, megabytes = map(float, re.findall(r"[\d.]+", result))
     assert accuracy >= 95
     assert 8e6 * megabytes / (600 * 74 * 256) < bits + 0.5

@@ -212,10 +212,18 @@ def test_a_compiled_call_cannot_change_the_tree():
 
 
 @pytest.mark.parametrize("constant", [2.0, [np.ones(3), np.ones(2)]])
-def test_constants_inside_jit_get_a_warning(comm, caplog, constant):
-    average = Averager(comm)
+def test_constants_inside_jit_get_a_warning(caplog, constant):
+    average = Averager(MPI.COMM_WORLD)
     average(constant)
     jax.grad(lambda x: (average(constant), x)[1])(1.0)  # runs in every call
     assert not caplog.messages
     jax.jit(lambda: average(constant))()
     assert ["only while JAX traces" in one for one in caplog.messages] == [True]
+
+
+def test_the_report_counts_the_calls_of_a_compiled_function():
+    average = Averager(MPI.COMM_WORLD)
+    step = jax.jit(lambda x: average(2 * x))
+    for _ in range(5):
+        step(jnp.ones(3))
+    assert average.report().steps == 4

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from paropt_hpc._cores import cores_per_rank
+from paropt_hpc.averaging._link_load import link_load
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import local_device
-from paropt_hpc.experiments._link_load import link_load
 from paropt_hpc.experiments.bench._advice import Loss
 from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
 from paropt_hpc.experiments.bench.cases import DENSITY, Cases, using_threads

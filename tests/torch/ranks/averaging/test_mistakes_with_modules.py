@@ -76,3 +76,13 @@ def test_a_compiled_step_works_from_its_first_call(kind):
         total = WORLD.allreduce(step(torch.full((1, 4), float(WORLD.rank)))[0, 0].item())
         assert total == pytest.approx(WORLD.size * (WORLD.size + 1))
     assert len(graphs) <= 2  # before and after the call, and none of the package
+
+
+def test_the_profiler_shows_each_call():
+    average, model = Averager(WORLD), torch.nn.Linear(1, 1)
+    with torch.profiler.profile() as profile:
+        for _ in range(2):
+            model(torch.ones(1)).backward()
+            average.gradients(model)
+    assert [one.name for one in profile.events()].count("paropt::Averager") == 2
+    assert average.report().steps == 1

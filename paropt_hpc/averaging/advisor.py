@@ -42,16 +42,16 @@ import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from paropt_hpc._deprecation import old_arguments
+from paropt_hpc.averaging._link_load import ENTRY_BYTES, link_load
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Shape
 from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import TopK, why_whole
 from paropt_hpc.exchange._bounded import MAX_GATHERING_NODES, link_bits
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
-from paropt_hpc.experiments._link_load import ENTRY_BYTES, link_load
 
 __all__ = [
     "Advice",
@@ -77,6 +77,13 @@ _STEPS = {_NAMES[bits]: steps for bits, steps in STEPS.items()} | {_TOP_K: 4.3} 
 _STEPS[_TOP_K_BITS] = 1.4
 _STEPS |= {f"{name} by nodes": _STEPS[name] for name in (_TOP_K, _TOP_K_BITS)}
 _STEPS[_SERVER] = 1.1  # if it speculates
+_GOSSIP_STEPS = 1.02, 1.11, 1.45  # with Adam: on a few nodes, on a mesh of 16, on a ring of 16
+_OVERLAP_STEPS = 1.2  # of gossip, on top of that
+# The arguments of an `Averager`, for the ways that it offers.
+_OPTIONS: dict[str, dict[str, Any]] = {_NAMES[bits]: {"bits": bits} for bits in STEPS}
+_OPTIONS |= {"all-reduce": {}, _TOP_K: {"density": DENSITY}}
+_OPTIONS[_TOP_K_BITS] = dict(zip(("density", "bits"), _QUANTIZED, strict=True))
+_OPTIONS |= {f"{x} by nodes": _OPTIONS[x] | {"hierarchical": True} for x in (_TOP_K, _TOP_K_BITS)}
 ACCUMULATE = 4
 PERIOD = 8  # steps of local SGD between two averages
 _LOSS = 16  # bytes of loss and stop flag, which a rank sends to the others in every step
@@ -243,6 +250,25 @@ def ways(work: Workload, machine: Machine) -> list[Way]:
         *(_by_nodes(work, machine, plain) if machine.shape.has_levels else []),
         _server(work, machine, plain.memory),
     ]
+
+
+def averager_ways(work: Workload, machine: Machine) -> Iterator[tuple[Way, dict[str, Any]]]:
+    """Yield the ways of an `Averager` for gradients, with its arguments; it sends no losses."""
+    losses = machine.allreduce(_LOSS * machine.ranks)
+    for way in ways(work, machine):
+        if way.name in _OPTIONS:
+            yield way._replace(seconds=way.seconds - losses), _OPTIONS[way.name]
+
+
+def steps_of(options: dict[str, Any], shape: Shape) -> float:
+    """Return the steps to a loss of an `Averager` with these arguments, over the dense run's."""
+    if "topology" in options:
+        members = shape.nodes if options.get("hierarchical") else shape.ranks
+        steps = _GOSSIP_STEPS[(members > 8) * (1 + (str(options["topology"]) == "ring"))]
+        return steps * (_OVERLAP_STEPS if options.get("overlap") else 1)
+    if "density" in options:
+        return _STEPS[_TOP_K_BITS if "bits" in options else _TOP_K]
+    return STEPS.get(options.get("bits", 0), 1.0)
 
 
 def layouts(work: Workload, machine: Machine) -> list[Way]:

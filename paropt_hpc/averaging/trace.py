@@ -15,14 +15,38 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.clocks import clock_offsets
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.runs import write_atomically
-from paropt_hpc.train.step import Spans
 
 __all__ = ["Trace"]
 
 LIMIT = 200_000  # spans that a rank keeps, about 30 MB
+Span = tuple[str, str, float, float]  # name, kind, begin, seconds
 
 
-class Trace:
+class Timeline:
+    """Keeps the spans of this rank in a list, for `save`."""
+
+    def __init__(self, path: Path, comm: Communicator, spans: list[Span]) -> None:
+        _check_folder(path, comm.rank)
+        self._path, self._comm, self._spans, self._dropped = path, comm, spans, 0
+
+    def _keep(self, name: str, kind: str, begun: float, seconds: float) -> None:
+        if len(self._spans) < LIMIT:
+            self._spans.append((name, kind, begun, seconds))
+        else:
+            self._dropped += 1
+
+    def save(self) -> None:
+        """Write the trace of all ranks, from rank 0; collective."""
+        offsets = clock_offsets(self._comm)
+        own = json.dumps([self._spans, self._dropped]).encode()
+        gathered = self._comm.allgather_bytes(np.frombuffer(own, np.uint8))
+        with self._comm.raise_on_all_ranks():
+            if self._comm.rank == 0:
+                ranks = [json.loads(text.tobytes()) for text in gathered]
+                write_atomically(self._path, json.dumps(_trace(ranks, offsets.tolist())))
+
+
+class Trace(Timeline):
     """Records all spans and all communication of this rank, for `write` to save.
 
     Parameters
@@ -40,31 +64,15 @@ class Trace:
         On rank 0, when the file cannot be written.
     """
 
-    def __init__(self, path: Path, comm: Communicator, spans: Spans) -> None:
-        _check_folder(path, comm.rank)
-        self._path = path
-        self._comm = comm
-        self._spans: list[tuple[str, str, float, float]] = []  # name, kind, begin, seconds
-        self._dropped = 0
+    def __init__(self, path: Path, comm: Communicator, spans: Any) -> None:
+        super().__init__(path, comm, [])
         spans.listener = lambda kind, *times: self._keep(kind, kind, *times)
         comm.listen(lambda name, *times: self._keep(name, "communicate", *times))
 
-    def _keep(self, name: str, kind: str, begun: float, seconds: float) -> None:
-        if len(self._spans) < LIMIT:
-            self._spans.append((name, kind, begun, seconds))
-        else:
-            self._dropped += 1
-
     def write(self) -> None:
-        """Write the trace of all ranks, from rank 0; collective."""
+        """Stop listening, and write the trace of all ranks; collective."""
         self._comm.listen(None)
-        offsets = clock_offsets(self._comm)
-        own = json.dumps([self._spans, self._dropped]).encode()
-        gathered = self._comm.allgather_bytes(np.frombuffer(own, np.uint8))
-        with self._comm.raise_on_all_ranks():
-            if self._comm.rank == 0:
-                ranks = [json.loads(text.tobytes()) for text in gathered]
-                write_atomically(self._path, json.dumps(_trace(ranks, offsets.tolist())))
+        self.save()
 
 
 def _check_folder(path: Path, rank: int) -> None:

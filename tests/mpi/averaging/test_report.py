@@ -1,0 +1,108 @@
+"""`Averager.report` and ``PAROPT_TRACE`` on real ranks, with a planted clock."""
+
+import copy
+import json
+import socket
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+from paropt_hpc import Averager
+from paropt_hpc.averaging import recorder
+from paropt_hpc.comm import Communicator, SerialCommunicator
+from paropt_hpc.errors import ConfigError
+
+WORLD = MPI.COMM_WORLD
+OPTIONS = [
+    {},
+    {"bits": 4},
+    {"bits": 1},
+    {"density": 0.1},
+    {"density": 0.04, "bits": 2, "hierarchical": True},
+    {"topology": "ring"},
+    {"topology": "one-peer-exponential"},
+    {"topology": "mesh", "bits": 4, "overlap": True, "hierarchical": True},
+]
+
+
+@pytest.mark.parametrize("node_size", [None, 1, 2])
+@pytest.mark.parametrize("options", OPTIONS, ids=str)
+def test_it_works_in_every_step_and_changes_no_result(options, node_size):
+    with Communicator(WORLD, node_size=node_size) as comm:
+        average, control = Averager(comm, **options), Averager(comm, **options)
+        assert "change nothing" in str(average.report())
+        values = np.random.default_rng(comm.rank).standard_normal((4, 128, 64), np.float32)
+        expected = [control(one) for one in values]
+        control.finish(values[0])
+        for steps, one in enumerate(values):
+            assert np.array_equal(average(one), expected[steps])
+            report = average.report()
+            assert report.steps == steps
+        average.finish(values[0])
+        assert sum(report.shares.values()) == pytest.approx(1)
+        assert min(report.shares.values()) >= 0
+        assert (report.link_bytes > 0) == (comm.shape.nodes > 1)
+        assert WORLD.allgather(str(report)) == comm.size * [str(report)]
+        assert str(report).splitlines()[-1].startswith("recommendation: ")
+        Averager(comm, **report.options)
+
+
+def test_it_names_the_slow_rank_of_the_steps_since_the_last_report(comm, monkeypatch):
+    average, now = Averager(comm), [1000.0 * (1 + comm.rank)]
+    monkeypatch.setattr(recorder, "perf_counter", lambda: now[0])
+    average(1.0)
+    step = average._method.step
+    for slow in (0, comm.size - 1):
+        own = 3 if comm.rank == slow else 1
+
+        def waits(*vectors, own=own):
+            now[0] += 3 - own
+            step(*vectors)
+
+        monkeypatch.setattr(average._method, "step", waits)
+        for _ in range(12):
+            now[0] += own
+            average(1.0)
+        report = average.report()
+        assert (report.steps, report.step_seconds, report.changes) == (12, 3, False)
+        assert report.waiting == pytest.approx(2 - 2 / comm.size)
+        if comm.size > 1:
+            assert (report.diagnosis, report.slow_rank) == ("slow rank", slow)
+            assert f"rank {slow} on {socket.gethostname()}" in str(report)
+
+
+def test_the_record_is_bounded_and_not_saved():
+    average = Averager(SerialCommunicator())
+    for _ in range(2 * recorder.MAX_STEPS):
+        average(1.0)
+    assert average.report().steps == recorder.MAX_STEPS
+    assert not copy.copy(average._engine.recorder).steps
+    average.load_state_dict(average.state_dict())
+    assert average.report().steps == 0
+
+
+@pytest.mark.parametrize("ending", ["report", "finish"])
+def test_the_trace_has_all_ranks_and_a_listener_stays(tmp_path, monkeypatch, ending):
+    path, heard = WORLD.bcast(tmp_path) / "trace.json", []
+    monkeypatch.setenv("PAROPT_TRACE", str(path))
+    with Communicator(WORLD) as comm:
+        average = Averager(comm)
+        comm.listen(listener := lambda name, *_: heard.append(name))
+        for calls in 3, 6:
+            for _ in range(3):
+                average(np.ones(5))
+            assert heard.count("allreduce") >= calls
+            average.report() if ending == "report" else average.finish(np.ones(5))
+            events = json.loads(path.read_text())["traceEvents"]
+            for rank in range(comm.size):
+                names = [one["name"] for one in events if one["tid"] == rank]
+                assert (names.count("average"), names.count("compute")) == (calls, calls - 1)
+                assert names.count("allreduce") >= calls
+        assert comm.traffic.listener is listener
+
+
+def test_a_trace_without_a_folder_is_refused_on_all_ranks(comm, tmp_path, monkeypatch):
+    monkeypatch.setenv("PAROPT_TRACE", str(tmp_path / "none" / "trace.json"))
+    with pytest.raises(ConfigError, match="there is no folder"):
+        Averager(comm)
