@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from paropt_hpc._compiling import marked, uncompiled
 from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.averaging import failures, module_state, traced
 from paropt_hpc.averaging.agreement import Samples, checked_samples
-from paropt_hpc.averaging.compiling import marked, uncompiled
 from paropt_hpc.averaging.engine import Engine, Leaves
 from paropt_hpc.averaging.gradients import Gradients, expected_gradients
 from paropt_hpc.averaging.methods import ByGossip, method_for

@@ -1,8 +1,8 @@
 """Warnings of what gives a poor result in a user's loop without an error. Rank 0 logs them."""
 
+import inspect
 import logging
 import re
-import sys
 import traceback
 import zlib
 from collections.abc import Iterable
@@ -74,7 +74,7 @@ class CompressionWatch:
         self._next *= 4
         if self.bits == 2 and any(map(self._is_sparse, arrays)):
             self.warn(NO_ZERO)
-        for frame, _ in traceback.walk_stack(sys._getframe()):
+        for frame, _ in traceback.walk_stack(inspect.currentframe()):
             caller = str(frame.f_globals.get("__name__"))
             if re.match(r"scipy\.optimize\..*(bfgs|optimize|minimize)", caller):
                 self.warn(_EXACT_SUMS.format("scipy.optimize"))

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._compiling import uncompiled
 from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.averaging import failures, mistakes, module_state
-from paropt_hpc.averaging.compiling import uncompiled
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import note_earlier_message
 from paropt_hpc.errors import ConfigError, on_every_rank
