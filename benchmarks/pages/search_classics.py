@@ -18,9 +18,10 @@ def is_ours(run: Result) -> bool:
     return run["solver"].startswith("paropt")
 
 
-def label(run: Result) -> str:
+def label(run: Result, result: Result) -> str:
     """Return the name of a run's row."""
-    return run["solver"].replace("paropt", f"our `{run['family']}`").replace("`auto`", "default")
+    method = result["methods"].get(run["family"])
+    return run["solver"].replace("paropt", f"our `{method}`" if method else "our default")
 
 
 def small_budgets(result: Result) -> dict[str, str]:
@@ -30,7 +31,9 @@ def small_budgets(result: Result) -> dict[str, str]:
     rows: dict[str, list[str]] = {}
     for run in runs:
         misses = sum(value > MISS for value in run["best"])
-        rows.setdefault(label(run), [label(run)]).append(f"{max(run['best']):.2g} ({misses})")
+        rows.setdefault(label(run, result), [label(run, result)]).append(
+            f"{max(run['best']):.2g} ({misses})"
+        )
     return {
         "search small budgets": wrapped(
             f"An expensive search runs only once, so bad seeds matter. This is the worst of "
@@ -56,7 +59,7 @@ def texts() -> dict[str, str]:
         rivals = [one for one in rivals if is_ours(one) != is_ours(run)]
         is_best = bool(rivals) and all(beats(run, one) for one in rivals)
         text = f"{value / optima[name] - 1:.1%}" if name in optima else f"{value:.3g}"
-        cells.setdefault(label(run), {})[name] = f"**{text}**" if is_best else text
+        cells.setdefault(label(run, result), {})[name] = f"**{text}**" if is_best else text
         if is_ours(run) and rivals:
             behind.append(any(beats(one, run) for one in rivals))
             ahead += is_best
@@ -65,10 +68,10 @@ def texts() -> dict[str, str]:
         "search classics": wrapped(
             f"Below are medians of {len(result['seeds'])} seeds: the best value in "
             f"{result['variables']} dimensions after {budgets['sphere']:,} evaluations, or a "
-            f"tour's excess length after {budgets['berlin52']:,}. We compare annealing with "
-            "annealing, and so on. An entry is bold if its worst seed beats every run of the other "
-            f"side. By that rule, we win {ahead} of {len(behind)} comparisons and lose "
-            f"{sum(behind)}."
+            f"tour's excess length after {budgets['berlin52']:,}. Each library meets the method of "
+            "its kind that we recommend. An entry is bold if its worst seed beats every run of the "
+            "other side. Each of our three methods on each problem is one comparison, which a side "
+            f"wins by a bold entry: we win {ahead} of {len(behind)} and lose {sum(behind)}."
         ),
         "search classics table": table(["algorithm", *budgets], rows),
     }

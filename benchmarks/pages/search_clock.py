@@ -14,7 +14,7 @@ _LINES = {
     "asynchronous": ("minimize, parallel and asynchronous", "tab:orange", "o-"),
 }
 _ROWS = (
-    ("constant", 128), ("constant", 1024),
+    ("constant", 16), ("constant", 128), ("constant", 1024),
     ("log-normal", 128), ("slow optimum", 128), ("quick failures", 128),
 )  # fmt: skip
 

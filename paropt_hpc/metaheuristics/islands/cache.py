@@ -57,6 +57,8 @@ class Cache:
         A count, unlike a time, leaves the results the same on all machines.
     """
 
+    _bound: int | None = None
+
     def __init__(
         self, space: Space, objective: Objective, generation: int, bound: int = MIN_KNOWN
     ) -> None:
