@@ -51,7 +51,7 @@ def ours(
         lambda x: task.function(np.ascontiguousarray(x.T)), [(-BOUND, BOUND)] * n,
         evaluations=rounds * RANKS if rounds else BUDGET * n, method=method, seed=task.seed,
         options={"population": RANKS} if rounds else {}, target=TARGETS[-1], vectorized=True,
-        comm=comm or SerialCommunicator(),
+        maxiter=rounds, comm=comm or SerialCommunicator(),
     ).fun  # fmt: skip
 
 

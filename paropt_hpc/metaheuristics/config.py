@@ -254,7 +254,12 @@ class SearchConfig(Section):
         return self.objective.benchmark is not None or self.objective.tsplib is not None
 
     def resolved(
-        self, folder: Path | None = None, *, samplers: bool = True, chain: bool = True
+        self,
+        folder: Path | None = None,
+        *,
+        samplers: bool = True,
+        chain: bool = True,
+        tolerance: bool = False,
     ) -> "SearchConfig":
         """Return `with_algorithm` of the run that is resumed, in ``run.dir`` or else `folder`.
 
@@ -269,7 +274,7 @@ class SearchConfig(Section):
         else:
             config = self
         is_open = saved is None and "population" not in (config.algorithm.model_extra or {})
-        config = config.with_algorithm(saved, samplers=samplers, chain=chain)
+        config = config.with_algorithm(saved, samplers=samplers, chain=chain, tolerance=tolerance)
         return config._without_generations()._for_parallel(sizes_population=is_open)
 
     def _sized_as(self, stored: "SearchConfig") -> "SearchConfig":
@@ -323,12 +328,18 @@ class SearchConfig(Section):
         return self.model_copy(update={"algorithm": algorithm, "budget": budget})
 
     def with_algorithm(
-        self, saved: AlgorithmConfig | None = None, *, samplers: bool = True, chain: bool = True
+        self,
+        saved: AlgorithmConfig | None = None,
+        *,
+        samplers: bool = True,
+        chain: bool = True,
+        tolerance: bool = False,
     ) -> "SearchConfig":
         """Return these settings with a named algorithm if theirs is ``auto``; local.
 
         It follows from space and budget, or is that of a `saved` run that is resumed. Without
         `samplers` it is a population algorithm, and without `chain` it has independent members.
+        With a `tolerance`, the values of a generation must be able to converge.
         """
         about = self.objective
         if self.algorithm.name != "auto" or not (self.space or self._is_built_in):
@@ -369,7 +380,9 @@ class SearchConfig(Section):
             settings, reason = {"name": LEAST_SQUARES}, "there are measurements, and real variables"
         if about.train or self.run.parts > 1 or self.algorithm.pruner != "none":
             settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
-        if self._takes_successor(settings["name"]):
+        # The integers of `box-cmaes` keep moving, so the values of a generation never agree.
+        must_settle = (tolerance or self.budget.generations) and np.isfinite(space.levels).any()
+        if not must_settle and self._takes_successor(settings["name"]):
             settings = {"name": FOR_PARALLEL[settings["name"]]}
         log = "algorithm %r, since %s; algorithm.name sets another one"
         _LOG.info(log, settings["name"], reason)
@@ -386,7 +399,8 @@ class SearchConfig(Section):
             return False
         if name == "sep-cmaes" and {*budget.model_dump(exclude_none=True)} == {"target"}:
             return False  # it ends by itself if the target is out of reach; restarts would not
-        is_stored = self.run.resume and self.folder and (self.folder / "checkpoints").exists()
+        folder = self.folder if self.run.resume else None
+        is_stored = folder and any((folder / f).exists() for f in ("checkpoints", "objective.json"))
         return bool(self.run.parallel and name in FOR_PARALLEL and not is_stored)
 
     def _recommend_chain(self, space: Space) -> None:

@@ -2,11 +2,12 @@
 
 import logging
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
+from paropt_hpc.errors import ConfigError
 from paropt_hpc.metaheuristics._parallel import PER_VARIABLE, Sizes
 from paropt_hpc.metaheuristics._schedules import LENGTHS, cut_short, fitted_options, open_options
 from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm
@@ -148,7 +149,8 @@ def _default_budget(config: SearchConfig, space: Space) -> int:
     budget = PER_VARIABLE * space.dimension
     if parallel and not about.is_sampler:
         size = (about.model_extra or {}).get("population")
-        budget = Sizes(about, space, config.islands.count).budget(parallel, size)
+        with suppress(TypeError, ConfigError):  # a user's algorithm may have no default size
+            budget = Sizes(about, space, config.islands.count).budget(parallel, size)
     # With `maxiter` they follow from the generations.
     return max(budget, (config.budget.generations and config.budget.evaluations) or 0)
 

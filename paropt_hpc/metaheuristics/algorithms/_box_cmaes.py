@@ -48,7 +48,8 @@ class BoxCMAES(IpopCMAES):
     """CMA-ES with restarts that needs few generations, for real and integer variables.
 
     Its bounds do not mislead it, it learns the scales of the variables quickly, and integers do not
-    get stuck. Each restart doubles the population.
+    get stuck. Since they keep moving, the `tol` of `minimize` may never be met with integers. Each
+    restart doubles the population.
 
     Parameters
     ----------

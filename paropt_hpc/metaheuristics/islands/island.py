@@ -96,6 +96,7 @@ class Island:
 
     _repeats = 0  # known points that no later new ones have made up for
     _agreement: Agreement | None = None
+    has_run = False  # a generation since the clock has started
 
     def __init__(self, number: int, algorithm: Algorithm, share: int | None, tally: Tally) -> None:
         self.number = number
@@ -177,6 +178,10 @@ class Island:
         if not isinstance(evaluator, RowSplit):  # only that one notices a later difference
             agreement.distrust()
         while algorithm.generation < until and not self.finished(budget):
+            if self.has_run and evaluator.comm.size == 1 and getattr(evaluator, "is_late", bool)():
+                self.stopped = True  # during a checkpoint or a migration
+                return
+            self.has_run = True
             if self._advance_natively(evaluator, until - 1, budget, should_stop):
                 continue
             self._fit_to_budget(budget)

@@ -230,7 +230,8 @@ class Search:
                 stopped = any(report.stopped for report in reports)
                 self._check_names(reports)
                 signal, late = self._why(stopped, clock, request)
-                if watch is not None and not signal:
+                is_whole = not stopped or reports[0].generation == until
+                if watch is not None and is_whole and not signal:
                     halt, watch = self._watched(watch, reports[0], clock)
                     reason = reason or halt
                 moment = self._moment(reports)
@@ -368,6 +369,8 @@ class Search:
     @contextmanager
     def _timed(self, clock: Clock) -> Iterator[None]:
         """Let the evaluator read the clock at the end of each generation."""
+        for island in self._islands:
+            island.has_run = False
         if isinstance(self.evaluator, Local):
             self.evaluator.is_late = lambda: clock.up
         try:

@@ -203,7 +203,7 @@ class Call:
 
     def _resolved(self, config: SearchConfig) -> SearchConfig:
         chain = self.watch.callback is None and not self.watch.has_tolerance
-        return config.resolved(samplers=False, chain=chain)
+        return config.resolved(samplers=False, chain=chain, tolerance=self.watch.has_tolerance)
 
     def _at_once(self, config: SearchConfig) -> int | None:
         """Return this rank's share of `parallel` if threads call the workers, as for a sampler."""

@@ -163,6 +163,15 @@ def test_the_default_changes_only_with_parallel_and_without_options(size, tables
     assert validate(SearchConfig, given, "test").resolved().algorithm.name == name
 
 
+@pytest.mark.parametrize(
+    ("keys", "name"),
+    [({}, "box-cmaes"), ({"tol": 0.01}, "ipop-cmaes"), ({"maxiter": 9}, "ipop-cmaes")],
+)
+def test_integers_keep_the_old_default_if_the_values_must_converge(keys, name):
+    result = minimize(bowl, [(-9, 9)] * 2, None, 20, integrality=[1, 0], parallel=8, **keys)
+    assert result.method == name
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize("name", ["ipop-cmaes", "steady-cmaes"])
 def test_a_stored_run_keeps_its_algorithm(name, tmp_path):

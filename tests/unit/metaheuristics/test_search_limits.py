@@ -116,6 +116,13 @@ def test_the_time_of_a_callback_counts(clock):
     assert minimize(bowl, BOX, seconds=1.5, callback=lambda *_: clock.sleep(1)).nit == 2
 
 
+def test_the_time_between_two_generations_counts(clock):
+    (algorithm,) = make_islands("de", Space(Real(-5, 5, size=2)), 1, population=4)
+    search = Search(SerialCommunicator(), algorithm, bowl)
+    outcome = search.run(Budget(seconds=1), observer=lambda *_: clock.sleep(2))
+    assert (outcome.generations, outcome.reason) == (1, "seconds")
+
+
 def test_a_noisy_function_keeps_its_repeats(slow):
     assert minimize(slow, BOX, seconds=1, noisy=True, options={"population": 8}).nfev == 8 + 40
 
