@@ -23,8 +23,8 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import numpy as np
-from bench_bbob import import_from
 from harness.results import Result, options_parser, write
+from search.bench_bbob import import_from
 
 from paropt_hpc import minimize
 from paropt_hpc.comm import SerialCommunicator

@@ -42,7 +42,8 @@ class Agreement:
             return x, keys
         # The keys of logarithmic variables depend on this function, but seldom show a difference.
         probe = np.exp(np.arange(256) / 7)
-        arrays = {"x": x, "keys": np.array([*map(bytearray, keys)], np.uint8), "probe": probe}
+        digests = np.array([*map(bytearray, keys)], np.uint8)
+        arrays: dict[str, np.ndarray] = {"x": x, "keys": digests, "probe": probe}
         if self._are_equal(comm, arrays.values()):
             return x, keys
         first = _of_first_rank(comm, arrays)
@@ -69,7 +70,7 @@ class Agreement:
     def _are_equal(self, comm: Communicator, arrays: Iterable[np.ndarray]) -> bool:
         checksum = 0
         for one in arrays:
-            checksum = zlib.crc32(np.ascontiguousarray(one), checksum)
+            checksum = zlib.crc32(np.ascontiguousarray(one).data, checksum)
         if is_different := bool((comm.gather_scalars(checksum) != checksum).any()):
             self.distrust()
         return not is_different
