@@ -40,7 +40,7 @@ def texts() -> dict[str, str]:
             f"Each cell gives speedups on {places}, by the number of entries. The ranks run "
             f"on {hardware(result)}; the hosts have 10 Gbit/s. The README's calls return new "
             "arrays, and are timed without `hierarchical` on one node. The others work in place. "
-            "Our gossip has its default `mixing_momentum`, while NumPy only takes a mean."
+            "Our gossip has its default `mixing_momentum`, which the first baseline lacks."
         ),
         "averager table": table(("step", "baseline", *(f"{n:,}" for n in lengths)), rows),
         "small tensors": small_tensors(),
