@@ -4,6 +4,9 @@ The state is in memory of our own, so CuPy is not needed. It belongs to the defa
 the kernels order by events with that of the parameters. A step has ended when it returns.
 """
 
+from functools import cached_property
+from typing import Any
+
 import numpy as np
 
 from paropt_hpc.comm.gossip._neighbor_transfer import NeighborTransfer
@@ -45,11 +48,14 @@ class DeviceMomentumMixer(MomentumMixer):
 
     on_gpu = True
 
+    @cached_property
+    def _kernels(self) -> Any:
+        return memory_of(self.velocity).kernels()
+
     def mix(self, params: Array, step: int) -> None:
         """Add the momentum, and move toward the neighbors."""
         _check(params, self.velocity)
-        kernels = memory_of(params).kernels()
-        self._mix_by(kernels.gossip_extrapolate, kernels.gossip_pull, params)
+        self._mix_by(self._kernels.gossip_extrapolate, self._kernels.gossip_pull, params)
         device.synchronize(device.view(params))
 
 

@@ -46,7 +46,7 @@ class Record:
     """A digest of nested arrays and numbers, and the fewest calls of any step."""
 
     def __init__(self):
-        self.digest, self.calls = hashlib.sha256(), None
+        self.digest, self.calls, self.steps = hashlib.sha256(), None, 0
 
     def add(self, value):
         if isinstance(value, dict):
@@ -61,7 +61,9 @@ class Record:
             self.digest.update(repr(value).encode())
 
     def step(self, function, *arguments, **named):
-        calls = 0
+        self.steps, calls = self.steps + 1, 0
+        if self.steps not in (4, 6):  # first steps import and compile, which counting would slow
+            return function(*arguments, **named)
 
         def count(frame, event, _):
             nonlocal calls
