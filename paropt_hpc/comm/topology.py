@@ -162,6 +162,12 @@ class Topology:
         return max(len(sources) for sources in self._sources[step % self.period])
 
 
+def edge_checksum(topology: Topology | PushTopology) -> int:
+    """Return a number by which ranks compare their edges; it calls no method of a subclass."""
+    edges = getattr(getattr(topology, "topology", topology), "_sources", ())
+    return hash(tuple(map(tuple, edges))) % 2**32
+
+
 def ring(size: int) -> Topology:
     """Join each rank to the previous and the next one."""
     return _make("ring", size, lambda rank: ((rank - 1) % size, (rank + 1) % size))

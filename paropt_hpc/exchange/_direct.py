@@ -1,6 +1,12 @@
-"""Exchanges that read a caller's arrays where they are, and write the mean elsewhere."""
+"""Exchanges that read a caller's arrays where they are, and write the mean elsewhere.
 
-from typing import Any, Protocol
+Beside `Exchange.finish`, they have two steps, of which each rank may take either. `average_into`
+leaves the gradient alone unless it is `out`. `try_average_pieces` does the same for contiguous
+NumPy vectors, one for each of `shapes`, or does nothing and returns False. A piece of `out`
+overlaps nothing, or is its own input. Top-k has them in `paropt_hpc.exchange.sparse`.
+"""
+
+from typing import Any
 
 import numpy as np
 
@@ -12,22 +18,8 @@ from paropt_hpc.kernels.arrays import Array, like
 from paropt_hpc.kernels.backend import fast_path
 
 
-class Direct(Protocol):
-    """A step beside `Exchange.finish`. Each rank may take either method in the same step."""
-
-    def average_into(self, gradient: Array, out: Array) -> None:
-        """Write the mean, and leave `gradient` alone unless it is `out`; collective."""
-
-    def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        """Do the same for the pieces of a vector, or do nothing and return False.
-
-        The pieces are contiguous NumPy vectors, one for each of `shapes`. One of `out` overlaps
-        nothing, or is its own input.
-        """
-
-
 class DirectFewBits(FewBits):
-    """`FewBits` as `Direct`, with access to the residual from another layout of the ranks."""
+    """`FewBits` with those steps, and access to the residual from another layout of the ranks."""
 
     @property
     def nodes(self) -> Nodes:
@@ -50,13 +42,13 @@ class DirectFewBits(FewBits):
         self._count_unsent(self.comm.allreduce(out, "mean"))
 
     def average_into(self, gradient: Array, out: Array) -> None:
-        """See `Direct`."""
+        """Write the mean; collective."""
         if out is not gradient:
             out[:] = gradient
         self.finish(out)
 
     def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        """See `Direct`."""
+        """Write the mean of the pieces, and return whether it has; collective."""
         share: Any = self._share
         if share is None or (native := fast_path(gradient[0], out[0])) is None:
             return False
@@ -67,7 +59,7 @@ class DirectFewBits(FewBits):
             self.finish(vector)
             Operations().spread(vector, out)
         elif not isinstance(share, LowRankShare):
-            share.average_pieces(native, gradient, out)
+            share.mean.average_pieces(native, gradient, out, share.bits)
         else:  # the low-rank kernels work in place
             if out is not gradient:
                 native.try_copy_arrays(gradient, out)

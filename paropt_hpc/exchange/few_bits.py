@@ -98,9 +98,9 @@ class FewBitMean:
     def average(self, gradient: Array | Sequence[Array], bits: int) -> int:
         """Replace the gradient by the mean, in place; collective. Return the bytes sent."""
         decode = partial(self._passes.decode, surge=SURGE)
-        return self.average_by(self._passes.encode, decode, gradient, gradient, bits)
+        return self._average_by(self._passes.encode, decode, gradient, gradient, bits)
 
-    def average_by(
+    def _average_by(
         self,
         encode: Callable[..., None],
         decode: Callable[..., None],
@@ -138,6 +138,16 @@ def _if_any(residual: Array) -> Array | None:
     return residual if len(residual) else None
 
 
+class _MeanOfPieces(FewBitMean):
+    def average_pieces(self, native: Any, gradient: Any, out: Any, bits: int) -> None:
+        """Call the kernels directly: the pieces are checked, which takes Python long for many."""
+
+        def decode(*arguments: Any) -> None:
+            native.few_bits_decode(*arguments, SURGE)
+
+        self._average_by(native.few_bits_encode, decode, gradient, out, bits)
+
+
 class _QuantizedShare:
     """A `Share` in one of `BITS`."""
 
@@ -147,38 +157,30 @@ class _QuantizedShare:
     def __init__(self, nodes: Nodes, peers: Peers, n: int, bits: int, xp: Any) -> None:
         self.shares, self._ranks, self.bits = nodes.shares_of(n), nodes.size, bits
         own = self.shares[nodes.local_rank]
-        self._mean = FewBitMean(peers, Passes(xp), own.stop - own.start, nodes.local_rank)
-        self._mean.prepare(bits)
+        self.mean = _MeanOfPieces(peers, Passes(xp), own.stop - own.start, nodes.local_rank)
+        self.mean.prepare(bits)
 
     def average(self, own: Array) -> int:
-        return self._mean.average(own, self.bits) if len(self._mean.square) else 0
-
-    def average_pieces(self, native: Any, gradient: list[Array], out: list[Array]) -> None:
-        """Call the kernels directly: the pieces are checked, which takes Python long for many."""
-
-        def decode(*arguments: Any) -> None:
-            native.few_bits_decode(*arguments, SURGE)
-
-        self._mean.average_by(native.few_bits_encode, decode, gradient, out, self.bits)
+        return self.mean.average(own, self.bits) if len(self.mean.square) else 0
 
     def state_dict(self) -> dict[str, Any]:
-        vectors = {name: getattr(self._mean, name) for name in VECTORS}
-        return {"few_bits": vectors | {"ranks": self._ranks, "steps": self._mean.steps}}
+        vectors = {name: getattr(self.mean, name) for name in VECTORS}
+        return {"few_bits": vectors | {"ranks": self._ranks, "steps": self.mean.steps}}
 
     def load_state_dict(self, state: dict[str, Any]) -> bool:
         saved = state.get("few_bits")
         if not saved or int(saved["ranks"]) != self._ranks:
             return False
-        self._mean.steps = int(saved["steps"])
+        self.mean.steps = int(saved["steps"])
         for name in VECTORS:
             # With other bits, or from release 0.4.0, only one side may have residuals.
-            if len(own := getattr(self._mean, name)) and len(saved[name]):
+            if len(own := getattr(self.mean, name)) and len(saved[name]):
                 own[:] = like(on_host(saved[name]), own)
         return True
 
     def add_unsent(self, own: Array) -> None:
-        if len(self._mean.residual):
-            own += self._mean.unsent()[: len(own)]
+        if len(self.mean.residual):
+            own += self.mean.unsent()[: len(own)]
 
 
 class FewBits(ByNodes):

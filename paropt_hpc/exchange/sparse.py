@@ -195,7 +195,7 @@ class Sparse(Exchange):
 
 
 class _DirectTopK(Sparse):
-    """Top-k with the methods of `paropt_hpc.exchange._direct.Direct`."""
+    """Top-k with the steps that `paropt_hpc.exchange._direct` describes."""
 
     hints = False  # whether `start` says what the setting `hierarchical` would save
 

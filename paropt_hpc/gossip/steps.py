@@ -4,6 +4,7 @@ from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._refusal import agree
 from paropt_hpc.comm.gossip._step_counts import StepCounts
 from paropt_hpc.comm.gossip.neighbor_exchange import is_periodic
+from paropt_hpc.comm.topology import edge_checksum
 from paropt_hpc.gossip.mixer import Graph
 
 
@@ -17,8 +18,7 @@ class StepCounter:
 
     def start(self, comm: Communicator, topology: Graph, options: str = "") -> None:
         """Compare the edges and this description of further options; collective."""
-        edges = getattr(getattr(topology, "topology", topology), "_sources", ())
-        text = f"edges with the checksum {hash(tuple(map(tuple, edges))) % 2**32:08x}{options}"
+        text = f"edges with the checksum {edge_checksum(topology):08x}{options}"
         agree(
             comm, [text], "gossip alike", "pass the same arguments, and give a random graph a seed"
         )

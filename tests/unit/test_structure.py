@@ -11,8 +11,10 @@ import pytest
 import paropt_hpc
 
 PACKAGE = Path(paropt_hpc.__file__).parent
-# The one exception of ours, the methods of named tuples, and PyTorch's registries of a module.
-ALLOWED = {"_transport", "_replace", "_asdict", "_fields", "_make", "_modules", "_parameters"}
+ALLOWED = {"_transport"}  # the one exception of ours
+ALLOWED |= {"_replace", "_asdict", "_fields", "_make", "_getframe"}  # documented by Python
+# PyTorch has no public names for these.
+ALLOWED |= {"_modules", "_parameters", "_C", "_dynamo", "_FrameAction", "_FrameExecStrategy"}
 FIRST_CALLS = """
 import sys
 import numpy as np
@@ -28,11 +30,18 @@ assert not (loaded := [name for name in sys.modules if name.startswith(starts)])
 """
 
 
+def as_attribute(node):
+    match node:
+        case ast.Call(ast.Name("getattr"), [owner, ast.Constant(str(name)), *_]):
+            return ast.Attribute(owner, name)
+    return node
+
+
 def foreign_private_members(source):
     """Return the private attributes that are not those of `self`, or of an `old` pickle."""
     return [
         ast.unparse(node)
-        for node in ast.walk(ast.parse(source))
+        for node in map(as_attribute, ast.walk(ast.parse(source)))
         if isinstance(node, ast.Attribute)
         and node.attr.startswith("_")
         and not (node.attr.endswith("__") or node.attr in ALLOWED)
@@ -43,6 +52,7 @@ def foreign_private_members(source):
 def test_the_check_sees_a_private_member():
     source = "self._own.size, self.part._share, comm._transport._traffic, super()._mix"
     assert foreign_private_members(source) == ["self.part._share", "comm._transport._traffic"]
+    assert foreign_private_members("getattr(graph, '_sources', ())") == ["graph._sources"]
 
 
 @pytest.mark.medium
