@@ -1,4 +1,4 @@
-"""Compare `Averager` and the strategies with a release: the same bits, and no more Python calls.
+"""Compare `Averager` and the strategies with a release: the same bits, and as few Python calls.
 
     python tests/release/compare_bits.py FOLDER_OF_THE_RELEASE [--ranks 3] [--gpu] [--only REGEX]
 
@@ -12,6 +12,8 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+
+MAX_CALLS = 1.1  # over the release's: the shortest steps have 20, and a feature may add one or two
 
 
 def results(package: Path | None, given: argparse.Namespace) -> dict[str, list]:
@@ -33,12 +35,12 @@ def results(package: Path | None, given: argparse.Namespace) -> dict[str, list]:
 
 
 def differences(old: dict[str, list], new: dict[str, list]) -> list[str]:
-    """Return a line for each case that has changed its bits, or makes more calls."""
+    """Return a line for each case that has changed its bits, or makes clearly more calls."""
     found = []
     for name, (digest, calls) in old.items():
         if new[name][0] != digest:
             found.append(f"{name}: the bits differ")
-        if new[name][1] > calls:
+        if new[name][1] > MAX_CALLS * calls:
             found.append(f"{name}: {new[name][1]} Python calls in a step, against {calls}")
     return found
 
