@@ -3,6 +3,7 @@
 `TopK` sends the largest magnitudes. See `Threshold` and `RandomK` for other selections.
 """
 
+import logging
 import math
 from typing import Annotated, Any, Literal, Self
 
@@ -276,7 +277,8 @@ class TopK(Sparsifier):
             raise ConfigError(f"warmup_steps must be at least 0, got {warmup_steps}")
         if not 1.0 <= overshoot < 2.0:
             raise ConfigError(f"overshoot must be in [1, 2), got {overshoot}")
-        self.bits = None if bits is None else int(bits)
+        if bits is not None:  # a subclass may have an attribute of that name
+            self.bits = int(bits)
         self.overshoot = overshoot
         self.density = check_density(density)
         self.warmup_steps = warmup_steps
@@ -289,6 +291,11 @@ class TopK(Sparsifier):
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate buffers for gradients of `n` entries of type `dtype`; clear the residual."""
+        if self._values.type is not None and self.bits and dtype != np.float32:
+            raise ConfigError(
+                f"bits = {self.bits} takes {dtype} gradients only with the scheme 'bounded' of the "
+                "sparse exchange; use that, or train in float32"
+            )
         super().start(n, dtype, xp)
         most = self._count(n)
         self._selected = (xp.empty(most, index_dtype(n)), xp.empty(most, dtype))
@@ -358,7 +365,7 @@ class TopKConfig(SparsifierConfig):
         """Return the values, with the defaults that `bits` brings."""
         if values.get("bits") is None:
             return values
-        warmup = {} if "warmup_epochs" in values else {"warmup_steps": _WARMUP_STEPS}
+        warmup = {} if values.get("warmup_epochs") else {"warmup_steps": _WARMUP_STEPS}
         return {"overshoot": _OVERSHOOT} | warmup | values
 
     @model_validator(mode="after")
@@ -377,6 +384,11 @@ class TopKConfig(SparsifierConfig):
     def build(self, training: Training) -> TopK:
         """Return the compressor of this rank."""
         warmup = self.warmup_epochs * training.steps_per_epoch / training.accumulate
+        if self.bits and self.overshoot == 1:  # as in the settings that a run folder keeps
+            logging.getLogger(__name__).warning(
+                "compress.overshoot = 1 costs steps with compress.bits; leave it out for %g",
+                _OVERSHOOT,
+            )
         return TopK(
             self.density,
             bits=self.bits,

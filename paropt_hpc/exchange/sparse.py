@@ -227,7 +227,7 @@ class _DirectTopK(Sparse):
         return message is not None
 
 
-@added_attributes(_has_shares=False)  # only a serial communicator can be pickled
+@added_attributes(has_shares=False)  # only a serial communicator can be pickled
 class _SparseByNodes(_DirectTopK):
     """Top-k of each node's sum. With one rank per node, or nothing to compress, it is `Sparse`."""
 
@@ -235,14 +235,14 @@ class _SparseByNodes(_DirectTopK):
         self, comm: Communicator, top_k: TopK, scheme: str = "auto", clip_norm: float | None = None
     ) -> None:
         self._nodes = Nodes(leaders_of(comm), comm.rank)
-        self._has_shares = self._nodes.count < comm.size
-        if self._has_shares and not is_bounded(top_k, scheme):
+        self.has_shares = self._nodes.count < comm.size
+        if self.has_shares and not is_bounded(top_k, scheme):
             top_k = NodeTopK(top_k, comm, self._nodes)
         super().__init__(comm, top_k, scheme, clip_norm=clip_norm)
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate this rank's share of the state; collective."""
-        if self._has_shares and not self._why_whole(n):
+        if self.has_shares and not self._why_whole(n):
             xp = common_module(self.comm, xp)
         super().start(n, dtype, xp)
 
@@ -269,7 +269,7 @@ class _SparseByNodes(_DirectTopK):
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         on_host = not device.is_device(self._used.residual)
-        if self._has_shares and on_host and device.is_device(out):  # some ranks have no GPU
+        if self.has_shares and on_host and device.is_device(out):  # some ranks have no GPU
             super()._sum_messages(vector := to_host(gradient), vector)
             copy_to_device(vector, out)
         else:

@@ -9,7 +9,7 @@ from paropt_hpc._deprecation import compat, old_arguments, old_members
 from paropt_hpc.comm._adoption import AnyCommunicator
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange import Dense, Exchange
-from paropt_hpc.exchange.nodes.top_k import NodeTopK, for_resharding
+from paropt_hpc.exchange.nodes.top_k import for_resharding
 from paropt_hpc.kernels.arrays import Array, on_gpu_of
 from paropt_hpc.settings import Positive, PositiveFloat
 from paropt_hpc.train.optimizers import Momentum, Optimizer
@@ -106,7 +106,7 @@ class LocalSGD(Strategy):
         if self._steps == self.round_length:
             self.finish(params)
             # A rank has no residual of its own if its node shares one.
-            if not isinstance(getattr(self._outer.exchange, "compressor", None), NodeTopK):
+            if not getattr(self._outer.exchange, "has_shares", False):
                 self._outer.anticipate(params)
 
     @on_gpu_of("params")

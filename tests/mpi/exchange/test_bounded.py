@@ -12,7 +12,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
 from paropt_hpc.exchange import Sparse, _bounded
 from paropt_hpc.exchange.sparse import SparseConfig
-from paropt_hpc.train import Averager
+from paropt_hpc.train import SGD, Averager, LocalSGD
 
 pytestmark = pytest.mark.mpi(min_size=2)
 
@@ -163,7 +163,8 @@ def test_a_step_takes_few_calls_of_python(comm):
     if comm._transport.checks:
         return
     average, given, calls = Averager(comm, density=0.04, bits=2, hierarchical=True), gradient(0), []
-    average(given, out=given)
+    for _ in range(20):  # the report samples the first steps, and few later ones
+        average(given, out=given)
     sys.setprofile(lambda frame, event, _: event == "call" and calls.append(frame.f_code.co_name))
     try:
         average(given, out=given)
@@ -212,3 +213,11 @@ def test_all_ranks_name_the_one_that_is_missing(scheme):
             mean_by(exchange, gradient(1))
     WORLD.Barrier()
     comm.abandon()
+
+
+def test_local_sgd_anticipates_only_a_residual_of_its_own(comm):
+    exchange = SparseConfig(hierarchical=True).build(comm, TopK(0.04, bits=2))
+    strategy, params = LocalSGD(comm, SGD(0.1), period=1, exchange=exchange), np.zeros(N, "f4")
+    strategy.start(params)
+    strategy.step(params, gradient(0))
+    assert bool(strategy._outer.anticipated) == (exchange.residual is not None)

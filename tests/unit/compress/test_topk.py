@@ -84,3 +84,23 @@ def test_bits_bring_their_defaults_to_the_class_and_the_settings():
     for other in {"values": "sign"}, {"momentum": 0.9}:
         with pytest.raises(ValueError, match="exclude each other"):
             TopK(0.04, bits=2, **other)
+
+
+def test_bits_added_to_written_settings_keep_the_warm_up_and_name_the_overshoot(caplog):
+    written = TopKConfig().model_dump(exclude_none=True)
+    top_k = TopKConfig(**written, bits=2).build(Training(0, 0, 10))
+    assert top_k.warmup_steps == 30
+    assert "compress.overshoot = 1 costs steps" in caplog.text
+
+
+def test_a_subclass_keeps_its_own_attribute_bits():
+    class Own(TopK):
+        bits = property(lambda self: 8)
+
+    (own := Own(0.1)).start(10, np.dtype(np.float64))
+    assert own.bits == 8
+
+
+def test_bits_name_the_scheme_that_takes_float64():
+    with pytest.raises(ValueError, match="bits = 2 takes float64 gradients only with the scheme"):
+        TopK(0.1, bits=2).start(10, np.dtype(np.float64))
