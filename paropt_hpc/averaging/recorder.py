@@ -10,7 +10,7 @@ from paropt_hpc.comm import Communicator
 MAX_STEPS = 512
 MIN_STEPS = 10  # a report looks back so far, even past the previous one
 _FIRST_SAMPLES = 16
-_SAMPLE_PERIOD = 31  # a prime, since some methods repeat after a few steps
+_SAMPLE_PERIOD = 101  # a prime, since some methods repeat after a few steps
 _modules = sys.modules
 
 
