@@ -103,8 +103,8 @@ def split(computing: Times, inside: Times, encoding: Times, graph: Graph | None)
     encoding = np.minimum(encoding, inside.mean(axis=0))
     work, blocked = computing + encoding, (inside - encoding).mean(axis=1)
     waits = replayed_waiting(work, graph)
-    waiting = min(waits.mean(), blocked.mean())
-    transfer, step = blocked.mean() - waiting, (computing + inside).mean()
+    waiting = max(0.0, min(waits.mean(), blocked.mean()))  # rounding can make either negative
+    transfer, step = max(0.0, blocked.mean() - waiting), (computing + inside).mean()
     variation, slow_rank, diagnosis = None, None, "computation"
     if transfer >= MATTERS * step and len(work) >= 5:
         # One hiccup does not make a link unsteady.

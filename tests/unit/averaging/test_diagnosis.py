@@ -43,6 +43,11 @@ def test_planted_faults_are_found(case, graph):
     assert (found.variation is not None) == case.endswith("link")
 
 
+def test_no_part_is_negative_if_calls_only_encode():
+    for computing, inside in np.random.default_rng(0).random((50, 2, 3, 1)):
+        assert min(split(computing, inside, np.ones(1), None)[:4]) >= 0
+
+
 def test_a_rank_that_alone_stalls_is_named():
     computing = np.ones((STEPS, RANKS))
     computing[::3, 2] = 9
