@@ -23,7 +23,7 @@ measure.race-steps   = $(call measure,slow_links/bench_race_losses,race_losses) 
 measure.gossip-steps = $(call measure,slow_links/bench_gossip_steps,gossip_steps) --again
 
 MANUAL_PARTS := sparse sizes topk codecs search \
-                small-tensors quantize threads torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
+                small-tensors quantize threads forms hybrid torch 4-bits 1-bit periodic-sync search-ranks advice link hosts nodes
 measure.sparse        = $(call measure,collectives/bench_sparse_allreduce,sparse_allreduce) $(BOTH_MPIS) --repeats 11
 measure.sizes         = $(ON_TWO) $(call measure,collectives/bench_message_sizes,message_sizes)
 measure.topk          = $(call measure,kernels/bench_topk,topk) --repeats 11
@@ -32,6 +32,8 @@ measure.search        = $(call measure,search/bench_metaheuristics,metaheuristic
 measure.small-tensors = $(call measure,collectives/bench_small_tensors,small_tensors)
 measure.quantize      = $(call measure,kernels/bench_quantize,quantize)
 measure.threads       = $(call measure,kernels/bench_threads,threads)
+measure.forms         = $(call measure,collectives/bench_allreduce_forms,allreduce_forms) $(BOTH_MPIS)
+measure.hybrid        = $(call measure,collectives/bench_hybrid,hybrid)
 measure.torch         = $(ON_TWO) $(call measure,training/bench_torch,torch) --repeats 11
 measure.4-bits        = $(call measure,slow_links/bench_few_bits,few_bits) --again
 measure.1-bit         = $(call measure,slow_links/bench_below_2_bits,below_2_bits) --again

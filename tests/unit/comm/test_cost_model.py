@@ -7,11 +7,11 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from paropt_hpc.experiments.advisor import Machine
 
 from paropt_hpc.comm import measure
 from paropt_hpc.comm.network.cost_model import Choice, CostModel, Link, Shape, Table, table_path
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.experiments.advisor import Machine
 
 
 def shape(nodes, node_size=1, shares_memory=False):
