@@ -110,10 +110,12 @@ class SearchConfig(Section):
         elif self.algorithm.name != "auto" and (
             self.algorithm.pruner != "none" or self.run.parts > 1 or self.objective.train
         ):
-            self._check_name()
+            name = self.algorithm.name
+            is_known = not isinstance(name, str) or name in (*ALGORITHMS, LEAST_SQUARES)
             raise ValueError(
                 "algorithm.pruner, run.parts and objective.train need an algorithm without "
-                f"generations: one of {', '.join(SAMPLERS)}, got {self.algorithm.name!r}"
+                f"generations: one of {', '.join(SAMPLERS)}, got {name!r}"
+                + ("" if is_known else ", which is an unknown name")
             )
         if self.run.part >= self.run.parts:
             raise ValueError(f"run.part must be below {self.run.parts}, got {self.run.part}")

@@ -11,6 +11,7 @@ from paropt_hpc.metaheuristics import Binary, Integer, Permutation, Real, Space,
 from paropt_hpc.metaheuristics.config import SearchConfig
 
 UNKNOWN = "must be one of .*bipop-cmaes.*tpe.*, got 'cmeas'"
+NO_SAMPLER = "one of .*tpe.*, got 'cmeas', which is an unknown name"
 
 
 @pytest.mark.parametrize("mode", [{}, {"asynchronous": True}, {"parallel": 8}])
@@ -20,16 +21,16 @@ def test_a_misspelled_method(mode):
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "run"),
+    ("algorithm", "run", "text"),
     [
-        ({"name": "cmeas", "pruner": "median"}, {}),
-        ({"name": "cmeas"}, {"parts": 2}),
-        ({"name": ["de", "cmeas"]}, {"asynchronous": True}),
+        ({"name": "cmeas", "pruner": "median"}, {}, NO_SAMPLER),
+        ({"name": "cmeas"}, {"parts": 2}, NO_SAMPLER),
+        ({"name": ["de", "cmeas"]}, {"asynchronous": True}, UNKNOWN),
     ],
 )
-def test_a_misspelled_algorithm(algorithm, run):
+def test_a_misspelled_algorithm(algorithm, run, text):
     tables = {"objective": {"benchmark": "sphere"}, "algorithm": algorithm, "run": run}
-    with pytest.raises(ValueError, match=UNKNOWN):
+    with pytest.raises(ValueError, match=text):
         SearchConfig.model_validate(tables).resolved()
 
 
