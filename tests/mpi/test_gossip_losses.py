@@ -35,10 +35,11 @@ def test_an_exchange_has_time_until_the_next_one(comm, monkeypatch):
 
     monkeypatch.setattr(comm, "iallreduce", watched)
     trainer.run()
-    assert spans == [(8, 16), (16, 24), (24, 30), (30, 30)]
+    # The first exchange tells the ranks that their steps are short.
+    assert spans == [(8, 8), (16, 24), (24, 30), (30, 30)]
 
 
-@pytest.mark.parametrize(("seen", "stop"), [(8, 16), (9, 24), (17, 30)])
+@pytest.mark.parametrize(("seen", "stop"), [(8, 8), (9, 24), (16, 24), (17, 30)])
 def test_a_signal_stops_all_ranks_in_one_step_and_loses_nothing(comm, folder, seen, stop):
     def on_last_rank():
         return signal.SIGTERM * (comm.rank == comm.size - 1 and first.meter.steps + 1 >= seen)
