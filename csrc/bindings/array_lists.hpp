@@ -1,5 +1,5 @@
 // Checks and copies for lists of many small arrays, where a loop in Python would take longer than
-// their all-reduce. See paropt_hpc/train/_averager/packing.py.
+// their all-reduce. See paropt_hpc/averaging/packing.py.
 #pragma once
 
 #include <pybind11/numpy.h>

@@ -25,7 +25,7 @@ std::vector<char*> buffers_of(py::handle arrays, std::size_t bytes) {
   return found;
 }
 
-// `layout` is a paropt_hpc.train.strategies._native_step.Layout.
+// `layout` is a paropt_hpc.gossip.native_step.Layout.
 py::capsule gossip_plan(const py::object& kernels, std::vector<Neighborhood> steps,
                         const py::object& layout, int tag) {
   auto plan = std::make_unique<GossipPlan>();

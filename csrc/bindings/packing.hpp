@@ -1,5 +1,5 @@
 // Copies between many small arrays of NumPy or PyTorch and one vector, without a view of each.
-// The reference is the loop in paropt_hpc/train/_averager/packing.py.
+// The reference is the loop in paropt_hpc/averaging/packing.py.
 #pragma once
 
 #include <pybind11/numpy.h>

@@ -1,6 +1,6 @@
 // A whole step of gossip: the kernels of kernels/gossip, and the messages between their passes.
 //
-// The methods are those of _exact_mixing.py and _public_copies.py in paropt_hpc/train/strategies.
+// The methods are those of uncompressed.py and public_copies.py in paropt_hpc/gossip.
 #pragma once
 
 #include <memory>

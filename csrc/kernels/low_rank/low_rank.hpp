@@ -1,6 +1,6 @@
 // Low-rank plus Top-k: the five calls of a step on one chunk of a gradient.
 //
-// paropt_hpc/exchange/top_k has the method, and in codec.py the reference implementation. The
+// paropt_hpc/exchange/low_rank has the method, and in codec.py the reference implementation. The
 // caller owns all state, which a table of matrices describes. No size depends on a value, and
 // bands of kSegment rows are independent tasks, so the same calls suit a GPU. T is float, Float16
 // or BFloat16. No result depends on the number of threads or on the instruction set.

@@ -1,6 +1,6 @@
 // The constants of low-rank plus Top-k, its order of summation, and its rules for single numbers.
 //
-// paropt_hpc/exchange/top_k has the method and the meaning of the constants, and
+// paropt_hpc/exchange/low_rank has the method and the meaning of the constants, and
 // docs/reference/message-format.md the bytes. There is no host code here, so that a GPU can share
 // it.
 #pragma once
