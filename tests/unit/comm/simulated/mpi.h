@@ -38,6 +38,12 @@ inline int MPI_Finalized(int* finalized) {
   return MPI_SUCCESS;
 }
 
+// A transfer ends only in a wait, which is where the simulation changes ranks.
+inline int MPI_Test(MPI_Request*, int* ended, MPI_Status*) {
+  *ended = 0;
+  return MPI_SUCCESS;
+}
+
 // Named by code that these tests do not reach.
 inline int MPI_Cancel(...) { std::abort(); }
 inline int MPI_Comm_get_errhandler(...) { std::abort(); }
@@ -47,5 +53,4 @@ inline int MPI_Error_string(...) { std::abort(); }
 inline int MPI_Get_elements_x(...) { std::abort(); }
 inline int MPI_Iprobe(...) { std::abort(); }
 inline int MPI_Request_free(...) { std::abort(); }
-inline int MPI_Test(...) { std::abort(); }
 inline int MPI_Test_cancelled(...) { std::abort(); }
