@@ -68,7 +68,7 @@ def usable_cores() -> set[int]:
 
 
 def is_pinned() -> bool:
-    """Return whether OpenMP has been told to pin its threads, the main thread among them."""
+    """Return whether OpenMP is set to pin its threads, the main thread among them."""
     return any(os.environ.get(name, "false").lower() != "false" for name in _BINDING)
 
 

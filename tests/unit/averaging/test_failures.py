@@ -11,12 +11,12 @@ from paropt_hpc.errors import on_every_rank
 
 
 @pytest.mark.parametrize("on_all", [False, True])
-def test_the_others_are_told_unless_they_have_raised_too(monkeypatch, on_all):
-    average, told, error = Averager(SerialCommunicator()), [], KeyError("x")
+def test_the_others_are_interrupted_unless_they_have_raised_too(monkeypatch, on_all):
+    average, reasons, error = Averager(SerialCommunicator()), [], KeyError("x")
     assert average.comm in failures.watched
     monkeypatch.setattr(failures, "watched", [average.comm])
-    monkeypatch.setattr(average.comm, "interrupt", told.append)
+    monkeypatch.setattr(average.comm, "interrupt", reasons.append)
     monkeypatch.setitem(sys.modules, "mpi4py.MPI", type("MPI", (), {"Is_finalized": bool}))
     monkeypatch.setattr(sys, "last_value", on_every_rank(error) if on_all else error, raising=False)
     failures._report_failure()
-    assert told == ([] if on_all else ["KeyError: 'x'"])
+    assert reasons == ([] if on_all else ["KeyError: 'x'"])
