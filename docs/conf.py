@@ -6,7 +6,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
 import generate
-from generators import names
+from generators import names, outside
 
 project = "paropt-hpc"
 author = "The paropt-hpc developers"
@@ -32,6 +32,9 @@ html_static_path = ["_static"]
 html_css_files = ["phone.css"]
 exclude_patterns = ["_build"]
 
+DOCS = Path(__file__).resolve().parent
+SHOWN = outside.shown_files(DOCS)
+
 AUTODOC_OPTIONS = {
     "paropt_hpc": [":no-index:"],  # its names are also those of subpackages
     "paropt_hpc.comm": [":inherited-members: tuple, object"],  # most methods of a communicator
@@ -40,8 +43,17 @@ AUTODOC_OPTIONS = {
 
 
 def setup(app):
-    """Register the hook that adds the docstrings."""
+    """Register the hooks that complete the pages."""
+    app.connect("source-read", add_outside_files)
     app.connect("source-read", add_docstrings)
+
+
+def add_outside_files(app, page, source):
+    """Show the changelog and the READMEs of the examples and templates as pages."""
+    path = DOCS / f"{page}.md"
+    if path in SHOWN:
+        app.env.note_dependency(SHOWN[path])
+    source[0] = outside.on_site(path, source[0], SHOWN)
 
 
 def add_docstrings(app, page, source):

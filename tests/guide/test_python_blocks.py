@@ -22,7 +22,7 @@ def uses(page, *words):
 def run(page, folder):
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     launcher, environ = [], os.environ | {"PATH": path}
-    if uses(page, "torch", "allreduce"):
+    if uses(page, "torch", "allreduce", "Averager"):
         launcher = [os.environ.get("PAROPT_MPIEXEC", "mpiexec"), "-n", "2"]
         environ["PAROPT_LINK"] = "10Gbit"
     return subprocess.run(

@@ -1,0 +1,36 @@
+"""Pages of the site that show a Markdown file from outside the manual, such as the changelog.
+
+In the repository, such a page only links to its file, below the line `MARKER`. On the site it has
+the file's text, followed by the batch scripts beside that file. Links to the file lead to the page.
+"""
+
+import os
+import re
+from pathlib import Path
+
+MARKER = "<!-- the site shows this file instead -->"
+LINK = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+(?=[#)])")  # the path of a relative link
+
+
+def shown_files(docs: Path) -> dict[Path, Path]:
+    """Return the file that each of these pages shows."""
+    found = {}
+    for page in docs.rglob("*.md"):
+        if link := LINK.search(page.read_text(encoding="utf-8").partition(MARKER)[2]):
+            found[page] = (page.parent / link[0]).resolve()
+    return found
+
+
+def on_site(page: Path, text: str, shown: dict[Path, Path]) -> str:
+    """Return the text that the site has for a page, given the result of `shown_files`."""
+    source, pages = shown.get(page, page), {file: page for page, file in shown.items()}
+    if source != page:
+        text = source.read_text(encoding="utf-8")
+        for script in sorted(source.parent.glob("*.sbatch")):
+            text += f"\n## {script.name}\n\n```bash\n{script.read_text(encoding='utf-8')}```\n"
+
+    def moved(link: re.Match[str]) -> str:
+        target = (source.parent / link[0]).resolve()
+        return os.path.relpath(pages.get(target, target), page.parent)
+
+    return LINK.sub(moved, text)
