@@ -42,6 +42,7 @@ def main() -> None:
     """Print a line for each older figure."""
     current = commits_of_version(ROOT)
     timings = {row.name: row.timings for row in contents.rows()}
+    timings["The first example"] = [read("averager")]
     timings["The chart"] = list(race.timed("links", "mbit").values())
     steps = {
         "race-steps": read("race_losses")["runs"],

@@ -8,10 +8,11 @@ method on 16 arrays takes turns with the same on one flat array.
 With --other, jobs that time 4-bit gossip alternate between the two versions.
 The calls of the README, which return new arrays, take turns with a mean by Allreduce, and its
 Top-k with plain Top-k of the same bytes. These also run on two hosts of two ranks, where
-`hierarchical` takes effect.
+`hierarchical` takes effect. There, the README's `report()` is timed too, and the recording for it.
 """
 
 import sys
+import timeit
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -38,6 +39,7 @@ METHODS = {
 TOP_K = {"density": 0.04, "bits": 2, "warmup_steps": 0}  # as after its warm-up
 README = {"README's Top-k": TOP_K, "README's gossip": {"topology": "mesh", "bits": 4}}
 ARRAYS, MAX_TURNS, JOBS = 16, 2000, 3
+README_ENTRIES, README_STEPS, REPORTS, RECORDINGS = 100_000, 100, 7, 100_000
 
 Step = tuple[Callable[[], object], list[np.ndarray]]  # a call, and the arrays that it overwrites
 
@@ -142,6 +144,27 @@ def time_readme(lengths: list[int], seconds: float) -> list[Result]:
     return rows
 
 
+def time_report() -> Result:
+    """Time a report after the README's loop, and what recording for it adds to every call."""
+    from paropt_hpc.averaging.recorder import Recorder  # the version of --other may lack it
+
+    with world() as comm:
+        options = {name: TOP_K[name] for name in ("density", "bits")}
+        average, seconds = Averager(comm, **options, hierarchical=True), []
+        gradient = np.random.default_rng(comm.rank).random(README_ENTRIES, np.float32)
+        for _ in range(1 + REPORTS):  # the first one imports the advisor
+            for _ in range(README_STEPS):
+                average(gradient)
+            comm.barrier()
+            seconds.append(slowest(timeit.timeit(average.report, number=1)))
+        recording = 0.0
+        if comm.rank == 0:  # it is local, and the others would take this rank's core
+            step, names = "r.begin(); r.end(r.calls + 1)", {"r": Recorder(comm)}
+            recording = median(timeit.repeat(step, number=RECORDINGS, globals=names)) / RECORDINGS
+        comm.barrier()
+    return {"first_s": seconds[0], "later_s": median(seconds[1:]), "recording_s": recording}
+
+
 def time_4_bits(lengths: list[int], seconds: float) -> list[float]:
     """Return the seconds of quantized gossip at each length."""
     with world() as comm:
@@ -158,7 +181,7 @@ def main() -> None:
     parser.add_argument("--only-momentum", action="store_true", help="in the places of two ranks")
     parser.add_argument("--other", type=Path, help="the PYTHONPATH of another installed version")
     parser.add_argument("--other-name", default="the other version", help="for the table")
-    options, rows = parser.parse_args(), []
+    options, rows, report = parser.parse_args(), [], None
     if options.other and not (options.other / "paropt_hpc").is_dir():
         parser.error(f"--other must be a folder with paropt_hpc, got {options.other}")
     for place in options.places:
@@ -167,6 +190,8 @@ def main() -> None:
         )
         if has_levels := place.endswith("two ranks"):
             found = job(time_readme, ranks=4, per_host=2, seconds=options.seconds)
+            report = launch(time_report, 4, PLACES[place], per_host=2, with_torch=False)
+            print(f"{place}, report(): {report}")
         else:
             timed = time_momentum if options.only_momentum else time_pairs
             found = job(timed, seconds=options.seconds)
@@ -180,7 +205,7 @@ def main() -> None:
             rows.append(row | {"place": place})
             text = "{place}, {entries:,} entries, {case}: {0:.2f} times as fast as {baseline}"
             print(text.format(row["baseline_s"] / row["own_s"], **rows[-1]))
-    write(options.json, {"rows": rows}, [2, 4])
+    write(options.json, {"rows": rows, "report": report}, [2, 4])
 
 
 if __name__ == "__main__":

@@ -2,14 +2,21 @@
 
 from collections import defaultdict
 
-from harness.layout import hardware, table, wrapped
-from harness.results import read
+from harness.layout import hardware, span, table, wrapped
+from harness.results import Result, read
+
+SIZES = "10⁴ to 10⁷"
 
 
 def speedups(**case: object) -> list[float]:
     """Return those of the rows with these values."""
     rows = (row for row in read("averager")["rows"] if case.items() <= row.items())
     return [row["baseline_s"] / row["own_s"] for row in rows]
+
+
+def caveat() -> str:
+    """Return a sentence if the stored timings are older than the README's Top-k."""
+    return "" if speedups(case="Top-k in 2 bits") else " Top-k is timed with `density=0.01` alone."
 
 
 def small_tensors() -> str:
@@ -24,24 +31,39 @@ def small_tensors() -> str:
     )
 
 
+def cases_of(result: Result) -> dict[tuple[str, str], list[str]]:
+    """Return the cases of each line, by its name and baseline; those on many arrays share one."""
+    lines = defaultdict(list)
+    for case, baseline in dict.fromkeys((row["case"], row["baseline"]) for row in result["rows"]):
+        name = "any method on 16 arrays" if case.endswith("16 arrays") else case
+        lines[name, baseline].append(case)
+    return lines
+
+
+def places() -> list[str]:
+    """Return where the steps were timed, from the fewest ranks and hosts to the most."""
+    return [*dict.fromkeys(row["place"] for row in read("averager")["rows"])]
+
+
 def texts() -> dict[str, str]:
     """Return the table, and what it was measured on."""
 
-    def cell(case: str, n: int) -> str:
-        return "; ".join(f"{one:.2f}" for one in speedups(case=case, entries=n))
+    def cell(cases: list[str], place: str) -> str:
+        found = [one for case in cases for one in speedups(case=case, place=place)]
+        return span(found, ".2f") if found else ""
 
     result = read("averager")
-    lengths = sorted({row["entries"] for row in result["rows"]})
-    cases = {row["case"]: row["baseline"] for row in result["rows"]}
-    places = " and on ".join(dict.fromkeys(row["place"] for row in result["rows"]))
-    rows = [(case, other, *(cell(case, n) for n in lengths)) for case, other in cases.items()]
+    rows = [
+        (*line, *(cell(cases, place) for place in places()))
+        for line, cases in cases_of(result).items()
+    ]
     return {
         "averager": wrapped(
-            f"Each cell gives speedups on {places}, by the number of entries. The ranks run "
-            f"on {hardware(result)}; the hosts have 10 Gbit/s. The README's calls return new "
-            "arrays, and are timed without `hierarchical` on one node. The others work in place. "
-            "Our gossip has its default `mixing_momentum`, which the first baseline lacks."
+            f"These are the speedups of a step of `Averager`, for {SIZES} entries, on "
+            f"{hardware(result)}. The hosts have 10 Gbit/s. The README's calls return new arrays, "
+            "and leave out `hierarchical` on one node. The others work in place. Our gossip has "
+            f"its default `mixing_momentum`, which the first baseline lacks.{caveat()}"
         ),
-        "averager table": table(("step", "baseline", *(f"{n:,}" for n in lengths)), rows),
+        "averager table": table(("step", "baseline", *places()), rows),
         "small tensors": small_tensors(),
     }

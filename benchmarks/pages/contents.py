@@ -1,4 +1,4 @@
-"""The README's table: the median and the worst measured case of each situation."""
+"""The README's second table: the median and the worst measured case of each situation."""
 
 from collections.abc import Iterator
 from statistics import median
@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from harness.layout import table
 from harness.results import Result, read
-from pages import averager, collectives, gossip, performance, search_clock, server
+from pages import collectives, gossip, performance, search_clock, server
 
 UNEVEN = ["log-normal", "slow optimum", "quick failures"]
 
@@ -29,15 +29,6 @@ def of_collectives() -> Iterator[Row]:
     for place in places:
         own = (row for row in dense["rows"] if collectives.PLACES[row["place"]].startswith(place))
         yield Row(f"Blocking collectives, {place}", "mpi4py", collectives.speedups(own), [dense])
-    for method in "Top-k", "gossip":
-        for place in places:
-            steps = averager.speedups(case=f"README's {method}", place=place)
-            yield Row(f"A step of {method}, {place}", "`Allreduce`", steps, [read("averager")])
-    (full,) = (run["step_bytes"] for run in gossip.runs_of("nodes", part="bytes", per_host=32))
-    for name, method in ("Top-k", "Top-k"), ("gossip", "mesh"):
-        saving = [full[f"{method} by ranks"] / full[f"{method} by nodes"]]
-        situation = f"Bytes of {name} on a link, 32 ranks per node (counted)"
-        yield Row(situation, "without `hierarchical`", saving, [], "1/{:.0f}")
 
 
 def of_searches() -> Iterator[Row]:

@@ -30,16 +30,21 @@ def convex() -> str:
     )
 
 
-def cell(runs: list[Result], lr: float) -> str:
+def steps_of(runs: list[Result], lr: float) -> float:
     """Return the steps over those of all-reduce at this rate."""
+    lengths = grouped(runs_of("unequal_data", part="cnn", method=DENSE, lr=lr), "steps")
+    dense = {steps: mean(run["loss"] for run in own) for (steps,), own in lengths}
+    return steps_over_ddp(dense, mean(run["loss"] for run in runs))
+
+
+def cell(runs: list[Result], lr: float) -> str:
+    """Return the steps and the loss."""
     if not runs:
         return ""
     if any(run["loss"] is None for run in runs):
         return "diverges"
-    lengths = grouped(runs_of("unequal_data", part="cnn", method=DENSE, lr=lr), "steps")
-    dense = {steps: mean(run["loss"] for run in own) for (steps,), own in lengths}
     loss = mean(run["loss"] for run in runs)
-    steps = steps_over_ddp(dense, loss)  # far beyond the shorter run, this would be a guess
+    steps = steps_of(runs, lr)  # far beyond the shorter run, this would be a guess
     return f"{'over 2' if steps > 2 else format(steps, '.2f')} ({loss:.3f})"
 
 

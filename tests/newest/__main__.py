@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 TESTED = ROOT / "paropt_hpc" / "torch" / "newest_tested.txt"
 FRAMEWORKS = ("transformers", "peft", "accelerate", "lightning")
 MODEL = "distilbert/distilgpt2"
+EXTRAS = "torch,finetune,data,plots"  # the README installs none
 # The commands of the README that are tested elsewhere, or need a cluster.
 ELSEWHERE = r"make |sbatch "
 PYTEST = "-m pytest -q --no-header --strict-skips -p no:cacheprovider"
@@ -75,9 +76,11 @@ def check(place):
     """Run everything; return the version of PyTorch."""
     install, commands = readme_commands()
     place.run(install, required=True)
-    newest = place.check_newest("torch")
     for command in commands:
         place.run(command)
+    place.run(f"MPICXX=mpicxx pip install '.[{EXTRAS}]'", required=True)
+    newest = place.check_newest("torch")
+    place.run("mpiexec -n 4 python examples/slow_network.py")
     finetune = f"examples/finetune.py LICENSE --model {MODEL} --lora --steps 3 --length 32"
     place.run(f"PAROPT_LINK=1Gbit,1ms mpiexec -n 2 python {finetune}")
 
