@@ -128,10 +128,10 @@ class Engine:
     def attempt(
         self, step: Step, given: Leaves, out: Leaves | None, samples: Samples, *, objects: bool
     ) -> Leaves:
-        """Try the mean without first asking whether a rank needs a new start; collective.
+        """Take the mean without a round of messages to ask whether any rank has new arrays.
 
-        A rank that does passes `objects`. The result is empty then, or if the mean cannot be
-        repeated, and the arrays are unchanged.
+        A rank that has some passes `objects`, and all learn of it by a NaN in the mean. The result
+        is then empty, and the arrays are unchanged. A method that cannot repeat a step never tries.
         """
         if samples.total is None or not self.method.is_repeatable:
             return []

@@ -1,4 +1,4 @@
-"""Names, once each, what undoes the gain of few bits: other traffic, or an exacting optimizer."""
+"""Warns once if other traffic fills the link, or if the optimizer needs more bits than are sent."""
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
