@@ -46,9 +46,10 @@ def texts_of(names: list[str], *, draw: bool = False) -> dict[str, str]:
 
 
 def read_pages() -> dict[Path, str]:
-    """Return the README and the pages of the guide."""
+    """Return the README, the pages of the guide, and that of further results."""
     docs = (page for page in ROOT.glob("docs/**/*.md") if "_build" not in page.parts)
-    return {path: path.read_text("utf-8") for path in (ROOT / "README.md", *docs)}
+    readmes = ROOT / "README.md", ROOT / "benchmarks" / "results" / "README.md"
+    return {path: path.read_text("utf-8") for path in (*readmes, *docs)}
 
 
 def main() -> None:

@@ -24,9 +24,8 @@ def texts() -> dict[str, str]:
     late = len(agreement.unfinished(result["rows"] + result["sparse"]))
     text = (
         f'Untuned, `algorithm="auto"` is within {agreement.NEAR - 1:.0%} of our fastest all-reduce '
-        f"in {sum(case.ratio <= agreement.NEAR for case in cases)} of {len(cases)} cases. "
-        "The table gives its worst slowdown. In parentheses, the comparison includes every "
-        "internal variant of `hierarchical`."
+        f"in {sum(case.ratio <= agreement.NEAR for case in cases)} of {len(cases)} cases, and "
+        f"at worst {max(case.ratio for case in cases):.2f} times as slow."
     )
     text += f" In {late} cases a simulation did not finish." if late else ""
     return {

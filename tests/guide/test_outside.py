@@ -28,6 +28,11 @@ def test_a_link_to_a_shown_file_leads_to_its_page():
 
 
 def test_every_relative_link_names_a_file():
-    pages = [*PAGES, *SHOWN.values()]
+    pages = [
+        *PAGES,
+        *SHOWN.values(),
+        ROOT / "csrc/README.md",
+        ROOT / "benchmarks/results/README.md",
+    ]
     links = [(page, one) for page in pages for one in outside.LINK.findall(page.read_text("utf-8"))]
     assert [(page.name, one) for page, one in links if not (page.parent / one).exists()] == []

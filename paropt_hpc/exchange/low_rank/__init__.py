@@ -10,6 +10,11 @@ for the residual of a rank::
     s = TopK(e);   e -= s                                  s travels in 2 bits and its index
     gradient = unit * mean(c V' + U d + s)
 
+A convolution kernel counts as one matrix, as does a vector of at least 16,384 entries. Stacked
+experts count as separate matrices if both dimensions are at least 64. On P >= 3 nodes, the owner of
+each shard adds the incoming entries to its own residual and selects again, so a rank sends
+``2 (P - 1) / P`` messages. In DDP, the ranks of a node take turns with entire chunks.
+
 `mean` takes a chunk through a step, by the native kernels or by their reference, `codec`. `plan`
 divides the bits, `schedule` has the warm-up, and `exchange` is for ``paropt train``.
 
