@@ -23,7 +23,7 @@ from search import simulated_clock as clock
 from search.bench_bbob import TARGETS, import_from
 from search.simulated_clock import BOUND, VARIABLES, Course, Generations, Task
 
-RANKS, COMPARED = (1, 16, 128, 1024), 128
+RANKS, COMPARED, EXAMPLE = (1, 16, 128, 1024), 128, 16
 _LIMIT = 200_000  # mean evaluations
 _MAXITER = 1000  # SciPy's default
 Case = tuple[str, str, int, list[Course]]  # solver, durations, ranks
@@ -105,6 +105,19 @@ def of_table(instance: int) -> Iterator[Case]:
     yield "asynchronous", clock.LOG_NORMAL, COMPARED, courses
 
 
+def of_example(instance: int) -> Iterator[Case]:
+    """Yield the README's call, with and without `parallel`; 24 seeds take the functions' place."""
+
+    def sphere(x: np.ndarray) -> np.ndarray:
+        return ((x - 1) ** 2).sum(axis=-1)
+
+    for durations in clock.CONSTANT, clock.LOG_NORMAL, clock.SLOW, clock.FAILING:
+        tasks = [Task(sphere, 1.0, durations, 100 * instance + seed, 3) for seed in range(24)]
+        for name, size in ("example default", None), ("example parallel", EXAMPLE):
+            courses = [clock.waiting(one, clock.generations(one, size), EXAMPLE) for one in tasks]
+            yield name, durations, EXAMPLE, courses
+
+
 def of_chart(instance: int) -> Iterator[Case]:
     """Yield the baselines, and our searches on the other numbers of ranks."""
     tasks = tasks_of(instance, clock.LOG_NORMAL)
@@ -131,7 +144,8 @@ def main() -> None:
     old = [row for row in old if row["solver"] not in options.only]
     if options.baselines:
         import_from(options.baselines)
-    parts = [*itertools.product([of_table], options.instances), (of_chart, options.instances[0])]
+    parts = [*itertools.product([of_table, of_example], options.instances)]
+    parts.append((of_chart, options.instances[0]))
     for cases_of, instance in parts:
         for solver, durations, ranks, courses in cases_of(instance):
             case = {"instance": instance, "solver": solver, "durations": durations, "ranks": ranks}
