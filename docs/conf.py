@@ -32,8 +32,7 @@ html_static_path = ["_static"]
 html_css_files = ["phone.css"]
 exclude_patterns = ["_build"]
 
-DOCS = Path(__file__).resolve().parent
-SHOWN = outside.shown_files(DOCS)
+SHOWN = outside.shown_files()
 
 AUTODOC_OPTIONS = {
     "paropt_hpc": [":no-index:"],  # its names are also those of subpackages
@@ -50,7 +49,7 @@ def setup(app):
 
 def add_outside_files(app, page, source):
     """Show the changelog and the READMEs of the examples and templates as pages."""
-    path = DOCS / f"{page}.md"
+    path = outside.DOCS / f"{page}.md"
     if path in SHOWN:
         app.env.note_dependency(SHOWN[path])
     source[0] = outside.on_site(path, source[0], SHOWN)

@@ -8,14 +8,15 @@ import os
 import re
 from pathlib import Path
 
+DOCS = Path(__file__).resolve().parents[1]
 MARKER = "<!-- the site shows this file instead -->"
 LINK = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+(?=[#)])")  # the path of a relative link
 
 
-def shown_files(docs: Path) -> dict[Path, Path]:
+def shown_files() -> dict[Path, Path]:
     """Return the file that each of these pages shows."""
     found = {}
-    for page in docs.rglob("*.md"):
+    for page in DOCS.rglob("*.md"):
         if link := LINK.search(page.read_text(encoding="utf-8").partition(MARKER)[2]):
             found[page] = (page.parent / link[0]).resolve()
     return found
@@ -31,6 +32,9 @@ def on_site(page: Path, text: str, shown: dict[Path, Path]) -> str:
 
     def moved(link: re.Match[str]) -> str:
         target = (source.parent / link[0]).resolve()
-        return os.path.relpath(pages.get(target, target), page.parent)
+        target = pages.get(target, target)
+        # MyST would look for a page of that name.
+        is_download = target.suffix == ".md" and not target.is_relative_to(DOCS)
+        return "path:" * is_download + os.path.relpath(target, page.parent)
 
     return LINK.sub(moved, text)

@@ -3,8 +3,7 @@
 from code_blocks import PAGES, ROOT
 from generators import outside
 
-DOCS = ROOT.resolve() / "docs"
-SHOWN = outside.shown_files(DOCS)
+DOCS, SHOWN = outside.DOCS, outside.shown_files()
 
 
 def on_site(name):
@@ -13,6 +12,7 @@ def on_site(name):
 
 def test_a_page_has_its_file_with_links_from_its_own_folder():
     assert "\n## 0.8.0 " in on_site("changelog.md")
+    assert "](path:../benchmarks/README.md)" in on_site("changelog.md")
     assert "](../examples/ddp.py)" in on_site("examples.md")
     assert "](jobs.md#job-arrays)" in on_site("slurm/templates.md")
 
