@@ -76,12 +76,15 @@ def test_a_first_call_loads_nothing_of_training():
 def test_the_table_of_parts_names_files_that_exist():
     root = Path(__file__).parents[2]
     page = (root / "docs" / "design" / "architecture.md").read_text(encoding="utf-8")
-    rows = page.partition("|---|\n")[2].partition("\n\n")[0].splitlines()
+    tables = [rest.partition("\n\n")[0].splitlines() for rest in page.split("|---|\n")[1:3]]
+    rows = [
+        left.split("|")[2:-1] + right.split("|")[2:-1] for left, right in zip(*tables, strict=True)
+    ]
     folders = "paropt_hpc", "csrc", "csrc/cuda", "tests", "benchmarks"
     files = [
         root / folder / name
         for row in rows
-        for folder, cell in zip(folders, row.split("|")[2:-1], strict=True)
+        for folder, cell in zip(folders, row, strict=True)
         for name in re.findall("`(.*?)`", cell)
     ]
     assert len(rows) == 6
