@@ -455,6 +455,11 @@ void begin_copy(Address to, Address from, std::size_t bytes, Address stream) {
   if (bytes > 0) paropt::begin_copy(at<void>(to), at<void>(from), bytes, at<void>(stream));
 }
 
+void begin_upload(Address to, const std::string& bytes, Address stream) {
+  const OnDevice device(to);
+  paropt::begin_upload(at<void>(to), bytes.data(), bytes.size(), at<void>(stream));
+}
+
 std::tuple<std::string, int, int, std::size_t, std::string> device_info(int device) {
   const paropt::DeviceInfo info = paropt::device_info(device);
   return {info.name, info.major, info.minor, info.bytes, info.uuid};
@@ -529,6 +534,8 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("begin_copy", &begin_copy, unlocked, py::arg("to"), py::arg("address"), py::arg("bytes"),
         py::arg("stream"),
         "Copy from or to pinned memory, in order on the stream; return at once.");
+  m.def("begin_upload", &begin_upload, py::arg("to"), py::arg("bytes"), py::arg("stream"),
+        "Copy a few bytes to a device, in order on the stream; return at once.");
   m.def(
       "synchronize", [](Address stream) { paropt::synchronize(at<void>(stream)); }, unlocked,
       py::arg("stream"));

@@ -16,6 +16,7 @@
 #include <vector>
 
 #include "base/common.hpp"
+#include "cuda/device.hpp"
 #include "cuda/warp.cuh"
 
 #define CUDA_CHECK(expression) ::paropt::cuda_check((expression), #expression, __FILE__, __LINE__)
@@ -69,13 +70,11 @@ T fetch(const T* from, cudaStream_t stream) {
   return value;
 }
 
-// Copy a short table to a workspace, in order on the stream. The runtime has read pageable memory
-// when the call returns, so the table need not outlive it.
+// Copy a short table to a workspace, in order on the stream. The table need not outlive the call.
 template <class T>
 const T* upload(const std::vector<T>& table, void* workspace, cudaStream_t stream) {
   if (table.empty()) return nullptr;
-  const std::size_t bytes = table.size() * sizeof(T);
-  CUDA_CHECK(cudaMemcpyAsync(workspace, table.data(), bytes, cudaMemcpyHostToDevice, stream));
+  begin_upload(workspace, table.data(), table.size() * sizeof(T), stream);
   return static_cast<const T*>(workspace);
 }
 
@@ -139,7 +138,13 @@ __device__ __forceinline__ void store_vector(T* x, std::size_t first, std::size_
   if (aligned && first + Vector<T>::kCount <= count) {
     uint4 words;
     memcpy(&words, &vector, sizeof words);
+#ifdef __CUDA_ARCH__  // nvcc would merge a plain store with the narrow ones below
+    asm volatile("st.global.v4.u32 [%0], {%1, %2, %3, %4};" ::"l"(x + first), "r"(words.x),
+                 "r"(words.y), "r"(words.z), "r"(words.w)
+                 : "memory");
+#else
     *reinterpret_cast<uint4*>(x + first) = words;
+#endif
     return;
   }
 #pragma unroll

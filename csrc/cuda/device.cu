@@ -2,27 +2,75 @@
 
 #include <dlfcn.h>
 
+#include <cstring>
+#include <mutex>
+
 #include "cuda_common.cuh"
 #include "device.hpp"
 
 namespace paropt {
 namespace {
 
-// Call a function of the driver, which the runtime has loaded; return whether it has succeeded.
-// If we linked to the driver, the module could not be imported without one.
+// Null without a driver. If we linked to it, the module could not be imported without one.
+void* driver_function(const char* name) {
+  static const int devices = device_count();  // lets the runtime load it
+  static void* const driver = devices ? dlopen("libcuda.so.1", RTLD_LAZY | RTLD_NOLOAD) : nullptr;
+  return driver == nullptr ? nullptr : dlsym(driver, name);
+}
+
+// Return whether the call has succeeded.
 template <class... A>
-bool call_driver(const char* name, A... arguments) {
-  static void* const driver = dlopen("libcuda.so.1", RTLD_LAZY | RTLD_NOLOAD);
-  void* const function = driver == nullptr ? nullptr : dlsym(driver, name);
+bool call_driver(void* function, A... arguments) {
   return function != nullptr && reinterpret_cast<int (*)(A...)>(function)(arguments...) == 0;
 }
 
 bool lacks_context(int device) {
   int handle = 0, active = 0;
   unsigned flags = 0;
-  return call_driver("cuDeviceGet", &handle, device) &&
-         call_driver("cuDevicePrimaryCtxGetState", handle, &flags, &active) && active == 0;
+  return call_driver(driver_function("cuDeviceGet"), &handle, device) &&
+         call_driver(driver_function("cuDevicePrimaryCtxGetState"), handle, &flags, &active) &&
+         active == 0;
 }
+
+bool thread_lacks_context() {
+  static void* const get_current = driver_function("cuCtxGetCurrent");
+  void* context = nullptr;
+  return call_driver(get_current, &context) && context == nullptr;
+}
+
+// Without a context the runtime would choose a device, perhaps the one that restore_device has
+// left.
+void require_context() {
+  if (thread_lacks_context()) set_device(0);
+}
+
+// Pinned slots for short copies to one device, used in turn. They last as long as the process.
+class Uploads {
+ public:
+  static constexpr std::size_t kSlots = 128, kSlotBytes = 8192;
+
+  void begin(void* to, const void* from, std::size_t bytes, cudaStream_t stream) {
+    const std::lock_guard lock(mutex_);
+    if (memory_ == nullptr) memory_ = static_cast<char*>(allocate_pinned(kSlots * kSlotBytes));
+    char* const slot = memory_ + next_ * kSlotBytes;
+    cudaEvent_t& copied = events_[next_];
+    if (copied == nullptr) {
+      CUDA_CHECK(cudaEventCreateWithFlags(&copied, cudaEventDisableTiming));
+    } else if (cudaEventQuery(copied) != cudaSuccess) {
+      CUDA_CHECK(cudaEventSynchronize(copied));
+    }
+    std::memcpy(slot, from, bytes);
+    CUDA_CHECK(cudaMemcpyAsync(to, slot, bytes, cudaMemcpyHostToDevice, stream));
+    CUDA_CHECK(cudaEventRecord(copied, stream));
+    next_ = (next_ + 1) % kSlots;
+  }
+
+ private:
+  std::mutex mutex_;
+  char* memory_ = nullptr;
+  cudaEvent_t events_[kSlots] = {};
+  std::size_t next_ = 0;
+};
 
 }  // namespace
 
@@ -50,19 +98,20 @@ DeviceInfo device_info(int device) {
 
 int current_device() {
   int device = 0;
-  CUDA_CHECK(cudaGetDevice(&device));
+  if (!thread_lacks_context()) CUDA_CHECK(cudaGetDevice(&device));
   return device;
 }
 
 void set_device(int device) { CUDA_CHECK(cudaSetDevice(device)); }
 
 void restore_device(int device) {
-  if (lacks_context(device) && call_driver<void*>("cuCtxSetCurrent", nullptr)) return;
+  if (lacks_context(device) && call_driver<void*>(driver_function("cuCtxSetCurrent"), nullptr))
+    return;
   set_device(device);
 }
 
 CurrentDevice::CurrentDevice(int device) : before_(current_device()), device_(device) {
-  if (device_ != before_) set_device(device_);
+  device_ != before_ ? set_device(device_) : require_context();
 }
 
 CurrentDevice::~CurrentDevice() {
@@ -94,6 +143,7 @@ void deallocate(void* memory) {
 }
 
 void* allocate_pinned(std::size_t bytes) {
+  require_context();
   void* memory = nullptr;
   CUDA_CHECK(cudaHostAlloc(&memory, bytes, cudaHostAllocPortable));
   return memory;
@@ -109,14 +159,17 @@ void* create_stream(int device) {
 }
 
 void destroy_stream(void* stream) {
+  require_context();
   CUDA_CHECK(cudaStreamDestroy(static_cast<cudaStream_t>(stream)));
 }
 
 void synchronize(void* stream) {
+  require_context();
   CUDA_CHECK(cudaStreamSynchronize(static_cast<cudaStream_t>(stream)));
 }
 
 void order(void* waiting, void* other) {
+  require_context();
   cudaEvent_t event = nullptr;
   CUDA_CHECK(cudaEventCreateWithFlags(&event, cudaEventDisableTiming));
   cudaError_t status = cudaEventRecord(event, static_cast<cudaStream_t>(other));
@@ -128,8 +181,18 @@ void order(void* waiting, void* other) {
 }
 
 void begin_copy(void* to, const void* from, std::size_t bytes, void* stream) {
+  require_context();
   CUDA_CHECK(
       cudaMemcpyAsync(to, from, bytes, cudaMemcpyDefault, static_cast<cudaStream_t>(stream)));
+}
+
+void begin_upload(void* to, const void* from, std::size_t bytes, void* stream) {
+  static auto* const of_device = new Uploads[device_count()];
+  Uploads& uploads = of_device[current_device()];
+  for (std::size_t at = 0; at < bytes; at += Uploads::kSlotBytes) {
+    uploads.begin(static_cast<char*>(to) + at, static_cast<const char*>(from) + at,
+                  std::min(bytes - at, Uploads::kSlotBytes), static_cast<cudaStream_t>(stream));
+  }
 }
 
 void copy(void* to, const void* from, std::size_t bytes, void* stream) {

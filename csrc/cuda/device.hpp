@@ -20,6 +20,7 @@ struct DeviceInfo {
 };
 DeviceInfo device_info(int device);
 
+// Device 0 if the thread has no context, whichever device the runtime has used last.
 int current_device();
 void set_device(int device);
 // Return to the device that was current before. If that has no context, it was only the default of
@@ -57,9 +58,12 @@ void order(void* waiting, void* other);
 // Copy between host and device, in order on the stream, and wait for it.
 void copy(void* to, const void* from, std::size_t bytes, void* stream);
 
-// Copy anything, in order on the stream, and return at once. Host memory must be pinned, except for
-// a short source, which the runtime reads before it returns.
+// Copy anything, in order on the stream, and return at once. Host memory must be pinned.
 void begin_copy(void* to, const void* from, std::size_t bytes, void* stream);
+
+// The same for a short source in any host memory, which is read before the call returns; CUDA does
+// not promise that. The stream must be of the current device.
+void begin_upload(void* to, const void* from, std::size_t bytes, void* stream);
 
 // Copy and fill on a device, in order on the stream; they return at once.
 void copy_on_device(void* to, const void* from, std::size_t bytes, void* stream);

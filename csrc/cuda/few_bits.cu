@@ -56,21 +56,22 @@ __device__ __forceinline__ void add_residual(float* x, const Sizes& sizes, std::
                                              const std::uint16_t* residual, Sum sum) {
   constexpr unsigned kCount = Layout<kBits>::kBlock / kWarp;
   if (residual == nullptr) return;
+  float error[kEach];
+#pragma unroll
+  for (unsigned k = 0; k < kEach; ++k) error[k] = widen(residual[entry_of(row, k)]);
 #pragma unroll
   for (unsigned first = 0; first < kEach; first += kCount) {
-    float error[kCount];
     unsigned old_peak = 0, new_peak = 0;
 #pragma unroll
     for (unsigned k = first; k < first + kCount; ++k) {
-      error[k - first] = widen(residual[entry_of(row, k)]);
-      const unsigned key = key_of(error[k - first] / sizes.of[k]);
+      const unsigned key = key_of(error[k] / sizes.of[k]);
       old_peak = key > old_peak ? key : old_peak;
       new_peak = key_of(x[k]) > new_peak ? key_of(x[k]) : new_peak;
     }
     old_peak = warp_largest(old_peak);
     if (few_bits::is_stale<kBits>(old_peak, warp_largest(new_peak))) continue;
 #pragma unroll
-    for (unsigned k = first; k < first + kCount; ++k) x[k] = sum(k, error[k - first]);
+    for (unsigned k = first; k < first + kCount; ++k) x[k] = sum(k, error[k]);
   }
 }
 
@@ -100,11 +101,16 @@ __global__ void encode_kernel(const T* gradient, std::size_t n, std::uint16_t* r
                               const std::uint16_t* square, std::uint8_t* out) {
   for (std::size_t row = first_row(); row * kRow < n; row += row_step()) {
     const Sizes sizes(square, row);
+    T loaded[kEach] = {};
     float entries[kEach], x[kEach];
+    // All loads come first: a division has a branch, across which the compiler moves none.
 #pragma unroll
     for (unsigned k = 0; k < kEach; ++k) {
-      const std::size_t at = entry_of(row, k);
-      entries[k] = at < n ? value_of(gradient[at]) : 0.0f;
+      if (entry_of(row, k) < n) loaded[k] = gradient[entry_of(row, k)];
+    }
+#pragma unroll
+    for (unsigned k = 0; k < kEach; ++k) {
+      entries[k] = value_of(loaded[k]);
       x[k] = entries[k] / sizes.of[k];
     }
     add_residual<kBits>(x, sizes, row, residual, [&](unsigned k, float error) {

@@ -34,7 +34,22 @@ __global__ void __launch_bounds__(kThreads) add_kernel(T* out, const T* in, std:
 
 template <class T>
 __global__ void __launch_bounds__(kThreads) divide_kernel(T* values, T divisor, std::size_t n) {
-  for (std::size_t i = grid_thread(); i < n; i += grid_threads()) values[i] /= divisor;
+  constexpr unsigned kEach = Vector<T>::kCount;
+  const bool aligned = vectors_fit(values);
+  const std::size_t stride = grid_threads() * kEach;
+  for (std::size_t start = grid_thread() * kEach; start < n; start += kVectors * stride) {
+    Vector<T> parts[kVectors];
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+      parts[v] = load_vector(values, start + v * stride, n, aligned);
+    }
+#pragma unroll
+    for (unsigned v = 0; v < kVectors; ++v) {
+      if (start + v * stride >= n) break;
+      for (T& x : parts[v].at) x /= divisor;
+      store_vector(values, start + v * stride, n, aligned, parts[v]);
+    }
+  }
 }
 
 // Write to *bad the first entry whose index does not ascend or is not below n.
@@ -101,7 +116,8 @@ void add(T* out, const T* in, std::size_t n, cudaStream_t stream) {
 template <class T>
 void divide(T* values, T divisor, std::size_t n, cudaStream_t stream) {
   if (n == 0) return;
-  launch(divide_kernel<T>, grid_for(ceil_div(n, kThreads)), stream, values, divisor, n);
+  const std::size_t each = std::size_t{kThreads} * kVectors * Vector<T>::kCount;
+  launch(divide_kernel<T>, grid_for(ceil_div(n, each)), stream, values, divisor, n);
 }
 
 template <class T, class I>

@@ -301,8 +301,7 @@ def encode_full_message(values: Any, n: int, value_type: int, out: Any) -> int:
 
 def _seal(message: int, size: int, fields: tuple[int, int, int, int, int], stream: int) -> int:
     cuda = device.required()
-    header = np.frombuffer(reference.pack_header(*fields), np.uint8)
-    cuda.begin_copy(message, header.ctypes.data, header.size, stream)
+    cuda.begin_upload(message, reference.pack_header(*fields), stream)
     cuda.crc32(message, size, _CHECKSUM_AT, message + _CHECKSUM_AT, stream)
     return size
 

@@ -3,6 +3,7 @@
 A test without the fixture `runtime` checks what CUDA promises, so a real GPU must pass it too.
 """
 
+import ctypes
 import signal
 
 import cupy
@@ -12,6 +13,7 @@ import pytest
 from cupy.cuda import Device, Event, Stream
 from cupy.cuda import runtime as api
 
+from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray, view
 
 STORE = cupy.RawKernel('extern "C" __global__ void store(int* to) { *to = 7; }', "store")
@@ -114,6 +116,24 @@ def test_a_kernel_can_access_pinned_memory():
     assert host[0] == 7
 
 
+def test_the_host_sees_a_kernel_in_managed_memory_only_after_a_wait(runtime):
+    memory = cupy.cuda.malloc_managed(4)
+    (host := ctypes.c_int.from_address(memory.ptr)).value = 0
+    with Device(1):
+        store(memory.ptr)
+        assert host.value == 0
+        Device().synchronize()
+    assert host.value == 7
+    assert api.pointerGetAttributes(memory.ptr).type == api.memoryTypeManaged
+
+
+def test_our_module_must_not_count_on_an_early_read_of_pageable_memory(runtime, cell):
+    host = np.ones(1, np.int32)
+    device.required().begin_copy(cell.data.ptr, host.ctypes.data, 4, 0)
+    host[0] = 2
+    assert cell.get() == 2
+
+
 def test_too_large_a_block_is_refused(cell):
     with pytest.raises(RuntimeError, match=r"(?i)invalid_?value"):
         store(cell.data.ptr, threads=1025)
@@ -150,6 +170,11 @@ api, address = ctypes.CDLL("libcudart.so.13"), ctypes.c_void_p()
 def test_the_host_cannot_read_the_memory_of_a_gpu(runtime, launch):
     code = "assert api.cudaMalloc(ctypes.byref(address), 4) == 0; ctypes.string_at(address, 4)"
     assert launch("-c", BARE + code).returncode == -signal.SIGSEGV
+
+
+def test_a_runtime_remembers_its_device_when_the_context_is_cleared(runtime, launch):
+    calls = "cudaSetDevice(1), api.cuCtxSetCurrent(None), api.cudaGetDevice(ctypes.byref(address))"
+    assert launch("-c", f"{BARE}api.{calls}; print(address.value)").stdout.strip() == "1"
 
 
 @pytest.mark.parametrize(

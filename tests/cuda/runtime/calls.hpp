@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cuda_runtime_api.h>
+#include <dlfcn.h>
 
 #include <cstdint>
 #include <cstdio>
@@ -25,6 +26,15 @@ inline struct Counts {
 inline std::mutex big_lock;
 // The error of work that has failed. No more work runs, and all waits report it.
 inline cudaError_t sticky_error = cudaSuccess;
+
+// The return address of the runtime's call that this thread is in.
+inline thread_local const void* caller = nullptr;
+
+// The file of that code. CuPy and `_cuda` each link a runtime of their own.
+inline std::string calling_module() {
+  Dl_info found;
+  return dladdr(caller, &found) != 0 ? found.dli_fname : "";
+}
 
 inline long setting(const char* variable, long otherwise = 0) {
   const char* value = std::getenv(variable);

@@ -63,7 +63,12 @@ inline void set_device(int device) {
   context_stack.push_back(device);
 }
 
-inline int selected_device() { return context_stack.empty() ? 0 : context_stack.back(); }
+// No rule says that a runtime forgets its device when the driver clears the thread's context.
+inline thread_local auto& last_device_of_module = *new std::map<std::string, int>;
+
+inline int selected_device() {
+  return context_stack.empty() ? last_device_of_module[calling_module()] : context_stack.back();
+}
 
 inline int current_device() {
   require(!context_stack.empty(), cudaErrorDeviceUninitialized);
@@ -99,7 +104,8 @@ inline int attribute(int which) {
     case cudaDevAttrMaxSharedMemoryPerBlock:
       return kSharedBytes;
     default:
-      return which == cudaDevAttrUnifiedAddressing || which == cudaDevAttrCanMapHostMemory;
+      return which == cudaDevAttrUnifiedAddressing || which == cudaDevAttrCanMapHostMemory ||
+             which == cudaDevAttrManagedMemory || which == cudaDevAttrConcurrentManagedAccess;
   }
 }
 

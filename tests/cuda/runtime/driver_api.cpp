@@ -51,9 +51,9 @@ void pointer_attribute(void* to, CUpointer_attribute which, CUdeviceptr at) {
     case CU_POINTER_ATTRIBUTE_DEVICE_POINTER:
       return answer(at);
     case CU_POINTER_ATTRIBUTE_IS_MANAGED:
-      return answer(false);
+      return answer(is_managed(at));
     case CU_POINTER_ATTRIBUTE_MEMORY_TYPE:
-      return answer(is_on_device(at) ? CU_MEMORYTYPE_DEVICE : CU_MEMORYTYPE_HOST);
+      return answer(is_on_device(at) || is_managed(at) ? CU_MEMORYTYPE_DEVICE : CU_MEMORYTYPE_HOST);
     default:
       throw Refusal{CUDA_ERROR_NOT_SUPPORTED, "the attribute is not emulated"};
   }
@@ -165,6 +165,14 @@ CUresult cuMemAlloc(CUdeviceptr* made, size_t size) {
 }
 CUresult cuMemHostAlloc(void** made, size_t size, unsigned) {
   DRIVER(*made = allocate(Allocation::kPinned, size).pointer());
+}
+CUresult cuMemAllocManaged(CUdeviceptr* made, size_t size, unsigned) {
+  DRIVER(require(size > 0, CUDA_ERROR_INVALID_VALUE), *made = allocate(Allocation::kManaged, size));
+}
+// With unified addressing, both addresses are equal.
+CUresult cuMemHostGetDevicePointer(CUdeviceptr* found, void* at, unsigned) {
+  DRIVER(require(allocation_at(at) && !is_on_device(at), CUDA_ERROR_INVALID_VALUE),
+         *found = Address(at));
 }
 CUresult cuMemFree(CUdeviceptr at) { DRIVER(release(Allocation::kDevice, at)); }
 CUresult cuMemFreeHost(void* at) { DRIVER(release(Allocation::kPinned, at)); }

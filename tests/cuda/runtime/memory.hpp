@@ -19,7 +19,7 @@ struct Address {
 };
 
 struct Allocation {
-  enum Kind { kDevice, kPinned, kRegistered } kind;
+  enum Kind { kDevice, kPinned, kRegistered, kManaged } kind;
   Word address, size;
   char* data;
   int device;
@@ -40,6 +40,11 @@ inline const Allocation* allocation_at(Address at) {
 inline bool is_on_device(Address at) {
   const Allocation* found = allocation_at(at);
   return found != nullptr && found->kind == Allocation::kDevice;
+}
+
+inline bool is_managed(Address at) {
+  const Allocation* found = allocation_at(at);
+  return found != nullptr && found->kind == Allocation::kManaged;
 }
 
 inline bool is_accessible(Address at, Word size, int device) {
@@ -75,7 +80,8 @@ inline char* new_pages(Word size, int protection) {
   return static_cast<char*>(pages);
 }
 
-// "The memory is not cleared": here it is NaN. A gap follows it.
+// "The memory is not cleared": here it is NaN. A gap follows it. Managed memory "is valid on the
+// CPU and on all GPUs", and may exceed what they have.
 inline Address allocate(Allocation::Kind kind, Word size) {
   const int device = current_device();
   const bool on_device = kind == Allocation::kDevice;
@@ -85,7 +91,7 @@ inline Address allocate(Allocation::Kind kind, Word size) {
   std::memset(data, 0xff, size);
   const Address address = on_device ? new_pages(size + 1, PROT_NONE) : data;
   allocations[address] = {kind, address, size, data, device};
-  ++(on_device ? counts.allocations : counts.pinned_allocations);
+  ++(kind != Allocation::kPinned ? counts.allocations : counts.pinned_allocations);
   return address;
 }
 
@@ -99,6 +105,7 @@ inline void pin(Address at, Word size) {
 // It "may perform implicit synchronization". The addresses of a GPU are not used again.
 inline void release(Allocation::Kind kind, Address at) {
   if (at == 0) return;
+  if (kind == Allocation::kDevice && is_managed(at)) kind = Allocation::kManaged;
   require(allocations.count(at) && allocations[at].kind == kind, cudaErrorInvalidValue,
           "no such allocation");
   const Allocation freed = allocations[at];
@@ -108,9 +115,10 @@ inline void release(Allocation::Kind kind, Address at) {
 }
 
 inline cudaMemcpyKind direction(Address to, Address from) {
-  if (is_on_device(from))
-    return is_on_device(to) ? cudaMemcpyDeviceToDevice : cudaMemcpyDeviceToHost;
-  return is_on_device(to) ? cudaMemcpyHostToDevice : cudaMemcpyHostToHost;
+  const bool to_device = is_on_device(to) || is_managed(to);
+  if (is_on_device(from) || is_managed(from))
+    return to_device ? cudaMemcpyDeviceToDevice : cudaMemcpyDeviceToHost;
+  return to_device ? cudaMemcpyHostToDevice : cudaMemcpyHostToHost;
 }
 
 inline void count_copy(cudaMemcpyKind kind, Word size, bool is_pageable) {
@@ -123,7 +131,9 @@ inline void count_copy(cudaMemcpyKind kind, Word size, bool is_pageable) {
   counts.largest_transfer = std::max(counts.largest_transfer, size);
 }
 
-enum Form { kSynchronous, kAsynchronous };
+// An asynchronous copy only "might" read pageable memory before it returns. CuPy and Numba rely on
+// that, but for our own module it is kUnstaged: it reads the memory when it runs.
+enum Form { kSynchronous, kAsynchronous, kUnstaged };
 
 // By the manual's chapter "API synchronization behavior". A copy that "might be synchronous"
 // because it ends in pageable memory counts as a wait, and yet runs late.
@@ -132,8 +142,8 @@ inline void copy(Address to, Address from, Word size, cudaMemcpyKind stated,
   Stream& stream = stream_of(handle);
   if (size == 0) return;
   const cudaMemcpyKind kind = direction(to, from);
-  require(stated == kind || stated == cudaMemcpyDefault, cudaErrorInvalidValue,
-          "the pointers do not match the direction");
+  require(stated == kind || stated == cudaMemcpyDefault || is_managed(to) || is_managed(from),
+          cudaErrorInvalidValue, "the pointers do not match the direction");
   require(to + size <= from || from + size <= to, cudaErrorInvalidValue,
           "the memory areas may not overlap");
   char *target = bytes_at(to, size), *source = bytes_at(from, size);
@@ -141,7 +151,7 @@ inline void copy(Address to, Address from, Word size, cudaMemcpyKind stated,
   const bool blocks =
       kind == cudaMemcpyHostToHost || (form == kSynchronous && kind != cudaMemcpyDeviceToDevice);
   count_copy(kind, size, is_pageable);
-  if (kind == cudaMemcpyHostToDevice && is_pageable) {
+  if (kind == cudaMemcpyHostToDevice && is_pageable && form != kUnstaged) {
     // It returns once the bytes are staged, "but the DMA to final destination may not have
     // completed".
     if (blocks) reach(enqueue(stream));
@@ -163,7 +173,7 @@ inline void fill(Address to, int byte, Word size, Form form = kSynchronous,
   require(is_accessible(to, size, stream.device), cudaErrorInvalidValue,
           "the stream's GPU cannot access this memory");
   enqueue(stream, {[=, target = bytes_at(to)] { return std::memset(target, byte, size), true; }});
-  if (form == kSynchronous && !is_on_device(to)) synchronize(stream);
+  if (form == kSynchronous && !is_on_device(to) && !is_managed(to)) synchronize(stream);
 }
 
 }  // namespace emulated

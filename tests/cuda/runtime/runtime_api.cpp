@@ -43,6 +43,7 @@ cudaPointerAttributes attributes_of(Address at) {
   const Allocation* found = allocation_at(at);
   if (found == nullptr)
     return {cudaMemoryTypeUnregistered, cudaInvalidDeviceId, nullptr, at.pointer()};
+  if (is_managed(at)) return {cudaMemoryTypeManaged, found->device, at.pointer(), at.pointer()};
   if (!is_on_device(at)) return {cudaMemoryTypeHost, found->device, at.pointer(), at.pointer()};
   return {cudaMemoryTypeDevice, found->device,
           found->is_visible_to(selected_device()) ? at.pointer() : nullptr};
@@ -51,11 +52,12 @@ cudaPointerAttributes attributes_of(Address at) {
 }  // namespace
 
 #define QUERY(...)                            \
+  caller = __builtin_return_address(0);       \
   return remembered(status_of(__func__, [&] { \
     is_initialized = true;                    \
     __VA_ARGS__;                              \
   }))
-// All other calls create a context if the thread has none, on device 0.
+// All other calls create a context if the thread has none.
 #define RUNTIME(...) QUERY(set_device(selected_device()); __VA_ARGS__)
 #define NAMED(error) \
   case error:        \
@@ -97,7 +99,9 @@ cudaError_t cudaDriverGetVersion(int* version) { QUERY(*version = kVersion); }
 cudaError_t cudaRuntimeGetVersion(int* version) { QUERY(*version = kVersion); }
 cudaError_t cudaGetDeviceCount(int* count) { QUERY(*count = device_count()); }
 cudaError_t cudaGetDevice(int* device) { QUERY(*device = checked(selected_device())); }
-cudaError_t cudaSetDevice(int device) { QUERY(set_device(device)); }
+cudaError_t cudaSetDevice(int device) {
+  QUERY(set_device(device), last_device_of_module[calling_module()] = device);
+}
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* found, int device) {
   QUERY(*found = properties(device));
 }
@@ -124,6 +128,9 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
 cudaError_t cudaMalloc(void** made, size_t size) {
   RUNTIME(*made = allocate(Allocation::kDevice, size).pointer());
 }
+cudaError_t cudaMallocManaged(void** made, size_t size, unsigned) {
+  RUNTIME(*made = allocate(Allocation::kManaged, size).pointer());
+}
 cudaError_t cudaHostAlloc(void** made, size_t size, unsigned) {
   RUNTIME(*made = allocate(Allocation::kPinned, size).pointer());
 }
@@ -142,7 +149,8 @@ cudaError_t cudaMemcpy(void* to, const void* from, size_t size, cudaMemcpyKind k
 }
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind,
                             cudaStream_t stream) {
-  RUNTIME(copy(to, from, size, kind, kAsynchronous, stream));
+  RUNTIME(const bool is_ours = calling_module().find("paropt_hpc._cuda") != std::string::npos;
+          copy(to, from, size, kind, is_ours ? kUnstaged : kAsynchronous, stream));
 }
 cudaError_t cudaMemcpyPeerAsync(void* to, int, const void* from, int, size_t size,
                                 cudaStream_t stream) {

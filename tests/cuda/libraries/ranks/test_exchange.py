@@ -51,7 +51,7 @@ def test_a_vector_goes_to_the_host_once_for_all_neighbors(comm, runtime):
     with runtime.counted() as counts:
         comm.neighbor_exchange(vector, topology.make("complete", comm.size))
     assert counts.to_host == vector.nbytes
-    assert counts.pageable == 24 * (comm.size - 1)  # the kernel's table of the neighbors
+    assert counts.pageable == 0
 
 
 def test_only_some_ranks_may_have_a_short_vector_on_a_gpu(comm):
