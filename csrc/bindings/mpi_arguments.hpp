@@ -1,5 +1,5 @@
-// The Python objects that collectives take, as pointers, sizes and codes. Nothing here raises: what
-// cannot be used directly gives an empty result, and Python then converts it or explains why not.
+// The Python objects that collectives take, as pointers, sizes and codes. Nothing is refused here:
+// what cannot be used directly gives an empty result, and Python converts it or explains why not.
 #pragma once
 
 #include <pybind11/numpy.h>
@@ -56,6 +56,12 @@ inline std::optional<Dtype> dtype_with(char kind, std::size_t bytes) {
   return {};
 }
 
+// A subclass of NumPy's array may be memory that a GPU is still working on.
+inline void await_gpu(py::handle array) {
+  if (Py_TYPE(array.ptr()) == py::detail::npy_api::get().PyArray_Type_) return;
+  py::module_::import("paropt_hpc.kernels.mapped").attr("await_gpu")(array);
+}
+
 // An aligned NumPy array of plain numbers in C order; false for anything else.
 class Array {
  public:
@@ -64,6 +70,7 @@ class Array {
     constexpr int kLaidOut = py::array::c_style | py::detail::npy_api::NPY_ARRAY_ALIGNED_;
     constexpr int kHasObjects = 1;
     if (!py::isinstance<py::array>(object)) return;
+    await_gpu(object);
     auto array = py::reinterpret_borrow<py::array>(object);
     if ((array.flags() & kLaidOut) != kLaidOut || (writable && !array.writeable())) return;
     dtype_ = array.dtype();

@@ -217,6 +217,7 @@ class MessageCall : public Call {
   static std::optional<Span> payload(py::handle given) {
     using Bytes = py::array_t<std::uint8_t, py::array::c_style>;
     if (!Bytes::check_(given)) return {};
+    await_gpu(given);
     const auto* const array = py::detail::array_proxy(given.ptr());
     if (array->nd != 1) return {};  // codespell:ignore nd
     return Span{array->data, static_cast<std::size_t>(array->dimensions[0])};

@@ -12,6 +12,7 @@ from paropt_hpc.comm.core.buffers import host_array
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.arrays import Array
+from paropt_hpc.kernels.mapped import await_gpu
 from paropt_hpc.kernels.memory import ALL_FLOATS
 
 FOR_MODULES = (
@@ -44,6 +45,7 @@ def viewed(leaf: Any, name: str) -> Any:
     if is_jax(leaf) and isinstance(leaf, sys.modules["jax"].core.Tracer):
         raise ConfigError(f"{name} is traced by JAX; make the Averager outside of jit")
     if isinstance(leaf, (np.ndarray, np.generic, float, complex, int)) or is_jax(leaf):
+        await_gpu(leaf)
         return np.asarray(leaf)
     if not device.is_device(leaf):
         raise ConfigError(

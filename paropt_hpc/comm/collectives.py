@@ -25,7 +25,7 @@ from paropt_hpc.comm.messages import Messages
 from paropt_hpc.comm.network.cost_model import Choice, Shape
 from paropt_hpc.comm.topology import PushTopology, Topology
 from paropt_hpc.comm.transfers import data_movement
-from paropt_hpc.kernels import device
+from paropt_hpc.kernels import device, mapped
 
 if TYPE_CHECKING:
     from mpi4py import MPI
@@ -274,6 +274,7 @@ class Collectives(Messages):
         """
         transport = self._transport
         start = transport.begin()
+        mapped.await_gpu(values)
         own = np.array(values, dtype=np.float64)
         with transport.collective("gather_scalars", f"of {len(values)}"):
             rows = transport.gather_rows(own)

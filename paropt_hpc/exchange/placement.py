@@ -79,7 +79,7 @@ def common_module(comm: Communicator, xp: Any) -> Any:
 def _reserve(near: Array, nbytes: int) -> tuple[DeviceArray | None, str]:
     """Return twice the memory, or the reason why the GPU cannot be used."""
     try:
-        reserve = DeviceArray(1 + nbytes // 2, np.float32, device.gpu_of(near))
+        reserve = device.UnpooledArray(1 + nbytes // 2, np.float32, device.gpu_of(near))
     except RuntimeError:
         return None, f"{nbytes / 1e6:,.1f} MB are more than half of the GPU's free memory"
     try:  # `_cuda` may be built for other GPUs, which can still copy

@@ -6,6 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels.mapped import await_gpu
 from paropt_hpc.kernels.memory import check_counts, index_dtype
 from paropt_hpc.kernels.quantize import Quantized
 
@@ -33,6 +34,7 @@ def in_order(indices: Any, values: Any, n: int) -> tuple[Any, Any]:
         found = in_order(device.as_host(indices), device.as_host(values) if moves else values, n)
         values = device.to_device_like(found[1], values) if moves else values
         return device.to_device_like(found[0], indices), values
+    await_gpu(indices, values)
     check_counts(n, indices.size)
     _check_range(indices, n)
     indices = np.require(indices, index_dtype(n), ["C", "A"])

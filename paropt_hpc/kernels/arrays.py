@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import array_module as namespace
+from paropt_hpc.kernels.mapped import await_gpu
 
 __all__ = [
     "BLOCK",
@@ -46,7 +47,7 @@ def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
     """Decorate a function to run with the GPU of this argument as the current one.
 
     CuPy allocates and computes on the current GPU, wherever the operands are. The argument is an
-    array, or a nested state.
+    array, or a nested state. If any argument is a mapped array, the function waits for its GPU.
     """
 
     def decorate(function: _Function) -> _Function:
@@ -55,6 +56,9 @@ def on_gpu_of(name: str) -> Callable[[_Function], _Function]:
         @functools.wraps(function)
         def call(*arguments: Any, **options: Any) -> Any:
             array = arguments[position] if position < len(arguments) else options.get(name)
+            for one in (*arguments, *options.values()) if options else arguments:
+                if type(one) is not np.ndarray and isinstance(one, np.ndarray):
+                    await_gpu(one)
             if type(array) is np.ndarray:
                 return function(*arguments, **options)
             with device.on(_gpu_in(array)):

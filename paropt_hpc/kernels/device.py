@@ -153,6 +153,8 @@ def array_module(array: Any) -> Any:
 
 def library_of(array: Any) -> str:
     """Return the name of an array's package; for a user's subclass, that of its base."""
+    if isinstance(array, np.ndarray):  # also a mapped array of Numba
+        return "numpy"
     own = type(array).__module__.partition(".")[0]
     if own in _LIBRARIES:
         return own
@@ -315,15 +317,17 @@ class DeviceArray:
     Notes
     -----
     ``cupy.asarray(array)`` and ``torch.as_tensor(array)`` share the memory. It is freed with the
-    last array that uses it.
+    last array that uses it. If the GPU has no free memory left, the array takes what CuPy, PyTorch
+    or Numba have cached.
     """
 
     _shape: tuple[int, ...] | None = None
+    _may_borrow = True
 
     def __init__(self, size: int, dtype: Any, device: int | None = None) -> None:
         self.dtype = np.dtype(dtype)
         self.size = size
-        self._owner: Any = _Memory(size * self.dtype.itemsize, device)
+        self._owner: Any = _Memory(size * self.dtype.itemsize, device, self._may_borrow)
         self._pointer = self._owner.pointer
         self._number: int | None = self._owner.number
         self._stream = 0
@@ -388,6 +392,12 @@ class DeviceArray:
         return array
 
 
+class UnpooledArray(DeviceArray):
+    """Takes nothing that a library has cached, and so tells how much memory is free."""
+
+    _may_borrow = False
+
+
 def vector(array: Any, stream: int | None = None) -> DeviceArray:
     """Return a contiguous array on a GPU as a vector, a view of the same memory.
 
@@ -419,11 +429,49 @@ def divide(array: Any, number: float) -> None:
 class _Memory:
     """Memory on a GPU that is freed with this object."""
 
-    def __init__(self, size: int, device: int | None) -> None:
+    def __init__(self, size: int, device: int | None, may_borrow: bool = True) -> None:
         module, self.size = required(), size
         self.number: int = module.current_device() if device is None else device
-        self.pointer: int = module.allocate(max(size, 1), self.number)
+        try:
+            self.pointer: int = module.allocate(max(size, 1), self.number)
+        except RuntimeError as error:
+            if not may_borrow or "out of memory" not in str(error):
+                raise
+            if self._borrow():
+                return
+            self.pointer = module.allocate(max(size, 1), self.number)  # they have freed theirs
         _release_with(self, module.deallocate, self.pointer)
+
+    def _borrow(self) -> bool:
+        """Take a block from a library's pool, and return whether any has had one.
+
+        A pool orders the reuse of a block on one stream only, and we use it on any. So this waits
+        for the whole GPU, now and before the block goes back, as cudaFree does.
+        """
+        for make, byte, wait in _pools(self.number):
+            with on(self.number), contextlib.suppress(Exception):  # each has errors of its own
+                block = make(max(self.size, 1), dtype=byte)
+                wait()
+                self.pointer = view(block).pointer
+                _release_with(self, _give_back, block, self.number, wait)
+                return True
+        return False
+
+
+def _pools(number: int) -> Iterator[tuple[Callable[..., Any], Any, Callable[[], None]]]:
+    """Yield for each library in use its ``empty``, its dtype of bytes, and its wait for the GPU."""
+    if xp := sys.modules.get("cupy"):
+        yield xp.empty, np.uint8, lambda: xp.cuda.Device().synchronize()
+    if (torch := sys.modules.get("torch")) and torch.cuda.is_initialized():
+        make = functools.partial(torch.empty, device=f"cuda:{number}")
+        yield make, torch.uint8, lambda: torch.cuda.synchronize(number)
+    if numba := sys.modules.get("numba.cuda"):
+        yield numba.device_array, np.uint8, numba.synchronize
+
+
+def _give_back(_block: Any, number: int, wait: Callable[[], None]) -> None:
+    with on(number):
+        wait()
 
 
 def _release_with(owner: object, release: Callable[..., None], *arguments: Any) -> None:

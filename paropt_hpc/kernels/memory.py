@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from paropt_hpc._deprecation import old_members
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import backend, device
+from paropt_hpc.kernels.mapped import await_gpu
 
 __all__ = [
     "ALL_FLOATS",
@@ -54,6 +55,8 @@ def check_array(
 ) -> None:
     """Raise unless `array` is 1-d, of one of `dtypes`, contiguous and, if asked for, aligned.
 
+    For a mapped array, it also waits for the GPU.
+
     Raises
     ------
     TypeError
@@ -68,6 +71,7 @@ def check_array(
             return
     if not isinstance(array, np.ndarray):
         raise TypeError(f"{name} must be a numpy array, got {type(array).__name__}")
+    await_gpu(array)
     if isinstance(array, np.ma.MaskedArray):
         raise TypeError(
             f"{name} must not be a masked array: its mask is ignored; pass {name}.filled(...)"

@@ -95,7 +95,10 @@ class Descent:
         _check(params, gradient, velocity)
         self._kernel = implementation().sgd_step
         third = _nothing if velocity is None else weakref.ref(velocity)
-        self._known = [weakref.ref(params), weakref.ref(gradient), third]
+        if {type(params), type(gradient), type(velocity)} <= {np.ndarray, type(None)}:
+            self._known = [weakref.ref(params), weakref.ref(gradient), third]
+        else:  # a mapped array needs the check's wait in every step
+            self._known = 3 * [_nothing]
 
 
 def _nothing() -> None:

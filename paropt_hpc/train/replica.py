@@ -16,6 +16,7 @@ from paropt_hpc.comm._refusal import note_earlier_message
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.exchange import FewBits
 from paropt_hpc.exchange.exchange import Exchange
+from paropt_hpc.kernels.mapped import await_gpu
 from paropt_hpc.train._dealing import Dealer, check_not_busy
 from paropt_hpc.train._loop_warnings import SharedState, UnchangedParameters
 from paropt_hpc.train.optimizers import NoOptimizer
@@ -387,6 +388,8 @@ def _view(name: str, given: Any, writable: bool) -> NDArray[Any]:
             given = given.numpy()  # writable with any version of NumPy
     if isinstance(given, np.ndarray):
         array = given
+        if type(given) is not np.ndarray:
+            await_gpu(given)
     else:
         try:
             array = np.from_dlpack(given)

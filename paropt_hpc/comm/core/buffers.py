@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from paropt_hpc.comm.core._spelling import is_in_place, no_array
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels.mapped import await_gpu
 
 __all__ = [
     "DTYPES",
@@ -161,6 +162,8 @@ def _check_dtype(dtype: np.dtype[Any], name: str, dtypes: tuple[np.dtype[Any], .
 def host_array(given: Any, name: str) -> NDArray[Any]:
     """View a tensor on the CPU, or an object with DLPack or the buffer protocol, as an array."""
     if isinstance(given, np.ndarray):
+        if type(given) is not np.ndarray:
+            await_gpu(given)
         return given
     if isinstance(given, np.generic) or is_in_place(given):  # both export a buffer
         raise no_array(name, given)

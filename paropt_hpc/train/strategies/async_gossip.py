@@ -126,6 +126,7 @@ class AsyncGossip(Mixing, Asynchronous):
         self._questions: dict[int, MPI.Request] = {}
         self._answering: dict[int, Testable] = {}
 
+    @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and progress its exchanges; local, does not wait."""
         self._adapt(params, gradient, samples)
@@ -140,6 +141,7 @@ class AsyncGossip(Mixing, Asynchronous):
         self.comm.traffic.record("pair_exchange", nbytes, nbytes, seconds)
         self._step += 1
 
+    @on_gpu_of("params")
     def end_epoch(self, params: Array) -> None:
         """Wait until all exchanges of all ranks are complete; collective."""
         mail = self._mail

@@ -6,7 +6,7 @@ import numpy as np
 
 from paropt_hpc.errors import ConfigError, DivergenceError, on_every_rank
 from paropt_hpc.exchange import Exchange
-from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, namespace
+from paropt_hpc.kernels.arrays import Array, Scratch, add_scaled, namespace, on_gpu_of
 from paropt_hpc.train.strategies._ownership import Owner, uses_exchange
 
 __all__ = ["OuterStep"]
@@ -54,6 +54,7 @@ class OuterStep(Owner):
         self.outer_lr = outer_lr
         self._scratch = Scratch()
 
+    @on_gpu_of("params")
     @uses_exchange
     def start(self, params: Array) -> None:
         """Make the buffers, for parameters that are equal on all ranks; collective."""
@@ -62,6 +63,7 @@ class OuterStep(Owner):
         self._momentum = namespace(params).zeros_like(params) if self.outer_momentum else None
         self.exchange.start(params.size, params.dtype, namespace(params))
 
+    @on_gpu_of("params")
     @uses_exchange
     def synchronise(self, params: Array) -> None:
         """Overwrite the parameters of this rank with the common ones; collective.
@@ -86,6 +88,7 @@ class OuterStep(Owner):
         add_scaled(self.common, change, -self.outer_lr, self._scratch)
         params[:] = self.common
 
+    @on_gpu_of("params")
     def anticipate(self, params: Array) -> None:
         r"""Apply this rank's unsent changes to its own parameters for the next round; local.
 
@@ -96,6 +99,7 @@ class OuterStep(Owner):
             self.anticipated = 1 / self.exchange.comm.size
             self._add_unsent(params)
 
+    @on_gpu_of("params")
     def revert(self, params: Array) -> None:
         """Undo `anticipate`, if no step has been taken since; local."""
         params[:] = self.common
