@@ -4,13 +4,12 @@ By nodes, each rank sends the messages of its share of the node's sum, and decod
 shares. So no leader works for the others, and only messages are spread within a node.
 """
 
-import sys
 from typing import Any
 
 import numpy as np
 
 from paropt_hpc.comm import Communicator
-from paropt_hpc.comm._node import nodes_of
+from paropt_hpc.comm._node import nodes_of, takes_arrays
 from paropt_hpc.compress import Compressor, TopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError, MessageError, on_every_rank
@@ -64,10 +63,8 @@ class BoundedMean:
             bounds = [0, *(one.stop for one in self._sent)]
             layout = bounds, by_nodes, len(self._sender.ranges) > 1
             self._plan = implementation().sparse_kernels(), hints, *layout
-        # The node's sum in shared memory takes a single array of any length.
-        can_sum = by_nodes and self._node.takes_lists(self._shares, sys.maxsize)
-        self._sums_natively = bool(self._plan) and can_sum
-        fits = self._node.takes_lists(self._shares, n * top_k.residual.itemsize)
+        self._sums_natively = bool(self._plan) and by_nodes and comm._transport.group is not None
+        fits = takes_arrays(comm, n * top_k.residual.itemsize)
         self._takes_lists = bool(self._plan) and (fits or not by_nodes)
 
     @property

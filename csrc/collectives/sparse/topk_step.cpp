@@ -1,6 +1,7 @@
 // The contract is in topk_step.hpp. Damage is reported as in sparse_schemes.hpp.
 #include "topk_step.hpp"
 
+#include "collectives/shared/shared_moves.hpp"
 #include "sparse_schemes.hpp"
 
 namespace paropt {
@@ -20,8 +21,8 @@ class Grace {
   double usual_;
 };
 
-// Return this rank's share of the node's sum.
-Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
+// Write this rank's part of the node's sum to `own`. The parts are in bytes, one for each rank.
+void sum_parts(Lane& lane, const TopKStep& step, const Ranges& parts, char* own) {
   const auto address = [](const Segment& one) { return reinterpret_cast<std::size_t>(one.data); };
   std::size_t lowest = SIZE_MAX;
   for (const Segment& one : step.gradient) lowest = std::min(lowest, address(one));
@@ -29,18 +30,37 @@ Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
   for (const Segment& one : step.gradient) {
     places.push_back({address(one) - lowest, (one.end - one.first) * step.item});
   }
-  Shares shares(lane.group()->size());
-  for (std::size_t s = 0; s + 1 < step.shares.size(); ++s) {
-    const Range share{step.shares[s] * step.item,
-                      (step.shares[s + 1] - step.shares[s]) * step.item};
-    for_window(places, share, [&](Range piece, std::size_t) { shares[s].push_back(piece); });
+  Shares shares(parts.size());
+  for (std::size_t s = 0; s < parts.size(); ++s) {
+    for_window(places, parts[s], [&](Range piece, std::size_t) { shares[s].push_back(piece); });
   }
-  const std::size_t bytes = total(shares[lane.group()->rank()]);
-  char* const own = reinterpret_cast<char*>(memory.room(bytes + 1));
   const Dtype dtype = step.item == 4 ? Dtype::float32 : Dtype::float64;
   lane.shared().reduce_scatter(reinterpret_cast<char*>(lowest), own, total(places),
                                {dtype, Op::sum, 1}, shares, true);
-  return {own, 0, bytes / step.item};
+}
+
+// Return this rank's share of the node's sum.
+Segment sum_in_node(Lane& lane, Workspace& memory, const TopKStep& step) {
+  SharedGroup& group = *lane.group();
+  const std::size_t senders = step.shares.size() - 1, bytes = step.shares.back() * step.item;
+  Ranges sent(group.size(), Range{0, 0});
+  for (std::size_t s = 0; s < senders; ++s) {
+    sent[s] = {step.shares[s] * step.item, (step.shares[s + 1] - step.shares[s]) * step.item};
+  }
+  const Range own = sent[group.rank()];
+  if (2 * senders >= sent.size()) {
+    char* const sum = reinterpret_cast<char*>(memory.room(own.bytes + 1));
+    sum_parts(lane, step, sent, sum);
+    return {sum, 0, own.bytes / step.item};
+  }
+  // A further copy costs less than leaving the sums to a few ranks.
+  const Ranges even = chunks_of({0, bytes}, group.size(), step.item);
+  char* const sum = reinterpret_cast<char*>(memory.room(bytes + 1));
+  sum_parts(lane, step, even, sum + even[group.rank()].begin);
+  Shares parts;
+  for (const Range& part : even) parts.push_back({part});
+  shared_allgather(group, parts, nullptr, sum, bytes, own.bytes > 0);
+  return {sum + own.begin, 0, own.bytes / step.item};
 }
 
 // Its ranges count entries, not bytes.
