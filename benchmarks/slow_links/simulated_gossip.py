@@ -34,7 +34,7 @@ class SimulatedGossip:
         of_ranks = ShareGraph(of_nodes, nodes, options.is_pairwise)
         self._sources = [of_nodes.neighbors(node).sources for node in range(len(sizes))]
         self._weights = [of_ranks.neighbors(ranks[0]).weights for ranks in nodes]
-        self._rule, self._bits, self._overlap = options.checked(0).rule(), bits, overlap
+        self._rule, self._bits, self._overlap = options.checked(0).rule(sizes), bits, overlap
         self._copies = np.tile(start, (len(sizes), 1))
         self._velocities = np.zeros_like(self._copies)
         self._message = np.empty(few_bits.nbytes(start.size, bits), np.uint8)

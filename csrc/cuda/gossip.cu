@@ -136,7 +136,7 @@ __global__ void __launch_bounds__(kThreads, 2)
       for (unsigned k = 0; k < kEach; ++k) {
         const T move = static_cast<T>(neighbor.weight) * (copy.at[k] - own.at[k]);
         // Equal infinities cancel.
-        total.at[k] += !sums ? or_zero(move) : copy.at[k] == own.at[k] ? 0 : move;
+        total.at[k] += !sums || retention != 1 ? or_zero(move) : copy.at[k] == own.at[k] ? 0 : move;
       }
     }
     sums ? add_moves(v, total, retention, row) : total.store(v.params, row, v.n);

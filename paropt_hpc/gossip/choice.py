@@ -56,14 +56,15 @@ def choose(
     lists = lists and not device.is_device(params)
     lists_in_steps = lists and not nodes and comm.size > 1 and is_periodic(topology)
 
+    sizes = [len(node) for node in nodes_of(comm)] if nodes else []
     mixer: Mixer
     if topology.size > 1 and (bits or overlap):
-        rule = options.rule()
+        rule = options.rule(sizes)
         mixer = (PublicCopies if gpu is None else DeviceCopies)(
             comm, graph, rule, own, bits, overlap
         )
     elif topology.size > 1 and (options.momentum or options.exact):
-        rule = options.rule()
+        rule = options.rule(sizes)
         mixer = (MomentumMixer if gpu is None else DeviceMomentumMixer)(comm, graph, rule, own)
     elif lists_in_steps:
         mixer = ListMixer(comm, graph, own)

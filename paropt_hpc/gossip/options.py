@@ -1,6 +1,7 @@
 """The options of gossip, and the checks that `Averager` and the strategies share; local."""
 
 import logging
+from collections.abc import Sequence
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -85,10 +86,10 @@ class Options(NamedTuple):
         """Whether an edge between nodes is scaled by the sizes of its two ends alone."""
         return bool(self.exact or self.pairwise_weights)
 
-    def rule(self) -> Rule:
-        """Return the constants of a step."""
+    def rule(self, sizes: Sequence[int] = ()) -> Rule:
+        """Return the constants of a step, given the ranks of each node if those gossip."""
         if self.exact:
-            return exact_rule(self.topology, self.bits or 0, self.overlap)
+            return exact_rule(self.topology, self.bits or 0, self.overlap, sizes)
         return mixing_rule(self.topology, self.bits or 0, self.overlap, self.momentum)
 
     @property

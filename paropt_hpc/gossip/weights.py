@@ -1,5 +1,6 @@
 """The weights with which gossip keeps the mean and is stable; no MPI."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -24,7 +25,8 @@ _LATE_GAIN = 2
 _MOMENTUM_DAMPING = {2: 0.38, 3: 0.75}
 # Exact diffusion is stable while a (2 + retention) is below 4 for every eigenvalue a of I - W. The
 # rest of that range damps rounding errors.
-_MAX_EXACT_EIGENVALUE, _MAX_EXACT_PRODUCT = 1.4, 3.7
+_MAX_EXACT_EIGENVALUE, _MAX_EXACT_PRODUCT = 1.55, 3.8
+_MAX_RETENTION = 0.95  # below 1, the kernels keep a NaN out of the velocities
 _MAX_SOLVED_RANKS = 512  # above, eigenvalues take too long and a bound serves
 
 
@@ -106,7 +108,7 @@ def mixing_rule(topology: Graph, bits: int, overlap: bool, momentum: float) -> R
     return Rule(gain, share, momentum)
 
 
-def exact_rule(topology: Graph, bits: int, overlap: bool) -> Rule:
+def exact_rule(topology: Graph, bits: int, overlap: bool, sizes: Sequence[int] = ()) -> Rule:
     """Return the constants of exact diffusion (Yuan et al., 2019; D^2 in Tang et al., 2018).
 
     It is mixing with a momentum of 1. The velocity then rests only once all ranks agree, where it
@@ -115,27 +117,36 @@ def exact_rule(topology: Graph, bits: int, overlap: bool) -> Rule:
 
     The papers' weights have no negative eigenvalue, which leaves a rank much of its own update. A
     network with split classes then diverges at ordinary rates, since each rank's loss is more
-    curved than their mean. So the weights grow until a rank keeps only its part of an exact mean,
-    as far as that is stable. For this the velocity takes in only the `retention` of each move.
+    curved than their mean. So the weights grow as far as that is stable, or until the slowest
+    difference vanishes in one step. For this the velocity takes in only the `retention` of each
+    move. `sizes` are the ranks of each node, if the weights are pairwise.
     """
-    largest = _largest_eigenvalue(topology)
+    slowest, largest = _extreme_eigenvalues(topology, sizes)
     if overlap or bits == 3 or largest <= 0:  # delays and coarse rounding leave no room
         return mixing_rule(topology, bits, overlap, 1.0)
-    given_away = max(1 - row.own_weight for row in _rows(topology))
-    gain = min(_MAX_EXACT_EIGENVALUE / largest, (1 - 1 / topology.size) / given_away)
-    return Rule(gain, 1.0, 1.0, min(1.0, _MAX_EXACT_PRODUCT / (gain * largest) - 2))
+    gain = 1 / max(slowest, largest / _MAX_EXACT_EIGENVALUE)
+    return Rule(gain, 1.0, 1.0, min(_MAX_RETENTION, _MAX_EXACT_PRODUCT / (gain * largest) - 2))
 
 
 def _largest_eigenvalue(topology: Graph) -> float:
-    """Return the largest eigenvalue of I - W, rounded so that all processors get the same."""
+    return _extreme_eigenvalues(topology)[1]
+
+
+def _extreme_eigenvalues(topology: Graph, sizes: Sequence[int] = ()) -> tuple[float, float]:
+    """Return the second and the last eigenvalue of I - W, rounded so that all processors agree."""
     rows = _rows(topology)
     diagonal = np.array([1 - row.own_weight for row in rows])
     if topology.size > _MAX_SOLVED_RANKS:
-        return float(2 * diagonal.max())  # by Gershgorin's theorem
+        return 0.0, float(2 * diagonal.max())  # by Gershgorin's theorem
     negated = np.diag(-diagonal)
     for rank, row in enumerate(rows):
         negated[rank, list(row.sources)] = row.weights
-    return round(-float(np.linalg.eigvalsh(negated)[0]), 7)
+    if len(set(sizes)) > 1:  # a symmetric matrix with the eigenvalues of the pairwise weights
+        negated *= np.minimum.outer(sizes, sizes)
+        negated -= np.diag(negated.sum(axis=1))
+        negated /= np.sqrt(np.outer(sizes, sizes))
+    found = np.linalg.eigvalsh(negated)
+    return round(-float(found[-2:][0]), 7), round(-float(found[0]), 7)
 
 
 def stable_factors(topology: Graph, bits: int, overlap: bool) -> tuple[float, float]:

@@ -51,7 +51,9 @@ def pull(
     """Add ``weight * (copy - own)`` to `params` for each neighbor's (copy, message, weight).
 
     A message that is not None is first added to the copy. `params` may be `own` itself. A
-    `velocity` gains `retention` times the sum of the moves; a NaN in a copy then reaches `params`.
+    `velocity` gains `retention` times the sum of the moves. With a retention of 1, a NaN in a copy
+    then reaches `params` and clears the velocity. Otherwise both ends leave out that edge, so that
+    the velocities still sum to zero, as exact diffusion needs.
     """
     kernels = fast_path(params, own) or reference
     kernels.gossip_pull(params, own, bits, neighbors, velocity, retention)

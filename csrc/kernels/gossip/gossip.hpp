@@ -32,6 +32,7 @@ std::size_t publish(T* params, T* copy, std::size_t n, T share, int bits, std::u
 
 // For each neighbor: add its message to its copy, then params += weight * (its copy - own). Unless
 // `velocity` is null, it gains `retention` times the sum of these moves. `params` may be `own`.
+// A move that is not finite counts only with a velocity and a retention of 1.
 template <class T>
 void pull(T* params, const T* own, std::size_t n, int bits,
           const std::vector<Neighbor<T>>& neighbors, T* velocity, T retention);

@@ -173,11 +173,12 @@ PAROPT_TARGET PAROPT_ALWAYS_INLINE void move_at(const GossipTile<T>& tile, T mov
 template <bool kDecodes, bool kFirst, bool kLast, class T>
 PAROPT_TARGET void pull_by_sums(const GossipTile<T> tile, T* copy, const float* changes, T weight,
                                 T* sums) {
+  const bool spreads = tile.retention == 1;
 #pragma GCC ivdep
   for (std::size_t i = 0; i < tile.n; ++i) {
     const T own = tile.own[i], other = kDecodes ? copy[i] += changes[i] : copy[i];
-    // Equal infinities cancel.
-    const T sum = (kFirst ? 0 : sums[i]) + zero_unless(other != own, weight * (other - own));
+    const T move = zero_unless(other != own, weight * (other - own));  // equal infinities cancel
+    const T sum = (kFirst ? 0 : sums[i]) + (spreads ? move : or_zero(move));
     kLast ? move_at(tile, sum, i) : void(sums[i] = sum);
   }
 }

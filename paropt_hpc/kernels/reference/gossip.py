@@ -61,7 +61,8 @@ def gossip_pull(
         if message is not None and copy.size:
             _add(message, bits, copy)
         move = params.dtype.type(weight) * (copy - own)
-        total += _or_zero(move) if velocity is None else np.where(copy == own, 0, move)
+        spreads = velocity is not None and retention == 1
+        total += np.where(copy == own, 0, move) if spreads else _or_zero(move)
     if velocity is not None:
         params += total
         velocity[:] = _or_zero(velocity + retention * total)

@@ -19,6 +19,7 @@ RANK, SIZE = WORLD.rank, WORLD.size
 CURVATURES, OPTIMA = np.random.default_rng(0).uniform(1, 4, (2, SIZE, N))
 OPTIMUM = np.average(OPTIMA, 0, CURVATURES)
 ALONE_FIRST = np.minimum(np.arange(SIZE), 1)  # the node of each rank
+PATH = [(rank, rank + 1) for rank in range(SIZE - 1)]
 OPTIONS = [{}, {"bits": 3}, {"bits": 4}, {"overlap": True}, {"bits": 4, "overlap": True}]
 every_option = pytest.mark.parametrize("options", OPTIONS, ids=str)
 
@@ -45,6 +46,20 @@ def test_every_rank_reaches_the_optimum(options, hierarchical):
         x = descend(gossip, 150)
         np.testing.assert_allclose(x, OPTIMUM, atol=1e-6)
         np.testing.assert_allclose(descend(gossip, 2, gossip.finish(x)), OPTIMUM, atol=1e-6)
+
+
+@pytest.mark.parametrize("backend", [None, "reference"])
+@pytest.mark.parametrize("spoiled", [np.nan, np.inf])
+def test_a_value_that_the_loop_undoes_leaves_no_bias(backend, spoiled):
+    with Communicator(WORLD, backend=backend) as comm:
+        gossip = Averager(comm, topology=topology.from_edges(SIZE, PATH), exact=True)
+        x = descend(gossip, 5)
+        given = x - 0.1 * gradient(x)
+        given[::2] += spoiled if RANK == 0 else 0
+        mixed = gossip(given)
+        assert np.isfinite(mixed).all() == (RANK > 0)
+        x = descend(gossip, 250, np.where(np.isfinite(mixed), mixed, x))
+        np.testing.assert_allclose(x, OPTIMUM, atol=1e-6)
 
 
 @every_option

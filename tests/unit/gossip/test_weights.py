@@ -100,7 +100,12 @@ def test_exact_diffusion_in_4_bits_reaches_the_optimum_of_unequal_data(name):
 
 
 def test_exact_diffusion_on_a_complete_graph_is_the_mean():
-    assert exact_rule(topology.complete(5), 4, False) == pytest.approx((1, 1, 1, 1))
+    assert exact_rule(topology.complete(5), 4, False) == pytest.approx((1, 1, 1, 0.95))
+
+
+def test_exact_diffusion_gives_two_unequal_nodes_their_weighted_mean():
+    gain = exact_rule(topology.complete(2), 4, False, [9, 1]).gain
+    assert gain * 0.5 == pytest.approx(0.9)
 
 
 @given(graphs(6), st.lists(st.integers(1, 9), min_size=6, max_size=6))

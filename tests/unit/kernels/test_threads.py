@@ -127,7 +127,9 @@ def test_gossip_with_momentum_equals_its_reference(bits, dtype, monkeypatch):
         sent = np.zeros(few_bits.nbytes(9001, 4), "u1")
         assert _gossip.publish(params, own, 0.7, bits, sent, velocity=velocity, momentum=0.8) == 2
         _gossip.pull(params, own, bits, [(other, sent if bits else None, 1 / 3)] * 2, velocity)
+        other[10] = np.nan
         _gossip.pull(params, own, 0, [(other, None, 0.2)], velocity, 0.6)
+        assert np.isfinite(params[10])
         assert params[7:9].tolist() == [-np.inf, np.inf]
         return sent, vectors
 
