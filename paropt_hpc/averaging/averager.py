@@ -260,7 +260,8 @@ class Averager:
         """Say where the time of a step goes, and which arguments to pass; collective.
 
         It covers the calls since the last report: at least 10 if there are so many, and at most
-        512. All time between two calls counts as computation, also that of another `Averager`.
+        512. The time between two calls counts as computation. So does that in another `Averager`,
+        except for its waiting. Waiting in your own calls of MPI hides a slow rank.
 
         Returns
         -------
@@ -323,7 +324,8 @@ class Averager:
             self._engine.recorder.end(self._engine.calls)
 
     def _write_trace(self) -> None:
-        if (trace := self._engine.recorder.trace) is not None:
+        # A rank may compile again on its own, so tracing by JAX must not communicate.
+        if (trace := self._engine.recorder.trace) is not None and not traced.is_traced([None]):
             trace.save()
 
     @cached_property

@@ -98,13 +98,22 @@ def replayed_waiting(work: Times, graph: Graph | None) -> Times:
     return np.array(waiting)
 
 
-def split(computing: Times, inside: Times, encoding: Times, graph: Graph | None) -> Split:
-    """Split a step, given the seconds before and in each call, and each rank's usual encoding."""
+def split(
+    computing: Times, inside: Times, encoding: Times, graph: Graph | None, aside: Any = 0.0
+) -> Split:
+    """Split a step, given the seconds before and in each call, and each rank's usual encoding.
+
+    `aside` is the part of `computing` in other averages. A rank may have waited there instead, or
+    in a report, whose time is not given.
+    """
     encoding = np.minimum(encoding, inside.mean(axis=0))
-    work, blocked = computing + encoding, (inside - encoding).mean(axis=1)
+    work, blocked = computing - aside + encoding, (inside - encoding).mean(axis=1)
     waits = replayed_waiting(work, graph)
-    waiting = max(0.0, min(waits.mean(), blocked.mean()))  # rounding can make either negative
-    transfer, step = max(0.0, blocked.mean() - waiting), (computing + inside).mean()
+    waiting = max(0.0, waits.mean())  # rounding can make it negative
+    moved = np.minimum(waits, np.broadcast_to(aside, work.shape).mean(axis=1))
+    computation, blocked = computing.mean() - moved.mean(), blocked + moved
+    transfer = max(0.0, blocked.mean() - waiting)
+    step = computation + waiting + encoding.mean() + transfer
     variation, slow_rank, diagnosis = None, None, "computation"
     if transfer >= MATTERS * step and len(work) >= 5:
         # One hiccup does not make a link unsteady.
@@ -118,7 +127,7 @@ def split(computing: Times, inside: Times, encoding: Times, graph: Graph | None)
         slow_rank, is_steady = _slow_rank(work, waiting)
         if diagnosis == "computation" or waiting > max(transfer, encoding.mean()):
             diagnosis = "slow rank" if is_steady else "stalls"
-    seconds = computing.mean(), waiting, encoding.mean(), transfer
+    seconds = computation, waiting, encoding.mean(), transfer
     return Split._make([*map(float, seconds), variation, slow_rank, diagnosis])
 
 

@@ -88,9 +88,11 @@ class Engine:
 
         Return the result, or None if nothing was done. Other ranks may call `average` instead.
         """
-        if self._is_single and (pair := self.packing.direct(arrays, out)):
-            self.run(self.method.step, *pair)
-            return out
+        if self._is_single:
+            result = np.empty_like(arrays) if out is None and type(arrays) is np.ndarray else out
+            if pair := self.packing.direct(arrays, result):
+                self.run(self.method.step, *pair)
+                return result
         is_list = self._is_list and type(arrays) is list and (out is None or out is arrays)
         if is_list and (packed := self.packing.pack_natively(arrays, out)):
             source, target, unpack = packed
@@ -183,7 +185,7 @@ class Engine:
 
     def run(self, step: Step, source: Any, target: Any) -> None:
         """Take a step on the results of `Packing.pack`."""
-        turn = self.comm._transport.take_turn()
+        turn = self.comm._transport.take_turn(gossips=self.method.is_among_neighbors)
         try:
             step(source, target)
         except BaseException as error:
@@ -223,6 +225,7 @@ class Engine:
             comm, packing, arrays, self.method.compresses, self.method.gossips
         )
         self.method.start(packing, arrays, slots.forms)
+        self.recorder.warm_up = self.method.warm_up
         if state and saved.forms and not saved.is_template:
             own, self.held = states.contents(state)
             if len(saved.forms) < len(slots.forms):

@@ -20,6 +20,7 @@ from paropt_hpc.compress import Compressor, TopK, why_whole
 from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import Dense, FewBits
 from paropt_hpc.exchange._direct import DirectFewBits
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.gossip.choice import choose
 from paropt_hpc.gossip.mixer import Mixer
@@ -55,7 +56,7 @@ class ByExchange:
         Whether a part of a gradient may arrive in later steps.
     """
 
-    gossips = _has_warned = False
+    gossips = is_among_neighbors = _has_warned = False
     watch: CompressionWatch | None = None
     _owes = False  # whether dense steps still deliver the residual of a loaded state
 
@@ -132,6 +133,15 @@ class ByExchange:
         return not isinstance(self.part, Dense)
 
     @property
+    def warm_up(self) -> int:
+        """The first steps, which send more than later ones; after `start`."""
+        if self._dense:
+            return 0
+        if self._top_k is not None:
+            return int(self.part.compressor.warmup_steps or 0)
+        return WARM_UP_STEPS if self.part.bits < 2 else 0
+
+    @property
     def needs_state(self) -> bool:
         """Whether a lost state is an error. Quantization only has to estimate its scales anew."""
         return not isinstance(self.part, FewBits) or (self.part.bits < 2 and not self._is_exact)
@@ -168,8 +178,12 @@ class ByExchange:
 
     def finish(self, source: Array, target: Array) -> None:
         """Average exactly."""
-        self._counts.compare(self._index)
+        self.compare_steps()
         self._exact.average(source, target)
+
+    def compare_steps(self) -> None:
+        """Raise unless all ranks have taken equally many steps; collective."""
+        self._counts.compare(self._index)
 
 
 class ByGossip:
@@ -177,6 +191,8 @@ class ByGossip:
 
     is_repeatable = has_residual = compresses = False
     gossips = needs_state = True
+    is_among_neighbors = False  # whether a step has no collective, not even inside a node
+    warm_up = 0
 
     def __init__(self, comm: Communicator, given: Options) -> None:
         topology, bits, overlap, momentum, hierarchical, exact, _ = given
@@ -213,6 +229,7 @@ class ByGossip:
         is_exact = options.hierarchical and comm.shape.nodes == 1
         self._packing, self._exact = packing, ExactMean(comm, packing, arrays) if is_exact else None
         self.takes_lists = (self._exact or self._mixer).takes_lists
+        self.is_among_neighbors = not options.hierarchical
 
     def stop(self) -> None:
         """Prepare another `start`."""
@@ -254,7 +271,7 @@ class ByGossip:
     def await_all(self) -> None:
         """Wait until all ranks have brought a new array; raise on all if one has not."""
         try:
-            self._steps.compare(self._options.topology, self._step)
+            self.compare_steps()
             self._comm.barrier()
         except RankFailed as error:
             raise RankFailed(f"{IN_THE_SAME_CALL} ({error})") from None
@@ -280,8 +297,12 @@ class ByGossip:
         target[:] = mean
         self._mixer.restart(target)
 
-    def _mean(self, vector: Array) -> Array:
+    def compare_steps(self) -> None:
+        """Raise if unequal numbers of steps have left a message unmatched; collective."""
         self._steps.compare(self._options.topology, self._step)
+
+    def _mean(self, vector: Array) -> Array:
+        self.compare_steps()
         return self._comm.allreduce(copied(vector), "mean")
 
 

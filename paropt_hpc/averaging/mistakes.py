@@ -25,7 +25,7 @@ _EXACT_SUMS = (
     "Averager without options"
 )
 _SAMPLED = 512  # entries of an array
-_MIN_ENTRIES = 2048  # a shorter array is no table
+_MIN_ENTRIES = 2048  # shorter arrays are looked at together
 
 
 def check_order(comm: Communicator, named: Iterable[tuple[str, Any]]) -> None:
@@ -72,8 +72,11 @@ class CompressionWatch:
     def look(self, arrays: Iterable[Any]) -> None:
         """Warn at most once. Arrays on a GPU are not read, since that would wait for it."""
         self._next *= 4
-        if self.bits == 2 and any(map(self._is_sparse, arrays)):
-            self.warn(NO_ZERO)
+        if self.bits == 2:
+            on_host = [one for one in arrays if isinstance(one, np.ndarray)]
+            short = [one.ravel() for one in on_host if one.size < _MIN_ENTRIES]
+            if any(map(self._is_sparse, [*on_host, np.concatenate([*short, []])])):
+                self.warn(NO_ZERO)
         for frame, _ in traceback.walk_stack(inspect.currentframe()):
             caller = str(frame.f_globals.get("__name__"))
             if re.match(r"scipy\.optimize\..*(bfgs|optimize|minimize)", caller):
@@ -88,7 +91,7 @@ class CompressionWatch:
         self._next = 0
 
     def _is_sparse(self, array: Any) -> bool:
-        if not isinstance(array, np.ndarray) or array.size < _MIN_ENTRIES:
+        if array.size < _MIN_ENTRIES:
             return False
         # A fixed stride could meet the same column of every row.
         sample = array.flat[np.arange(_SAMPLED) * 2654435761 % array.size]

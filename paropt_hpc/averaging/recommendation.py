@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 from paropt_hpc.averaging import advisor
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
+from paropt_hpc.compress import why_whole
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 _SELECT_SECONDS = 1e-9  # per entry, on one core; quantizing and decoding take about twice that
@@ -93,8 +94,10 @@ def _gossip(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator[Re
 
     # Overlap lowers the stable learning rate, and further options may exclude it.
     may_overlap = not overlaps and options.keys() <= {"topology", "bits", "hierarchical"}
+    if options.get("mixing_momentum") == 0 and not (bits or overlaps):
+        now = now._replace(is_fixed=False)  # the user's method may need the product with the matrix
     choices = (
-        now.is_fixed and (not bits or bits > 4),
+        now.is_fixed and (not bits or bits > 4) and not why_whole(now.entries, shape.ranks),
         now.is_fixed and may_overlap,
         now.by_nodes < 1,
     )

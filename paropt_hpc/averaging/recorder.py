@@ -14,29 +14,37 @@ _SAMPLE_PERIOD = 101  # a prime, since some methods repeat after a few steps
 _modules = sys.modules
 
 
+class _Inside:
+    """The seconds that this rank has spent in the calls of all Averagers on a communicator."""
+
+    seconds = 0.0
+
+
 class Recorder:
     """Reads the clock twice per call. The counters of the traffic take longer, and are sampled.
 
     Attributes
     ----------
-    steps : deque of (float, float)
-        The seconds before a call, and in it.
+    steps : deque of (float, float, float)
+        The seconds before a call, in it, and the part of the former in other Averagers.
     samples : deque of (int, float, int)
         The number of a call, the seconds in which it did not wait for data, and its bytes.
     entered, left : float
         When the latest call began and ended. `left` is 0 if the next call is not to be recorded.
     calls, reported : int
         The number of the latest call, and that at the latest report.
+    warm_up : int
+        The first calls, which send more than later ones.
     trace : LoopTrace or None
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self.steps: deque[tuple[float, float]] = deque(maxlen=MAX_STEPS)
+        self.steps: deque[tuple[float, float, float]] = deque(maxlen=MAX_STEPS)
         self.samples: deque[tuple[int, float, int]] = deque(maxlen=2 * _FIRST_SAMPLES)
         self.entered = self.left = 0.0
-        self.calls = self.reported = self._next_sample = 0
+        self.calls = self.reported = self.warm_up = self._next_sample = 0
         self.trace: Any = None
-        self._comm = comm
+        self._comm, self._all, self._seen = comm, comm._transport.cached(_Inside), 0.0
         self._is_observed = False
         self._range: Any = None
 
@@ -64,18 +72,23 @@ class Recorder:
         now = perf_counter()
         if self._is_observed:
             self._end_observation(now, calls > self.calls)
+        inside, before = now - self.entered, self._all.seconds
+        self._all.seconds = before + inside
         if calls > self.calls:
             if self.left:
-                self.steps.append((self.entered - self.left, now - self.entered))
-            self.calls, self.left = calls, now
+                self.steps.append((self.entered - self.left, inside, before - self._seen))
+            self.calls, self.left, self._seen = calls, now, before + inside
         elif self.left:  # neither computation nor a step: a report, for one
-            self.left += now - self.entered
+            self.left, self._seen = self.left + inside, self._seen + inside
 
     def _counters(self) -> tuple[float, int]:
         """Return the seconds that this rank has waited for data, and the bytes that it has sent."""
-        traffic = self._comm.traffic
+        transport, waiting, sent = self._comm._transport, 0.0, 0
+        traffic = transport.traffic
+        for counter in traffic.operations.values():  # its properties make a call for each
+            waiting, sent = waiting + counter.waiting, sent + counter.bytes_sent
         # The delay of an emulated link does not count as waiting, but no encoding counts there.
-        return traffic.seconds if self._comm.network else traffic.waiting, traffic.bytes_sent
+        return waiting if transport.options.link is None else traffic.seconds, sent
 
     def _observe(self, profiler: Any) -> None:
         if self._is_observed:  # JAX may run a callback inside the call that makes it
@@ -96,11 +109,13 @@ class Recorder:
             (waited, sent), (waited_before, sent_before) = self._counters(), self._before
             busy = max(0.0, now - self.entered - (waited - waited_before))
             self.samples.append((self.calls + 1, busy, sent - sent_before))
-            is_early = self.calls - self.reported < _FIRST_SAMPLES
-            self._next_sample = self.calls + (1 if is_early else _SAMPLE_PERIOD)
+            is_warm = self.calls >= self.warm_up
+            since = max(self.reported, self.warm_up if is_warm else 0)
+            wanted = self.calls + (1 if self.calls - since < _FIRST_SAMPLES else _SAMPLE_PERIOD)
+            self._next_sample = wanted if is_warm else min(wanted, self.warm_up)
 
-    def count_new(self, warm_up: int) -> int:
+    def count_new(self) -> int:
         """Return how many steps a report covers: the new ones, if possible after the warm-up."""
         count = min(len(self.steps), max(MIN_STEPS, self.calls - self.reported))
         self.reported = self._next_sample = self.calls
-        return min(count, self.calls - warm_up) if self.calls > warm_up else count
+        return min(count, self.calls - self.warm_up) if self.calls > self.warm_up else count

@@ -16,7 +16,6 @@ from paropt_hpc.averaging.recommendation import Measured, recommend
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.errors import ConfigError
-from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.gossip.by_nodes import messages_per_link
 from paropt_hpc.gossip.options import Options
 
@@ -130,8 +129,10 @@ def _shown(value: Any) -> str:
 def gather(engine: Engine, options: dict[str, Any]) -> Report:
     """Return the report for an `Averager` with these options; collective."""
     comm, recorder = engine.comm, engine.recorder
-    warm_up = _warm_up(engine.method, options)
-    counts = comm.gather_vectors([recorder.count_new(warm_up), engine.is_on_gpu])
+    warm_up = recorder.warm_up
+    if engine.started:
+        engine.method.compare_steps()
+    counts = comm.gather_vectors([recorder.count_new(), engine.is_on_gpu])
     if not (count := int(counts[:, 0].min())):
         return Report(dict(options))
     samples = [one for one in recorder.samples if one[0] > recorder.calls - count]
@@ -154,15 +155,6 @@ def gather(engine: Engine, options: dict[str, Any]) -> Report:
     return Report(advised, steps=count, slow_host=host, changes=bool(changed), **found)
 
 
-def _warm_up(method: Any, options: dict[str, Any]) -> int:
-    """Return the first steps, which send more than later ones."""
-    if method.gossips or method.watch is None:
-        return 0
-    if "density" in options:
-        return int(method.part.compressor.warmup_steps or 0)
-    return WARM_UP_STEPS if options.get("bits", 2) < 2 else 0
-
-
 def _barrier_seconds(comm: Communicator) -> float:
     """Measure the part of an exchange that fewer bytes do not shorten."""
     moments = []
@@ -178,15 +170,17 @@ def _conclude(
     """Return the fields of a report, and the `changed` options; `table` has a column per rank."""
     method: Any = engine.method
     shape, packing = engine.comm.shape, engine.packing
-    computing, inside, (busy, sent) = table[:-2:2], table[1:-2:2], table[-2:]
-    step, link_bytes = float((computing + inside).mean()), _link_bytes(engine, options, sent)
-    found = {"step_seconds": step, "predicted_seconds": step, "link_bytes": link_bytes}
+    (computing, inside, aside), (busy, sent) = (table[at:-2:3] for at in range(3)), table[-2:]
+    found: dict[str, Any] = {"link_bytes": (link_bytes := _link_bytes(engine, options, sent))}
     if is_on_gpu:
-        return found | {"diagnosis": "unknown"}
+        step = float((computing + inside).mean())
+        return found | {"diagnosis": "unknown", "step_seconds": step, "predicted_seconds": step}
     encodes = "bits" in options if method.gossips else method.watch is not None
-    parts = diagnosis.split(computing, inside, busy * encodes, _graph(engine, len(inside)))
+    encoding = busy * encodes if shape.ranks > 1 else inside.mean(axis=0)  # alone, it only copies
+    parts = diagnosis.split(computing, inside, encoding, _graph(engine, len(inside)), aside)
+    found["step_seconds"] = step = sum(parts[:4])
     if shape.nodes == 1 and parts.diagnosis.endswith("link"):
-        is_high = parts.transfer > advisor.HIGH * step and shape.ranks > 1
+        is_high = parts.transfer > advisor.HIGH * step
         parts = parts._replace(diagnosis="shared memory" if is_high else "computation")
     by_nodes = 1.0
     may_group = shape.has_levels and not options.get("hierarchical")

@@ -39,7 +39,8 @@ class Timeline:
         """Write the trace of all ranks, from rank 0; collective."""
         offsets = clock_offsets(self._comm)
         own = json.dumps([self._spans, self._dropped]).encode()
-        gathered = self._comm.allgather_bytes(np.frombuffer(own, np.uint8))
+        to_first = [own] + [b""] * (self._comm.size - 1)
+        gathered = self._comm.alltoall_bytes([np.frombuffer(one, np.uint8) for one in to_first])
         with self._comm.raise_on_all_ranks():
             if self._comm.rank == 0:
                 ranks = [json.loads(text.tobytes()) for text in gathered]
@@ -83,6 +84,8 @@ def _check_folder(path: Path, rank: int) -> None:
         raise ConfigError(f"cannot write the trace {path}: there is no folder {path.parent}")
     if path.is_dir():
         raise ConfigError(f"cannot write the trace {path}: it is a folder; name a file")
+    if path.exists() and not path.is_file():  # writing would replace it
+        raise ConfigError(f"cannot write the trace {path}: it is a device or a pipe; name a file")
     if not os.access(path.parent, os.W_OK):
         raise ConfigError(f"cannot write the trace {path}: {path.parent} may not be written to")
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from numpy.typing import NDArray
 
+from paropt_hpc._compiling import marked, uncompiled
 from paropt_hpc.errors import ConfigError, on_every_rank
 from paropt_hpc.train._batches import Batches, check_source, loses_features
 from paropt_hpc.train.samplers import _place
@@ -45,6 +46,7 @@ class Epochs:
     def __init__(self, begin: Callable[[], _Loop], source: Sized) -> None:
         self._begin, self._source = begin, source
 
+    @uncompiled
     def __iter__(self) -> Iterator[Any]:
         return self._begin()
 
@@ -110,6 +112,7 @@ class Dealer:
         self._loop = weakref.ref(loop := over(*arguments))
         return loop
 
+    @marked
     def _over_steps(self, steps: int) -> _Loop:
         workers, counts = self._server.workers, self._server.comm.gather_scalars(steps)
         if counts.min() != counts.max():
@@ -120,6 +123,7 @@ class Dealer:
             raise on_every_rank(error)
         yield from self._deal(steps * workers, lambda *task: (task, (1, workers)))
 
+    @marked
     def _over_batches(self, source: Any, min_samples: int) -> _Loop:
         workers, batches = self._server.workers, Batches(self._server.comm, source)
         if batches.differs:
@@ -134,6 +138,7 @@ class Dealer:
 
         yield from self._deal((len(parts) - 1) * workers + parts[-1] if parts else 0, load)
 
+    @marked
     def _deal(self, tasks: int, load: Callable[[int, int], tuple[Any, Any]]) -> _Loop:
         """Run a phase; `load` returns the item and the samples of a task, or None for no work."""
         server = self._server

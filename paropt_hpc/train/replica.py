@@ -112,13 +112,14 @@ class Replica:
         watched = strategy._mixes and not optimizes and comm.size > 1
         self._unchanged = UnchangedParameters(comm, flat) if watched else None
         self._shared = SharedState(strategy)
-        exchange = strategy.exchange if isinstance(strategy, AllReduce) else None
+        exchange = strategy._shaped
         is_few_bits = isinstance(exchange, FewBits) and not exchange.sent_whole
         bits = getattr(exchange, "bits", None)
         self._watch = mistakes.CompressionWatch(comm, bits) if is_few_bits else None
         self._dealer: Dealer | None = None
         failures.watched.add(comm)
 
+    @uncompiled
     def batches(self, batches: Any) -> Iterable[Any]:
         """Let a `ParameterServer` deal out the batches of an epoch; iterate on all ranks.
 
@@ -146,6 +147,7 @@ class Replica:
         normalizes = any(hasattr(layer, "track_running_stats") for layer in layers)
         return self._dealing().batches(batches, 2 if normalizes else 1)  # BatchNorm needs two
 
+    @uncompiled
     def tasks(self, steps: int) -> Iterable[tuple[int, int]]:
         """Let a `ParameterServer` deal out work that you load yourself; otherwise as `batches`.
 
@@ -231,7 +233,9 @@ class Replica:
             self._gather(self._params, self._flat)
         if self._watch is not None and self._watch.is_due():
             self._watch.look(arrays)
-        turn = self.strategy.comm._transport.take_turn() if waits else None
+        turn = None
+        if waits or (in_step and isinstance(self.strategy, Mixing)):
+            turn = self.strategy.comm._transport.take_turn(gossips=not waits)
         try:
             self.strategy.step(self._flat, self._gradient, samples)
         except Exception as error:

@@ -9,8 +9,9 @@ from mpi4py import MPI
 
 from paropt_hpc import Averager, Replica
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.topology import make
 from paropt_hpc.errors import RankFailed
-from paropt_hpc.train import AllReduce
+from paropt_hpc.train import SGD, AllReduce, Gossip
 
 WORLD = MPI.COMM_WORLD
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(WORLD.size == 1, reason="needs two ranks")]
@@ -20,6 +21,9 @@ CALLS = {
     "averager": Averager,
     "gossip": lambda comm: Averager(comm, topology="ring"),
     "replica": lambda comm: Replica(AllReduce(comm), np.ones((9, 1))).step,
+    "gossiping replica": lambda comm: (
+        Replica(Gossip(comm, SGD(0.1), make("ring", comm.size)), np.ones((9, 1))).step
+    ),
 }
 
 
@@ -57,3 +61,14 @@ def test_threads_take_turns_and_messages_pass_a_blocked_one(backend):
             time.sleep(0.05)
             comm.send(np.ones(1), 1)
         assert pending.result() == 2
+
+
+def test_gossip_and_a_mean_may_run_at_once():
+    with Communicator(WORLD) as comm, ThreadPoolExecutor(1) as pool:
+        gossip, average = Averager(comm, topology="ring"), Averager(comm)
+        assert gossip(1.0) == average(1.0) == 1
+        if comm.rank == 0:
+            pending = pool.submit(gossip, 1.0)
+            time.sleep(0.05)
+        assert average(100.0) == 100
+        assert (pending.result() if comm.rank == 0 else gossip(1.0)) == 1

@@ -142,10 +142,13 @@ class Transport:
         Number of the user's own exchanges with neighbors, which can stand in for steps of gossip.
     turn : threading.RLock or None
         Held by the thread that is in a blocking collective or a step; None on a single rank.
+    gossip_turn : threading.RLock or None
+        Likewise for a step among neighbors, whose messages cannot meet those of a collective.
     """
 
     exchanges = 0
     turn: threading.RLock | None = None
+    gossip_turn: threading.RLock | None = None
     _has_two_threads = False
     shortcuts: Entries  # `fast`, or none while Python must see every call
 
@@ -201,7 +204,8 @@ class Transport:
         comm.Set_errhandler(MPI.ERRORS_RETURN)  # mpi4py raises them as exceptions
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         self._failures = Failures(comm)
-        self.turn = threading.RLock() if self.size > 1 else None
+        if self.size > 1:
+            self.turn, self.gossip_turn = threading.RLock(), threading.RLock()
         layout = lay_out(comm, self.options.node_size, self.options.leaders)
         if self.module is None:
             layout.free()
@@ -361,9 +365,10 @@ class Transport:
         self.endpoint.enter(_CODES.get(operation, len(OPERATIONS) - 1))
         return _Guard(self, operation, turn)
 
-    def take_turn(self) -> threading.RLock | None:
-        """Acquire and return `turn`, which the caller releases; raise if another thread has it."""
-        if (turn := self.turn) is not None and not turn.acquire(False):
+    def take_turn(self, *, gossips: bool = False) -> threading.RLock | None:
+        """Acquire and return a turn, which the caller releases; raise if another thread has it."""
+        turn = self.gossip_turn if gossips else self.turn
+        if turn is not None and not turn.acquire(False):
             self.refuse_thread()
         return turn
 

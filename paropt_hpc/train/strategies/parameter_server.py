@@ -628,9 +628,10 @@ class ParameterServer(Asynchronous):
         state: dict[str, Any] = {"sequencer": self.sequencer.state_dict()}
         if self.comm.rank in self.servers:
             state |= self._slice.state_dict(with_group=not self._speculates)
-        elif self._torch is not None:
-            state["optimizer"] = self._torch.state_dict()
+        else:
             self._watch.note_checkpoint()
+            if self._torch is not None:
+                state["optimizer"] = self._torch.state_dict()
         if self.compressors:
             states = [placed(compressor.state_dict(), to_host) for compressor in self.compressors]
             state["compressor"] = _joined(states)

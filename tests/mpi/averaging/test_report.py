@@ -2,6 +2,7 @@
 
 import copy
 import json
+import os
 import socket
 
 import numpy as np
@@ -11,7 +12,7 @@ from mpi4py import MPI
 from paropt_hpc import Averager
 from paropt_hpc.averaging import recorder
 from paropt_hpc.comm import Communicator, SerialCommunicator
-from paropt_hpc.errors import ConfigError
+from paropt_hpc.errors import ConfigError, RankFailed
 
 WORLD = MPI.COMM_WORLD
 OPTIONS = [
@@ -72,6 +73,58 @@ def test_it_names_the_slow_rank_of_the_steps_since_the_last_report(comm, monkeyp
             assert f"rank {slow} on {socket.gethostname()}" in str(report)
 
 
+@pytest.mark.parametrize("earlier", ["report", "finish", "another Averager"])
+def test_waiting_in_an_earlier_collective_is_still_waiting(comm, monkeypatch, earlier):
+    average, other, now = Averager(comm), Averager(comm), [1000.0]
+    monkeypatch.setattr(recorder, "perf_counter", lambda: now[0])
+    average(1.0), other(1.0)
+    own = 3 if comm.rank == 0 else 1
+    method, name = (other._method, "step") if " " in earlier else (average._method, "compare_steps")
+
+    inner = getattr(method, name)
+
+    def waits(*vectors):
+        now[0] += 3 - own
+        inner(*vectors)
+
+    monkeypatch.setattr(method, name, waits)
+    for _ in range(11):
+        now[0] += own
+        {"report": lambda _: average.report(), "finish": average.finish}.get(earlier, other)(1.0)
+        average(1.0)
+    report = average.report()
+    assert report.step_seconds == pytest.approx(3)
+    assert report.waiting == pytest.approx(2 - 2 / comm.size)
+    assert report.slow_rank == (0 if comm.size > 1 else None)
+
+
+@pytest.mark.parametrize("warmup_steps", [3, 30])
+def test_it_counts_the_bytes_after_the_warm_up(warmup_steps):
+    with Communicator(WORLD, node_size=1) as comm:
+        average = Averager(comm, density=0.04, bits=2, warmup_steps=warmup_steps)
+        for values in np.random.default_rng(comm.rank).standard_normal((35, 20_000), np.float32):
+            before = comm.traffic.bytes_sent
+            average(values)
+        sent = comm.traffic.bytes_sent - before
+        assert average.report().link_bytes == pytest.approx(sent, rel=0.1)
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("options", [{}, {"topology": "ring"}], ids=str)
+def test_it_names_unequal_numbers_of_steps(options):
+    average = Averager(comm := Communicator(WORLD, timeout=30), **options)
+
+    def loop():
+        for _ in range(2 + (comm.rank == 0)):
+            average(np.ones(3))
+        average.report()
+
+    with pytest.raises(RankFailed, match="equally many steps"):
+        loop()
+    WORLD.Barrier()
+    comm.abandon()
+
+
 def test_the_record_is_bounded_and_not_saved():
     average = Averager(SerialCommunicator())
     for _ in range(2 * recorder.MAX_STEPS):
@@ -105,4 +158,11 @@ def test_the_trace_has_all_ranks_and_a_listener_stays(tmp_path, monkeypatch, end
 def test_a_trace_without_a_folder_is_refused_on_all_ranks(comm, tmp_path, monkeypatch):
     monkeypatch.setenv("PAROPT_TRACE", str(tmp_path / "none" / "trace.json"))
     with pytest.raises(ConfigError, match="there is no folder"):
+        Averager(comm)
+
+
+def test_a_trace_replaces_no_pipe(comm, tmp_path, monkeypatch):
+    os.mkfifo(path := tmp_path / "pipe")
+    monkeypatch.setenv("PAROPT_TRACE", str(path))
+    with pytest.raises(ConfigError, match="a device or a pipe"):
         Averager(comm)

@@ -78,6 +78,24 @@ def test_a_compiled_step_works_from_its_first_call(kind):
     assert len(graphs) <= 2  # before and after the call, and none of the package
 
 
+@pytest.mark.medium
+def test_the_servers_loop_works_in_a_compiled_function():
+    torch.compiler.reset()
+    model = torch.nn.Linear(4, 1).apply(lambda one: [x.data.zero_() for x in one.parameters()])
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    replica = Replica(ParameterServer(WORLD, optimizer, policy="speculate"), model)
+
+    @torch.compile(backend="eager")
+    def epoch():
+        for part in replica.batches(list(torch.ones(3, 8, 4))):
+            model.zero_grad()
+            model(part).mean().backward()
+            replica.step()
+
+    epoch()
+    assert model.bias.item() == pytest.approx(-3)
+
+
 def test_the_profiler_shows_each_call():
     average, model = Averager(WORLD), torch.nn.Linear(1, 1)
     with torch.profiler.profile() as profile:
