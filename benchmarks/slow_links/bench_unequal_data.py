@@ -166,6 +166,7 @@ def main() -> None:
     parser, parts = runs_parser(__doc__), {"convex": regression, "cnn": network}
     parser.add_argument("--data", type=Path, required=True, help="the folder of MNIST")
     parser.add_argument("--parts", nargs="+", choices=parts, default=list(parts))
+    parser.add_argument("--methods", nargs="+", choices=[DENSE, *METHODS], help="default: all")
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -173,8 +174,9 @@ def main() -> None:
     runs = Runs(options.json, again=options.again)
     for part in options.parts:
         for case, seed in itertools.product(cases(part), options.seeds):
-            measure = partial(parts[part], options.data, **case, seed=seed)
-            runs.get({"part": part, **case, "seed": seed}, 1, measure)
+            if not options.methods or case["method"] in options.methods:
+                measure = partial(parts[part], options.data, **case, seed=seed)
+                runs.get({"part": part, **case, "seed": seed}, 1, measure)
 
 
 if __name__ == "__main__":
