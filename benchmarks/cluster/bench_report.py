@@ -3,7 +3,9 @@
     sudo python benchmarks/cluster/bench_report.py --json FILE
 
 Four hosts of one rank each sleep in place of computing. The planted computation and waiting follow
-from the sleeps. The planted transfer is the bytes on the hosts' interfaces over the link's rate.
+from the sleeps. The planted exchange, which the report divides into encoding and transfer, takes
+the bytes on the hosts' interfaces over the link's rate. The hosts share this machine's cores, which
+cannot fill the fast link. So it takes at least as long as a call in a loop without sleeps.
 Marks wrong diagnoses, shares that are over five points off, and predictions over 30 % off.
 """
 
@@ -69,6 +71,10 @@ def run(options: dict, case: str, rate: float, steps: int) -> tuple:
     set_own_rate(FAST)
     for step in range(110 if options.get("bits", 2) < 2 else 35 if "bits" in options else 2):
         average(values[step % 4], out=out)  # past any warm-up
+    began = time.perf_counter()
+    for step in range(steps):
+        average(values[step % 4], out=out)
+    least = (time.perf_counter() - began) / steps
     set_own_rate(now := rate if case in ("slow link", "swinging link") else FAST)
     average(values[0], out=out)
     average.report()
@@ -79,10 +85,10 @@ def run(options: dict, case: str, rate: float, steps: int) -> tuple:
             set_own_rate(now := rate * (4 if step // SWING % 2 else 1))
         time.sleep(max(0.0, until - time.perf_counter()))
         average(values[step % 4], out=out)
-        transfer += 8 * (bytes_sent() - sent) / now / steps
+        transfer += max(8 * (bytes_sent() - sent) / now, least) / steps
     report, transfer = average.report(), comm.allreduce(transfer) / HOSTS
     waiting = planted_step(seconds, on_ring="topology" in options) - seconds.mean()
-    parts = {"computation": seconds.mean(), "waiting": waiting, "transfer": transfer}
+    parts = {"computation": seconds.mean(), "waiting": waiting, "exchange": transfer}
     return report, {name: part / sum(parts.values()) for name, part in parts.items()}
 
 
@@ -93,7 +99,10 @@ def measure(methods: list[str], cases: list[str], steps: int) -> list[dict]:
         options, rate = METHODS[method]
         for case in cases:
             report, planted = run(options, case, rate, steps)
-            error = max(abs(report.shares[name] - share) for name, share in planted.items())
+            found = report.shares | {
+                "exchange": report.shares["encoding"] + report.shares["transfer"]
+            }
+            error = max(abs(found[name] - share) for name, share in planted.items())
             is_right = report.diagnosis == CASES[case]
             is_right &= report.slow_rank == (2 if case == "slow rank" else None)
             row = {"method": method, "case": case, "report": str(report), "right": is_right}
