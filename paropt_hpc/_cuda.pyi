@@ -15,6 +15,11 @@ SCATTER_WORKSPACE: int
 QUANTIZE_WORKSPACE: int
 PIECE_WORKSPACE: int  # for each array
 NEIGHBOR_WORKSPACE: int  # for each neighbor
+# Where in the workspace a function with ``begin_`` before its name leaves 64 bits of its result.
+TOPK_NONFINITE_AT: int
+TOPK_FOUND_AT: int
+CODEC_BYTES_AT: int
+CODEC_FAULT_AT: int
 
 class PinnedMemory:
     def __init__(self, bytes: int) -> None: ...
@@ -96,6 +101,16 @@ def take_at_least(
 ) -> None: ...
 def add(type: str, out: int, array: int, n: int, stream: int) -> None: ...
 def divide(type: str, values: int, divisor: float, n: int, stream: int) -> None: ...
+def sum_rows(
+    type: str,
+    own: int,
+    n: int,
+    rows: int,
+    terms: tuple[int, int, int, int, int],
+    divisor: int,
+    stream: int,
+    /,
+) -> None: ...
 def scatter_add(
     type: str,
     wide: bool,
@@ -149,7 +164,6 @@ def decode_scatter_add(
     scale: float,
     dense: int,
     workspace: int,
-    fault: int,
     stream: int,
 ) -> None: ...
 def quantize(
@@ -203,3 +217,11 @@ def few_bits_decode(
     stream: int,
     /,
 ) -> None: ...
+
+begin_topk = topk
+begin_count_at_least = count_at_least
+begin_scatter_add = scatter_add
+begin_encode_indices = encode_indices
+begin_decode_indices = decode_indices
+begin_decode_scatter_add = decode_scatter_add
+begin_quantize = quantize

@@ -1,7 +1,8 @@
 // Python bindings of the CUDA kernels: they release the GIL and select the device of the arrays.
 //
 // Arrays are addresses in device memory, 0 for none. The callers in paropt_hpc/kernels have checked
-// them. The type of an array is given by the letter of its NumPy dtype.
+// them. The type of an array is given by the letter of its NumPy dtype. Without kWaits, a function
+// leaves its result in the workspace, returns at once, and has `begin_` before its name in Python.
 
 #include <cuda_runtime.h>
 #include <pybind11/pybind11.h>
@@ -24,6 +25,7 @@
 #include "cuda/pack.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
+#include "cuda/sum_rows.cuh"
 #include "cuda/topk.cuh"
 
 namespace py = pybind11;
@@ -125,7 +127,7 @@ void move_arrays(const std::vector<ArrayAddress>& arrays, char type, Address vec
     if (size > 0) pieces.push_back({at<void>(data), begin, begin + size, letter});
     begin += size;
   }
-  with_value(type, [&](auto* t) {
+  with_float(type, [&](auto* t) {
     using T = Pointee<decltype(t)>;
     const auto move = kPacks ? paropt::cuda::pack<T> : paropt::cuda::unpack<T>;
     move(pieces, at<T>(vector), at<void>(workspace), at<CUstream_st>(stream));
@@ -208,6 +210,7 @@ std::size_t topk_workspace(char type, bool wide, std::size_t n, std::size_t k) {
   });
 }
 
+template <bool kWaits>
 std::size_t topk(char type, bool wide, Address gradient, Address residual, std::size_t n,
                  std::size_t k, Address indices, Address values, Address workspace,
                  Address stream) {
@@ -221,9 +224,10 @@ std::size_t topk(char type, bool wide, Address gradient, Address residual, std::
                          at<T>(values), at<void>(workspace), s);
     });
   });
-  return paropt::cuda::topk_nonfinite(at<void>(workspace), s);
+  return kWaits ? paropt::cuda::topk_nonfinite(at<void>(workspace), s) : 0;
 }
 
+template <bool kWaits>
 std::pair<std::size_t, std::size_t> count_at_least(char type, Address gradient, Address residual,
                                                    std::size_t n, std::uint64_t key,
                                                    Address workspace, Address stream) {
@@ -234,6 +238,7 @@ std::pair<std::size_t, std::size_t> count_at_least(char type, Address gradient, 
     paropt::cuda::count_at_least<T, std::uint32_t>(at<const T>(gradient), at<T>(residual), n, key,
                                                    at<void>(workspace), s);
   });
+  if (!kWaits) return {};
   return {paropt::cuda::reach_found(at<void>(workspace), s),
           paropt::cuda::topk_nonfinite(at<void>(workspace), s)};
 }
@@ -271,6 +276,21 @@ void divide(char type, Address values, double divisor, std::size_t n, Address st
   });
 }
 
+// The fields of Terms, from the stride on.
+using Order = std::tuple<std::size_t, unsigned, unsigned, unsigned, unsigned>;
+
+void sum_rows(char type, Address own, std::size_t n, Address rows, Order order, unsigned divisor,
+              Address stream) {
+  const OnDevice device(own);
+  const auto [stride, count, place, first, step] = order;
+  const paropt::cuda::Terms terms = {at<const char>(rows), stride, count, place, first, step};
+  with_float(type, [=](auto* t) {
+    using T = Pointee<decltype(t)>;
+    paropt::cuda::sum_rows(at<T>(own), n, terms, divisor, at<CUstream_st>(stream));
+  });
+}
+
+template <bool kWaits>
 void scatter_add(char type, bool wide, Address dense, std::size_t n, Address indices,
                  Address values, std::size_t k, double scale, Address workspace, Address stream) {
   const OnDevice device(workspace);
@@ -283,7 +303,7 @@ void scatter_add(char type, bool wide, Address dense, std::size_t n, Address ind
                                 static_cast<T>(scale), at<void>(workspace), s);
     });
   });
-  paropt::cuda::check_scatter(at<void>(workspace), s);
+  if (kWaits) paropt::cuda::check_scatter(at<void>(workspace), s);
 }
 
 // A sparse vector: the addresses of its indices and values, and their number.
@@ -335,6 +355,7 @@ std::uint64_t rice_bytes(bool wide, Address indices, std::size_t k, std::uint64_
   return paropt::cuda::rice_bytes(at<void>(workspace), s);
 }
 
+template <bool kWaits>
 std::uint64_t encode_indices(bool wide, Address indices, std::size_t k, std::uint64_t n, int codec,
                              Address out, Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
@@ -345,9 +366,10 @@ std::uint64_t encode_indices(bool wide, Address indices, std::size_t k, std::uin
     paropt::cuda::encode_indices(at<const I>(indices), k, n, c, at<std::uint8_t>(out),
                                  at<void>(workspace), s);
   });
-  return paropt::cuda::encoded_bytes(at<void>(workspace), s);
+  return kWaits ? paropt::cuda::encoded_bytes(at<void>(workspace), s) : 0;
 }
 
+template <bool kWaits>
 void decode_indices(bool wide, Address data, std::size_t size, std::uint64_t n, std::size_t k,
                     int codec, Address out, Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
@@ -358,7 +380,7 @@ void decode_indices(bool wide, Address data, std::size_t size, std::uint64_t n, 
     paropt::cuda::decode_indices(at<const std::uint8_t>(data), size, n, k, c, at<I>(out),
                                  at<void>(workspace), s);
   });
-  paropt::cuda::check_decoded(at<void>(workspace), s);
+  if (kWaits) paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
 void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size_t k, int codec,
@@ -371,10 +393,10 @@ void validate_indices(Address data, std::size_t size, std::uint64_t n, std::size
   paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
-// With an address for the fault, this neither waits nor checks.
+template <bool kWaits>
 void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t n, std::size_t k,
                         int codec, int value_type, Address values, double scale, Address dense,
-                        Address workspace, Address fault, Address stream) {
+                        Address workspace, Address stream) {
   const paropt::Codec c = codec_of(codec);
   const paropt::ValueType v = value_type_of(value_type);
   const OnDevice device(workspace);
@@ -385,10 +407,10 @@ void decode_scatter_add(char type, Address data, std::size_t size, std::uint64_t
                                      at<const std::uint8_t>(values), static_cast<T>(scale),
                                      at<T>(dense), at<void>(workspace), s);
   });
-  if (fault != 0) return paropt::cuda::copy_fault(at<void>(workspace), at<void>(fault), s);
-  paropt::cuda::check_decoded(at<void>(workspace), s);
+  if (kWaits) paropt::cuda::check_decoded(at<void>(workspace), s);
 }
 
+template <bool kWaits>
 std::pair<std::size_t, std::size_t> quantize(Address values, Address residual, std::size_t count,
                                              int type, std::uint64_t seed, Address out,
                                              Address workspace, Address stream) {
@@ -397,6 +419,7 @@ std::pair<std::size_t, std::size_t> quantize(Address values, Address residual, s
   const auto s = at<CUstream_st>(stream);
   paropt::cuda::quantize(t, at<const float>(values), at<float>(residual), count, seed,
                          at<std::uint8_t>(out), at<void>(workspace), s);
+  if (!kWaits) return {};
   const paropt::QuantizeCounts counts = paropt::cuda::quantize_counts(at<void>(workspace), s);
   return {counts.saturated, counts.nonfinite};
 }
@@ -547,12 +570,17 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("copy_to_host", &copy_to_host, py::arg("array"), py::arg("address"), py::arg("stream"));
   m.def("copy", &copy, py::arg("to"), py::arg("address"), py::arg("bytes"), py::arg("stream"));
   m.def("fill", &fill, py::arg("to"), py::arg("value"), py::arg("bytes"), py::arg("stream"));
+  m.attr("TOPK_NONFINITE_AT") = paropt::cuda::kNonfiniteAt;
+  m.attr("TOPK_FOUND_AT") = paropt::cuda::kFoundAt;
   m.def("topk_workspace", &topk_workspace);
-  m.def("topk", &topk);
-  m.def("count_at_least", &count_at_least);
+  m.def("topk", &topk<true>);
+  m.def("begin_topk", &topk<false>);
+  m.def("count_at_least", &count_at_least<true>);
+  m.def("begin_count_at_least", &count_at_least<false>);
   m.def("take_at_least", &take_at_least);
   m.def("add", &add);
   m.def("divide", &divide);
+  m.def("sum_rows", &sum_rows);
   m.def("few_bits_encode", &few_bits_encode);
   m.def("few_bits_combine", &few_bits_combine);
   m.def("few_bits_decode", &few_bits_decode);
@@ -567,16 +595,23 @@ PYBIND11_MODULE(_cuda, m, py::mod_gil_not_used()) {
   m.def("keep_finite", &keep_finite);
   m.def("low_rank_launch", &low_rank_launch, unlocked);
   m.attr("SCATTER_WORKSPACE") = paropt::cuda::kScatterWorkspace;
-  m.def("scatter_add", &scatter_add);
+  m.def("scatter_add", &scatter_add<true>);
+  m.def("begin_scatter_add", &scatter_add<false>);
   m.def("scatter_sum", &scatter_sum);
+  m.attr("CODEC_BYTES_AT") = paropt::cuda::kEncodedBytesAt;
+  m.attr("CODEC_FAULT_AT") = paropt::cuda::kFaultAt;
   m.def("codec_workspace", &codec_workspace);
   m.def("rice_bytes", &rice_bytes);
-  m.def("encode_indices", &encode_indices);
-  m.def("decode_indices", &decode_indices);
+  m.def("encode_indices", &encode_indices<true>);
+  m.def("begin_encode_indices", &encode_indices<false>);
+  m.def("decode_indices", &decode_indices<true>);
+  m.def("begin_decode_indices", &decode_indices<false>);
   m.def("validate_indices", &validate_indices);
-  m.def("decode_scatter_add", &decode_scatter_add);
+  m.def("decode_scatter_add", &decode_scatter_add<true>);
+  m.def("begin_decode_scatter_add", &decode_scatter_add<false>);
   m.attr("QUANTIZE_WORKSPACE") = paropt::cuda::kQuantizeWorkspace;
-  m.def("quantize", &quantize);
+  m.def("quantize", &quantize<true>);
+  m.def("begin_quantize", &quantize<false>);
   m.def("dequantize", &dequantize);
   m.def("validate_values", &validate_values);
   m.def("crc32", &crc32);

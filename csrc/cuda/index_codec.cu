@@ -39,6 +39,8 @@ struct State {
   Count fault;
 };
 
+static_assert(offsetof(State, bytes) == kEncodedBytesAt && offsetof(State, fault) == kFaultAt);
+
 struct Work {
   State* state;
   std::uint16_t* entries;  // of the directory, by block
@@ -757,11 +759,6 @@ void decode_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n,
 void check_decoded(const void* workspace, cudaStream_t stream) {
   const State state = fetch_state(workspace, stream);
   if (state.fault != kNone) throw FormatError(fault_text(state.fault));
-}
-
-void copy_fault(const void* workspace, void* to, cudaStream_t stream) {
-  const Count* fault = &static_cast<const State*>(workspace)->fault;
-  CUDA_CHECK(cudaMemcpyAsync(to, fault, sizeof(Count), cudaMemcpyDeviceToDevice, stream));
 }
 
 void validate_indices(const std::uint8_t* data, std::size_t size, std::uint64_t n, std::size_t k,

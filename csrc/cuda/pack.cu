@@ -23,8 +23,10 @@ __device__ __forceinline__ float rounded_to_odd(double x) {
 // As NumPy's astype, which takes a double to bfloat16 by way of the nearest float.
 template <class To, class From>
 __device__ __forceinline__ To converted(From x) {
-  if constexpr (sizeof(From) == 2) {
-    return to_float(x);
+  if constexpr (std::is_same_v<To, From>) {
+    return x;
+  } else if constexpr (sizeof(From) == 2) {
+    return converted<To>(to_float(x));
   } else if constexpr (std::is_same_v<To, Float16> && std::is_same_v<From, double>) {
     return rounded<To>(rounded_to_odd(x));
   } else if constexpr (sizeof(To) == 2) {
@@ -126,9 +128,12 @@ void unpack(const std::vector<Piece>& pieces, T* vector, void* workspace, cudaSt
   move_range<false>(table, pieces.size(), vector, begin, pieces.back().end, stream);
 }
 
-template void pack(const std::vector<Piece>&, float*, void*, cudaStream_t);
-template void pack(const std::vector<Piece>&, double*, void*, cudaStream_t);
-template void unpack(const std::vector<Piece>&, float*, void*, cudaStream_t);
-template void unpack(const std::vector<Piece>&, double*, void*, cudaStream_t);
+#define PAROPT_CUDA_PACK(T)                                               \
+  template void pack(const std::vector<Piece>&, T*, void*, cudaStream_t); \
+  template void unpack(const std::vector<Piece>&, T*, void*, cudaStream_t);
+PAROPT_CUDA_PACK(float)
+PAROPT_CUDA_PACK(double)
+PAROPT_CUDA_PACK(Float16)
+PAROPT_CUDA_PACK(BFloat16)
 
 }  // namespace paropt::cuda

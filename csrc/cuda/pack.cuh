@@ -16,7 +16,7 @@ struct Piece {
 };
 
 // The pieces follow one another from entry 0 on, and none is empty or overlaps the vector. T is
-// float or double. The workspace has room for a copy of `pieces`.
+// any of their types. The workspace has room for a copy of `pieces`.
 template <class T>
 void pack(const std::vector<Piece>& pieces, T* vector, void* workspace, cudaStream_t stream);
 

@@ -44,7 +44,7 @@ struct Rank {
 };
 
 struct State {
-  Count nonfinite;  // first: topk_nonfinite reads it
+  Count nonfinite;  // infinite or NaN entries
   Count bound;      // key that candidates reach
   Count strict;     // 1 if candidates must exceed it, because too many entries equal it; else 0
   Count pooled;     // candidates, in the pool or not
@@ -53,6 +53,8 @@ struct State {
 
   __device__ Count above() const { return strict ? pooled : pooled - ties; }
 };
+
+static_assert(offsetof(State, nonfinite) == kNonfiniteAt && offsetof(State, pooled) == kFoundAt);
 
 struct Run {  // the candidates of a tile
   Count offset;

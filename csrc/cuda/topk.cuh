@@ -32,4 +32,7 @@ template <class T, class I>
 void take_at_least(const T* acc, T* clear, std::size_t n, std::uint64_t bound, std::size_t k,
                    I* indices, T* values, void* workspace, cudaStream_t stream);
 
+// Where in the workspace the 64 bits are that topk_nonfinite and reach_found wait for.
+constexpr std::size_t kNonfiniteAt = 0, kFoundAt = 24;
+
 }  // namespace paropt::cuda

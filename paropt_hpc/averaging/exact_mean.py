@@ -1,5 +1,6 @@
 """The uncompressed mean of a vector, or of a list of its pieces."""
 
+from collections.abc import Callable
 from typing import Any
 
 from paropt_hpc.averaging.packing import Packing, Vector
@@ -23,6 +24,8 @@ class ExactMean:
         Whether lists spare a copy.
     """
 
+    _planned: Callable[[Vector, Vector], None] | None = None
+
     def __init__(self, comm: Communicator, packing: Packing, arrays: Any) -> None:
         self._comm, self._packing, count = comm, packing, len(packing.forms)
         self._algorithm = comm.choice.choose("auto", packing.size * packing.dtype.itemsize)
@@ -33,10 +36,13 @@ class ExactMean:
             and bool(comm.gather_scalars(packing.needs_no_copy(arrays)).all())
         )
         self.takes_lists = self.per_array or self._algorithm == "ring"
+        self._planned = packing.planned_mean()
 
     def average(self, source: Vector, target: Vector) -> None:
         """Write the mean over all ranks; some may pass lists while others do not."""
-        if self.per_array:
+        if self._planned is not None:
+            self._planned(source, target)
+        elif self.per_array:
             if not isinstance(source, list):
                 source, target = self._packing.pieces_of(source), self._packing.pieces_of(target)
             native, algorithm = self._comm._transport.shortcuts.allreduce, self._algorithm

@@ -93,6 +93,10 @@ class Packing:
                 return source, source if out is array else out.ravel()
         return None
 
+    def planned_mean(self) -> Callable[[Vector, Vector], None] | None:
+        """Return the exact mean of the results of `pack`, if it can follow a plan on GPUs."""
+        return None
+
     def always_copies(self, lists: bool) -> bool:
         """Return whether `pack` copies the arrays whatever their layout."""
         return not self.is_uniform or not (len(self.forms) == 1 or (lists and self._are_large))

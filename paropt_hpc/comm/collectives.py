@@ -77,9 +77,10 @@ class Collectives(Messages):
         buffer : ndarray, any shape, contiguous, aligned, writable unless `out` is given
             Floats of 16 to 64 bits, complex numbers, signed or unsigned integers, or bool; the same
             size and dtype on all ranks. Overwritten with the result unless `out` is given. Or an
-            array on a GPU, on all ranks: it is sent by NCCL if ``PAROPT_NCCL`` is 1, else by a
-            CUDA-aware MPI, else in segments through pinned memory of the host; see
-            :mod:`paropt_hpc.comm.gpu.gpu_mpi`.
+            array on a GPU, on all ranks: it is sent by NCCL if ``PAROPT_NCCL`` asks for that, else
+            by a CUDA-aware MPI, else in segments through pinned memory of the host; see
+            :mod:`paropt_hpc.comm.gpu.gpu_mpi`. With ``PAROPT_NCCL=allreduce``, ``"auto"`` leaves
+            sums and means of floats to NCCL's own all-reduce, with the guarantees of ``"nccl"``.
         op : {"sum", "mean", "min", "max", "prod", "and", "or", "xor"} or MPI.Op
             A mean needs floats. For the first four a NaN on any rank gives NaN. The last three are
             bitwise and need integers or bool. For bool, "sum" and "max" are "or", "prod" and "min"

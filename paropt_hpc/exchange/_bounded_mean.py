@@ -13,13 +13,14 @@ from paropt_hpc.comm._node import nodes_of, takes_arrays
 from paropt_hpc.compress import Compressor, TopK
 from paropt_hpc.compress.compressor import value_encoder
 from paropt_hpc.errors import ConfigError, MessageError, on_every_rank
-from paropt_hpc.exchange import _bounded, _sparse_native
+from paropt_hpc.exchange import _bounded, _bounded_device, _sparse_native
+from paropt_hpc.exchange._sparse_device import MessageStep
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.exchange.nodes.top_k import NodeState, without_shares
 from paropt_hpc.exchange.owners import ranges_of
-from paropt_hpc.kernels import topk
+from paropt_hpc.kernels import device, topk
 from paropt_hpc.kernels.arrays import Array, like, namespace, to_host
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.kernels.memory import FLOATS, memory_of
@@ -57,6 +58,7 @@ class BoundedMean:
         self._sender = _bounded.Sender(top_k, comm.rank, own, count)
         self._node = NodeSum(comm, nodes)
         self._shared = NodeState(self._node, top_k, self._shares, n) if by_nodes else None
+        self._is_on_gpu = xp is not np and comm._transport.has_mpi
         self._plan = None  # what the native step needs beside its arguments
         if xp is np and _sparse_native.is_available(comm):
             hints = np.tile(topk.Hint().words, len(self._sender.ranges))
@@ -92,7 +94,7 @@ class BoundedMean:
     def average(self, source: Any, target: Any, span: Span) -> None:
         """Write the mean, and leave the source alone unless it is the target; collective."""
         if self._shared is None:
-            self._step(source, target, span)
+            (self._gpu_step if self._is_on_gpu else self._step)(source, target, span)
             return
         with self._node:
             if self._shared.loaded:
@@ -103,6 +105,9 @@ class BoundedMean:
             self._check("gradient", target, self._n, writable=True)
             if target is not source:
                 target[:] = source
+            if self._is_on_gpu:
+                self._gpu_step(target, target, span)
+                return
             own = self._node.reduce(target, self._shares)
             with self._node.outlasting(stages=1):
                 self._step(own, target, span)
@@ -145,8 +150,31 @@ class BoundedMean:
         transport.finish("allgather_bytes", start, sent, received, rounds=rounds)
         return done
 
+    def _gpu_step(self, source: Array, target: Array, span: Span) -> None:
+        """Take the whole step, with the node's sum, by the communicator's route."""
+        comm, top_k, xp = self._comm, self._top_k, namespace(self._top_k.residual)
+        self._check("gradient", source, self._n, writable=False)
+        self._check("gradient", target, self._n, writable=True)
+        own, target = xp.asarray(source), xp.asarray(target)
+        sends = self._local < len(self._sent)
+        peers = [ranks[self._local] for ranks in self._members] if sends else []
+        call = f"Top-k with bits of {self._n} {target.dtype.name} in {len(self._members)} groups"
+        with MessageStep.of(comm, call, target) as step:
+            if self._shared is not None:
+                own = self._node.reduce(own, self._shares)
+            with self._node.outlasting(stages=int(self._shared is not None)):
+                message = _bounded_device.own_message(step, self._sender, top_k, own, peers, span)
+                messages = step.allgather(message, peers)
+            device.clear(target)
+            sums = []
+            for local, share in enumerate(self._sent):
+                ranges = _bounded.ranges_for(share.stop - share.start, len(self._members))
+                for node, ranks in enumerate(self._members):
+                    sums.append((messages[ranks[local]], target[share][ranges[node % len(ranges)]]))
+            step.add(sums, 1 / comm.size)
+
     def _reference_step(self, own: Array, target: Array, span: Span) -> None:
-        """Do what the native step does, also on a GPU; the messages pass through the host."""
+        """Do what the native step does; over gloo also on a GPU, with messages on the host."""
         comm, sends = self._comm, self._local < len(self._sent)
         with span("compress"):
             parts = self._sender.to_owners(own)

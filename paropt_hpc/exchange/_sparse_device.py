@@ -5,15 +5,20 @@ The dense vector serves as the workspace in which entries are merged, so our own
 CuPy is not needed.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.gpu._device_transport import connect
-from paropt_hpc.comm.gpu.gpu_collectives import allgather_bytes
+from paropt_hpc.comm.gpu._route import span_of
+from paropt_hpc.comm.gpu.gpu_collectives import allgather_bytes, planned_step
+from paropt_hpc.errors import MessageError, on_every_rank
 from paropt_hpc.exchange import sparse_ranges
 from paropt_hpc.exchange.sparse_schemes import (
     SparseResult,
@@ -25,9 +30,83 @@ from paropt_hpc.exchange.sparse_schemes import (
 )
 from paropt_hpc.kernels import device, quantize, reduce, topk
 from paropt_hpc.kernels import message as messages
+from paropt_hpc.kernels._cuda_deferred import Deferred, Fields, Message
 from paropt_hpc.kernels.memory import index_dtype, memory_of
 
 _MARK = 0x3F  # a float of these bytes is neither zero nor special
+_RECORD = np.dtype([("size", "i8"), ("fields", "i8", len(Fields._fields)), ("unit", "f8")])
+
+
+class MessageStep:
+    """The messages of a `Route.step` on the stream of `near`. Their fields travel between hosts."""
+
+    def __init__(self, comm: Communicator, near: Any) -> None:
+        self._comm, self._near = comm, device.vector(near)
+        self._route = connect(comm._transport, near)
+        self.gpu = Deferred(near, partial(self._route.wait, self._near))
+
+    @classmethod
+    @contextmanager
+    def of(cls, comm: Communicator, call: str, near: Any) -> Iterator["MessageStep"]:
+        """Yield it inside a step, after all ranks have arrived in this `call`; collective."""
+        comm._transport.begin()
+        self = cls(comm, near)
+        with planned_step(comm._transport, self._route, "sparse_allreduce", call, self._near):
+            yield self
+
+    def swap(self, peers: Sequence[int], parts: Sequence[Message]) -> list[Message]:
+        """Send a message to each of some ranks, and return theirs."""
+        if not peers:
+            return []
+        comm, records = self._comm, np.empty((len(peers), 1), _RECORD)
+        outgoing = [np.empty(0, np.uint8)] * comm.size
+        incoming = outgoing.copy()
+        for peer, part, record in zip(peers, parts, records, strict=True):
+            outgoing[peer], incoming[peer] = _record(part), record.view(np.uint8)
+        comm.swap(outgoing, incoming)
+        began, sizes = comm._transport.begin(), records["size"][:, 0].tolist()
+        arrived = self._route.scratch("parts", sizes, self._near)
+        ways = ([one.data for one in parts], arrived)
+        sends, receives = (list(zip(peers, map(span_of, way), strict=True)) for way in ways)
+        self._route.begin("alltoall_bytes", sends, receives, self._near)
+        sent = sum(one.data.size for one in parts)
+        comm._transport.count_start("alltoall_bytes", began, sent, sum(sizes))
+        return list(map(_message, arrived, records[:, 0]))
+
+    def allgather(self, own: Message | None, peers: Sequence[int]) -> list[Message]:
+        """Return the messages of all ranks. As traffic count those to and from the `peers`."""
+        transport = self._comm._transport
+        if own is None:  # it has not waited for its bytes, and may be far ahead of its GPU
+            self.gpu.wait()
+        records = self._comm._transport.gather_rows(_record(own)).view(_RECORD)[:, 0]
+        sizes, others = records["size"].tolist(), set(peers) - {transport.rank}
+        volume = len(others) * sizes[transport.rank], sum(sizes[other] for other in others)
+        data = self._near[:0] if own is None else own.data
+        return list(map(_message, allgather_bytes(transport, data, sizes, volume=volume), records))
+
+    def add(self, sums: Sequence[tuple[Message, Any]], scale: float) -> None:
+        """Add messages to vectors, and wait; all ranks must add the same messages."""
+        works = [self.gpu.add(message, dense, scale) for message, dense in sums]
+        try:
+            are_valid = self.gpu.run(works)
+            for (message, _), is_valid in zip(sums, are_valid, strict=True):
+                if not is_valid:
+                    messages.decode(message.data)  # says what is wrong
+                    raise MessageError("a message differs from the header that was announced")
+        except MessageError as error:
+            self.gpu.wait()  # which leaves the communicator usable
+            raise on_every_rank(error) from None
+
+
+def _record(message: Message | None) -> NDArray[np.uint8]:
+    record = np.zeros(1, _RECORD)
+    if message is not None:
+        record[0] = message.data.size, message.fields, message.unit
+    return record.view(np.uint8)
+
+
+def _message(data: Any, record: Any) -> Message:
+    return Message(data, Fields(*record["fields"].tolist()), float(record["unit"]))
 
 
 def choose_scheme(load: sparse_ranges.Load) -> str:
@@ -39,9 +118,16 @@ def choose_scheme(load: sparse_ranges.Load) -> str:
 
 def allgather(call: Sum, headers: NDArray[np.int64]) -> SparseResult:
     """Gather all messages on every rank, and sum them there; collective."""
-    arrived = _gather(call, call.message, call.nbytes.tolist(), call.on_host)
-    device.clear(call.dense)
-    _add(arrived, headers, call.part(), call.scale)
+    route, near = connect(call.comm._transport, call.message), device.vector(call.message)
+    device.clear(dense := call.part())
+    with route.step("allgather_bytes", near):  # the ranks have just agreed
+        arrived = _gather(call, call.message, call.nbytes.tolist(), call.on_host)
+        if route.is_planned:
+            device.order(view := device.view(dense), near.stream, view.stream)
+            found = map(Message.with_header, arrived, headers.tolist())
+            MessageStep(call.comm, near).add([(one, dense) for one in found], float(call.scale))
+        else:
+            _add(arrived, headers, dense, call.scale)
     return exact(call, "allgather")
 
 

@@ -5,6 +5,7 @@ combines the messages, and every rank decodes the same result.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Annotated, Any, Literal
 
@@ -14,8 +15,12 @@ from pydantic import Field
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator
+from paropt_hpc.comm.gpu._device_transport import agreed_route
+from paropt_hpc.comm.gpu._nccl import Nccl
+from paropt_hpc.comm.gpu.gpu_collectives import planned_step
 from paropt_hpc.compress import CompressConfig, Compressor
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange._few_bits_device import Plan
 from paropt_hpc.exchange.exchange import Exchange, ExchangeConfig
 from paropt_hpc.exchange.low_rank import plan
 from paropt_hpc.exchange.low_rank.exchange import LowRankShare
@@ -23,9 +28,10 @@ from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.shares import ByNodes, Share, on_host
 from paropt_hpc.exchange.owners import Peers, allreduce, bytes_sent, shards_of
-from paropt_hpc.kernels import few_bits
+from paropt_hpc.kernels import device, few_bits
 from paropt_hpc.kernels.arrays import Array, Scratch, like
 from paropt_hpc.kernels.few_bits import BITS, ROW, nbytes, padded
+from paropt_hpc.kernels.memory import ALL_FLOATS, memory_of
 
 __all__ = ["FewBitMean", "FewBits", "FewBitsConfig", "Passes"]
 
@@ -34,6 +40,7 @@ SURGE = 1.5  # of `few_bits.decode`; the entries of a steady gradient are 0.8 si
 # Error feedback saves steps only at these bits. Without it no gradient inherits from the last one.
 WITH_FEEDBACK = (2, 3)
 VECTORS = ("residual", "square", "owned")
+_GRADIENTS = tuple(dtype for dtype in ALL_FLOATS if dtype.itemsize < 8)
 # The typing standard has no literal floats, but pydantic checks and lists them.
 _Bits = Literal[0.25, 0.5, 1, 2, 3, 4, 8]  # type: ignore[valid-type]
 
@@ -117,9 +124,12 @@ class FewBitMean:
         sizes = [nbytes(one.stop - one.start, bits) for one in self._ranges]
         combine = partial(self._combine, bits)
         messages = allreduce(self._peers, sizes, self._passes.buffer, pack, combine)
-        self.steps += 1
-        decode(messages, self.square, bits, max(RATE, 1 / (self.steps + 1)), out)
+        decode(messages, self.square, bits, self._next_rate(), out)
         return bytes_sent(self._peers, sizes)
+
+    def _next_rate(self) -> float:
+        self.steps += 1
+        return max(RATE, 1 / (self.steps + 1))
 
     def unsent(self) -> Array:
         """Return what this rank's residuals, which are NumPy's, still owe to the mean."""
@@ -147,12 +157,23 @@ class _MeanOfPieces(FewBitMean):
 
         self._average_by(native.few_bits_encode, decode, gradient, out, bits)
 
+    def plan(self, comm: Communicator, route: Nccl, ranks: Sequence[int], bits: int) -> Plan:
+        """Return the plan of steps by NCCL, with the peers of these `ranks`."""
+        self.prepare(bits)
+        state = self.residual, self.square, self.owned
+        return Plan(comm._transport, route, ranks, self._ranges, bits, state)
+
+    def follow(self, plan: Plan, gradient: Array) -> int:
+        """As `average`, inside a `Route.step`."""
+        return plan.average(device.vector(gradient), self._next_rate(), SURGE)
+
 
 class _QuantizedShare:
     """A `Share` in one of `BITS`."""
 
     needs_host = False
     delay = 1
+    plan: Plan | None = None
 
     def __init__(self, nodes: Nodes, peers: Peers, n: int, bits: int, xp: Any) -> None:
         self.shares, self._ranks, self.bits = nodes.shares_of(n), nodes.size, bits
@@ -161,6 +182,8 @@ class _QuantizedShare:
         self.mean.prepare(bits)
 
     def average(self, own: Array) -> int:
+        if self.plan is not None:
+            return self.mean.follow(self.plan, own)
         return self.mean.average(own, self.bits) if len(self.mean.square) else 0
 
     def state_dict(self) -> dict[str, Any]:
@@ -236,6 +259,24 @@ class FewBits(ByNodes):
 
     def _has_gpu_kernels(self) -> bool:
         return bool(self.bits >= 2)
+
+    def _planned(self, vector: Array) -> AbstractContextManager[None]:
+        share, transport = self._share, self.comm._transport
+        if self._xp is np or not isinstance(share, _QuantizedShare):
+            return nullcontext()
+        transport.begin()
+        if not isinstance(route := agreed_route(transport, square := share.mean.square), Nccl):
+            return nullcontext()
+        view = memory_of(square).check_array("gradient", vector, _GRADIENTS, writable=True)
+        if padded(view.size) != padded(self._n):
+            raise ValueError(f"gradient must have {self._n} entries, got {view.size}")
+        if len(square) and (share.plan is None or share.plan.bits != share.bits):
+            ranks = self._nodes.alike(self._nodes.local_ranks)
+            share.plan = share.mean.plan(self.comm, route, ranks, share.bits)
+        if type(vector) is not type(square):  # the state is ready on CuPy's current stream
+            device.order(view, view.stream, device.view(square).stream)
+        call = f"the mean of {self._n} entries in {share.bits} bits"
+        return planned_step(transport, route, "swap", call, device.vector(view))
 
     def _new_share(self, nodes: Nodes, peers: Peers, n: int, xp: Any) -> Share:
         if self.bits < 2:

@@ -23,9 +23,15 @@ def unpack(vector: Any, arrays: Sequence[Any]) -> None:
 
 def _move(kernel: Any, arrays: list[View], v: View) -> None:
     pieces = [(one.dtype.char, one.pointer, one.size) for one in arrays]
-    with device.joined(v, *arrays) as stream:
-        workspace = device.workspace(len(pieces) * device.required().PIECE_WORKSPACE, v, stream)
-        kernel(pieces, v.dtype.char, v.pointer, workspace, stream)
+    with device.joined(v, *arrays):
+        move(kernel, pieces, v)
+
+
+def move(kernel: Any, pieces: Sequence[tuple[str, int, int]], vector: Any) -> None:
+    """Run ``pack`` or ``unpack`` for types, addresses and sizes, on the vector's stream alone."""
+    v = view(vector)
+    workspace = device.workspace(len(pieces) * device.required().PIECE_WORKSPACE, v, v.stream)
+    kernel(pieces, v.dtype.char, v.pointer, workspace, v.stream)
 
 
 def scale(array: Any, factor: float) -> None:

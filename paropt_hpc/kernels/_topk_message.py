@@ -25,6 +25,10 @@ class Rule(NamedTuple):
     values: quantize.ValueType
     seed: int
 
+    def count(self, n: int) -> int:
+        """Return how many of n entries are selected."""
+        return min(n, math.ceil(self.density * n))
+
 
 def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tuple[Array, int]:
     """Return the message of the largest entries of the sum, and how many were not finite.
@@ -32,8 +36,7 @@ def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tup
     The residual keeps the sum less the decoded values, and 0 where that is not finite.
     """
     xp, n, is_wide = namespace(residual), len(residual), residual.dtype == np.float64
-    k = min(n, math.ceil(rule.density * n))
-    indices, values, nonfinite = topk.select(gradient, k, residual, hint=hint)
+    indices, values, nonfinite = topk.select(gradient, rule.count(n), residual, hint=hint)
     # A quantizer would give a zero the magnitude of its neighbors, and Adam a step of full length.
     places, values, _ = topk.threshold(values, float(np.finfo(values.dtype).smallest_subnormal))
     indices, unit = indices[places], _unit_of(values) if is_wide else 1.0
@@ -67,10 +70,13 @@ def decode_add(data: Array, dense: Array, scale: float = 1.0) -> None:
 
 
 def _unit_of(values: Array) -> float:
-    """Return the power of two that brings the values into the range of float32."""
     finite = values[namespace(values).isfinite(values)]
-    _, exponent = math.frexp(float(abs(finite).max()) if len(finite) else 0)
-    return math.ldexp(1, min(max(exponent, -1000), 1000))
+    return unit_for(float(abs(finite).max()) if len(finite) else 0)
+
+
+def unit_for(largest: float) -> float:
+    """Return the power of two that brings values up to this magnitude into the range of float32."""
+    return math.ldexp(1, min(max(math.frexp(largest)[1], -1000), 1000))
 
 
 def _add(out: Array, vector: Array, factor: float) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 
 from paropt_hpc.errors import MessageError
 from paropt_hpc.kernels import device, reference
+from paropt_hpc.kernels._cuda_deferred import Deferred, Fields, Message, codec_room, seal
 from paropt_hpc.kernels._cuda_vectors import (
     gossip_extrapolate,
     gossip_publish,
@@ -58,11 +59,8 @@ __all__ = [
     "weighted_sum",
 ]
 
-_RICE, _BITMAP, _ELIAS_FANO, _RAW, _FULL, _PACKED = 1, 2, 3, 4, 5, 6
+_RICE, _BITMAP, _RAW, _FULL = 1, 2, 4, 5
 _HEADER_BYTES, _CHECKSUM_AT = 40, 32
-# What the host needs to see of a message: its checksum, its last byte, the padding after its
-# indices, and the decoder's verdict, which is -1 for valid indices.
-_EVIDENCE = np.dtype([("checksum", "u4"), ("last", "u4"), ("padding", "u8"), ("fault", "i8")])
 
 # These compute with numbers only, no arrays.
 max_chosen_bytes = reference.max_chosen_bytes
@@ -238,15 +236,7 @@ def validate_indices(data: Any, n: int, k: int, codec: int) -> None:
 
 
 def _codec_workspace(n: int, k: int, codec: int, near: View, stream: int) -> int:
-    return device.workspace(_codec_room(n, k, codec), near, stream)
-
-
-def _codec_room(n: int, k: int, codec: int) -> int:
-    if codec == _PACKED:
-        raise MessageError(
-            "codec packed has no GPU kernel; use rice or elias_fano, or arrays on the host"
-        )
-    return int(device.required().codec_workspace(n, k, codec))
+    return device.workspace(codec_room(n, k, codec), near, stream)
 
 
 # ---- values ----------------------------------------------------------------------------------
@@ -285,8 +275,7 @@ def encode_message(indices: Any, values: Any, n: int, codec: int, value_type: in
         padded = -(-index_bytes // 8) * 8
         cuda.fill(payload + index_bytes, 0, padded - index_bytes, stream)
         cuda.copy(payload + padded, v.pointer, _size(v), stream)
-        fields = (n, i.size, index_bytes, codec, value_type)
-        return _seal(o.pointer, _HEADER_BYTES + padded + _size(v), fields, stream)
+        return seal(o.pointer, Fields(n, i.size, index_bytes, codec, value_type), stream)
 
 
 def encode_full_message(values: Any, n: int, value_type: int, out: Any) -> int:
@@ -296,14 +285,7 @@ def encode_full_message(values: Any, n: int, value_type: int, out: Any) -> int:
         to = o.pointer + _HEADER_BYTES
         if v.pointer != to:
             device.required().copy(to, v.pointer, _size(v), stream)
-        return _seal(o.pointer, _HEADER_BYTES + _size(v), (n, n, 0, _FULL, value_type), stream)
-
-
-def _seal(message: int, size: int, fields: tuple[int, int, int, int, int], stream: int) -> int:
-    cuda = device.required()
-    cuda.begin_upload(message, reference.pack_header(*fields), stream)
-    cuda.crc32(message, size, _CHECKSUM_AT, message + _CHECKSUM_AT, stream)
-    return size
+        return seal(o.pointer, Fields(n, n, 0, _FULL, value_type), stream)
 
 
 def read_header(data: Any) -> tuple[int, int, int, int, int, int, int]:
@@ -357,50 +339,19 @@ def decode_add_message(data: Any, dense: Any, scale: float) -> None:
         payload, encoded = _verified(d, header, stream)
         workspace = _codec_workspace(n, k, codec, out, stream)
         args = (payload, index_bytes, n, k, codec, value_type, encoded, scale, out.pointer)
-        cuda.decode_scatter_add(out.dtype.char, *args, workspace, 0, stream)
+        cuda.decode_scatter_add(out.dtype.char, *args, workspace, stream)
 
 
 def add_messages(messages: list[Any], headers: list[Any], dense: Any, scale: float) -> None:
     """Add messages whose `read_header` is known, with one wait; an invalid one spoils `dense`."""
-    cuda, views, out = device.required(), list(map(view, messages)), view(dense)
-    found = np.empty(len(views), _EVIDENCE)
-    room = 0
-    for _, codec, value_type, n, k, _, _ in headers:
-        reference.check_message_fits(n, value_type, out.size, out.dtype)
-        room = max(room, _codec_room(n, k, codec))
+    views, out = list(map(view, messages)), view(dense)
     with device.joined(out, *views) as stream:
-        workspace = device.workspace(room + found.nbytes, out, stream)
-        cuda.fill(workspace + room, 0, found.nbytes, stream)
-        for i, (d, header) in enumerate(zip(views, headers, strict=True)):
-            evidence = workspace + room + i * found.itemsize
-            _begin_add(d._replace(stream=stream), header, out, scale, workspace, evidence)
-        cuda.copy_to_host(found.view(np.uint8), workspace + room, stream)
-    for d, header, (checksum, last, padding, fault) in zip(
-        views, headers, found.tolist(), strict=True
-    ):
-        if checksum != header[-1] or last >> (8 - _spare_bits(header)) or padding or fault != -1:
-            decode_add_message(d, dense, scale)  # raises, and says what is wrong
-
-
-def _begin_add(
-    d: View, header: Any, out: View, scale: float, workspace: int, evidence: int
-) -> None:
-    """Enqueue the sum, and the copies that fill a record of `_EVIDENCE`."""
-    cuda, payload = device.required(), d.pointer + _HEADER_BYTES
-    _, codec, value_type, n, k, index_bytes, _ = header
-    checksum, last, padding, fault = (evidence + offset for offset in (0, 4, 8, 16))
-    values = payload + index_bytes + -index_bytes % 8
-    cuda.crc32(d.pointer, d.size, _CHECKSUM_AT, checksum, d.stream)
-    cuda.copy(padding, payload + index_bytes, -index_bytes % 8, d.stream)
-    if _spare_bits(header):
-        cuda.copy(last, values + value_bytes(value_type, k) - 1, 1, d.stream)
-    args = (payload, index_bytes, n, k, codec, value_type, values, scale, out.pointer)
-    cuda.decode_scatter_add(out.dtype.char, *args, workspace, fault, d.stream)
-
-
-def _spare_bits(header: tuple[int, ...]) -> int:
-    _, _, value_type, _, k, _, _ = header
-    return -k * reference._CODE_BITS[value_type] % 8
+        gpu = Deferred(device.vector(out, stream), lambda: device.required().synchronize(stream))
+        found = map(Message.with_header, views, headers)
+        are_valid = gpu.run(gpu.add(message, out, scale) for message in found)
+    for data, is_valid in zip(views, are_valid, strict=True):
+        if not is_valid:
+            decode_add_message(data, dense, scale)  # raises, and says what is wrong
 
 
 def _optional(array: Any) -> View:

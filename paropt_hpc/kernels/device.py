@@ -192,7 +192,14 @@ def is_device(array: Any) -> bool:
     """Return whether an object has ``__cuda_array_interface__``; False for a NumPy array."""
     if isinstance(array, np.ndarray):
         return False
+    if type(array) in (DeviceArray, cupy_type()):
+        return True
     return isinstance(array, View) or hasattr(_detached(array), "__cuda_array_interface__")
+
+
+def cupy_type() -> Any:
+    """Return the class of CuPy's arrays if its compiled core is loaded, else None."""
+    return getattr(sys.modules.get("cupy._core"), "ndarray", None)
 
 
 def _is_tensor(array: Any) -> bool:
@@ -208,6 +215,25 @@ def view(array: Any) -> View:
     """Return the attributes of an array on a GPU, from its ``__cuda_array_interface__``."""
     if isinstance(array, View):
         return array
+    # Building and reading the interface takes longer than launching a kernel.
+    if type(array) is DeviceArray:
+        number = array._number
+        fields = array._pointer, array.shape, array.dtype, True, True, array._stream
+    elif type(array) is cupy_type() and array.dtype.kind in "fiu" and array.size:
+        number, is_packed = array.data.device_id, array.flags.c_contiguous
+        stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
+        fields = array.data.ptr, array.shape, array.dtype, is_packed, True, stream
+    else:
+        number, fields = _from_interface(array)
+    if number is None:
+        return View._make(fields)
+    located = tuple.__new__(_Located, fields)
+    located.number = number
+    return located
+
+
+def _from_interface(array: Any) -> tuple[int | None, tuple[Any, ...]]:
+    """Return the number of the GPU if the array names it, and the fields of its `View`."""
     interface = _detached(array).__cuda_array_interface__
     shape = tuple(map(int, interface["shape"]))
     dtype = np.dtype(interface["typestr"])
@@ -222,12 +248,7 @@ def view(array: Any) -> View:
     number = _named_number(array, pointer)
     if number is not None and library_of(array) == "cupy":  # its interface has the current GPU's
         stream = sys.modules["cupy"].cuda.get_current_stream(number).ptr or _LEGACY_STREAM
-    fields = int(pointer or 0), shape, dtype, packed, not read_only, int(stream or 0)
-    if number is None:
-        return View(*fields)
-    located = _Located(*fields)
-    located.number = number
-    return located
+    return number, (int(pointer or 0), shape, dtype, packed, not read_only, int(stream or 0))
 
 
 def _named_number(array: Any, pointer: int | None) -> int | None:
@@ -261,7 +282,9 @@ def on(number: int | None) -> contextlib.AbstractContextManager[None]:
 
     Unlike theirs, this guard creates no context on the GPU that was only the thread's default.
     """
-    return contextlib.nullcontext() if number is None else _on(required(), number)
+    if number is None or number == (module := required()).current_device():
+        return contextlib.nullcontext()
+    return _on(module, number)
 
 
 @contextlib.contextmanager
@@ -356,7 +379,17 @@ class DeviceArray:
     @property
     def number(self) -> int:
         """Number of the GPU."""
-        return number_of(view(self))
+        return number_of(view(self)) if self._number is None else self._number
+
+    @property
+    def pointer(self) -> int:
+        """Address of the first entry."""
+        return self._pointer
+
+    @property
+    def stream(self) -> int:
+        """Handle of the CUDA stream on which kernels use it; 0 for the default stream."""
+        return self._stream
 
     def __len__(self) -> int:
         return self.size

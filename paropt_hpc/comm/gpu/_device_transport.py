@@ -35,12 +35,17 @@ class Routes:
         self.agreed = self.local = self.library = None
 
 
-def wants_nccl() -> bool:
-    """Return whether PAROPT_NCCL is 1; raise ConfigError unless it is that, 0 or empty."""
+def nccl_mode() -> str:
+    """Return "1" or "allreduce" as PAROPT_NCCL says, else nothing; raise ConfigError for others."""
     asked = os.environ.get(VARIABLE, "")
-    if asked not in ("", "0", "1"):
-        raise ConfigError(f"{VARIABLE} must be 0 or 1, got {asked!r}; or unset it")
-    return asked == "1"
+    if asked not in ("", "0", "1", "allreduce"):
+        raise ConfigError(f"{VARIABLE} must be 0 or 1, or allreduce, got {asked!r}; or unset it")
+    return "" if asked == "0" else asked
+
+
+def wants_nccl() -> bool:
+    """Return whether PAROPT_NCCL asks for NCCL."""
+    return bool(nccl_mode())
 
 
 def connect(transport: Transport, near: Any) -> Route:
@@ -67,7 +72,8 @@ def agreed_route(transport: Transport, near: Any) -> Route | None:
 
     Returns None unless the ranks are connected already, or NCCL is asked for.
     """
-    return connect(transport, near) if wants_nccl() else transport.cached(Routes).agreed
+    route = transport.cached(Routes).agreed
+    return connect(transport, near) if route is None and wants_nccl() else route
 
 
 def local_route(transport: Transport) -> Route:
@@ -82,22 +88,26 @@ def local_route(transport: Transport) -> Route:
 
 def _agree(transport: Transport, number: int) -> Route:
     try:
-        own = "", wants_nccl(), through_mpi(), gpu_name(number)
+        own = "", nccl_mode(), through_mpi(), gpu_name(number)
     except ConfigError as error:
-        own = str(error), False, False, ("", "")
+        own = str(error), "", False, ("", "")
     transport.barrier("allreduce")
     faults, nccl, aware, gpus = zip(*transport.mpi.allgather(own), strict=True)
     if any(faults):
         raise on_every_rank(ConfigError(max(faults)))
-    if any(nccl) and not all(nccl):
+    if len(set(nccl)) > 1:
+        mode = max(nccl)
+        other = next(rank for rank, one in enumerate(nccl) if one != mode)
         raise on_every_rank(
             ConfigError(
-                f"{VARIABLE} must be the same on all ranks, but it is 1 on rank {nccl.index(True)} "
-                f"and not on rank {nccl.index(False)}; let the launcher export it"
+                f"{VARIABLE} must be the same on all ranks, but it is {mode} on rank "
+                f"{nccl.index(mode)} and not on rank {other}; let the launcher export it"
             )
         )
-    if all(nccl) and transport.options.link is None:
-        return Nccl(transport, number)
+    if nccl[0] and transport.options.link is None:
+        connected = Nccl(transport, number, f"{VARIABLE}={nccl[0]}")
+        connected.reduces = nccl[0] == "allreduce"
+        return connected
     route = _on_mpi(transport, aware=all(aware))
     if route.is_staged and len(set(gpus)) > 1:
         _mention_nccl(transport)

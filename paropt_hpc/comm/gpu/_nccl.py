@@ -1,16 +1,20 @@
 """Device memory by NCCL's sends and receives, through CuPy.
 
-NCCL only moves bytes here, so sums keep our order. It neither compares sizes nor has a timeout. So
-the hosts exchange the sizes of each batch by MPI, poll an event behind it, and abort NCCL's
-communicator if either fails.
+Unless its all-reduce is asked for, NCCL only moves bytes here, so sums keep our order. It neither
+compares sizes nor has a timeout. So the hosts exchange the sizes of each batch by MPI, or in a step
+one checksum of the whole call. They poll an event behind the groups, and abort NCCL's communicator
+if either fails.
 """
 
 import atexit
 import platform
 import sys
+import threading
 import time
-from collections.abc import Iterator
+import zlib
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,44 +23,74 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core._watchdog import creation_seconds, deadline
 from paropt_hpc.comm.core.transport import Transport
-from paropt_hpc.comm.gpu._route import Addressed, Route, one_per_stream
+from paropt_hpc.comm.gpu._route import (
+    ALIGNMENT,
+    Addressed,
+    Route,
+    Spans,
+    aligned,
+    one_per_stream,
+    span_of,
+)
 from paropt_hpc.comm.transfers.point_to_point import Message, post
-from paropt_hpc.errors import ConfigError, ParoptError, install_hint, on_every_rank
+from paropt_hpc.errors import (
+    CollectiveMismatch,
+    ConfigError,
+    ParoptError,
+    install_hint,
+    on_every_rank,
+)
 from paropt_hpc.kernels import device
+from paropt_hpc.kernels.device import DeviceArray
 
 VARIABLE = "PAROPT_NCCL"
 
 _LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
+_MAX_GROUPS = 1024  # that are kept; those of Top-k have other lengths in every step
+_MAX_STAGING = 64 << 20  # outside a step, whose plan bounds its own messages
+_CALL_BYTES = 200  # of a call's description in an error
+# The values of nccl.h, of which CuPy lacks some. Its mean divides before it adds.
+_TYPES, _OPS = {"e": 6, "f": 7, "d": 8, "E": 9}, {"sum": 0, "mean": 4}
 
 # CuPy's destructor waits for the other ranks, so the garbage collector must not get at these.
 _open: list["Nccl"] = []
 
 
+class _Group(NamedTuple):
+    """The calls for some transfers: NCCL's, and copies to and from aligned memory around them."""
+
+    before: list[tuple[int, int, int]]  # target, source, bytes
+    sends: list[tuple[int, int, int]]  # address, bytes, rank
+    receives: list[tuple[int, int, int]]
+    after: list[tuple[int, int, int]]
+
+
 class Nccl(Route):
     """An NCCL communicator with a stream of its own on GPU `number`; creation is collective."""
 
+    _operation, _counts = "", False  # of the present step
+    _deadline: AbstractContextManager[None] | None = None  # from a step's group to its next wait
+
     def __init__(
-        self,
-        transport: Transport,
-        number: int,
-        asker: str = f"{VARIABLE}=1",
-        remedy: str = "unset it",
+        self, transport: Transport, number: int, asker: str, remedy: str = "unset it"
     ) -> None:
         super().__init__(transport)
-        self._number = number
+        self._number, self._asker = number, asker
         self._comm = _join(transport, number, asker, remedy)
         self._stream = device.Stream(number)
         self._connected: set[tuple[int, int]] = set()  # senders and receivers
         self._pending: dict[_Batch, Any] = {}  # with the event behind each
         self._ended = 0.0  # when the last batch did
+        self._thread = 0  # which has launched the last batch
+        self._staging: list[DeviceArray] = []  # the last is in use, and the others may still be
+        self._groups: dict[tuple[Any, ...], _Group] = {}  # of steps, by their transfers
+        self._nccl, self._cuda, self._cupy = device.nccl(), device.required(), device.cupy().cuda
+        with device.on(number):
+            self._event = self._cupy.Event(disable_timing=True)
         _open.append(self)
 
     def _post(self, tag: int, sends: Addressed, receives: Addressed) -> Message:
-        if (number := (sends or receives)[0][1].number) != self._number:
-            raise ValueError(
-                f"with {VARIABLE}=1 the arrays of a communicator must stay on GPU {self._number}, "
-                f"got one on GPU {number}; use another communicator for it"
-            )
+        self._check_gpu((sends or receives)[0][1].number)
         batch, own = _Batch(self, tag, sends, receives), self._transport.rank
         pairs = {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
         with self._aborting():
@@ -65,28 +99,194 @@ class Nccl(Route):
                 sends, receives = batch.matching()  # peers may block for these; the rest raises
                 self._connected |= pairs
             self._pending[batch] = self._launch(sends, receives)
+        self._thread = threading.get_ident()
         return batch
+
+    def _check_gpu(self, number: int) -> None:
+        if number != self._number:
+            raise ValueError(
+                f"with {self._asker} the arrays of a communicator must stay on GPU {self._number}, "
+                f"got one on GPU {number}; use another communicator for it"
+            )
 
     def _launch(self, sends: Addressed, receives: Addressed) -> Any:
         """Enqueue one group after the work on the arrays' streams; return an event behind it."""
-        nccl, cuda, stream = device.nccl(), device.cupy().cuda, self._stream.handle
+        stream = self._stream.handle
         for view in one_per_stream(data for _, data in (*sends, *receives)):
             device.order(view, stream, view.stream)
+        spans = ([(rank, span_of(data)) for rank, data in way] for way in (sends, receives))
         with _connecting(self._transport):
-            nccl.groupStart()
-            try:
-                for call, way in (self._comm.send, sends), (self._comm.recv, receives):
-                    for rank, data in way:
-                        call(device.view(data).pointer, data.size, nccl.NCCL_UINT8, rank, stream)
-            finally:
-                nccl.groupEnd()
-        event = cuda.Event(disable_timing=True)
-        cuda.runtime.eventRecord(event.ptr, stream)
+            self._enqueue(self._group(*spans))
+        event = self._cupy.Event(disable_timing=True)
+        self._cupy.runtime.eventRecord(event.ptr, stream)
         return event
+
+    def _enqueue(self, group: _Group) -> None:
+        nccl, stream, byte = self._nccl, self._stream.handle, self._nccl.NCCL_UINT8
+        self._follow_others(stream)
+        for copy in group.before:
+            self._cuda.copy(*copy, stream)
+        nccl.groupStart()
+        try:
+            for call, way in (self._comm.send, group.sends), (self._comm.recv, group.receives):
+                for address, size, rank in way:
+                    call(address, size, byte, rank, stream)
+        finally:
+            nccl.groupEnd()
+        for copy in group.after:
+            self._cuda.copy(*copy, stream)
+
+    def _group(self, sends: Spans, receives: Spans) -> _Group:
+        """Give misaligned spans, which NCCL would move byte by byte, aligned copies."""
+        odd = list(dict.fromkeys(span for _, span in (*sends, *receives) if span.start % ALIGNMENT))
+        *starts, size = accumulate((aligned(len(span)) for span in odd), initial=0)
+        moved = {}
+        fits = self.is_planned or size <= _MAX_STAGING
+        if odd and fits and (memory := self._staging_of(size)):
+            moved = {span: memory + at for span, at in zip(odd, starts, strict=True)}
+        sent = {span for _, span in sends if span in moved}
+        return _Group(
+            [(moved[span], span.start, len(span)) for span in sent],
+            [(moved.get(span, span.start), len(span), rank) for rank, span in sends],
+            [(moved.get(span, span.start), len(span), rank) for rank, span in receives],
+            [(span.start, moved[span], len(span)) for _, span in receives if span in moved],
+        )
+
+    def _staging_of(self, size: int) -> int:
+        """Return the address of memory that all groups share, as they do the stream; or 0."""
+        if not self._staging or self._staging[-1].size < size:
+            try:
+                self._staging.append(DeviceArray(size + size // 8, np.uint8, self._number))
+            except (MemoryError, RuntimeError):  # the transfers are only slower without it
+                return 0
+            self._groups.clear()
+        return self._staging[-1].pointer
+
+    def _follow_others(self, stream: int) -> None:
+        """Let a stream wait for the open batches of this GPU's other communicators.
+
+        NCCL may deadlock unless all GPUs run the groups of all communicators in one order; see
+        "Using multiple NCCL communicators concurrently" in its user guide. Only the launches of
+        one thread have an order that other ranks can share.
+        """
+        for other in _open:
+            is_open = other is not self and other._pending and other._number == self._number
+            if is_open and other._thread == threading.get_ident():
+                self._cuda.order(stream, other._stream.handle)
+
+    def agree(self, call: str) -> None:
+        """Compare a checksum, which also shows that all ranks have arrived."""
+        text, gather = call.encode(), self._transport.gather_rows
+        own = zlib.crc32(text).to_bytes(4, "little")
+        if gather(np.frombuffer(own, np.uint8)).tobytes() == own * self._transport.size:
+            return
+        rows = gather(np.frombuffer(text[:_CALL_BYTES].ljust(_CALL_BYTES), np.uint8))
+        calls = [row.tobytes().decode(errors="replace").rstrip() for row in rows]
+        rank = next((rank for rank, other in enumerate(calls) if other != calls[0]), 0)
+        raise on_every_rank(
+            CollectiveMismatch(
+                f"rank 0 is in {calls[0]}, but rank {rank} in {calls[rank]}; all ranks must make "
+                "their calls in the same order, and pass buffers of one size"
+            )
+        )
+
+    @contextmanager
+    def step(self, operation: str, near: DeviceArray, *, counts: bool = True) -> Iterator[None]:
+        """See `Route.step`."""
+        self._operation, self._counts, self.is_planned = operation, counts, True
+        try:
+            self._check_gpu(near.number)
+            with device.on(self._number):
+                yield
+                if self._deadline is not None:
+                    self.wait(near)
+        except BaseException as error:
+            if self._deadline is not None or self._transport.may_be_out_of_step(error):
+                self._abort(error)
+            raise
+        finally:
+            self.is_planned = False
+            self._end_deadline()
+
+    def begin(self, operation: str, sends: Spans, receives: Spans, near: DeviceArray) -> None:
+        """In a `step`, enqueue a group and return."""
+        if not self.is_planned:
+            super().begin(operation, sends, receives, near)
+            return
+        if (group := self._groups.get(key := (*sends, None, *receives))) is None:
+            sends, receives = ([one for one in way if one[1]] for way in (sends, receives))
+            self._meet(sends, receives)
+            if len(self._groups) >= _MAX_GROUPS:
+                self._groups.clear()
+            group = self._groups[key] = self._group(sends, receives)
+        if group.sends or group.receives:
+            self._enter(near)
+            self._enqueue(group)
+            self._cuda.order(near.stream, self._stream.handle)
+
+    def begin_allreduce(self, vectors: Sequence[DeviceArray], op: str) -> None:
+        """Enqueue NCCL's own sum or mean of floats in place, in a `step`."""
+        self._enter(near := vectors[0])
+        self._follow_others(stream := self._stream.handle)
+        self._nccl.groupStart()
+        try:
+            for one in vectors:
+                kind = _TYPES[one.dtype.char]
+                self._comm.allReduce(one.pointer, one.pointer, one.size, kind, _OPS[op], stream)
+        finally:
+            self._nccl.groupEnd()
+        self._cuda.order(near.stream, stream)
+
+    def _meet(self, sends: Spans, receives: Spans) -> None:
+        """Compare the sizes with new peers, for which NCCL would block without a timeout."""
+        own, known = self._transport.rank, self._connected
+        sends = [(rank, span) for rank, span in sends if (own, rank) not in known]
+        receives = [(rank, span) for rank, span in receives if (rank, own) not in known]
+        if sends or receives:
+            self._end_deadline()
+            _Batch(self, Tag.SWAP, sends, receives).compare_sizes()
+            known |= {(own, rank) for rank, _ in sends} | {(rank, own) for rank, _ in receives}
+
+    def _enter(self, near: DeviceArray) -> None:
+        """Prepare a group. Behind it, even an allocation may block if another rank has failed."""
+        if self._deadline is None:
+            self._deadline = _connecting(self._transport)
+            self._deadline.__enter__()
+        self._cuda.order(self._stream.handle, near.stream)
+
+    def _end_deadline(self) -> None:
+        if self._deadline is not None:
+            self._deadline.__exit__(None, None, None)
+            self._deadline = None
+
+    def wait(self, near: DeviceArray) -> None:
+        """Poll, with the timeout. Other ranks may need this one to call MPI meanwhile."""
+        began, transport = time.perf_counter(), self._transport
+        self._end_deadline()
+        try:
+            self._cupy.runtime.eventRecord(self._event.ptr, near.stream)
+            transport.wait_until(self._has_reached_event, f"{self._operation} by NCCL")
+        except BaseException as error:
+            self._abort(error)
+            raise
+        self._note_end()
+        if self._counts:
+            transport.count_wait(self._operation, began)
+
+    def _has_reached_event(self) -> bool:
+        done = bool(self._event.done)
+        self._comm.check_async_error()
+        return done
+
+    def _note_end(self) -> None:
+        self._ended = time.monotonic()
+        if not self._pending:
+            del self._staging[:-1]
 
     def allreduce(self, view: device.View, kind: int, op: int) -> None:
         """Run NCCL's own all-reduce in place, and wait without a timeout."""
         with device.selected(view):
+            self._follow_others(view.stream)
             self._comm.allReduce(view.pointer, view.pointer, view.size, kind, op, view.stream)
         device.synchronize(view)
         self._ended = time.monotonic()
@@ -107,17 +307,20 @@ class Nccl(Route):
                 batch.compare_sizes()
                 self._transport.wait_until(lambda: self.has_ended(batch), f"{operation} by NCCL")
                 del self._pending[batch]
-            self._ended = time.monotonic()
+            self._note_end()
 
     @contextmanager
     def _aborting(self) -> Iterator[None]:
-        """End NCCL's kernels after an error: they would spin for ever."""
         try:
             yield
         except BaseException as error:
-            self._transport.give_up(error)
-            self.close()
+            self._abort(error)
             raise
+
+    def _abort(self, error: BaseException) -> None:
+        """End NCCL's kernels after an error: they would spin for ever."""
+        self._transport.give_up(error)
+        self.close()
 
     def close(self, *, collective: bool = False) -> None:
         """Free NCCL's communicator. Only its abort does not wait for the other ranks."""
@@ -138,7 +341,7 @@ class _Transfer(NamedTuple):
     """A send or a receive."""
 
     peer: int
-    data: device.DeviceArray
+    data: Any  # an array of bytes, or their addresses
     sizes: NDArray[np.int64]  # in bytes: this rank's, then the peer's
 
 
@@ -159,7 +362,7 @@ class _Batch(Message):
     def __init__(self, route: Nccl, tag: int, sends: Addressed, receives: Addressed) -> None:
         self._route, transport = route, route._transport
         self._sends, self._receives = (
-            [_Transfer(rank, data, np.array([data.size, -1], np.int64)) for rank, data in way]
+            [_Transfer(rank, data, np.array([len(data), -1], np.int64)) for rank, data in way]
             for way in (sends, receives)
         )
         offers = _post_sizes(transport, tag, self._sends, self._receives)

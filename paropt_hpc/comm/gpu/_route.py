@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from itertools import accumulate
 from typing import Any
 
@@ -15,15 +16,28 @@ from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
 
 Addressed = Sequence[tuple[int, Any]]  # ranks, and contiguous arrays on one GPU
+Spans = Sequence[tuple[int, range]]  # ranks, and the addresses of bytes on one GPU
 _Staged = list[tuple[DeviceArray, NDArray[np.uint8]]]  # bytes on a GPU, and their pinned buffers
 
-_ALIGNMENT = 16  # of the widest loads of the kernels
+ALIGNMENT = 16  # of the widest loads of our kernels and of NCCL's
+_BYTE = np.dtype(np.uint8)
 
 
 class Route(ABC):
-    """Sends and receives of device memory for one communicator, whose callers count the bytes."""
+    """Sends and receives of device memory for one communicator, whose callers count the bytes.
+
+    A call of several batches is written as follows. With NCCL, the host then enqueues all of it
+    and waits once. With MPI, which knows no streams, each batch has ended when `begin` returns. ::
+
+        route.agree("the mean of 1000 float32")
+        with route.step("allreduce", vector):
+            route.begin("allreduce", sends, receives, vector)
+            ...  # kernels on the vector's stream, and further batches
+    """
 
     is_staged = False  # whether the data crosses the host
+    is_planned = False  # whether `begin` now returns before its batch has ended
+    reduces = False  # whether dense sums are left to NCCL's own all-reduce
     pinned_bytes = 0
 
     def __init__(self, transport: Transport) -> None:
@@ -55,28 +69,73 @@ class Route(ABC):
         with self._transport.guard:
             self.post(Tag.SWAP, sends, receives).complete(operation)
 
-    def allgather(
-        self, operation: str, messages: Sequence[DeviceArray], on_host: NDArray[np.uint8] | None
-    ) -> None:
-        """Send this rank's vector of bytes to all, and fill those of the others; collective.
+    def agree(self, call: str) -> None:  # noqa: B027  (MPI compares the sizes itself)
+        """Raise on all ranks unless they are in the same call; collective."""
 
-        The vectors are on one stream. `on_host` is a copy of this rank's, made after its work.
+    def step(
+        self, operation: str, near: DeviceArray, *, counts: bool = True
+    ) -> AbstractContextManager[None]:
+        """Return a block whose batches have ended after it; all ranks know their sizes.
+
+        Inside it, only `wait` may wait for the stream of `near`: nothing else has a timeout. With
+        `counts`, the time of these waits is added to the traffic.
         """
-        rank = self._transport.rank
-        others = [*range(rank + 1, len(messages)), *range(rank)]
-        sends = [(other, messages[rank]) for other in others]
-        self.exchange(operation, sends, [(other, messages[other]) for other in reversed(others)])
+        return self._transport.guard
 
-    def scratch(self, name: str, sizes: Sequence[int], near: Any) -> list[DeviceArray]:
-        """Return aligned buffers of these bytes, on the GPU and the stream of the array `near`.
+    def begin(self, operation: str, sends: Spans, receives: Spans, near: DeviceArray) -> None:
+        """Send and receive in order on the stream of `near`, which owns the bytes unless we do."""
+        ways = ([(rank, _array_at(span, near)) for rank, span in way] for way in (sends, receives))
+        self.exchange(operation, *ways)
+
+    def wait(self, near: DeviceArray) -> None:
+        """Wait for the stream of `near`, inside a `step`."""
+        device.synchronize(device.view(near))
+
+    def allgather(
+        self,
+        operation: str,
+        own: DeviceArray,
+        lengths: Sequence[int],
+        on_host: NDArray[np.uint8] | None,
+    ) -> list[DeviceArray]:
+        """Return the bytes of all ranks, which the next call overwrites; collective.
+
+        One rank of each other node gets a message and passes it on, so a link carries it once.
+        `on_host` is a copy of `own`, made after its work.
+        """
+        transport, rank = self._transport, self._transport.rank
+        node = transport.node_ranks
+        relayed: dict[int, list[int]] = {relay: [] for relay in node}
+        for ranks in transport.nodes:
+            for local, sender in enumerate(ranks):
+                relayed[node[local % len(node)]].append(sender)
+        order = [sender for senders in relayed.values() for sender in senders]
+        buffers = self.scratch("gathered", [lengths[sender] for sender in order], own)
+        messages = dict(zip(order, buffers, strict=True))
+        device.required().copy(messages[rank].pointer, own.pointer, own.size, own.stream)
+        local, spans = node.index(rank), {one: span_of(messages[one]) for one in order}
+        relays = [ranks[local % len(ranks)] for ranks in transport.nodes if rank not in ranks]
+        arriving = [(sender, spans[sender]) for sender in relayed[rank] if sender != rank]
+        self.begin(operation, [(relay, spans[rank]) for relay in relays], arriving, own)
+        blocks = {one: range(spans[of[0]].start, spans[of[-1]].stop) for one, of in relayed.items()}
+        block = blocks.pop(rank)
+        self.begin(operation, [(other, block) for other in blocks], [*blocks.items()], own)
+        return [messages[sender] for sender in range(transport.size)]
+
+    def reserve(self, name: str, size: int, number: int) -> DeviceArray:
+        """Return at least so many bytes on a GPU.
 
         The next call with this name returns the same memory, since cudaFree stalls the GPU.
         """
+        kept = self._scratch.get(name)
+        if kept is None or kept.size < size or kept.number != number:
+            kept = self._scratch[name] = DeviceArray(size + size // 8, np.uint8, number)
+        return kept
+
+    def scratch(self, name: str, sizes: Sequence[int], near: Any) -> list[DeviceArray]:
+        """`reserve` aligned buffers of these bytes, on the GPU and the stream of `near`."""
         view, (*starts, total) = device.view(near), _offsets(sizes)
-        kept, number = self._scratch.get(name), device.number_of(view)
-        if kept is None or kept.size < total or kept.number != number:
-            kept = self._scratch[name] = DeviceArray(total + total // 8, np.uint8, number)
-        memory = device.vector(kept, view.stream)
+        memory = device.vector(self.reserve(name, total, device.number_of(view)), view.stream)
         return [memory[at : at + size] for at, size in zip(starts, sizes, strict=True)]
 
     def close(self, *, collective: bool = False) -> None:  # noqa: B027  (MPI's have none)
@@ -152,20 +211,25 @@ class Pinned(Route):
         return _StagedBatch(messages, lambda: self._upload(block, arriving))
 
     def allgather(
-        self, operation: str, messages: Sequence[DeviceArray], on_host: NDArray[np.uint8] | None
-    ) -> None:
+        self,
+        operation: str,
+        own: DeviceArray,
+        lengths: Sequence[int],
+        on_host: NDArray[np.uint8] | None,
+    ) -> list[DeviceArray]:
         """Gather by the collective of the host, in which a link carries each message once."""
-        transport, others = self._transport, list(messages)
-        own, lengths = others.pop(transport.rank), np.array([one.size for one in messages])
+        transport, others = self._transport, self.scratch("gathered", lengths, own)
+        del others[transport.rank]
         with device.selected(device.view(own)):
             block, ((_, sent), *arriving) = self._buffers([own, *others])
         if on_host is None:
             on_host = device.as_host(own, sent)
-        arrived = list(transport.entries.allgather_bytes(on_host, lengths))
+        arrived = list(transport.entries.allgather_bytes(on_host, np.array(lengths)))
         del arrived[transport.rank]
         for (_, buffer), message in zip(arriving, arrived, strict=True):
             buffer[:] = message
         self._upload(block, arriving)
+        return [*others[: transport.rank], own, *others[transport.rank :]]
 
     def _buffers(self, arrays: list[DeviceArray]) -> tuple[NDArray[np.uint8], _Staged]:
         """Return a block of pinned memory, and its part for each array."""
@@ -215,6 +279,26 @@ def bytes_of(array: Any) -> DeviceArray:
     return device.vector(array).view(np.uint8)
 
 
+def span_of(array: DeviceArray) -> range:
+    """Return the addresses of an array's bytes."""
+    return range(start := array.pointer, start + array.nbytes)
+
+
+class _Span(device.View):
+    owner: DeviceArray  # MPI may still use the bytes after a timeout
+
+
+def _array_at(span: range, near: DeviceArray) -> DeviceArray:
+    view = _Span(span.start, (len(span),), _BYTE, True, True, near.stream)
+    view.owner = near
+    return device.vector(view)
+
+
+def aligned(size: int) -> int:
+    """Round up to a multiple of `ALIGNMENT`."""
+    return size + -size % ALIGNMENT
+
+
 def one_per_stream(arrays: Iterable[Any]) -> Iterable[device.View]:
     """Return an array of each stream; 0 and 1 both name the default stream."""
     return {view.stream or 1: view for view in map(device.view, arrays)}.values()
@@ -231,4 +315,4 @@ def _extent(data: DeviceArray) -> tuple[int, int]:
 
 def _offsets(sizes: Sequence[int]) -> list[int]:
     """Return where aligned buffers of these sizes start, and their end."""
-    return list(accumulate((size + -size % _ALIGNMENT for size in sizes), initial=0))
+    return list(accumulate(map(aligned, sizes), initial=0))

@@ -7,6 +7,8 @@ segments in pinned memory. Counters and checking mode treat each such segment as
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,7 +20,7 @@ from paropt_hpc.comm.core.buffers import FLOATS, numbers_on_gpu, pair_on_gpu
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.gpu import _sums
 from paropt_hpc.comm.gpu._device_transport import Routes, agreed_route, connect, local_route
-from paropt_hpc.comm.gpu._route import AwareMpi, bytes_of
+from paropt_hpc.comm.gpu._route import AwareMpi, Route, bytes_of
 from paropt_hpc.comm.gpu.gpu_allreduce import STAGE_BYTES, Gpu
 from paropt_hpc.comm.transfers.data_movement import check_root
 from paropt_hpc.kernels import device
@@ -36,8 +38,7 @@ def allreduce(
     began = transport.begin()
     source, target = pair_on_gpu(buffer, out)
     check_op(op, source.dtype)
-    detail = f"{op} of {source.size} {source.dtype} on a GPU, {algorithm}"
-    with transport.collective("allreduce", detail):
+    with transport.collective("allreduce", _detail(op, source.size, source.dtype, algorithm)):
         reduce = _resident(transport, source, op, algorithm)
         if reduce is not None and source.size:
             _copy(source, target)
@@ -47,6 +48,40 @@ def allreduce(
         return
     volume = ring_volume(source.size, source.dtype.itemsize, transport.rank, transport.size)
     transport.finish("allreduce", began, *volume)
+
+
+def planned_mean(
+    transport: Transport, route: Route, forms: Sequence[tuple[int, np.dtype[Any]]]
+) -> Callable[..., None]:
+    """Return `allreduce` for the mean in place, without checks, on a route that is not staged.
+
+    It takes a `DeviceArray` of each size and dtype; more than one only if the route `reduces`.
+    """
+    mean = _sums.Allreduce(transport, route, forms, "mean", by_nccl=route.reduces)
+    detail = _detail("mean", *forms[0], "auto")
+
+    def average(*vectors: device.DeviceArray) -> None:
+        began = transport.begin()
+        with transport.collective("allreduce", detail):
+            mean(*vectors)
+        transport.finish("allreduce", began, *mean.volume)
+
+    return average
+
+
+def planned_step(
+    transport: Transport, route: Route, operation: str, call: str, near: device.DeviceArray
+) -> AbstractContextManager[None]:
+    """Return a `Route.step`, after all ranks have arrived in this `call`; collective."""
+    began = transport.begin()
+    with transport.announce(operation):
+        route.agree(call)
+    transport.count_wait(operation, began)
+    return route.step(operation, near)
+
+
+def _detail(op: str, n: int, dtype: np.dtype[Any], algorithm: str) -> str:
+    return f"{op} of {n} {dtype} on a GPU, {algorithm}"
 
 
 def broadcast(transport: Transport, buffer: Any, root: int, on_host: OnHost) -> None:
@@ -157,19 +192,21 @@ def allgather_bytes(
     payload: Any,
     lengths: Sequence[int],
     on_host: NDArray[np.uint8] | None = None,
+    volume: tuple[int, int] | None = None,
 ) -> list[Any]:
-    """Return the messages of all ranks, none empty, on the GPU; the next call overwrites them.
+    """Return the messages of all ranks on the GPU; the next call overwrites them.
 
-    `on_host` is the result of `download_if_staged`.
+    In a `Route.step` they arrive in order on the payload's stream. `on_host` is the result of
+    `download_if_staged`. `volume` are the bytes to count, if not all are sent between nodes.
     """
     began, own = transport.begin(), bytes_of(payload)
     with transport.collective("allgather_bytes"):
-        route = connect(transport, own)
-        messages = route.scratch("gathered", lengths, own)
-        messages[transport.rank] = own
-        route.allgather("allgather_bytes", messages, on_host)
-    sent = (transport.size - 1) * own.size
-    transport.finish("allgather_bytes", began, sent, sum(lengths) - own.size)
+        messages = connect(transport, own).allgather("allgather_bytes", own, lengths, on_host)
+    if volume is None:
+        volume = (transport.size - 1) * own.size, sum(lengths) - own.size
+    else:
+        transport.begin()  # or the host's collective would be counted, if it has sent more
+    transport.finish("allgather_bytes", began, *volume)
     return messages
 
 
@@ -198,6 +235,11 @@ def _copy(source: device.View, target: device.View) -> None:
         device.copy(source, target)
 
 
+def _planned(transport: Transport, array: Any, op: str, *, by_nccl: bool) -> None:
+    route = connect(transport, flat := device.vector(array))
+    _sums.Allreduce(transport, route, [(flat.size, flat.dtype)], op, by_nccl=by_nccl)(flat)
+
+
 def _resident(transport: Transport, source: device.View, op: str, algorithm: str) -> Any:
     """Return the function that reduces an array on its GPU; None if it must go through the host."""
     gpu, dtype = transport.cached(Gpu), source.dtype
@@ -209,7 +251,7 @@ def _resident(transport: Transport, source: device.View, op: str, algorithm: str
     # to 16 bits saturate, which a mean never does.
     ours = op == "mean" or (op == "sum" and dtype in FLOATS)
     if algorithm in ("auto", "ring") and ours and not connect(transport, source).is_staged:
-        return _sums.ring
+        return partial(_planned, by_nccl=algorithm == "auto" and connect(transport, source).reduces)
     if algorithm == "mpi" and dtype.itemsize >= 4:
         return gpu.library if isinstance(connect(transport, source), AwareMpi) else None
     return None

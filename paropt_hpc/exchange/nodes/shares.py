@@ -5,6 +5,7 @@ Its state can be loaded after the ranks have been placed on other nodes.
 
 from abc import abstractmethod
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 import numpy as np
@@ -107,6 +108,11 @@ class ByNodes(Exchange):
             self._must_agree = self._has_gpu_kernels()
             self._arrange(self._leaders, xp)
 
+    def _planned(self, vector: Array) -> AbstractContextManager[None]:
+        """Return the block of a step on GPUs, if the compressor can follow a plan; collective."""
+        del vector
+        return nullcontext()
+
     def _agree_on_memory(self, peers: NodePeers) -> None:
         """Move the state to the host unless all ranks have a GPU; collective.
 
@@ -163,11 +169,12 @@ class ByNodes(Exchange):
         if self._unsent_steps:
             vector += like(self._unsent.astype(vector.dtype, copy=False), vector)
         if (node := self._peers) is None:
-            share.average(vector)
+            with self._planned(vector):
+                share.average(vector)
         elif vector.shape == (self._n,):
             if device.is_device(vector):
                 memory_of(vector).check_array("gradient", vector, FLOATS, writable=True)
-            with node:
+            with node, self._planned(vector):
                 self._nodes.average(vector, share.shares, node.reduce, share.average, node.gather)
         else:
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")

@@ -14,8 +14,9 @@ import numpy as np
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.compress._arithmetic import scale
+from paropt_hpc.exchange import sparse_ranges
 from paropt_hpc.exchange._bounded import link_bits
-from paropt_hpc.exchange._sparse_device import nonzero
+from paropt_hpc.exchange._sparse_device import MessageStep, choose_scheme, nonzero
 from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.leaders import NodeLeaders
@@ -23,8 +24,9 @@ from paropt_hpc.exchange.nodes.top_k import Entries, NodeState, NodeTopK
 from paropt_hpc.exchange.sparse_schemes import SparseResult, SumMemory
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels import message as messages
-from paropt_hpc.kernels.arrays import Scratch, to_host
+from paropt_hpc.kernels.arrays import Scratch, namespace, to_host
 from paropt_hpc.kernels.memory import memory_of
+from paropt_hpc.kernels.quantize import ValueType
 
 Reduce = Callable[[Communicator, tuple[Any, ...], SumMemory], SparseResult]
 
@@ -64,10 +66,58 @@ class NodeMean(NodeState):
         with self._leaders:
             if self.loaded:
                 self.distribute()
+            if device.is_device(top_k.residual):
+                self._on_gpu(namespace(top_k.residual).asarray(source), span)
+                return
             own = self._leaders.reduce(source, top_k.shares)
             with span("compress"):
-                entries = top_k.take_from_node(own, span)
+                entries = top_k.take_from_node(own, span, None)
             self._between_nodes(entries, target, span)
+
+    def _on_gpu(self, vector: Any, span: Span) -> None:
+        """Average in place. If the nodes gather their messages, all of it is one `Route.step`."""
+        top_k, leaders = self._top_k, self._leaders
+        call = f"Top-k of {top_k.n} {vector.dtype.name} by nodes"
+        with MessageStep.of(self._comm, call, vector) as step:
+            own = leaders.reduce(vector, top_k.shares)
+            with span("compress"):
+                entries = top_k.take_from_node(own, span, step.gpu)
+            if gathers := self._gathers(len(entries[0])):
+                lost = self._gather(step, entries, vector, span)
+        if not gathers:
+            self._between_nodes(entries, vector, span)
+            return
+        scale(vector, 1 / self._comm.size)
+        if top_k.quantizes:
+            leaders.broadcast(lost)
+            top_k.add_to_residual(entries[0], lost)
+
+    def _gathers(self, k: int) -> bool:
+        """Return whether messages of k entries are gathered; all ranks know that from k alone."""
+        if self._scheme != "auto":
+            return self._scheme == "allgather"
+        n, counts = self._top_k.n, np.full(self._leaders.nodes.count, k)
+        sizes = np.full(len(counts), messages.max_bytes(n, k, self._top_k.residual.dtype))
+        load = sparse_ranges.Load(counts, sizes, sparse_ranges.expected_union(n, counts))
+        return choose_scheme(load) == "allgather"
+
+    def _gather(self, step: MessageStep, entries: Entries, total: Any, span: Span) -> Any:
+        """Write the sum of the nodes' messages on all ranks; return a leader's rounding errors."""
+        top_k, gpu, firsts = self._top_k, step.gpu, sorted(set(self._leaders.nodes.leaders))
+        message, lost = None, entries[1]
+        if self._leads:
+            if top_k.quantizes:
+                gpu.wait()  # its kernel would, but without a timeout
+            with span("compress"):
+                sent, lost = top_k.values_of(entries)
+                plain = ValueType.FLOAT64 if total.dtype.itemsize == 8 else ValueType.FLOAT32
+                values, kind = (sent.data, sent.type) if top_k.quantizes else (sent, plain)
+                (message,) = gpu.run([gpu.encode(entries[0], values, kind, top_k.n)])
+        with self._leaders.outlasting(stages=1):
+            arrived = step.allgather(message, firsts if self._leads else [])
+        device.clear(total)
+        step.add([(arrived[leader], total) for leader in firsts], 1.0)
+        return lost
 
     def _between_nodes(self, entries: Entries, target: Any, span: Span) -> None:
         top_k, leaders = self._top_k, self._leaders

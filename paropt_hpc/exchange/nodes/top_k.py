@@ -6,7 +6,7 @@ since its other entries come after that one. A rank without one offers more. So 
 reads a share once, and about 2 k candidates.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import accumulate, pairwise
 from typing import Any
 
@@ -23,6 +23,7 @@ from paropt_hpc.exchange.exchange import Span
 from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.kernels import topk
+from paropt_hpc.kernels._cuda_deferred import Deferred
 from paropt_hpc.kernels.arrays import copied, like, namespace, placed, to_host
 from paropt_hpc.kernels.memory import index_dtype, memory_of
 from paropt_hpc.kernels.topk import Selection
@@ -58,21 +59,26 @@ class NodeTopK(TopK):
         """Whether `message_of` rounds."""
         return self._values.type is not None
 
-    def take_from_node(self, own: NDArray[Any], span: Span) -> Entries:
+    def take_from_node(self, own: NDArray[Any], span: Span, gpu: Deferred | None) -> Entries:
         """Add a share to the residual, then remove the node's entries; collective over the node."""
-        self._span = span
+        self._span, self._gpu = span, gpu
         indices, _ = self._take(own)
+        del self._gpu  # it refers to the caller's gradient
         indices = indices.astype(index_dtype(self.n)) + index_dtype(self.n).type(self.share.start)
         values, counts = self._chosen
         del self._chosen  # on a large node it is longer than the share
         scale(values, values.dtype.type(self.overshoot))
         return self._gathered(indices, counts), values
 
+    def values_of(self, entries: Entries) -> tuple[Any, NDArray[Any]]:
+        """Return the values to send, and the rounding errors if it `quantizes`."""
+        values = entries[1]
+        return self._values.encode(values) if self.quantizes else (values, values[:0])
+
     def message_of(self, entries: Entries) -> tuple[NDArray[np.uint8], NDArray[Any]]:
-        """Return the message of the node, and the rounding errors if it `quantizes`."""
-        indices, values = entries
-        sent, lost = self._values.encode(values) if self.quantizes else (values, values[:0])
-        return self._message(indices, sent, self.n), lost
+        """Return the message of the node, and those errors."""
+        sent, lost = self.values_of(entries)
+        return self._message(entries[0], sent, self.n), lost
 
     def add_to_residual(self, indices: NDArray[Any], values: NDArray[Any]) -> None:
         """Add those of the node's entries that lie in this rank's share."""
@@ -86,14 +92,15 @@ class NodeTopK(TopK):
         k, rank = self._count(self.n), self._nodes.local_rank
         limits, spare = np.minimum(self._lengths, k), k // (2 * self._nodes.shares) + 1
         offers = np.minimum(self._offers if self._offers.any() else 4 * spare, limits)
-        own = topk.select(vector, int(offers[rank]), residual, hint=self._hint)
-        put_back = memory_of(residual).kernels().scatter_add  # exact: the residual is 0 there
+        own = self._select(vector, int(offers[rank]), residual, self._hint)
+        kernels, fetch = self._gpu or memory_of(residual).kernels(), self._gpu and self._gpu.to_host
+        put_back = kernels.scatter_add  # exact: the residual is 0 there
         while True:
             # Candidates are in the order of their indices, so ties still go to the lowest.
             candidates = self._gathered(own.values, offers)
-            chosen = topk.select(candidates, min(k, candidates.size))
+            chosen = self._select(candidates, min(k, candidates.size))
             starts = np.array([0, *offers.cumsum()]).astype(chosen.indices.dtype)
-            cuts = _places(chosen.indices, starts)
+            cuts = _places(chosen.indices, starts, fetch or to_host)
             counts = cuts[1:] - cuts[:-1]
             exhausted = (counts == offers) & (offers < limits)
             if not exhausted.any():
@@ -101,7 +108,7 @@ class NodeTopK(TopK):
             offers = np.where(exhausted, np.minimum(_GROWTH * offers, limits), offers)
             if exhausted[rank]:
                 put_back(residual, own.indices, own.values, 1.0)
-                own = topk.select(
+                own = self._select(
                     namespace(residual).zeros_like(residual), int(offers[rank]), residual
                 )
         # An offer changes only if it is far off, since a hint holds for one number of entries.
@@ -111,7 +118,12 @@ class NodeTopK(TopK):
         places = chosen.indices[cuts[rank] : cuts[rank + 1]] - starts[rank]
         values, own.values[places] = own.values[places], 0
         put_back(residual, own.indices, own.values, 1.0)
-        return Selection(own.indices[places], values, own.nonfinite)
+        return Selection(own.indices[places], values, int(own.nonfinite))
+
+    def _select(self, vector: Any, k: int, residual: Any = None, hint: Any = None) -> Selection:
+        if self._gpu is None:
+            return topk.select(vector, k, residual, hint=hint)
+        return Selection(*self._gpu.select(vector, k, residual))
 
     def _gathered(self, own: NDArray[Any], counts: Iterable[int]) -> NDArray[Any]:
         parts = [slice(*ends) for ends in pairwise(accumulate(map(int, counts), initial=0))]
@@ -122,9 +134,11 @@ class NodeTopK(TopK):
         return joined
 
 
-def _places(indices: NDArray[Any], bounds: NDArray[Any]) -> NDArray[Any]:
+def _places(
+    indices: NDArray[Any], bounds: NDArray[Any], fetch: Callable[[Any], NDArray[Any]] = to_host
+) -> NDArray[Any]:
     """Return, on the host, how many of the ascending indices lie below each bound."""
-    return to_host(namespace(indices).searchsorted(indices, like(bounds, indices)))
+    return fetch(namespace(indices).searchsorted(indices, like(bounds, indices)))
 
 
 class NodeState:

@@ -6,12 +6,13 @@
 #include <thread>
 #include <utility>
 
+#include "base/half.hpp"
 #include "nccl_transfers.hpp"
 
 namespace emulated::nccl {
 
 enum Type { kInt8, kUint8, kInt32, kUint32, kInt64, kUint64, kHalf, kFloat, kDouble, kBfloat16 };
-enum Reduction { kSum, kProduct, kMax, kMin };
+enum Reduction { kSum, kProduct, kMax, kMin, kAverage };
 
 struct UniqueId {
   char name[128];
@@ -68,7 +69,9 @@ Communicator* join(int size, const UniqueId& id, int rank) {
 // It flushes all operations, and "is an intra-node collective call, which all ranks on the same
 // node should call to avoid a hang".
 void destroy(Communicator& comm) {
-  if (!queued_groups.empty()) reach(queued_groups.back()->mark);
+  for (const auto& group : std::list(queued_groups)) {
+    if (group->comm == &comm) reach(group->mark);
+  }
   leave(comm);
   try {
     for (const int rank : comm.node) {
@@ -85,16 +88,36 @@ void end_group() {
   if (--depth == 0) launch(std::exchange(open_group, nullptr));
 }
 
-// The sum has another order than ours, since NCCL promises none.
+template <class T>
+T combined(T a, T b, int op) {
+  if constexpr (std::is_class_v<T>) {
+    return paropt::rounded<T>(combined(to_float(a), to_float(b), op));
+  } else {
+    return op == kSum       ? a + b
+           : op == kProduct ? a * b
+           : op == kMax     ? std::max(a, b)
+                            : std::min(a, b);
+  }
+}
+
+template <class T>
+T share_of(T x, Word ranks) {
+  if constexpr (std::is_class_v<T>) {
+    return paropt::rounded<T>(to_float(x) / ranks);
+  } else {
+    return x / T(ranks);
+  }
+}
+
+// The sum has another order than ours, since NCCL promises none. An average divides its terms.
 template <class T>
 void reduce(const std::string& rows, Word count, int op, char* to) {
   const T* all = reinterpret_cast<const T*>(rows.data());
   T* result = reinterpret_cast<T*>(to);
   const Word total = rows.size() / sizeof(T);
-  std::copy_n(all + total - count, count, result);
-  for (Word i = total - count; i-- > 0;) {
-    T &a = result[i % count], b = all[i];
-    a = op == kSum ? a + b : op == kProduct ? a * b : op == kMax ? std::max(a, b) : std::min(a, b);
+  for (Word i = total; i-- > 0;) {
+    T &a = result[i % count], b = op == kAverage ? share_of(all[i], total / count) : all[i];
+    a = i >= total - count ? b : combined(a, b, op == kAverage ? kSum : op);
   }
 }
 
@@ -115,6 +138,7 @@ class Call {
     require(stream_of(stream).device == comm_.device, kInvalidArgument,
             "the stream is not on the communicator's GPU");
     group_->streams.insert(stream);
+    group_->comm = &comm_;
   }
 
   void point_to_point(bool is_send, const void* buffer, int peer) {
@@ -138,12 +162,14 @@ class Call {
   }
 
   void all_reduce(const void* from, void* to, int op) {
-    const auto function = type_ == kFloat    ? reduce<float>
-                          : type_ == kDouble ? reduce<double>
-                          : type_ == kInt32  ? reduce<std::int32_t>
-                          : type_ == kInt64  ? reduce<std::int64_t>
-                                             : nullptr;
-    require(function && op >= kSum && op <= kMin, kInvalidArgument,
+    const auto function = type_ == kFloat      ? reduce<float>
+                          : type_ == kDouble   ? reduce<double>
+                          : type_ == kInt32    ? reduce<std::int32_t>
+                          : type_ == kInt64    ? reduce<std::int64_t>
+                          : type_ == kHalf     ? reduce<paropt::Float16>
+                          : type_ == kBfloat16 ? reduce<paropt::BFloat16>
+                                               : nullptr;
+    require(function && op >= kSum && op <= kAverage, kInvalidArgument,
             "the reduction is not emulated");
     collective_ = "all-reduce by " + std::to_string(op);
     char *source = checked(from, size_), *target = checked(to, size_);

@@ -4,8 +4,10 @@
 // the work for which another process waits.
 #pragma once
 
+#include <algorithm>
 #include <fstream>
 #include <memory>
+#include <utility>
 
 #include "memory.hpp"
 
@@ -86,12 +88,18 @@ struct Group {
   std::vector<std::function<void()>> reductions;
   std::set<Stream*> streams;
   std::vector<std::pair<std::string, std::string>> connections;  // new ones: our end and the peer's
+  const Communicator* comm = nullptr;
+  std::vector<std::shared_ptr<Group>> rivals;  // earlier ones that NCCL does not wait for
   Mark mark;
   Time::time_point end;  // set when it starts
 
   bool run() {
     if (end == Time::time_point{}) {
       end = deadline();
+      for (const auto& rival : std::exchange(rivals, {})) {
+        if (!is_reached(rival->mark) && !rival->comm->is_freed && !comm->is_freed)
+          transfers.front().fail("may deadlock: it is not in order with another communicator");
+      }
       for (const Transfer& one : transfers) {
         if (!one.comm->is_freed) one.start();
       }
@@ -111,19 +119,18 @@ inline void serve_peers() {
   for (;; usleep(2000)) {
     const std::lock_guard lock(big_lock);
     queued_groups.remove_if([](const auto& group) { return is_reached(group->mark); });
-    Mark awaited;
-    for (const auto& group : queued_groups) {
-      for (const Transfer& one : group->transfers) {
-        if (one.is_awaited()) awaited = group->mark;
-      }
+    for (const auto& group : std::list(queued_groups)) {
+      const auto is_awaited = [](const Transfer& one) { return one.is_awaited(); };
+      if (std::any_of(group->transfers.begin(), group->transfers.end(), is_awaited))
+        advance(group->mark);
     }
-    advance(awaited);
   }
 }
 
 // "Every NCCL call may have to block, waiting for other threads/ranks to arrive": here the first
-// one on each connection does. Ranks need "the same issuing order ... no matter whether the
-// operations are issued to the same or different communicators", so each group follows the last.
+// one on each connection does. The groups of a communicator follow one another. Those of several
+// need "a consistent total global order otherwise deadlocks could ensue", which is up to the
+// program's streams unless NCCL_LAUNCH_ORDER_IMPLICIT is set.
 inline void launch(std::shared_ptr<Group> group) {
   if (group->streams.empty()) return;
   for (const auto& ends : group->connections) publish(ends.first);
@@ -131,7 +138,13 @@ inline void launch(std::shared_ptr<Group> group) {
     block_until([&] { return exists(ends.second); }, "hangs: the peer makes no matching call");
   }
   Work work = {[group] { return group->run(); }};
-  if (!queued_groups.empty()) work.after.push_back(queued_groups.back()->mark);
+  for (const auto& earlier : queued_groups) {
+    if (earlier->comm == group->comm || setting("NCCL_LAUNCH_ORDER_IMPLICIT")) {
+      work.after.push_back(earlier->mark);
+    } else if (earlier->comm->device == group->comm->device) {
+      group->rivals.push_back(earlier);
+    }
+  }
   for (Stream* stream : group->streams) work.after.push_back(enqueue(*stream));
   group->mark = enqueue(**group->streams.begin(), work);
   for (Stream* stream : group->streams) enqueue(*stream, {{}, {group->mark}});

@@ -107,6 +107,21 @@ def test_a_first_call_and_destroy_wait_for_the_peers(ring, impatient, world):
             ring.own.get()
 
 
+@pytest.mark.parametrize("implicit", [False, True])
+def test_two_communicators_need_an_order(ring, implicit, world, runtime, monkeypatch, capfd):
+    monkeypatch.setenv("NCCL_LAUNCH_ORDER_IMPLICIT", str(int(implicit)))
+    other, streams = Ring(world), [cupy.cuda.Stream(non_blocking=True) for _ in range(2)]
+    for one, stream in zip((ring, other), streams, strict=True):
+        own = one.own.data.ptr
+        one.comm.broadcast(own, own, 1, nccl.NCCL_FLOAT32, 0, stream.ptr)
+    with contextlib.nullcontext() if implicit else pytest.raises(RuntimeError):
+        streams[1].synchronize()
+    world.Barrier()
+    other.comm.abort()
+    runtime.recover()
+    assert ("not in order with another communicator" in capfd.readouterr().err) != implicit
+
+
 def test_buffer_and_stream_must_be_on_the_gpu_of_the_rank(ring, runtime):
     with cupy.cuda.Device(ring.next):
         foreign, stream = cupy.empty(4, "f4"), cupy.cuda.Stream()

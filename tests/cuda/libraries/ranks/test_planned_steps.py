@@ -1,0 +1,263 @@
+"""By NCCL a step follows a plan: the host enqueues it, and seldom waits."""
+
+import sys
+from types import SimpleNamespace
+
+import cupy
+import ml_dtypes
+import numpy as np
+import pytest
+from cupy.cuda import nccl
+from placed_ranks import placed
+
+from paropt_hpc import Averager
+from paropt_hpc.comm.core import polling
+from paropt_hpc.comm.gpu import _sums
+from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout, ConfigError, RankFailed
+from paropt_hpc.exchange import _bounded
+from paropt_hpc.kernels import device
+
+pytestmark = [pytest.mark.mpi(min_size=2), pytest.mark.usefixtures("a_gpu_for_each_rank")]
+
+N = 4096 + 8 + 3 * 256  # neither the ring's chunks nor the shards of few bits are aligned
+TOP_K, BOUNDED = {"density": 0.1}, {"density": 0.04, "bits": 2}
+BY_NODES = {"hierarchical": True}
+METHODS = [{}, {"bits": 4}, TOP_K, TOP_K | BY_NODES, BOUNDED, BOUNDED | BY_NODES]
+
+
+@pytest.fixture(autouse=True)
+def by_nccl(monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "1")
+
+
+@pytest.fixture
+def transfers(monkeypatch):
+    """The address, the count and the peer or the type of all that NCCL gets."""
+    seen = []
+
+    class Watched(nccl.NcclCommunicator):
+        def send(self, address, count, kind, peer, stream):
+            seen.append(SimpleNamespace(address=address, count=count, to=peer))
+            super().send(address, count, kind, peer, stream)
+
+        def recv(self, address, count, *others):
+            seen.append(SimpleNamespace(address=address, count=count, to=None))
+            super().recv(address, count, *others)
+
+        def allReduce(self, source, target, count, kind, *others):
+            seen.append((count, kind))
+            super().allReduce(source, target, count, kind, *others)
+
+    monkeypatch.setattr(nccl, "NcclCommunicator", Watched)
+    return seen
+
+
+def pairs(world, **options):
+    return placed(world, world.rank // 2, **options)
+
+
+def values(comm, n=N, dtype="f4", step=0):
+    return np.random.default_rng([comm.rank, n, step]).standard_normal(n).astype(dtype)
+
+
+def counted(runtime, comm, n=N, **options):
+    average, gradient = Averager(comm, **options), cupy.asarray(values(comm, n))
+    for _ in range(2):
+        average(gradient)
+    with runtime.counted() as counts:
+        average(gradient, out=gradient)
+        assert not runtime.pending()
+    assert counts.allocations == counts.pinned_allocations == 0
+    return counts
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("options", METHODS[:2], ids=str)
+def test_two_groups_and_two_waits(options, comm, runtime):
+    counts = counted(runtime, comm, **options)
+    assert counts.waits <= 2
+    assert counts.nccl_groups == (1 if options and comm.size == 2 else 2)
+
+
+def test_a_long_vector_takes_two_groups_per_segment(comm, runtime, monkeypatch):
+    monkeypatch.setattr(_sums, "SEGMENT_BYTES", limit := 512 * (comm.size - 1))
+    counts = counted(runtime, comm, n := 3 * 128 * comm.size)
+    assert (counts.nccl_groups, counts.waits) == (6, 2)
+    vector, before = cupy.zeros(10 * n, "f4"), runtime.allocated()
+    comm.allreduce(vector)
+    assert runtime.allocated() - before < limit
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("options", [{"bits": 4}, *METHODS[2:]], ids=str)
+def test_two_nodes_wait_at_most_five_times(options, world, runtime):
+    with pairs(world) as comm:
+        counts = counted(runtime, comm, **options)
+    assert counts.waits <= 5
+    assert max(counts.to_host, counts.to_device) <= 512
+
+
+@pytest.mark.parametrize("start", [0, 1])
+@pytest.mark.parametrize("options", [*METHODS, {"topology": "ring"}], ids=str)
+def test_nccl_gets_only_aligned_addresses(options, start, world, transfers):
+    with pairs(world) if "hierarchical" in options else placed(world, 0) as comm:
+        here, there = (Averager(comm, **options) for _ in range(2))
+        gradient = values(comm, N + 1)
+        moved = cupy.asarray(gradient)[start * (comm.rank != 1) :][:N]
+        expected = here(moved.get())
+        np.testing.assert_allclose(there(moved, out=moved).get(), expected, atol=1e-6)
+    assert transfers
+    assert not [one for one in transfers if one.address % 16]
+
+
+@pytest.mark.mpi(min_size=3)
+@pytest.mark.parametrize("dtype", ["f4", "f2"])
+def test_long_vectors_go_around_the_nodes(dtype, world, transfers, monkeypatch):
+    """Sent directly, the data of a large node would cross its link once for each of its ranks."""
+    for name, value in {"_MIN_RING_BYTES": 0, "_MAX_LINK_LOAD": 0, "SEGMENT_BYTES": 384}.items():
+        monkeypatch.setattr(_sums, name, value)
+    with pairs(world) as comm:
+        for n in 2, 301:
+            here = values(comm, n, dtype)
+            there = comm.allreduce(cupy.asarray(here), "mean").get()
+            assert there.tobytes() == comm.allreduce(here, "mean", "ring").tobytes()
+    assert dtype == "f2" or {one.to for one in transfers} == {None, (world.rank + 1) % world.size}
+    assert _sums._link_load([range(4), range(4, 8)], 8) == 16 / 7
+
+
+@pytest.mark.parametrize("route", ["1", "0"])
+@pytest.mark.parametrize(("gathering", "dtype", "bits"), [(4, "f4", 2), (1, "f4", 4), (1, "f8", 8)])
+def test_top_k_with_bits_has_the_bits_of_the_host(
+    route, gathering, dtype, bits, world, monkeypatch
+):
+    monkeypatch.setenv("PAROPT_NCCL", route)
+    monkeypatch.setattr(_bounded, "MAX_GATHERING_NODES", gathering)
+    options = {"density": 0.1, "bits": bits, "warmup_steps": 1, "hierarchical": bits != 4}
+    tiny = 100 * np.finfo(dtype).smallest_subnormal
+    with pairs(world) if world.size > 2 else placed(world, world.rank) as comm:
+        here, there = Averager(comm, **options), Averager(comm, **options)
+        for step, factor in enumerate([tiny, 1, 1]):
+            gradient = values(comm, N, dtype, step) * factor
+            gradient[: N // 2 * (step == 0) + 2000] = 0
+            gradient[-1] = np.inf if (step, comm.rank) == (2, 1) else 0
+            np.testing.assert_array_equal(there(cupy.asarray(gradient)).get(), here(gradient))
+        np.testing.assert_equal(there.state_dict(), here.state_dict())
+
+
+@pytest.mark.parametrize("options", METHODS, ids=str)
+def test_other_arrays_on_one_rank_are_an_error_on_all(options, world):
+    comm = pairs(world)
+    (average := Averager(comm, **options))(gradient := cupy.asarray(values(comm)))
+    with pytest.raises(ConfigError if comm.rank == 1 else RankFailed, match="as in the first call"):
+        average(gradient[: N - (comm.rank == 1)])
+    cupy.cuda.Device().synchronize()
+    comm.abandon()
+
+
+@pytest.mark.parametrize("options", METHODS[:2], ids=str)
+def test_calls_in_another_order_are_an_error_on_all(options, comm):
+    calls = [(Averager(comm, **options), cupy.asarray(values(comm, n))) for n in (N, N + 4)]
+    for average, gradient in calls:
+        average(gradient)
+    average, gradient = calls[comm.rank == 1]
+    with pytest.raises(
+        CollectiveMismatch, match=f"rank 0 is in the mean of {N} .* rank 1 in .* {N + 4}"
+    ):
+        average(gradient)
+    assert comm.allreduce(cupy.ones(1, "f4")).get() == comm.size
+
+
+@pytest.mark.parametrize("fault", ["absent", "stops", "raises"])
+def test_a_rank_that_drops_out_hangs_nobody(fault, world, monkeypatch):
+    comm = placed(world, 0)
+    (average := Averager(comm))(gradient := cupy.asarray(values(comm)))
+    comm.timeout = 0.5 if fault != "raises" else 30
+
+    def drop_out(*_):
+        if fault == "stops":
+            world.Barrier()
+        raise MemoryError("amid the step")
+
+    if comm.rank != 1:
+        with pytest.raises(RankFailed if fault == "raises" else CollectiveTimeout):
+            average(gradient)
+    elif fault != "absent":
+        monkeypatch.setattr(_sums._Plan, "run", drop_out)
+        with pytest.raises(MemoryError):
+            average(gradient)
+    cupy.cuda.Device().synchronize()  # no kernel is left waiting
+    if (fault, comm.rank) != ("stops", 1):
+        world.Barrier()
+    comm.abandon()
+
+
+def test_nccls_own_mean_gets_the_dtypes_of_the_arrays(world, transfers, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "allreduce")
+    forms = [(5, "f2"), (4, "f4"), (0, "f8"), (3, ml_dtypes.bfloat16), (6, "f2")]
+    half, single, brain = nccl.NCCL_FLOAT16, nccl.NCCL_FLOAT32, 9
+    with placed(world, 0) as comm:
+        arrays = [np.full(n, 12 * comm.rank, dtype) for n, dtype in forms]
+        arrays[0][:] = 49152  # whose sum would overflow
+        here, there, moved = Averager(comm), Averager(comm), list(map(device.as_device, arrays))
+        calls = [{}, {"samples": comm.size * (comm.rank > 0) + 99}, {"out": moved}]
+        for call in calls:
+            transfers.clear()
+            expected = here(arrays, samples=call.get("samples"))
+            for one, other in zip(there(moved, **call), expected, strict=True):
+                found = device.as_host(one)
+                assert found.dtype == other.dtype
+                np.testing.assert_allclose(found.astype("f8"), other.astype("f8"), rtol=0.02)
+            assert transfers == [(11, half), (4, single), (3, brain)]
+        transfers.clear()
+        assert Averager(comm)(cupy.full(7, comm.rank, "f4"))[0] == (comm.size - 1) / 2
+        assert comm.allreduce(cupy.ones(2, "f4")).tolist() == [comm.size] * 2
+        assert transfers == [(7, single), (2, single)]
+
+
+def test_all_ranks_must_ask_for_nccls_own_mean(comm, monkeypatch):
+    monkeypatch.setenv("PAROPT_NCCL", "allreduce" if comm.rank == 1 else "1")
+    with pytest.raises(ConfigError, match="it is allreduce on rank 1 and not on rank 0"):
+        Averager(comm)(cupy.ones(3, "f4"))
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "nccl"])
+def test_another_communicator_follows_overlapped_gossip(algorithm, world):
+    with placed(world, 0) as one, placed(world, 0) as other:
+        here, there = (Averager(one, topology="ring", overlap=True) for _ in range(2))
+        for step in range(3):
+            mixed = there(cupy.asarray(params := values(one, 50, step=step)))
+            total = other.allreduce(cupy.asarray(np.ones(3, "f4")), "sum", algorithm)
+            assert total.tolist() == [world.size] * 3
+            np.testing.assert_allclose(mixed.get(), here(params), atol=1e-6)
+
+
+def python_calls(function):
+    """Count the calls of Python and of C, but not those of the polling, whose number varies."""
+    calls, depth = 0, 0
+
+    def count(frame, event, _):
+        nonlocal calls, depth
+        if frame.f_code is polling.poll.__code__ and event in ("call", "return"):
+            depth += 1 if event == "call" else -1
+        calls += not depth and event in ("call", "c_call")
+
+    sys.setprofile(count)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return calls
+
+
+@pytest.mark.mpi(min_size=4)
+@pytest.mark.parametrize(
+    ("options", "count", "released"),  # release 0.8.0 makes more than these
+    [({}, 1, 3500), ({}, 148, 9100), ({"bits": 4}, 1, 3500), ({"bits": 4}, 148, 9100)],
+    ids=str,
+)
+def test_python_makes_a_fifth_of_the_calls(options, count, released, world):
+    with placed(world, 0) as comm:
+        arrays = [cupy.asarray(values(comm, 148 * 32 // count)) for _ in range(count)]
+        average = Averager(comm, **options)
+        calls = min(python_calls(lambda: average(arrays, out=arrays)) for _ in range(3))
+    assert calls <= 0.2 * released
