@@ -32,6 +32,13 @@ MIXERS = [
     {"bits": bits, "overlap": overlap, "mixing_momentum": momentum}
     for bits, overlap, momentum in product((None, 4), (False, True), (0.0, 0.6))
 ] + [{"bits": 2}, {"bits": 3, "overlap": True}, {"bits": 8}, {}]
+TOP_K_ON_GPUS = [
+    {"scheme": "auto", "dtype": "f8"},
+    {"scheme": "allgather", "density": 0.4, "warmup_steps": 2},
+    {"scheme": "allgather", "values": "qsgd4", "momentum": 0.5},
+    {"scheme": "split"},
+    {"scheme": "dense"},
+]
 # Calls below these files are not counted: they wait by polling, so their number varies.
 WAITING = ("comm/", "threading.py", "queue.py", "concurrent/", "_waits.py", "_weakrefset.py")
 
@@ -161,6 +168,20 @@ def by_nodes(comm, scheme, **options):
     return train.AllReduce(comm, sgd(), made)
 
 
+def top_k_on_gpus(options, comm, record):
+    """By nodes, with zeros, subnormal numbers, and large entries that all lie in one share."""
+    options = dict(options)
+    config = SparseConfig(hierarchical=True, scheme=options.pop("scheme"))
+    dtype, density = np.dtype(options.pop("dtype", "f4")), options.pop("density", 0.05)
+    (mean := config.build(comm, compress.TopK(density, **options))).start(N, dtype, xp)
+    for step, factor in enumerate([1e-40, 0, 1, 1]):
+        gradient = drawn(comm.rank, step, N).astype(dtype) * dtype.type(factor)
+        gradient[: N // 8] *= 1000 if step == 3 else 1
+        record.step(mean.finish, gradient := xp.asarray(gradient))
+        record.add(gradient)
+    record.add(mean.state_dict())
+
+
 STRATEGIES = {
     "allreduce": lambda comm: train.AllReduce(comm, sgd()),
     "top-k": lambda comm: train.AllReduce(comm, sgd(), exchange.Sparse(comm, compress.TopK(0.02))),
@@ -191,6 +212,8 @@ def cases(comm, other):
         for form in forms if comm.shape.nodes > 1 else ["list"]:
             name = " ".join(f"Averager {options} {form}".split())
             yield name, partial(averaged, options, form)
+    for options in TOP_K_ON_GPUS if xp is not np and comm.shape.nodes > 1 else ():
+        yield f"Top-k on GPUs {options}", partial(top_k_on_gpus, options)
     for name, make in STRATEGIES.items():
         yield name, partial(trained, make)
         if "nodes" in name or "bit" in name:
@@ -207,6 +230,8 @@ def cases(comm, other):
 def main():
     logging.disable()
     world, found = MPI.COMM_WORLD, {}
+    if xp is not np:
+        xp.cuda.Device(world.rank % xp.cuda.runtime.getDeviceCount()).use()
     layouts = {"one node": Communicator(world), "nodes of 2": Communicator(world, node_size=2)}
     for (layout, comm), other in zip(layouts.items(), reversed(layouts.values()), strict=True):
         for name, case in cases(comm, other):

@@ -3,7 +3,8 @@
     python tests/release/compare_bits.py FOLDER_OF_THE_RELEASE [--ranks 3] [--gpu] [--only REGEX]
 
 Each side is one job of bit_cases.py, which needs release 0.8.0 or later. Without a GPU, start it
-as ``python tests/cuda/runtime python tests/release/compare_bits.py ... --gpu``.
+as ``python tests/cuda/runtime python tests/release/compare_bits.py ... --gpu --checkout FOLDER``.
+The release then runs on the GPUs in software of its own checkout, which have its CUDA kernels.
 """
 
 import argparse
@@ -28,6 +29,9 @@ def results(package: Path | None, given: argparse.Namespace) -> dict[str, list]:
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))}
     # Not by ``-m mpi4py``, which may overwrite the first folder of the path.
     command = [*launcher, sys.executable, *script]
+    if package and given.checkout:
+        command = [sys.executable, given.checkout / "tests/cuda/runtime", *command]
+        environment.setdefault("EMULATED_GPUS", "4")
     file, found = json.loads(subprocess.check_output(command, env=environment, timeout=1200))
     if Path(file).is_relative_to(given.release.resolve()) != bool(package):
         sys.exit(f"the job for {package or 'the present package'} has imported {file}")
@@ -51,6 +55,7 @@ def main() -> int:
     parser.add_argument("release", type=Path)
     parser.add_argument("--ranks", type=int, default=3)
     parser.add_argument("--gpu", action="store_true", help="with arrays of CuPy")
+    parser.add_argument("--checkout", type=Path, help="the source of the release")
     parser.add_argument("--only", default="", help="a regular expression for the names of cases")
     given = parser.parse_args()
     old, new = results(given.release, given), results(None, given)
