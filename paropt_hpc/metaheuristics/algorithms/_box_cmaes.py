@@ -15,6 +15,9 @@ It differs from `CMAES` in five ways:
   evolution strategies", SAC 2014).
 - With a diagonal matrix, the step size adapts faster. By the tutorial's constants it falls by at
   most about mu_eff / n per generation, so with 1,000 variables it lags far behind the mean.
+
+With a diagonal matrix and a small population, the first and the last of these would shrink the
+steps of the less important variables before they have arrived. They then do not apply.
 """
 
 import math
@@ -41,6 +44,7 @@ _NARROW, _WIDE = 0.05, 0.2
 _MIN_DEVIATION = 0.2  # of an integer, in steps
 # With a diagonal matrix: the factor on the damping of the step size, and the rate that limits it
 _DAMPING, _MAX_RATE = 0.15, 0.35
+_SMALL = 12  # mu_eff of a small population, which has up to about 40 samples
 
 
 @register("box-cmaes")
@@ -98,10 +102,8 @@ class BoxCMAES(IpopCMAES):
         n = self.space.dimension
         rates = _Rates.of(n, samples, self._separable, _FASTER if self._has_few else 1.0)
         if self._separable:
-            # A small population would shrink its steps before it has reached a bound.
-            damping = max(
-                max(_DAMPING, 4 / rates.mu_eff) * rates.d_sigma, rates.c_sigma / _MAX_RATE
-            )
+            factor = max(_DAMPING, (_SMALL / rates.mu_eff) ** 2)
+            damping = max(factor * rates.d_sigma, rates.c_sigma / _MAX_RATE)
             rates = replace(rates, d_sigma=min(damping, rates.d_sigma))
         if self._separable or not self._has_pairs:
             return rates
@@ -126,7 +128,7 @@ class BoxCMAES(IpopCMAES):
     def _ask(self) -> Rows:
         x = super()._ask()
         assert self._z is not None
-        is_wide = self._is_wide
+        is_wide = self._is_wide & (self._rates.mu_eff > _SMALL or not self._separable)
         self._is_reflected = np.zeros(len(x), bool)
         parts = zip(blocks(x), blocks(self._z), blocks(self._is_reflected), strict=True)
         for rows, z, is_reflected in parts if is_wide.any() else ():

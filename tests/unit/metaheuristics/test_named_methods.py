@@ -124,6 +124,13 @@ def test_the_swarm_follows_a_rotated_valley():
     assert run(swarm, 170, lambda x: ((x - 1) @ turn) ** 2 @ weights).best_f < 1e-6
 
 
+@pytest.mark.slow
+def test_a_small_population_of_many_variables_reaches_a_corner():
+    corner, slopes = np.resize([5.0, -5.0], 250), np.geomspace(1, 10, 250)
+    algorithm = make("box-cmaes", box(250), seed=1, population=20)
+    assert run(algorithm, 3500, lambda x: np.abs(x - corner) @ slopes).best_f < 1
+
+
 def test_a_particle_moves_while_all_others_are_running():
     swarm = make_sampler("steady-pso", box(3), population=8)
     rows = [swarm.suggest(number) for number in range(8)]
