@@ -14,6 +14,7 @@ from paropt_hpc.comm import Communicator, SerialCommunicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import ConfigError, EvaluationError, on_every_rank
+from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.recording import EvaluationTable
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     Objective,
@@ -69,6 +70,8 @@ class Local:
     total = 0.0
     #: whether a search's time is up; asked after the evaluations, and sent with their values
     is_late: Callable[[], bool] = bool
+    #: None: the rows must be the same on all ranks. Otherwise whether the last ones differed.
+    _differed: bool | None = None
 
     @property
     def keeps(self) -> bool:
@@ -132,9 +135,6 @@ class RowSplit(Local):
         Whether every rank may evaluate all rows.
     """
 
-    #: None: refuse rows that differ between ranks. Otherwise whether the last ones did.
-    _differed: bool | None = None
-
     def __init__(
         self,
         comm: AnyCommunicator,
@@ -175,6 +175,10 @@ class RowSplit(Local):
         claimed = min(generations, self._until_check) if self._replicating else 0
         self._until_check -= claimed
         return claimed
+
+    def _evaluated_rows(self, x: Rows) -> Rows:
+        """Return each of the last rows as the rank had it that has evaluated it; collective."""
+        return divided_rows(self.comm, lambda begin, end: x[begin:end], len(x))
 
     def _shared(self, x: Rows, stop: bool) -> Results:
         """Evaluate this rank's rows, or all of them to compare, and gather the values."""

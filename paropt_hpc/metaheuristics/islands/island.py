@@ -16,6 +16,7 @@ from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.islands.evaluators import Evaluator, RowSplit
 from paropt_hpc.metaheuristics.islands.level import Level
+from paropt_hpc.metaheuristics.islands.manager import ManagerWorker
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Results,
@@ -33,6 +34,7 @@ _MAX_IDLE = 5000  # known points in a row, after which an exact budget is left u
 _REPEATS_PER_POINT = 9  # known points that a new one makes up for
 _MIN_REPEATS = 2000  # beyond those, before an algorithm counts as converged
 _NUMBERS = 1 << 20  # matrix elements between two checks of the clock: some milliseconds
+_Comparing = RowSplit | ManagerWorker  # evaluators that notice if the ranks' rows differ
 
 
 class Report(NamedTuple):
@@ -175,7 +177,7 @@ class Island:
         algorithm = self.algorithm
         self.stopped = False
         agreement = self._agreement = self._agreement or Agreement()
-        if not isinstance(evaluator, RowSplit):  # only that one notices a later difference
+        if not isinstance(evaluator, _Comparing):
             agreement.distrust()
         while algorithm.generation < until and not self.finished(budget):
             if self.has_run and evaluator.comm.size == 1 and getattr(evaluator, "is_late", bool)():
@@ -217,14 +219,13 @@ class Island:
         x = self._ask(comm)
         x, keys = agreement.rows(comm, x, self._keys(x))
         count = self._affordable(x, keys)
-        if isinstance(evaluator, RowSplit):
+        if isinstance(evaluator, _Comparing):
             evaluator._differed = False
         results, fresh, places = self._results(x[:count], keys[:count], evaluator, should_stop())
-        if isinstance(evaluator, RowSplit) and evaluator._differed:
-            # Each value belongs to the row of the rank that has computed it.
+        if isinstance(evaluator, _Comparing) and evaluator._differed:
             agreement.distrust()
-            own, x = x[places], x.copy()
-            x[places] = divided_rows(comm, lambda begin, end: own[begin:end], len(own))
+            x = x.copy()
+            x[places] = evaluator._evaluated_rows(x[places])
             x, others = agreement.rows(comm, x, self._keys(x))
             if self.cache is not None and others:
                 self.cache.rename(keys, others)

@@ -18,7 +18,7 @@ from paropt_hpc.comm.inbox import Inbox, Received
 from paropt_hpc.comm.network.layout import ranks_text
 from paropt_hpc.comm.patience import HOW_TO_WAIT, Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError
-from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit
+from paropt_hpc.metaheuristics.islands.evaluators import Local, RowSplit, _digest
 from paropt_hpc.metaheuristics.objectives.evaluation import (
     SKIPPED,
     Objective,
@@ -70,6 +70,8 @@ class ManagerWorker(Local):
         Whether rank 0 only manages. Useful on many ranks, if evaluation times differ very much.
     """
 
+    _was_split = False  # the last population
+
     def __init__(
         self,
         comm: AnyCommunicator,
@@ -106,10 +108,12 @@ class ManagerWorker(Local):
         """
         if self.comm.size == 1:
             return self.evaluate_all_here(x, stop)
+        self._was_split = self._cheap
         if self._cheap:
-            self._split.table, self._split.is_late = self.table, self.is_late
-            results = self._split.evaluate(x, stop)
-            self.total = self._split.total
+            split = self._split
+            split.table, split.is_late, split._differed = self.table, self.is_late, self._differed
+            results = split.evaluate(x, stop)
+            self.total, self._differed = split.total, split._differed
             self._cheap = self.total < _CHEAP
             return results
         m = len(x)
@@ -129,12 +133,25 @@ class ManagerWorker(Local):
             if failed and table is not None and table.tally.is_exhausted_by(values[:m, 0]):
                 feed.close()
         values[m, :2] = self._stop or self.is_late(), self._mean * m
-        self.comm.broadcast(values)
+        values = self._of_manager(values, x)
         self._stop, self.total = bool(values[m, 0]), float(values[m, 1])
         self._cheap = self.total < _CHEAP
         status = values[:m, 0].astype(np.uint8)
         results = from_columns(values[:m, 1:], status, texts, seconds, self.objective)
         return results._replace(stop=self._stop)
+
+    def _of_manager(self, values: Rows, x: Rows) -> Rows:
+        """Return the values of rank 0, and compare the ranks' rows by the same collective."""
+        digest = np.uint64(_digest(x))
+        bits = np.append(values.view(np.uint64) * (self.comm.rank == 0), [digest, ~digest])
+        self.comm.allreduce(bits, "or")
+        if self._differed is not None:  # is some bit set on one rank, and clear on another?
+            self._differed = bool(bits[-2] & bits[-1])
+        return bits[:-2].view(np.float64).reshape(values.shape)
+
+    def _evaluated_rows(self, x: Rows) -> Rows:
+        """Return on rank 0 the last rows as they were evaluated; collective."""
+        return self._split._evaluated_rows(x) if self._was_split else x
 
     def alone(self, generations: int) -> int:
         """Reserve generations as `RowSplit` does, if populations are cheap enough to be split."""

@@ -68,7 +68,7 @@ _SYNC_INTERVAL = 10  # generations between synchronisations of islands without m
 _LONG = 300  # maximum length of a point in a message
 
 
-@added_attributes(_doubts_names=False)
+@added_attributes(_doubts_names=False, _is_overdue=False)
 class Search:
     """Minimizes an objective by one or more algorithms, over all ranks.
 
@@ -156,6 +156,7 @@ class Search:
         self._stride = 1
         self._history: list[Moment] = []
         self._problem = problem
+        self._is_overdue = False  # whether the time was up after the last checkpoint
         self._doubts_names = problem is not None and problem.doubts_names
         self._sign = 1.0 if problem is None else float(problem.columns.signs[0])
         self._cache = None if problem is None else self._prepare(problem, objective)
@@ -247,6 +248,9 @@ class Search:
                             self._save(checkpoints, reports)
                         if not (reason or stopped):
                             checkpoints.announce()
+                        # If time ran out meanwhile, the table skips the next generation's rows.
+                        # Their results tell all ranks, so this needs no collective of its own.
+                        self._is_overdue = clock.up
                 if signal and not reason:
                     folder = None if checkpoints is None else checkpoints.folder
                     raise stopped_by(signal, self._so_far(reports), folder)
@@ -363,7 +367,8 @@ class Search:
         if self._table is None:
             return StopRequest("this generation")
         request = StopRequest("the running evaluations")
-        self._table.stops = lambda: request.number > 0
+        self._is_overdue = False
+        self._table.stops = lambda: request.number > 0 or self._is_overdue
         return request
 
     @contextmanager
