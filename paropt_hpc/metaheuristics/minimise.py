@@ -144,10 +144,10 @@ def search(
 
 
 def _default_budget(config: SearchConfig, space: Space) -> int:
-    """Return the evaluations that `minimize` would spend on a search by generations."""
+    """Return the evaluations that `minimize` would spend by default."""
     about, parallel = config.algorithm, config.run.parallel
     budget = PER_VARIABLE * space.dimension
-    if parallel and not about.is_sampler:
+    if parallel:
         size = (about.model_extra or {}).get("population")
         with suppress(TypeError, ConfigError):  # a user's algorithm may have no default size
             budget = Sizes(about, space, config.islands.count).budget(parallel, size)
@@ -235,6 +235,7 @@ def _summary(run: Run, ended: Ended) -> dict[str, Any]:
     summary |= {"maximize": (columns.signs < 0).tolist(), "earlier": len(run.problem.earlier)}
     if run.config.algorithm.is_sampler:
         pruned = sum(record.status == Status.PRUNED for record in ended.found)
+        pruned += run._forgotten[Status.PRUNED]
         summary["pruned"] = int(run.comm.gather_scalars(pruned)[0])
     if run.config.algorithm.is_sampler or run.config.folder is not None:
         summary["kept"] = ended.kept

@@ -13,8 +13,9 @@ from paropt_hpc.metaheuristics.space import Rows, Space
 
 __all__ = ["Problem", "broadcast_records", "point_keys", "rows_of"]
 
-#: points that a search by generations remembers, at least
+#: points that a search remembers, at least
 MIN_KNOWN = 1_000_000
+_SLACK = 1 / 16  # share by which it exceeds its bound, so that it seldom has to forget
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,12 @@ class Problem:
     doubts_names: bool = False
     #: how many of the latest points are not evaluated again, if a variable is real
     max_known: int = MIN_KNOWN
+
+
+def surplus(space: Space, count: int, bound: int) -> int:
+    """Return how many of `count` known points to forget; none if the space has no real variable."""
+    is_due = count > (1 + _SLACK) * bound and np.isinf(space.levels).any()
+    return count - bound if is_due else 0
 
 
 def point_keys(space: Space, rows: Rows) -> list[bytes]:

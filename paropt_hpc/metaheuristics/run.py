@@ -3,9 +3,10 @@
 import json
 import math
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -58,7 +59,7 @@ class Ended(NamedTuple):
     """What a scheduler leaves."""
 
     outcome: Outcome
-    #: all evaluations of a sampler, on rank 0; of islands their members, if the objective is noisy
+    #: what rank 0 has kept of a sampler's evaluations; of islands their members, if noisy
     found: list[Record]
     #: evaluations of the run that this one has resumed
     before: int
@@ -79,6 +80,8 @@ class Run:
     observer: Observer | None
     watch: Watch | None = None
     _halt: str = ""  # why the watch has ended a sampler; on rank 0
+    #: by status, the evaluations of a sampler that rank 0 has not kept in memory
+    _forgotten: Counter[int] = field(default_factory=Counter)
 
     def islands(self, objective: Objective, algorithms: list[Algorithm]) -> Ended:
         """Search by generations."""
@@ -193,7 +196,7 @@ class Run:
 
     def trials(self, objective: TrialObjective, sampler: Sampler, threads: int) -> Ended:
         """Search by a sampler."""
-        started, pruner, table = time.perf_counter(), None, None
+        started, pruner, table = time.perf_counter(), None, TrialTable(self.problem.columns)
         about, run, training = self.config.algorithm, self.config.run, self.config.objective.train
         with self.comm.raise_on_all_ranks():
             if self.comm.rank == 0:
@@ -203,19 +206,20 @@ class Run:
             if self.folder is not None:
                 columns, path = self.problem.columns, self.folder.table
                 table = TrialTable(columns, path, resume=True, by_number=True)
-        before = 0 if table is None else len(table.records)
-        self._begin([] if table is None else table.records)
+        before, table._bound = len(table.records), self.problem.max_known
+        self._begin(table.records)
         ranks = 1 if training is None else int(self.config.objective.ranks)
         crew = Crew(self.comm, ranks, threads)
 
         def manager(request: StopRequest) -> Manager:
             return Manager(
-                sampler, self.budget, pruner, table or TrialTable(self.problem.columns),
-                (run.part, run.parts), run.max_failures, self._reporting(started), request,
-                self.problem, lambda: bool(self._halt), self._at_once(sampler, crew.size),
+                sampler, self.budget, pruner, table, (run.part, run.parts), run.max_failures,
+                self._reporting(started, table), request, self.problem, lambda: bool(self._halt),
+                self._at_once(sampler, crew.size),
             )  # fmt: skip
 
-        records = crew.run(objective, sampler, manager)
+        latest = crew.run(objective, sampler, manager)
+        records, self._forgotten = [*table._notable, *latest], table._forgotten
         outcome = self._of_rank_0(self._outcome(records, time.perf_counter() - started))
         if self.watch is not None:
             outcome = replace(
@@ -244,7 +248,7 @@ class Run:
             fields["front"] = x.reshape(-1, columns.space.dimension), f.reshape(-1, columns.outputs)
         return Outcome(**fields)
 
-    def _reporting(self, started: float) -> Callable[[list[Record], int], None]:
+    def _reporting(self, started: float, table: TrialTable) -> Callable[[list[Record], int], None]:
         """Return what passes the progress of trials to the observer; it sees each record once."""
         columns = self.problem.columns
         best, seen = columns.best(self.problem.earlier), 0
@@ -252,11 +256,11 @@ class Run:
 
         def tell(records: list[Record], running: int) -> None:
             nonlocal best, seen, front
-            new, seen = records[seen:], len(records)
+            new, seen = records[seen - table._count :], table._count
             best = columns.best(new + ([best] if best else []))
             if self.watch is not None and self.watch.is_active and not self._halt:
                 front = front and extended_front(front, new, columns)
-                self._halt = self.watch(self._standing(records, best, front))
+                self._halt = self.watch(self._standing(seen, records[-1], best, front))
             if self.observer is not None:
                 value = math.nan if best is None or any(best.values[1:]) else best.values[0]
                 moment = Moment(0, seen, value, math.nan, math.nan)
@@ -265,11 +269,11 @@ class Run:
         return tell
 
     def _standing(
-        self, records: list[Record], best: Record | None, front: tuple[Rows, Rows] | None
+        self, count: int, last: Record, best: Record | None, front: tuple[Rows, Rows] | None
     ) -> Standing:
         row, (value, *violation) = (None, [math.inf]) if best is None else (best.row, best.values)
-        misshapen = records[-1].status == Status.SHAPE
-        return Standing(0, len(records), row, value, sum(violation), front, None, misshapen)
+        misshapen = last.status == Status.SHAPE
+        return Standing(0, count, row, value, sum(violation), front, None, misshapen)
 
     def _outcome(self, records: list[Record], seconds: float) -> Outcome:
         columns, budget, known = (
@@ -289,9 +293,13 @@ class Run:
             best_x=None if best is None else best.row,
             best_f=math.inf if best is None else best.values[0],
             best_violation=0.0 if best is None else sum(best.values[1:]),
-            evaluations=len(records),
+            evaluations=len(records) + self._forgotten.total(),
             generations=0,
-            failures={},
+            failures={
+                Status(status).label: count
+                for status, count in self._forgotten.items()
+                if status not in (Status.OK, Status.PRUNED)
+            },
             reason=reason,
             seconds=seconds,
             history=[],

@@ -17,7 +17,7 @@ from paropt_hpc.metaheuristics.objectives.evaluation import (
     Results,
     from_columns,
 )
-from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of
+from paropt_hpc.metaheuristics.problem import MIN_KNOWN, point_keys, rows_of, surplus
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.space import Space
 
@@ -26,7 +26,6 @@ __all__ = ["Cache", "Cost"]
 _CHEAP = 1e-4  # seconds; keeping shorter evaluations takes more than a tenth of their time
 _FREE = 1000  # evaluations that are kept however short they are
 _MAX_GENERATION = 100_000  # rows; nobody has more with an expensive objective
-_SLACK = 1 / 16  # share by which the cache exceeds its bound before it forgets
 
 
 class Cost:
@@ -79,9 +78,9 @@ class Cache:
         self._forget()
 
     def _forget(self) -> None:
-        if self._bound and len(self._known) > (1 + _SLACK) * self._bound:
+        if self._bound and (count := surplus(self._space, len(self._known), self._bound)):
             # Deleting entries one by one would double the table of the dict.
-            self._known = dict(islice(self._known.items(), len(self._known) - self._bound, None))
+            self._known = dict(islice(self._known.items(), count, None))
 
     def rename(self, keys: Sequence[bytes], others: Sequence[bytes]) -> None:
         """Note that the last results of some keys are those of other points."""

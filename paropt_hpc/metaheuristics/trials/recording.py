@@ -4,15 +4,24 @@ Several searches may share a table, such as the tasks of a job array. Each appen
 file, such as ``evaluations-3.csv``, and reads the files of the others.
 """
 
+from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
 
+from paropt_hpc._deprecation import added_attributes
 from paropt_hpc.errors import DataError
+from paropt_hpc.metaheuristics.front import pareto_front
+from paropt_hpc.metaheuristics.objectives.evaluation import Status
+from paropt_hpc.metaheuristics.problem import surplus
 from paropt_hpc.metaheuristics.record import Columns, Record
 from paropt_hpc.metaheuristics.table import Table
 
 __all__ = ["TrialTable"]
 
+_BEST = 16  # old records that stay candidates for the repeats of a noisy objective
 
+
+@added_attributes(_forgotten=lambda _: Counter())
 class TrialTable:
     """Records in the order in which they ended; rank 0 only.
 
@@ -39,6 +48,8 @@ class TrialTable:
     """
 
     _saved: frozenset[Record] = frozenset()
+    _bound: int | None = None  # of the records in memory; None keeps all
+    _notable: Sequence[Record] = ()  # older ones on which the result of the search depends
 
     def __init__(
         self,
@@ -49,6 +60,7 @@ class TrialTable:
         by_number: bool = False,
     ) -> None:
         self.columns, self.path = columns, path
+        self._forgotten: Counter[int] = Counter()  # the older ones that are not notable, by status
         self._table = None if path is None else Table(columns, path)
         found = [] if self._table is None else self._table.open()
         if path is not None and found and not resume:
@@ -83,3 +95,30 @@ class TrialTable:
         if self._table is not None and records:
             self._table.append(records, sync=True)
             self._saved = frozenset(records)
+
+    @property
+    def _count(self) -> int:
+        """The number of evaluations, including those that are no longer in memory."""
+        return len(self.records) + len(self._notable) + self._forgotten.total()
+
+    def _forget(self) -> None:
+        """Remove the records beyond the bound from memory; the file keeps them."""
+        if self._bound and (count := surplus(self.columns.space, len(self.records), self._bound)):
+            old = [*self._notable, *self.records[:count]]
+            del self.records[:count]
+            self._numbers.difference_update(one.number for one in old)
+            kept = _notable_among(old, self.columns)
+            self._notable = [one for one in old if one in kept]
+            self._forgotten.update(one.status for one in old if one not in kept)
+
+
+def _notable_among(records: list[Record], columns: Columns) -> set[Record]:
+    """Return the best records, the first of each status, and two with different values."""
+    kept = {*{one.status: one for one in reversed(records)}.values()}
+    done = [one for one in records if one.status == Status.OK]
+    feasible = {tuple(one.values): one for one in done if not any(one.values[columns.outputs :])}
+    kept.update([*feasible.values()][:2])
+    if columns.outputs == 1:
+        return kept.union(sorted(done, key=columns.rank)[:_BEST])
+    front = {row.tobytes() for row in pareto_front(done, columns)[0]}
+    return kept.union(one for one in done if one.row.tobytes() in front)

@@ -2,12 +2,13 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from itertools import islice
 
 import numpy as np
 
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.plateaus import contracted, on_plateau
-from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of
+from paropt_hpc.metaheuristics.problem import Problem, point_keys, rows_of, surplus
 from paropt_hpc.metaheuristics.record import Record
 from paropt_hpc.metaheuristics.samplers.sampler import Sampler
 from paropt_hpc.metaheuristics.space import Rows
@@ -82,7 +83,7 @@ class Suggestions:
         self._offset = int(sampler.limit is not None and problem.guess is not None)
         own = math.inf if sampler.limit is None else sampler.limit + self._offset
         self._limit = min(own, evaluations or math.inf)
-        self._seen: set[bytes] = set()
+        self._seen: dict[bytes, None] = {}  # the oldest first
         self.exhausted = False
         has_start = problem.guess is not None or problem.earlier
         self._leash = _Leash(problem) if has_start and sampler.follows_start else None
@@ -101,6 +102,8 @@ class Suggestions:
         """Pass on evaluations that have ended, while some others are running."""
         if self._problem.distinct:
             self._see(rows_of(records, self._space))
+            if count := surplus(self._space, len(self._seen), self._problem.max_known):
+                self._seen = dict.fromkeys(islice(self._seen, count, None))
         for record in records:
             self._sampler.tell(self._problem.columns.minimized(record))
             if self._leash is not None:
@@ -126,7 +129,7 @@ class Suggestions:
 
     def _see(self, rows: Rows) -> None:
         if self._problem.distinct and len(rows):
-            self._seen.update(point_keys(self._space, rows))
+            self._seen.update(dict.fromkeys(point_keys(self._space, rows)))
             self.exhausted |= len(self._seen) >= self._space.count
 
     def _claim(self, row: Rows) -> bool:

@@ -1,5 +1,6 @@
 """Pools that mix up their results, the bound of the cache, and the limit of time."""
 
+import importlib
 import threading
 from functools import partial
 
@@ -23,8 +24,10 @@ from paropt_hpc.metaheuristics import (
 )
 from paropt_hpc.metaheuristics.islands.cache import Cache
 from paropt_hpc.metaheuristics.problem import point_keys
+from paropt_hpc.metaheuristics.trials.scheduler import Manager
 
 minimize = partial(paropt_hpc.minimize, comm=SerialCommunicator())
+minimise = importlib.import_module("paropt_hpc.metaheuristics.minimise")  # also a function
 BOX = [(-5, 5)] * 2
 
 
@@ -92,6 +95,35 @@ def test_the_cache_holds_the_default_budget(n, keys, bound, monkeypatch):
     )
     minimize(lambda x: x[0], [(0, 1)] * n, target=1, vectorized=True, **keys)
     assert bounds == [bound]
+
+
+def patchy(x):
+    if x[0] > 2:
+        raise ValueError(f"too large: {x[0]}")
+    return np.floor(bowl(x))
+
+
+@pytest.mark.parametrize("f", [patchy, lambda x: (patchy(x), x[1] ** 2)])
+def test_a_sampler_forgets_its_oldest_evaluations_but_not_its_result(f, monkeypatch):
+    def search():
+        seen = []
+        keys = {"outputs": np.size(f(np.zeros(2))), "asynchronous": True}
+        result = minimize(f, BOX, None, 300, callback=lambda intermediate_result: seen.append(
+            (intermediate_result.nfev, str(intermediate_result.fun))
+        ), **keys)  # fmt: skip
+        return str(result), seen
+
+    whole, sizes, record = search(), [], Manager._record
+
+    def spy(manager, ended):
+        record(manager, ended)
+        sizes.append(max(len(manager.table.records), len(manager._suggestions._seen)))
+
+    monkeypatch.setattr(Manager, "_record", spy)
+    monkeypatch.setattr(minimise, "MIN_KNOWN", 32)
+    monkeypatch.setattr(minimise, "PER_VARIABLE", 1)
+    assert search() == whole
+    assert (len(sizes), min(sizes[32:]), max(sizes)) == (300, 32, 34)
 
 
 @pytest.fixture
