@@ -1,7 +1,8 @@
-"""SIGTERM in a call of `minimize` that has no folder, and so nothing to wait for.
+"""Ends `minimize` at once on SIGTERM if it has no run folder.
 
-The running evaluations are abandoned, and all ranks raise `StoppedError`. If nobody catches it, the
-process ends by the signal, as it does after an uncaught `KeyboardInterrupt`.
+Without a folder, the results of the running evaluations could not be saved. So they are abandoned,
+and all ranks raise `StoppedError`. If nobody catches it, the process ends by the signal, as it does
+after an uncaught `KeyboardInterrupt`.
 """
 
 import atexit
