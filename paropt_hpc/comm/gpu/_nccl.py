@@ -11,7 +11,6 @@ import platform
 import sys
 import threading
 import time
-import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from itertools import accumulate
@@ -33,13 +32,7 @@ from paropt_hpc.comm.gpu._route import (
     span_of,
 )
 from paropt_hpc.comm.transfers.point_to_point import Message, post
-from paropt_hpc.errors import (
-    CollectiveMismatch,
-    ConfigError,
-    ParoptError,
-    install_hint,
-    on_every_rank,
-)
+from paropt_hpc.errors import ConfigError, ParoptError, install_hint, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
 
@@ -48,7 +41,6 @@ VARIABLE = "PAROPT_NCCL"
 _LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
 _MAX_GROUPS = 1024  # that are kept; those of Top-k have other lengths in every step
 _MAX_STAGING = 64 << 20  # outside a step, whose plan bounds its own messages
-_CALL_BYTES = 200  # of a call's description in an error
 # The values of nccl.h, of which CuPy lacks some. Its mean divides before it adds.
 _TYPES, _OPS = {"e": 6, "f": 7, "d": 8, "E": 9}, {"sum": 0, "mean": 4}
 
@@ -173,22 +165,6 @@ class Nccl(Route):
             is_open = other is not self and other._pending and other._number == self._number
             if is_open and other._thread == threading.get_ident():
                 self._cuda.order(stream, other._stream.handle)
-
-    def agree(self, call: str) -> None:
-        """Compare a checksum, which also shows that all ranks have arrived."""
-        text, gather = call.encode(), self._transport.gather_rows
-        own = zlib.crc32(text).to_bytes(4, "little")
-        if gather(np.frombuffer(own, np.uint8)).tobytes() == own * self._transport.size:
-            return
-        rows = gather(np.frombuffer(text[:_CALL_BYTES].ljust(_CALL_BYTES), np.uint8))
-        calls = [row.tobytes().decode(errors="replace").rstrip() for row in rows]
-        rank = next((rank for rank, other in enumerate(calls) if other != calls[0]), 0)
-        raise on_every_rank(
-            CollectiveMismatch(
-                f"rank 0 is in {calls[0]}, but rank {rank} in {calls[rank]}; all ranks must make "
-                "their calls in the same order, and pass buffers of one size"
-            )
-        )
 
     @contextmanager
     def step(self, operation: str, near: DeviceArray, *, counts: bool = True) -> Iterator[None]:

@@ -1,5 +1,6 @@
 """The interface by which ranks send memory of their GPUs, and its two implementations on MPI."""
 
+import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
@@ -12,6 +13,7 @@ from numpy.typing import NDArray
 from paropt_hpc.comm.core._tags import Tag
 from paropt_hpc.comm.core.transport import Transport
 from paropt_hpc.comm.transfers.point_to_point import Message, post
+from paropt_hpc.errors import CollectiveMismatch, on_every_rank
 from paropt_hpc.kernels import device
 from paropt_hpc.kernels.device import DeviceArray
 
@@ -20,6 +22,7 @@ Spans = Sequence[tuple[int, range]]  # ranks, and the addresses of bytes on one 
 _Staged = list[tuple[DeviceArray, NDArray[np.uint8]]]  # bytes on a GPU, and their pinned buffers
 
 ALIGNMENT = 16  # of the widest loads of our kernels and of NCCL's
+_CALL_BYTES = 200  # of a call's description in an error
 _BYTE = np.dtype(np.uint8)
 
 
@@ -69,8 +72,21 @@ class Route(ABC):
         with self._transport.guard:
             self.post(Tag.SWAP, sends, receives).complete(operation)
 
-    def agree(self, call: str) -> None:  # noqa: B027  (MPI compares the sizes itself)
-        """Raise on all ranks unless they are in the same call; collective."""
+    def agree(self, call: str) -> None:
+        """Raise on all ranks unless they have arrived in the same call, by a checksum of it."""
+        text, gather = call.encode(), self._transport.gather_rows
+        own = zlib.crc32(text).to_bytes(4, "little")
+        if gather(np.frombuffer(own, np.uint8)).tobytes() == own * self._transport.size:
+            return
+        rows = gather(np.frombuffer(text[:_CALL_BYTES].ljust(_CALL_BYTES), np.uint8))
+        calls = [row.tobytes().decode(errors="replace").rstrip() for row in rows]
+        rank = next((rank for rank, other in enumerate(calls) if other != calls[0]), 0)
+        raise on_every_rank(
+            CollectiveMismatch(
+                f"rank 0 is in {calls[0]}, but rank {rank} in {calls[rank]}; all ranks must make "
+                "their calls in the same order, and pass buffers of one size"
+            )
+        )
 
     def step(
         self, operation: str, near: DeviceArray, *, counts: bool = True

@@ -191,6 +191,51 @@ def test_a_rank_that_drops_out_hangs_nobody(fault, world, monkeypatch):
     comm.abandon()
 
 
+@pytest.mark.parametrize("options", METHODS, ids=str)
+def test_a_step_follows_the_current_stream(options, world):
+    with pairs(world) as comm:
+        here, there = Averager(comm, **options), Averager(comm, **options)
+        for step in range(2):
+            parts = np.split(values(comm, step=step), 2)
+            with cupy.cuda.Stream(non_blocking=True):
+                results = there([cupy.asarray(part).copy() for part in parts])
+            for one, expected in zip(results, here(parts), strict=True):
+                np.testing.assert_allclose(one.get(), expected, atol=1e-6)
+
+
+def test_tensors_are_asked_for_their_addresses(comm, monkeypatch):
+    """PyTorch cannot run here, so these tensors wrap CuPy's arrays."""
+    exported = []
+
+    class Tensor:
+        is_cuda, is_cpu, is_meta, layout = True, False, False, "strided"
+
+        def __init__(self, array):
+            self.array, self.shape, self.dtype = array, array.shape, array.dtype.name
+            self.device = SimpleNamespace(type="cuda", index=array.device.id)
+            self.is_complex = lambda: False
+            self.detach, self.data_ptr = lambda: self, lambda: array.data.ptr
+            self.is_contiguous, self.get_device = lambda: True, lambda: array.device.id
+
+        @property
+        def __cuda_array_interface__(self):
+            exported.append(self)
+            return self.array.__cuda_array_interface__
+
+    torch = SimpleNamespace(Tensor=Tensor, nn=SimpleNamespace(Parameter=Tensor), float32="float32")
+    torch.strided, torch.empty = "strided", lambda n, dtype, device: Tensor(cupy.empty(n, dtype))
+    monkeypatch.setitem(sys.modules, "torch", torch)
+    average = Averager(comm)
+    for _ in range(2):
+        tensors = [Tensor(cupy.full(n, n * comm.rank, "f4")) for n in (2, 4, 6)]
+        exported.clear()
+        average(tensors, out=tensors)
+    assert set(exported) == {tensors[0]}
+    assert [one.array.tolist() for one in tensors] == [
+        [n * (comm.size - 1) / 2] * n for n in (2, 4, 6)
+    ]
+
+
 def test_nccls_own_mean_gets_the_dtypes_of_the_arrays(world, transfers, monkeypatch):
     monkeypatch.setenv("PAROPT_NCCL", "allreduce")
     forms = [(5, "f2"), (4, "f4"), (0, "f8"), (3, ml_dtypes.bfloat16), (6, "f2")]
