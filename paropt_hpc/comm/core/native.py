@@ -39,7 +39,8 @@ def select(backend: str | None = None) -> ModuleType | None:
     ----------
     backend : {"auto", "native", "reference"}, optional
         Default: the environment variable ``PAROPT_BACKEND``, else ``"auto"``, which selects the
-        native module if it was built. The value ``cuda`` of that variable only affects kernels.
+        native module if it was built. If not, rank 0 of several says so once, on stderr. The value
+        ``cuda`` of that variable only affects kernels.
 
     Returns
     -------
@@ -69,6 +70,8 @@ def select(backend: str | None = None) -> ModuleType | None:
             f"backend is 'native', but {_MODULE} was not built; reinstall with "
             "PAROPT_BUILD_MPI=1 and an mpicxx on PATH, or set PAROPT_BACKEND=reference"
         )
+    if chosen == "auto" and module is None and not wheel_mismatch() and _has_several_ranks():
+        _announce_fallback(f"the native collectives for {library()} were not built")
     return module
 
 
@@ -160,6 +163,12 @@ def _wheel_abi(family: str, name: str) -> str | None:
     return "mpich" if family == "MPICH" else None
 
 
+def _has_several_ranks() -> bool:
+    from mpi4py import MPI
+
+    return MPI.Is_initialized() and not MPI.Is_finalized() and MPI.COMM_WORLD.Get_size() > 1
+
+
 @functools.cache
 def _announce_fallback(reason: str) -> None:
     """Print once per job. A warning, turned into an error, would end rank 0 alone."""
@@ -191,8 +200,8 @@ def _loaded_family() -> str:
     """Return the name of the loaded library's binary interface; empty for an unknown one."""
     from mpi4py import MPI
 
-    # (-1, -1) unless mpi4py itself was built against the standard ABI of MPI 5.
-    if MPI.Get_abi_version()[0] > 0:
+    # (-1, -1) unless mpi4py itself was built against the standard ABI of MPI 5, as 4.1 can be.
+    if hasattr(MPI, "Get_abi_version") and MPI.Get_abi_version()[0] > 0:
         return "MPI ABI"
     if MPI.COMM_WORLD.handle == _MPICH_COMM_WORLD:
         return "MPICH"

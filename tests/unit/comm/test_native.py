@@ -87,6 +87,35 @@ native.importlib.util.find_spec = lambda name: None
 def test_not_built_the_reference_works(run_python):
     done = run_python(NOT_BUILT + RING)
     assert done.stdout == "sum 1.0\n"
+    assert "not built" not in done.stderr  # one rank sends nothing
+
+
+SEVERAL_COMMUNICATORS = """
+import sys, warnings
+warnings.simplefilter("error")
+comm.Communicator(MPI.COMM_WORLD, backend="reference").split(0).allreduce(buffer)
+print("after the reference", file=sys.stderr, flush=True)
+for _ in range(2):
+    comm.Communicator(MPI.COMM_WORLD).split(0).allreduce(buffer)
+"""
+
+
+@pytest.mark.medium
+def test_not_built_rank_0_says_so_once_unless_the_reference_is_chosen(run_ranks):
+    chosen = RING.replace('"sum")', '"sum", backend="reference")')
+    done = run_ranks(2, NOT_BUILT + chosen + SEVERAL_COMMUNICATORS)
+    assert done.returncode == 0, done.stderr
+    before, _, after = done.stderr.partition("after the reference")
+    assert "not built" not in before
+    assert after.count("were not built, so the slower Python collectives are used") == 1
+    assert "rebuild with MPICXX=" in after
+
+
+@pytest.mark.slow
+def test_not_built_is_not_said_with_the_variable_for_the_reference(run_ranks):
+    done = run_ranks(2, NOT_BUILT + RING, PAROPT_BACKEND="reference")
+    assert done.stdout.count("sum") == 2, done.stderr
+    assert "not built" not in done.stderr
 
 
 @pytest.mark.medium
