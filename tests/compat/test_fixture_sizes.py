@@ -1,0 +1,17 @@
+"""A release's stored data stay in every checkout for ever, so they must be small."""
+
+from pathlib import Path
+
+import pytest
+
+RELEASES = Path(__file__).parents[1] / "fixture" / "releases"
+MAX_BYTES = 500_000
+# Stored before there was a limit. They stay as they were written.
+LARGER = {"2e68fe8", "b1666b2", "ecbb87e", "c152d2b", "4ca5463"}
+
+
+@pytest.mark.parametrize("release", sorted({path.name for path in RELEASES.glob("*/")} - LARGER))
+def test_a_release_stores_at_most_500_kb(release):
+    files = [path for path in (RELEASES / release).rglob("*") if path.is_file()]
+    stored = sum(path.stat().st_size for path in files if "__pycache__" not in path.parts)
+    assert 0 < stored <= MAX_BYTES, "store smaller models and fewer steps"
