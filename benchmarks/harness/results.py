@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from importlib.metadata import distributions
 from pathlib import Path
 from typing import Any
 
@@ -142,10 +143,16 @@ def _commit() -> str | None:
 def _is_built() -> bool:
     """Return whether the imported package, with its kernels, was built from HEAD's sources."""
     built = build.commit()
-    if not built or built.endswith("+changes"):
+    if not built or built.endswith("+changes") or _is_editable():
         return False
     diff = ["git", "-C", str(ROOT), "diff", "--quiet", built, "HEAD", "--", *build._SOURCES]
     return subprocess.call(diff, stderr=subprocess.DEVNULL) == 0
+
+
+def _is_editable() -> bool:
+    """Return whether the install is editable: nothing records what its kernels were built from."""
+    origins = (one.read_text("direct_url.json") for one in distributions(name="paropt-hpc"))
+    return any(json.loads(text).get("dir_info", {}).get("editable") for text in origins if text)
 
 
 def _is_installed() -> bool:

@@ -5,6 +5,8 @@ import json
 import re
 import shutil
 import subprocess
+from functools import partial
+from importlib.metadata import distributions
 from pathlib import Path
 
 import pytest
@@ -60,6 +62,7 @@ def measured(monkeypatch, tmp_path):
     monkeypatch.setattr(_commit, "_PACKAGE", tmp_path / "installed")
     monkeypatch.setattr(_commit, "commit", _commit.commit.__wrapped__)
     monkeypatch.setattr("paropt_hpc.__path__", [str(tmp_path / "installed")])
+    monkeypatch.setattr(results, "distributions", partial(distributions, path=[str(tmp_path)]))
     return results._commit.__wrapped__
 
 
@@ -123,6 +126,14 @@ def test_a_commit_needs_a_new_build_if_it_changes_the_package(measured, tmp_path
 def test_a_build_of_edited_or_unknown_sources_marks_a_clean_clone(measured, tmp_path, built):
     write(tmp_path / "installed/_commit.txt", built.format(head(tmp_path)))
     assert measured() == head(tmp_path) + "-dirty"
+
+
+@needs_git
+@pytest.mark.parametrize(("editable", "mark"), [(False, ""), (True, "-dirty")])
+def test_an_editable_install_marks_a_clean_clone(measured, tmp_path, editable, mark):
+    origin = {"url": tmp_path.as_uri(), "dir_info": {"editable": editable}}
+    write(tmp_path / "paropt_hpc-1.dist-info/direct_url.json", json.dumps(origin))
+    assert measured() == head(tmp_path) + mark
 
 
 @needs_git
