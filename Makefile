@@ -41,6 +41,11 @@ else
   MPI_WHEEL    := $(MPI)
   MPI4PY       := mpi4py
 endif
+# PyPI has no wheel of mpi4py 4.0, which needs a setuptools as old as itself and a Cython to match.
+ifdef LOWEST
+  OLD_TOOLS := wheel==0.43.0 cython==3.0.10
+  MPI4PY    := --no-cache-dir --no-build-isolation mpi4py
+endif
 # By default Open MPI refuses root, and more ranks than cores; containers and laptops need both.
 export PRTE_MCA_rmaps_default_mapping_policy = :oversubscribe
 export OMPI_ALLOW_RUN_AS_ROOT = 1
@@ -52,12 +57,12 @@ MPIEXEC := $(MPIEXEC_PATH)
 export PAROPT_MPIEXEC = $(MPIEXEC)
 
 FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py csrc paropt_hpc \
-                -name __pycache__ -prune -o -type f
+                -name __pycache__ -prune -o -type f ! -name '*.so'
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
-        test-torch-ranks test-slurm build lint docs fuzz chaos sanitize portable \
+        test-torch-ranks test-slurm build editable lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
         test-release wheel test-wheel test-cupy gate-cupy test-jax coverage covered-tests
@@ -379,6 +384,9 @@ $(VENV)/portable/here $(VENV)/portable/$(AARCH64): tests/portable/digest.cpp csr
 build:  ## create a virtual environment, compile the kernels, install the package
 	@$(MAKE) $(if $(findstring jobserver,$(MAKEFLAGS)),,-j2) $(VENV)/.installed
 
+editable:  ## create .venv-editable-MPI, which imports the checkout itself; run it again after an edit of C++
+	@$(MAKE) -j2 VENV=.venv-editable-$(MPI) .venv-editable-$(MPI)/.editable .venv-editable-$(MPI)/.in-place
+
 # The object files of `make build` are reused. The tag follows from this machine's glibc.
 # setup.py bundles libgomp itself, and says why. A machine without a CUDA toolkit gets PyPI's.
 HAS_CUDA   = $(CUDA_HOME)$(CUDA_PATH)$(shell command -v nvcc)$(wildcard /usr/local/cuda/bin/nvcc)
@@ -425,7 +433,7 @@ docs: $(VENV)/.docs-tools $(VENV)/.torch build  ## write the guide and the refer
 	@echo "docs/_build/html/index.html"
 
 clean:  ## remove everything that make has created
-	rm -rf .venv-* build dist runs *.egg-info docs/_build docs/api .hypothesis
+	rm -rf .venv-* build dist runs *.egg-info docs/_build docs/api .hypothesis paropt_hpc/*.so
 	rm -rf .mypy_cache .ruff_cache .pytest_cache .import_linter_cache
 
 # ---- what the targets above need -------------------------------------------------------------
@@ -462,22 +470,24 @@ requirements = $(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyprojec
   extra = p["project"]["optional-dependencies"]; print(*(r for r in $(1) if "[" not in r), sep="\n")'
 
 # Constraints for pip: each lower bound as an exact version. PyTorch has its own pin, and pins NVRTC.
+# An old typer gets a click of its time, and mpi4py 4.0 does not compile with MPICH 5.
 $(VENV)/lowest.txt: $(VENV)/.created pyproject.toml
 	@$(call requirements,sum(extra.values(), p["project"]["dependencies"] + p["build-system"]["requires"])) \
 	  | sed -n '/^torch>/d; /^nvidia-/d; s/>=/==/p' | sort -u > $@
+	@printf '%s\n' click==8.1.7 'mpich<5' >> $@
 
 # The build requirements come first, so that the others are installed while the kernels compile.
 $(VENV)/.build-tools: $(VENV)/.created pyproject.toml $(LOWEST:%=$(VENV)/%.txt)
 	@$(call requirements,p["build-system"]["requires"]) > $@.txt
 	@echo "installing $(MPI_WHEEL)" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
-	@$(INSTALL) $(MPI_WHEEL) -r $@.txt
+	@$(INSTALL) $(MPI_WHEEL) $(OLD_TOOLS) -r $@.txt
 	@touch $@
 
 # The requirements of a first run; the targets for tests, docs and lint install their own.
 $(VENV)/.dependencies: $(VENV)/.build-tools
 	@$(call requirements,p["project"]["dependencies"] + extra["data"] + extra["plots"]) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
-	@$(INSTALL) $(MPI4PY) -r $@.txt
+	@$(if $(LOWEST),MPICC=$(MPICXX:cxx=cc) CFLAGS=-O0) $(INSTALL) $(MPI4PY) -r $@.txt
 	@touch $@
 
 # Rewritten when the commit, a source or a variable that setup.py reads has changed, which rebuilds
@@ -500,6 +510,16 @@ $(VENV)/.wheel: $(VENV)/.settings
 $(VENV)/.installed: $(VENV)/.dependencies $(VENV)/.wheel
 	@$(INSTALL) --compile --no-deps --force-reinstall $(VENV)/dist/*.whl
 	@touch $@
+
+$(VENV)/.editable: $(VENV)/.test-tools
+	@PAROPT_BUILD_ONLY=none $(INSTALL) --no-deps --no-build-isolation --editable .
+	@touch $@
+
+# Not left to pip, which would compile every file each time.
+$(VENV)/.in-place: $(VENV)/.build-tools FORCE
+	@rm -f paropt_hpc/*.so
+	@PAROPT_BUILD_MPI=$${PAROPT_BUILD_MPI:-1} PAROPT_BUILD_MPICXX=$(MPICXX) \
+	  $(BIN)/python -W ignore setup.py -q build --build-base $(VENV)/build build_ext --inplace
 
 # The other MPI wheel, and _mpi built against it, in a separate folder.
 $(VENV)/.other-mpi: PREFIX := $(CURDIR)/$(VENV)/other-mpi

@@ -1,4 +1,4 @@
-"""The extension modules of paropt-hpc; all metadata is in pyproject.toml.
+"""The extension modules of paropt-hpc; all metadata but the license is in pyproject.toml.
 
 ``_mpi`` and ``_cuda`` are optional: one that cannot be built is left out with a one-line reason,
 and the package works without it. No compiler runs before modules are built, so that an sdist
@@ -36,6 +36,7 @@ from glob import glob
 from pathlib import Path
 
 import pybind11
+import setuptools
 from setuptools import Extension, setup
 from setuptools.command.build import build
 from setuptools.command.build_ext import build_ext
@@ -59,6 +60,9 @@ RUN_TIME_SOURCES = [
     "base/half.hpp",
 ]
 CXX = shlex.split(os.environ.get("CXX") or sysconfig.get_config_var("CXX") or "c++")
+# As setuptools composes them from version 72.2 on. Earlier ones ignore CXXFLAGS.
+PYTHON_FLAGS = shlex.split(os.environ.get("CXXFLAGS", sysconfig.get_config_var("CFLAGS")))
+PYTHON_FLAGS += [*shlex.split(os.environ.get("CPPFLAGS", "")), "-fPIC"]
 # Fused multiply-adds would round differently from the reference implementations.
 CXX_FLAGS = ["-std=c++17", "-O3", "-g0", "-ffp-contract=off", "-fvisibility=hidden", "-Icsrc"]
 CXX_FLAGS += ["-fno-math-errno"]  # loops with square roots vectorize
@@ -91,6 +95,7 @@ using Ints = int __attribute__((vector_size(16)));
 Ints converted(std::optional<int> x) { return __builtin_convertvector(Ints{*x}, Ints); }
 """
 OLDEST_GCC = 9
+LICENSE_KEY = "license_expression" if int(setuptools.__version__.split(".")[0]) >= 77 else "license"
 
 
 def extensions() -> list[Extension]:
@@ -366,7 +371,7 @@ class BuildExt(build_ext):
         if source.endswith(".cu"):
             command, headers = [ext.nvcc, *NVCC_FLAGS, *cuda_arch_flags()], []
         else:
-            command = ext.cxx + self.compiler.compiler_so_cxx[len(CXX) :] + CXX_FLAGS
+            command = ext.cxx + PYTHON_FLAGS + CXX_FLAGS
             command += GCC_FLAGS if gcc_version(*ext.cxx) else []
             # Not part of the folder's name: their path changes with every isolated build.
             headers = PYTHON_HEADERS
@@ -398,4 +403,5 @@ class BuildExt(build_ext):
 setup(
     ext_modules=extensions(),
     cmdclass={"build": Build, "build_ext": BuildExt, "sdist": Sdist},
+    **{LICENSE_KEY: "BSD-3-Clause"},
 )

@@ -69,7 +69,12 @@ def allowed(schema: dict[str, Any]) -> str:
         return f"array of {allowed(schema['items'])}"
     kind = {"object": "table", None: "any"}.get(schema.get("type"), schema.get("type"))
     limits = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
-    bounds = ", ".join(f"{sign} {schema[key]:,}" for key, sign in limits.items() if key in schema)
+    # pydantic 2.9 turns whole bounds into floats.
+    bounds = ", ".join(
+        f"{sign} {schema[key]:,}".removesuffix(".0")
+        for key, sign in limits.items()
+        if key in schema
+    )
     return f"{kind} {bounds}".rstrip()
 
 

@@ -59,7 +59,8 @@ class Sobol(_Sequence):
             raise ConfigError(
                 f"'sobol' needs SciPy: {install_hint('scipy')}; or use 'random'"
             ) from None
-        return qmc.Sobol(self.space.dimension, rng=self.seed)
+        # The points of `rng=self.seed`, which SciPy has only since 1.15.
+        return qmc.Sobol(self.space.dimension, seed=np.random.default_rng(self.seed))
 
     def suggest(self, number: int) -> Rows:
         """Return the row of this number."""
