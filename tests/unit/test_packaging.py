@@ -161,6 +161,7 @@ def test_a_changed_header_recompiles_the_sources_that_include_it(clone, tmp_path
         ("rm paropt_hpc/__init__.py", True),
         ("mv paropt_hpc/__init__.py paropt_hpc/other.py", True),
         ("mkdir paropt_hpc/__pycache__ && echo 1 > paropt_hpc/__pycache__/a.pyc", False),
+        ("echo 1 > paropt_hpc/_native.so", False),  # as `make editable` does
     ],
 )
 def test_make_rebuilds_after_any_change_to_the_sources(clone, change, rebuilds):
@@ -177,6 +178,25 @@ def test_make_rebuilds_after_any_change_to_the_sources(clone, change, rebuilds):
     assert run("sh", "-c", change, cwd=clone).returncode == 0
     assert builds() == rebuilds
     assert not builds()
+
+
+def test_modules_built_in_place_are_compiled_once_and_stay_out_of_other_builds(clone, tmp_path):
+    script(clone / "venv/bin/python", f'exec "{sys.executable}" "$@"')
+    script(clone / "benchmarks/Makefile.inc", "")
+    make = ["make", "VENV=venv", f"MPICXX={mpi(tmp_path / 'mpi')}", "-o", "venv/.build-tools"]
+    assert compiled(run(*make, "venv/.in-place", cwd=clone)) >= {"mpi", "topk"}
+    assert compiled(run(*make, "venv/.in-place", cwd=clone)) == set()
+    in_place = {path.name.partition(".")[0] for path in clone.glob("paropt_hpc/*.so")}
+    assert in_place == {"_native", "_mpi"}
+    build(clone, PAROPT_BUILD_MPI="0")
+    assert set(modules(clone)) == {"_native"}
+
+
+def test_the_flags_of_the_environment_reach_the_compiler(clone, tmp_path):
+    wrapper = str(mpi(tmp_path / "mpi"))
+    for value, variable in enumerate(["CXXFLAGS", "CPPFLAGS"], 1):
+        build(clone, MPICXX=wrapper, **{variable: f"-DEXTRA={value}"})
+        assert call(clone, "extra", "c_int") == str(value)
 
 
 def test_a_module_that_is_left_out_is_removed_from_the_package(clone, tmp_path):
@@ -246,7 +266,8 @@ def sdist(tmp_path_factory):
 def test_the_sdist_has_all_files_of_a_clone(sdist):
     clone = sdist.parent / "clone"
     wanted = [clone / name for name in PACKED]
-    for folder in ("csrc", "paropt_hpc", "tests", "examples", "benchmarks", "docs", "slurm"):
+    folders = ["csrc", "paropt_hpc", "tests", "examples", "benchmarks", "docs", "slurm", "recipes"]
+    for folder in folders:
         wanted += [path for path in (clone / folder).rglob("*") if path.is_file()]
     names = {str(path.relative_to(clone)) for path in wanted}
     assert {
@@ -259,19 +280,32 @@ def test_the_sdist_has_all_files_of_a_clone(sdist):
     assert {name for name in names if not (sdist / name).is_file()} == set()
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.full
-def test_the_sdist_builds_with_mpi_and_cuda(sdist):
-    """Object files of this environment are reused if the sdist has all their sources."""
-    wrapper = shutil.which("mpicxx", path=sysconfig.get_path("scripts")) or shutil.which("mpicxx")
-    if wrapper is None:
-        pytest.skip("no mpicxx")
+def test_the_sdist_names_its_license(sdist):
+    metadata = (sdist / "PKG-INFO").read_text()
+    assert re.search("^License(-Expression)?: BSD-3-Clause$", metadata, re.MULTILINE)
+    assert "License-File: LICENSE" in metadata
+
+
+def mpi_tool(name):
+    found = shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name)
+    return found or pytest.skip(f"no {name}")
+
+
+def reuse_objects(sdist):
+    """Copy the object files of this environment, which count if the sdist has all their sources."""
     compiled = [path for path in Path(sys.prefix).glob("build/temp.*/**/*.o*") if path.is_file()]
-    cuda = any(path.suffixes[-2:] == [".cu", ".o"] for path in compiled)
     for path in compiled:
         target = sdist / path.relative_to(sys.prefix)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(path, target)
+    return compiled
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.full
+def test_the_sdist_builds_with_mpi_and_cuda(sdist):
+    wrapper = mpi_tool("mpicxx")
+    cuda = any(path.suffixes[-2:] == [".cu", ".o"] for path in reuse_objects(sdist))
     done = run(
         *[sys.executable, "-m", "pip", "install", "--no-deps", "--no-build-isolation"],
         *["--no-index", "--target", sdist / "installed", "."],
@@ -286,6 +320,40 @@ def test_the_sdist_builds_with_mpi_and_cuda(sdist):
     code = f"from mpi4py import MPI; from paropt_hpc import {', '.join(names)} as last; print(last)"
     done = run(sys.executable, "-c", code, cwd="/", PYTHONPATH=str(sdist / "installed"))
     assert f"{sdist}/installed/paropt_hpc/{names[-1]}." in done.stdout
+
+
+@pytest.mark.timeout(1800)
+@pytest.mark.full
+def test_the_manuals_build_without_internet(sdist, tmp_path):
+    """The first command may download. The others get no index and, where possible, no network."""
+    section = (ROOT / "docs/install.md").read_text().partition("## Without internet")[2]
+    download, *installs = re.findall(r"^\$ (.*)", section.split("```")[1], re.MULTILINE)
+    assert "--no-build-isolation" in installs[-1]
+    assert run(sys.executable, "-m", "venv", tmp_path / "venv", cwd=tmp_path).returncode == 0
+    path = f"{tmp_path}/venv/bin:{os.environ['PATH']}"
+    done = run("sh", "-c", download, cwd=sdist, path=path)
+    assert done.returncode == 0, done.stdout[-5000:]
+
+    reuse_objects(sdist)
+    isolated = run("sh", "-c", "unshare -rn true", cwd=sdist).returncode == 0
+    done = run(
+        *(["unshare", "-rn"] if isolated else []),
+        *["sh", "-ec", "\n".join(installs)],
+        cwd=sdist,
+        path=path,
+        PIP_CONFIG_FILE=os.devnull,
+        PIP_FIND_LINKS="",
+        PIP_INDEX_URL=(tmp_path / "no-index").as_uri(),
+        MPICXX=mpi_tool("mpicxx"),
+        PAROPT_BUILD_CUDA="0",
+        PAROPT_BUILD_BINDING_FLAGS="-O0",
+    )
+    assert done.returncode == 0, done.stdout[-5000:]
+
+    libraries = f"{sys.prefix}/lib:{os.environ.get('LD_LIBRARY_PATH', '')}"  # as a module sets it
+    selftest = [mpi_tool("mpiexec"), "-n", 2, tmp_path / "venv/bin/paropt", "selftest"]
+    done = run(*selftest, cwd=tmp_path, LD_LIBRARY_PATH=libraries, PAROPT_BACKEND="native")
+    assert done.returncode == 0, done.stdout
 
 
 def test_the_commit_reaches_builds_from_a_clone_and_from_its_sdist(clone, tmp_path):

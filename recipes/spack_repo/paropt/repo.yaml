@@ -1,0 +1,3 @@
+repo:
+  namespace: paropt
+  api: v2.0
