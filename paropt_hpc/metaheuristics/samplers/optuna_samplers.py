@@ -392,12 +392,14 @@ def importance(columns: Columns, records: Sequence[Record]) -> dict[str, float]:
     Returns
     -------
     dict of str to float
-        The most important first; empty without Optuna, for several objectives, for a permutation,
-        and for fewer than ten points.
+        The most important first; empty without Optuna 5, for several objectives, for a
+        permutation, and for fewer than ten points.
     """
     done = [record for record in records if record.status == Status.OK]
     unknown = columns.outputs > 1 or "permutation" in columns.space.kinds
     if len(done) < _MIN_POINTS or unknown or importlib.util.find_spec("optuna") is None:
+        return {}
+    if int(_optuna().__version__.split(".")[0]) < 5:  # a site's modules may bring one unasked
         return {}
     done = done[:: -(-len(done) // _MAX_POINTS)]
     measures = _optuna().importance

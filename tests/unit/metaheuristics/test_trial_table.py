@@ -121,6 +121,12 @@ def test_importance_finds_what_matters():
     assert importance(Columns(space), records[:7]) == {}
 
 
+def test_an_older_optuna_costs_only_the_importance(monkeypatch):
+    monkeypatch.setattr(pytest.importorskip("optuna"), "__version__", "4.8.0")
+    records = [Record(i, np.array([i / 20]), [i]) for i in range(20)]
+    assert importance(Columns(Space({"x": Real(0, 1)})), records) == {}
+
+
 def test_searches_share_their_trials(tmp_path):
     one = TrialTable(COLUMNS, tmp_path / "evaluations-0.csv")
     two = TrialTable(COLUMNS, tmp_path / "evaluations-1.csv")
