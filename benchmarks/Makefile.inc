@@ -72,15 +72,22 @@ bench-tools: build $(VENV)/.torch $(BASELINES)/.baselines
 convergence: build $(VENV)/.torch  ## train with every strategy on the data in DATA, and print how it converges
 	@$(BIN)/python benchmarks/training/bench_convergence.py $(if $(DATA),--data $(DATA))
 
-# One target for everything, since a GPU may be available for an hour only; it prints a table last.
+# A GPU may be available for minutes only, so the answer comes before the large downloads. The wheels
+# follow the driver, except that PyPI's PyTorch exists only for CUDA 13.
+DRIVER_CUDA = $(shell $(BIN)/python -c 'import ctypes as c; c.CDLL("libcuda.so.1").cuDriverGetVersion(c.byref(v := c.c_int())); print(min(13, v.value // 1000))' 2>/dev/null)
+ON_GPUS     = $(MPIEXEC) -n $(or $(NP),$$($(BIN)/python -c 'from paropt_hpc.kernels import device; print(device.count())'))
+KERNEL_ARGS := --json benchmarks/results/cuda.json
 bench-gpu: export PAROPT_BUILD_CUDA = 1
-bench-gpu: build $(VENV)/.test-tools  ## build, test and measure the CUDA kernels on this machine's GPU
+bench-gpu: export PAROPT_CUDA_ARCH ?= native
+bench-gpu: build  ## check and time Averager and the kernels on this machine's GPUs; ARGS go to paropt bench
 	@$(BIN)/python -c 'import sys; from paropt_hpc.kernels import device; sys.exit(device.why_none() or 0)'
-	@$(INSTALL) 'cupy-cuda13x>=13' cuda-cccl torch nvidia-nvcomp-cu13 || echo "not all baselines can be installed"
-	@$(shell command -v compute-sanitizer >/dev/null && echo compute-sanitizer --error-exitcode 9) \
-	  $(BIN)/python -m pytest -q -k gpu tests/cuda tests/unit/train/test_gpu.py
-	@$(BIN)/paropt selftest
-	@$(BIN)/python benchmarks/kernels/bench_cuda.py --json benchmarks/results/cuda.json
+	@$(BIN)/python -c 'import cupy' 2>/dev/null || $(INSTALL) 'cupy-cuda$(DRIVER_CUDA)x[ctk]' || echo "CuPy cannot be installed"
+	@$(INSTALL) nvidia-nccl-cu$(DRIVER_CUDA) matplotlib || echo "NCCL cannot be installed"
+	@$(ON_GPUS) $(BIN)/paropt selftest
+	@$(ON_GPUS) $(BIN)/paropt bench $(ARGS)
+	@$(INSTALL) cuda-cccl nvidia-nvcomp-cu$(DRIVER_CUDA) $(if $(filter 13,$(DRIVER_CUDA)),torch) || echo "not all baselines can be installed"
+	@$(BIN)/python benchmarks/kernels/bench_cuda.py $(KERNEL_ARGS)
+	@$(if $(shell command -v compute-sanitizer),compute-sanitizer --error-exitcode 9 $(BIN)/paropt selftest)
 
 # Optimisers of other packages, in a separate environment.
 SEARCH_BASELINES := numpy scipy pygmo pyswarms pymoo simanneal cma coco-experiment

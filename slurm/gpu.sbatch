@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Data-parallel training on GPUs.
-#   sbatch slurm/gpu.sbatch run.toml [--set KEY=VALUE ...]
+#   sbatch slurm/gpu.sbatch [run.toml [--set KEY=VALUE ...]]
+# Without arguments it checks the GPUs and times them beside NCCL: do that first.
 # Start one rank for each GPU: a rank uses the GPU of its place on the node.
 #
 # SITE: the size of the job. Each rank starts one thread for each of its CPUs.
@@ -24,5 +25,13 @@
 # module load python openmpi
 # source ~/paropt/bin/activate
 
+# SITE: send between the GPUs by NCCL. Otherwise their data crosses the host, unless MPI is
+# CUDA-aware.
+# export PAROPT_NCCL=1
+
+if (($# == 0)); then
+  paropt run -- paropt selftest || exit
+  exec paropt run -- paropt bench
+fi
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
 exec paropt run -- paropt train --set train.device=gpu "$@" --resume

@@ -9,6 +9,8 @@ headers nvcc compiles. The time of a call ends when the GPU has finished.
 import argparse
 import ctypes
 import importlib.util
+import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -71,10 +73,14 @@ def cub_baseline(magnitudes: DeviceArray, k: int) -> dict[str, Call]:
     if headers is None:
         print("cub::DeviceTopK is left out: its headers are missing; pip install cuda-cccl")
         return {}
+    home = os.environ.get("CUDA_HOME") or os.environ.get("CUDA_PATH") or "/usr/local/cuda"
+    if not (nvcc := shutil.which("nvcc", path=f"{home}/bin") or shutil.which("nvcc")):
+        print("cub::DeviceTopK is left out: nvcc is missing; set CUDA_HOME")
+        return {}
     folder = Path(tempfile.mkdtemp())
     library = folder / "cub_topk.so"
     source = Path(__file__).with_name("cub_topk.cu")
-    command = ["nvcc", "-std=c++17", "-O3", "-arch=native", "-shared", "-Xcompiler=-fPIC"]
+    command = [nvcc, "-std=c++17", "-O3", "-arch=native", "-shared", "-Xcompiler=-fPIC"]
     command += [f"-I{headers}", str(source), "-o", str(library)]
     built = subprocess.run(command, capture_output=True, text=True, check=False)
     if built.returncode != 0:
@@ -118,7 +124,7 @@ def nvcomp_baseline(raw: DeviceArray) -> dict[str, Call]:
     try:
         from nvidia import nvcomp
     except ImportError:
-        print("nvCOMP is left out: it is missing; pip install nvidia-nvcomp-cu13")
+        print("nvCOMP is left out: it is missing; pip install nvidia-nvcomp-cu12 or -cu13")
         return {}
     codec = nvcomp.Codec(algorithm="Cascaded", data_type="<u4")
     packed = codec.encode(nvcomp.as_array(raw))

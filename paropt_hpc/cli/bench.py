@@ -45,10 +45,11 @@ def bench_command(
 
     The collectives are swept from 8 bytes to 64 MiB. A size is rounded up to equal parts for all
     ranks where that is needed, and to 16 KiB for 4 bits. Each kernel is timed with one thread and
-    with all of the rank's threads, next to a memory copy. If every rank has a GPU, all-reduce,
-    Top-k and index encoding are also timed there, and the kernels of compress_gradients are checked
-    and compared with plain PyTorch. Prints a summary, and writes tables, a chart and JSON. Unless
-    the timings were disturbed, the tables end with a remedy for each case in which MPI is faster.
+    with all of the rank's threads, next to a memory copy. If every rank has a GPU, each method of
+    Averager is timed there beside ncclAllReduce, with each value of PAROPT_NCCL. So are all-reduce,
+    index encoding, Top-k beside CuPy's selection, and compress_gradients beside plain PyTorch.
+    Prints a summary, and writes tables, a chart and JSON. Unless the timings were disturbed, the
+    tables end with a remedy for each case in which MPI is faster.
     """
     kernels = kernels or not (collectives or sizes)
     folder = folder or Path("runs", time.strftime("bench-%Y%m%d-%H%M%S"))

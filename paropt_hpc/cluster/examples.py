@@ -24,6 +24,16 @@ _FILL = (
     "ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}",
     "[[ -z ${SLURM_NTASKS:-} || -n ${SLURM_NTASKS_PER_NODE:-} ]] || ranks=--ntasks=$SLURM_NTASKS",
 )
+_FIRST_ON_GPUS = (
+    "# SITE: send between the GPUs by NCCL. Otherwise their data crosses the host, unless MPI is",
+    "# CUDA-aware.",
+    "# export PAROPT_NCCL=1",
+    "",
+    "if (($# == 0)); then",
+    "  paropt run -- paropt selftest || exit",
+    "  exec paropt run -- paropt bench",
+    "fi",
+)
 
 
 def examples() -> dict[str, str]:
@@ -39,9 +49,10 @@ def examples() -> dict[str, str]:
         ),
         _example(
             "gpu",
-            "run.toml [--set KEY=VALUE ...]",
+            "[run.toml [--set KEY=VALUE ...]]",
+            "Without arguments it checks the GPUs and times them beside NCCL: do that first.",
             "Start one rank for each GPU: a rank uses the GPU of its place on the node.",
-            words=Words(subject='--set train.device=gpu "$@"'),
+            words=Words(subject='--set train.device=gpu "$@"', preamble=_FIRST_ON_GPUS),
             ntasks_per_node=2,
             gpus_per_node=2,
         ),

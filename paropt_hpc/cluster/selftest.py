@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.averaging import survey
+from paropt_hpc.cluster import _gpu_kernels
 from paropt_hpc.comm import Communicator, topology
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.gpu import _nccl
@@ -25,6 +27,7 @@ from paropt_hpc.compress import TopK
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.exchange import sparse_allreduce
 from paropt_hpc.kernels import backend, cuda_driver, device, index_codec, message, reduce, rng, topk
+from paropt_hpc.kernels.arrays import to_host
 
 __all__ = ["Check", "run_selftest"]
 
@@ -63,7 +66,7 @@ def run_selftest(comm: Communicator) -> list[Check]:
         ("gather_scalars", lambda: _check_scalars(comm)),
         ("broadcast", lambda: _check_broadcast(comm)),
     ]
-    checks += [*collectives, *_on_gpu_arrays(comm)]
+    checks += [*collectives, ("Averager", partial(_check_averagers, comm)), *_on_gpu_arrays(comm)]
     return [_run(comm, name, check) for name, check in [*checks, *_on_gpu(comm)]]
 
 
@@ -81,19 +84,47 @@ def _on_gpu_arrays(comm: Communicator) -> list[tuple[str, Callable[[], None]]]:
     reasons = comm.gather_texts(device.why_none())
     if not any(reasons):
         checks = {"CUDA: topk, index_codec, reduce": _check_cuda_module}
+        checks["GPU: packing, few bits, gossip, messages"] = _check_gpu_kernels
         if comm.gather_scalars(_has_cupy()).any():
             checks["CuPy: a kernel, cuBLAS"] = _check_cupy
-        by_nccl = comm.gather_scalars(os.environ.get(_nccl.VARIABLE) == "1").any()
+        by_nccl = comm.gather_scalars(os.environ.get(_nccl.VARIABLE, "") not in ("", "0")).any()
         if comm.size > 1:
             checks["messages between GPUs" + (" by NCCL" if by_nccl else "")] = _check_gpu_messages
+        checks |= _averager_checks(comm, by_nccl=bool(by_nccl))
         checks["allreduce on GPUs"] = _check_gpu_allreduce
         return [(name, partial(check, comm)) for name, check in checks.items()]
-    if comm.gather_scalars(cuda_driver.has_gpu()).any() and comm.rank == 0:
+    if comm.gather_scalars(cuda_driver.has_gpu()).any():
         rank = next(rank for rank, reason in enumerate(reasons) if reason)
-        logging.getLogger(__name__).warning(
-            "paropt: arrays of CuPy and Numba are not checked: on rank %d, %s", rank, reasons[rank]
-        )
+        _note(comm, f"arrays of CuPy and Numba are not checked: on rank {rank}, {reasons[rank]}")
     return []
+
+
+def _averager_checks(
+    comm: Communicator, *, by_nccl: bool
+) -> dict[str, Callable[[Communicator], None]]:
+    """Return those of the methods on GPUs that can run, and note the others; collective."""
+    methods, checks = survey.methods(comm) if comm.size > 1 else [], {}
+    try:
+        with _own_gpu(comm):
+            no_cupy = survey.why_no_cupy(comm)
+            no_nccl = survey.why_no_nccl(comm) if methods and by_nccl else ""
+    except RuntimeError:  # the GPU is unusable, which the other checks report
+        return {}
+    if no_cupy:
+        _note(comm, f"compressed means on GPUs are not checked: {no_cupy}")
+    else:
+        checks["GPU: Top-k with bits"] = partial(_check_gpu_kernels, with_cupy=True)
+    if no_nccl:
+        _note(comm, f"Averager on GPUs is not checked: {no_nccl}")
+    for method in methods:
+        if not (no_nccl or (no_cupy and method.needs_cupy)):
+            checks[f"Averager on GPUs: {method.title}"] = partial(_check_gpu_averager, method)
+    return dict(checks)
+
+
+def _note(comm: Communicator, text: str) -> None:
+    if comm.rank == 0:
+        logging.getLogger(__name__).warning("paropt: %s", text)
 
 
 def _on_gpu(comm: Communicator) -> list[tuple[str, Callable[[], object]]]:
@@ -141,16 +172,11 @@ def _messages() -> Iterator[tuple[NDArray[Any], NDArray[Any], int]]:
 @contextmanager
 def _reference() -> Iterator[None]:
     """Run the block with the NumPy references of the kernels."""
-    before = os.environ.get("PAROPT_BACKEND")
-    os.environ["PAROPT_BACKEND"] = "reference"
     backend.implementation.cache_clear()
     try:
-        yield
+        with survey.variable("PAROPT_BACKEND", "reference"):
+            yield
     finally:
-        if before is None:
-            del os.environ["PAROPT_BACKEND"]
-        else:
-            os.environ["PAROPT_BACKEND"] = before
         backend.implementation.cache_clear()
 
 
@@ -257,6 +283,42 @@ def _check_cuda_module(comm: Communicator) -> None:
                 _same(name, device.as_host(array), expected[name])
 
 
+def _check_gpu_kernels(comm: Communicator, *, with_cupy: bool = False) -> None:
+    with _own_gpu(comm):
+        _gpu_kernels.check_top_k_message() if with_cupy else _gpu_kernels.check_kernels()
+
+
+def _check_averagers(comm: Communicator) -> None:
+    methods = survey.methods(comm)
+    with _reference(), comm.split(0) as plain:
+        results = [_averaged(method, plain, np.copy) for method in methods]
+    for method, expected in zip(methods, results, strict=True):
+        _check_results(comm, method, _averaged(method, comm, np.copy), expected)
+
+
+def _check_gpu_averager(method: survey.Method, comm: Communicator) -> None:
+    expected = _averaged(method, comm, np.copy)
+    with _own_gpu(comm):
+        _check_results(comm, method, _averaged(method, comm, device.as_device), expected)
+
+
+def _averaged(
+    method: survey.Method, comm: Communicator, copy: Callable[[Any], Any]
+) -> NDArray[Any]:
+    """Return all results of two steps. The inputs are whole numbers, whose sums are exact."""
+    values = rng.philox(2, "selftest", comm.rank).integers(-99, 100, (2, _gpu_kernels.ENTRIES))
+    with comm.raise_on_all_ranks():
+        first, second = ([*map(copy, np.split(row.astype("f4"), [1001]))] for row in values)
+    method.started(comm, first)(second, out=second)
+    return np.concatenate([*map(to_host, first + second)])
+
+
+def _check_results(comm: Communicator, method: survey.Method, got: Any, expected: Any) -> None:
+    with comm.raise_on_all_ranks():
+        if not np.allclose(got, expected, rtol=1e-5, atol=1e-4):
+            raise ArithmeticError(f"{method.title} differs from the reference")
+
+
 def _has_cupy() -> bool:
     return bool(sys.modules.get("cupy") or importlib.util.find_spec("cupy"))
 
@@ -270,10 +332,9 @@ def _check_cupy(comm: Communicator) -> None:
             doubled = 2 * cupy.asarray(matrix)
             product = (doubled @ doubled).get()
         except Exception as error:
-            reason = str(error).strip().partition("\n")[0]
             package = f"cupy-cuda{cupy.cuda.runtime.runtimeGetVersion() // 1000}x[ctk]"
             raise ConfigError(
-                f"CuPy cannot compute ({type(error).__name__}: {reason}); for NVRTC and cuBLAS, "
+                f"CuPy cannot compute ({survey.first_line(error)}); for NVRTC and cuBLAS, "
                 f"{install_hint(package)}"
             ) from error
     _same("CuPy's product", product, 4 * matrix @ matrix)

@@ -17,6 +17,7 @@
 #include "cuda/pack.cuh"
 #include "cuda/quantize.cuh"
 #include "cuda/reduce.cuh"
+#include "cuda/sum_rows.cuh"
 #include "cuda/topk.cuh"
 
 namespace paropt {
@@ -172,6 +173,9 @@ void run_pack(std::size_t n) {
       {tied, 0, n, 'f'}, {upload(normal(n)), n, 2 * n, 'E'}, {tied, 2 * n, 3 * n, 'f'}};
   cuda::pack(pieces, vector, allocate<cuda::Piece>(3), nullptr);
   cuda::unpack(pieces, vector, allocate<cuda::Piece>(3), nullptr);
+  const auto* rows = reinterpret_cast<const char*>(vector + n);
+  cuda::sum_rows(vector, n, {rows, n * sizeof(float), 3, 0, 1, 1}, 3, nullptr);
+  cuda::divide(vector, 3.0f, 3 * n, nullptr);
 }
 
 void run_all() {

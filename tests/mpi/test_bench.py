@@ -87,7 +87,7 @@ def test_the_sent_bytes_are_the_compressed_ones(name, least, most):
 
 
 @pytest.mark.mpi(min_size=2)
-@pytest.mark.parametrize("name", ["gossip", "gossip_4bit"])
+@pytest.mark.parametrize("name", ["gossip", "gossip_4bit", "gossip_exact"])
 @pytest.mark.parametrize("factor", [1, 0.5])
 def test_gossip_must_mix_and_keep_the_mean(monkeypatch, name, factor):
     monkeypatch.setattr("paropt_hpc.train.Averager.__call__", lambda _, x, out: x.__imul__(factor))

@@ -129,18 +129,23 @@ def _neighbor_mean(comm: Communicator, x: Vector) -> Comparison:
     return Comparison({"neighbor_exchange": ours}, theirs, (x,), len(hops))
 
 
-def _averagers(comm: Communicator, x: Vector, bits: int | None) -> dict[str, Call]:
+def _averagers(comm: Communicator, x: Vector, **options: Any) -> dict[str, Call]:
     """Return the default gossip on a ring, after that between nodes if they have several ranks."""
     kinds = ({"hierarchical": True} if comm.shape.has_levels else {}) | {"Averager": False}
     return {
-        name: partial(Averager(comm, topology="ring", bits=bits, hierarchical=by_nodes), x, out=x)
+        name: partial(Averager(comm, topology="ring", hierarchical=by_nodes, **options), x, out=x)
         for name, by_nodes in kinds.items()
     }
 
 
 def _gossip(comm: Communicator, x: Vector) -> Comparison:
-    plain, ours = _neighbor_mean(comm, x), _averagers(comm, x, None)
+    plain, ours = _neighbor_mean(comm, x), _averagers(comm, x)
     return plain._replace(ours={**plain.ours, **ours}, mixing=tuple(ours))
+
+
+def _exact_gossip(comm: Communicator, x: Vector) -> Comparison:
+    ours = _averagers(comm, x, exact=True)
+    return _neighbor_mean(comm, x)._replace(ours=ours, mixing=tuple(ours))
 
 
 def _compressed_mean(comm: Communicator, x: Vector, **options: Any) -> Comparison:
@@ -161,7 +166,7 @@ def _top_k_mean(comm: Communicator, x: Vector) -> Comparison:
 
 def _quantized_gossip(comm: Communicator, x: Vector) -> Comparison:
     dense = _gossip(comm, x)
-    return _quantized(dense, _averagers(comm, x, 4), dense.ours["Averager"])
+    return _quantized(dense, _averagers(comm, x, bits=4), dense.ours["Averager"])
 
 
 def _quantized(dense: Comparison, ours: Mapping[str, Call], whole: Call) -> Comparison:
@@ -271,6 +276,7 @@ COLLECTIVES = {
     "gossip_4bit": Collective(
         _quantized_gossip, "Sendrecv and NumPy", _compressible, "4-bit gossip"
     ),
+    "gossip_exact": Collective(_exact_gossip, "Sendrecv and NumPy", title="exact gossip"),
     "reduce_scatter": Collective(
         partial(_plain, "reduce_scatter"), "Reduce_scatter_block", _in_parts
     ),

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc.averaging.survey import first_line
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import ParoptError
 from paropt_hpc.experiments.bench import sparse_kernels
@@ -45,7 +46,7 @@ def using_threads(count: int) -> Iterator[None]:
 
 
 class Placement:
-    """Times our code on the host or on the GPU; the baselines always work on the host."""
+    """Times our code on the host or on the GPU; the baselines MPI and NumPy work on the host."""
 
     def __init__(self, comm: Communicator, timer: Timer, *, gpu: bool) -> None:
         self._comm, self._timer, self._gpu = comm, timer, gpu
@@ -82,8 +83,10 @@ class Placement:
 class Cases(Placement):
     """Times the kernels; creation is collective."""
 
-    def __init__(self, comm: Communicator, timer: Timer, *, gpu: bool) -> None:
+    def __init__(self, comm: Communicator, timer: Timer, *, gpu: bool, cupy: bool = False) -> None:
         super().__init__(comm, timer, gpu=gpu)
+        self._has_cupy = cupy
+        self.notes: list[str] = []
         self.threads = int(comm.gather_scalars(rank_threads()).min())
 
     def subjects(self) -> list[Callable[[int], None]]:
@@ -130,7 +133,24 @@ class Cases(Placement):
         ours["select"]()
         found = np.sort(abs(self._on_host(out[1])))
         self._expect(case, np.array_equal(found, np.sort(np.partition(abs(x), -k)[-k:])))
-        self._case(case, ours, baselines, moved=4 * n)
+        self._case(case, ours, self._by_cupy(x, k) or baselines, moved=4 * n)
+
+    def _by_cupy(self, x: NDArray[Any], k: int) -> dict[str, Call]:
+        """Return CuPy's selection, if it runs on all ranks."""
+        if not self._has_cupy:
+            return {}
+        try:
+            with self._comm.raise_on_all_ranks():
+                there = device.cupy().asarray(x)
+                call = self._call(lambda: (-abs(there)).argpartition(k)[:k])
+                call()
+        except Exception as error:
+            self._has_cupy = False
+            self.notes.append(
+                f"CuPy's selection is skipped from {x.size:,} entries on: {first_line(error)}."
+            )
+            return {}
+        return {"CuPy argpartition": call}
 
     def _indices(self, n: int) -> None:
         k = int(n * DENSITY)

@@ -58,7 +58,8 @@ def _draw_speedups(axis: Axes, sweeps: list[list[Row]]) -> None:
         ratios = {own.bytes: ratio for own, _, ratio in compared(rows)}  # the default comes last
         names = [rows[0].work] * len(ratios)
         cells = style([*ratios], names, c=[*ratios.values()], norm=LogNorm(1 / 4, 4))
-    axis.set(title="speedup over mpi4py", ylim=(len(sweeps) - 0.5, -0.5))
+    by_nccl = any(rows[-1].candidate == "ncclAllReduce" for rows in sweeps)
+    axis.set(title="speedup over mpi4py" + " or NCCL" * by_nccl, ylim=(len(sweeps) - 0.5, -0.5))
     axis.tick_params(labelsize="small")
     _size_axis(axis, max(sweeps, key=len))
     scale = axis.inset_axes((1.03, 0, 0.04, 1))

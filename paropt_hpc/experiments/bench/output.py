@@ -8,6 +8,8 @@ from pathlib import Path
 
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.experiments.bench._advice import advice
+from paropt_hpc.experiments.bench._selection import size_text
+from paropt_hpc.experiments.bench.averager_on_gpu import PREFIX
 from paropt_hpc.experiments.bench.run import Measured
 from paropt_hpc.experiments.bench.timing import Row, compared, grouped
 from paropt_hpc.runs import replacing, write_atomically
@@ -65,7 +67,9 @@ def summary_of(measured: Measured) -> str:
     """Return one screen: the speedups of each call, or of those with the lowest."""
     curves: dict[str, dict[int, float]] = {}
     has_sweeps = any(row.is_collective for row in measured.rows)
-    for own, _, ratio in compared(measured.rows):  # a collective's default comes last
+    on_gpus = [row for row in measured.rows if row.case.startswith(PREFIX)]
+    others = [row for row in measured.rows if not row.case.startswith(PREFIX)]
+    for own, _, ratio in compared(others):  # a collective's default comes last
         name = own.work if own.is_collective else f"{own.work}: {own.candidate}"
         if own.is_collective == has_sweeps:
             curves.setdefault(name, {})[own.bytes] = ratio
@@ -78,12 +82,25 @@ def summary_of(measured: Measured) -> str:
             ratios = curve[min(curve)], curve[max(curve)], min(curve.values())
             lines.append([name, *(f"{one:.2f}" for one in ratios)])
     parts = [_title(measured), _table(lines, left=(lines[0][0],))]
+    parts += ["", _gpu_table(on_gpus)] if on_gpus else []
+    parts += [note for note in measured.notes if " skipped" in note]
     if measured.warning:
         parts += [measured.warning, _NO_ADVICE]
     elif measured.losses:
         parts.append(f"The MPI library is repeatably faster in {len(measured.losses)} case(s).")
     remedies = ", remedies" * bool(measured.losses and not measured.warning)
     return "\n".join([*parts, f"{_TABLE} has all calls and sizes{remedies} and the notes."])
+
+
+def _gpu_table(rows: list[Row]) -> str:
+    """Return the milliseconds of each method at its largest size, by each route."""
+    names = [*grouped(rows, lambda row: row.candidate)]
+    lines = [["Averager on GPUs, ms", "size", *names]]
+    for work, own in grouped(rows, lambda row: row.work).items():
+        times = {row.candidate: f"{1e3 * row.median_s:,.3f}" for row in own}  # the last size's
+        cells = (times.get(name, "") for name in names)
+        lines.append([work.removeprefix(PREFIX), size_text(own[-1].bytes), *cells])
+    return _table(lines, left=(lines[0][0],))
 
 
 def _sweep_table(rows: list[Row]) -> str:

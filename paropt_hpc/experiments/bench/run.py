@@ -7,17 +7,20 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from paropt_hpc._cores import cores_per_rank
 from paropt_hpc.averaging._link_load import link_load
+from paropt_hpc.averaging.survey import why_no_cupy
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
 from paropt_hpc.comm.core import native
 from paropt_hpc.comm.launcher import local_device
 from paropt_hpc.experiments.bench._advice import Loss
 from paropt_hpc.experiments.bench._comparisons import COLLECTIVES
+from paropt_hpc.experiments.bench.averager_on_gpu import Averagers
 from paropt_hpc.experiments.bench.cases import DENSITY, Cases, using_threads
 from paropt_hpc.experiments.bench.collectives import Sweeps
 from paropt_hpc.experiments.bench.machine import machine
@@ -67,18 +70,15 @@ def run_bench(
     on_host = Sweeps(comm, timer, gpu=False, names=collectives)
     subjects, sweeps = cases.subjects(), on_host.subjects()
     about["threads"] = cases.threads
-    if comm.gather_scalars(device.count()).all():
-        number = local_device(comm, device.count())
-        device.required().set_device(number)  # unlike device.use, this needs no CuPy
-        about["gpu"] = device.devices()[number].name
-        subjects += Cases(comm, timer, gpu=True).subjects()
-        sweeps[1:1] = Sweeps(comm, timer, gpu=True, names=collectives).subjects()
-        notes.append(f"GPU: {about['gpu']}. The baselines MPI and NumPy work on the host.")
-    else:
-        notes.append("GPUs are timed if every rank has one; see paropt info.")
-    subjects = subjects + _compression_on_gpu(comm, timer, notes) if kernels else []
-    queued, share = _queued_seconds(), _SWEEP_SHARE if kernels else 1
-    with using_threads(1):
+    with ExitStack() as stack:
+        if comm.gather_scalars(device.count()).all():
+            about["gpu"], on_gpu, gpu_sweeps = _on_gpus(comm, timer, collectives, notes, stack)
+            subjects, sweeps = subjects + on_gpu, gpu_sweeps + sweeps
+        else:
+            notes.append("GPUs are timed if every rank has one; see paropt info.")
+        subjects = subjects + _compression_on_gpu(comm, timer, notes) if kernels else []
+        queued, share = _queued_seconds(), _SWEEP_SHARE if kernels else 1
+        stack.enter_context(using_threads(1))
         swept = _ascend(sweeps, timer, share * seconds, lengths or SWEEP, complete=bool(lengths))
         local = _ascend(subjects, timer, seconds - timer.slowest(time.perf_counter() - began))
     short = [own for own in swept if len(own) < len(lengths or SWEEP) and own[0][0].bytes]
@@ -89,6 +89,30 @@ def run_bench(
     waited = timer.slowest((_queued_seconds() - queued) / (time.perf_counter() - began))
     warning = disturbance(rows, waited) or crowding
     return Measured(about, rows, [*notes, warning] if warning else notes, warning, on_host.losses)
+
+
+def _on_gpus(
+    comm: Communicator,
+    timer: Timer,
+    collectives: Collection[str],
+    notes: list[str],
+    stack: ExitStack,
+) -> tuple[str, list[Callable[[int], None]], list[Callable[[int], None]]]:
+    """Select this rank's GPU; return its name, and the measurements of kernels and collectives."""
+    number = local_device(comm, device.count())
+    device.required().set_device(number)  # unlike device.use, this needs no CuPy
+    name, no_cupy = device.devices()[number].name, why_no_cupy(comm)
+    notes.append(f"GPU: {name}. The baselines MPI and NumPy work on the host.")
+    if no_cupy:
+        notes.append(f"Compressed means on GPUs, NCCL and CuPy's selection are skipped: {no_cupy}.")
+    sweeps = Sweeps(comm, timer, gpu=True, names=collectives).subjects()
+    if comm.size > 1:
+        sweeps[:0] = Averagers(comm, timer, stack, notes, cupy=not no_cupy).subjects(collectives)
+    else:
+        notes.append("Averager and NCCL are timed with one rank for each of several GPUs.")
+    cases = Cases(comm, timer, gpu=True, cupy=not no_cupy)
+    cases.notes = notes
+    return name, cases.subjects(), sweeps
 
 
 def disturbance(rows: list[Row], waited: float) -> str:

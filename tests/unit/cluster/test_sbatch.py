@@ -250,3 +250,8 @@ def test_a_wrong_setting_is_refused_before_submission(tmp_path):
         purpose(config)
     with pytest.raises(ConfigError, match="cannot read"):
         purpose(tmp_path / "none.toml")
+
+
+def test_the_file_for_gpus_has_the_line_for_nccl_that_the_manual_names():
+    text = examples()["gpu.sbatch"]
+    assert text.index("\n# export PAROPT_NCCL=1\n") < text.index("paropt selftest")

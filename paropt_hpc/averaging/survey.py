@@ -1,0 +1,104 @@
+"""The methods of `Averager` that ``paropt selftest`` checks and ``paropt bench`` times."""
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from paropt_hpc._deprecation import logger
+from paropt_hpc.averaging.averager import Averager
+from paropt_hpc.comm import Communicator
+from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange.low_rank import exchange as low_rank
+from paropt_hpc.kernels import device
+
+
+class Method(NamedTuple):
+    """Options of an `Averager`."""
+
+    title: str
+    collective: str  # the name that selects it in ``paropt bench``
+    options: dict[str, Any]
+
+    @property
+    def needs_cupy(self) -> bool:
+        """Whether it passes through the host without CuPy."""
+        return "topology" not in self.options and bool({"bits", "density"} & {*self.options})
+
+    def started(self, comm: Communicator, arrays: Any) -> Averager:
+        """Return an `Averager` without a warm-up, after a first call in place; collective."""
+        average = Averager(comm, **{"hierarchical": False} | self.options)
+        if self.options.get("bits") == 1:
+            vars(average._method)["part"]._start_steps = 0
+        log = logger(low_rank.__name__)
+        was_disabled, log.disabled = log.disabled, True  # it would announce its bits
+        try:
+            average(arrays, out=arrays)
+        finally:
+            log.disabled = was_disabled
+        return average
+
+
+def methods(comm: Communicator) -> list[Method]:
+    """Return each method, and on several nodes of several ranks also those by nodes."""
+    ring = {"topology": "ring"}
+    by_ranks = [
+        Method("dense mean", "allreduce", {}),
+        Method("4-bit mean", "allreduce_4bit", {"bits": 4}),
+        Method("1-bit mean", "allreduce_4bit", {"bits": 1}),
+        Method("Top-k mean", "sparse_allreduce", {"density": 0.01}),
+        Method("2-bit Top-k", "topk_2bit", {"density": 0.04, "bits": 2, "warmup_steps": 0}),
+        Method("gossip", "gossip", ring),
+        Method("4-bit gossip", "gossip_4bit", ring | {"bits": 4}),
+        Method("exact gossip", "gossip_exact", ring | {"exact": True}),
+    ]
+    by_nodes = [
+        Method(f"{title} by nodes", collective, options | {"hierarchical": True})
+        for title, collective, options in by_ranks
+        if comm.shape.has_levels and {"density", "exact"} & {*options}
+    ]
+    return by_ranks + by_nodes
+
+
+def why_no_cupy(comm: Communicator) -> str:
+    """Return why some rank cannot run a kernel of CuPy on its current GPU, if so; collective."""
+    reason = ""
+    try:
+        (2 * device.cupy().asarray(np.ones(1, np.float32))).get()
+    except ConfigError as error:
+        reason = str(error)
+    except Exception as error:
+        reason = f"CuPy cannot compute ({first_line(error)})"
+    return next(filter(None, comm.gather_texts(reason)), "")
+
+
+def why_no_nccl(comm: Communicator) -> str:
+    """Try NCCL's all-reduce on the current GPUs, and return why it fails, if so; collective."""
+    reason, ones = "", device.as_device(np.ones(1, np.float32))
+    try:
+        comm.allreduce(ones, "sum", "nccl")  # type: ignore[arg-type]
+    except ConfigError as error:
+        reason = str(error).replace("algorithm 'nccl'", "this").removesuffix(", or use 'auto'")
+    except (ImportError, RuntimeError) as error:
+        reason = first_line(error)
+    return next(filter(None, comm.gather_texts(reason)), "")
+
+
+def first_line(error: Exception) -> str:
+    """Describe an error of a library, whose text may list many folders."""
+    return f"{type(error).__name__}: {error}".strip().partition("\n")[0]
+
+
+@contextmanager
+def variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable inside the block."""
+    before, os.environ[name] = os.environ.get(name), value
+    try:
+        yield
+    finally:
+        if before is None:
+            del os.environ[name]
+        else:
+            os.environ[name] = before
