@@ -108,3 +108,19 @@ def error_of_an_order_with_a_raised_budget(seed):
 
 def error_of_ants_without_distances(seed):
     return minimize(detour, Permutation(16), method="mmas", evaluations=1000, seed=seed).fun
+
+
+def error_of_parallel_in_a_corner(seed):
+    return minimize(lambda x: (6 - x).sum(), BOX, evaluations=800, parallel=16, seed=seed).fun
+
+
+def error_of_parallel_inside_a_penalty(seed):
+    def walled(x):
+        return bowl(x) if bowl(x) < 9 else 1e6
+
+    return minimize(walled, BOX, evaluations=600, parallel=16, seed=seed).fun
+
+
+def error_of_asynchronous_with_noise(seed):
+    rng, keys = np.random.default_rng(seed), {"parallel": 8, "asynchronous": True, "noisy": True}
+    return bowl(minimize(lambda x: bowl(x) + rng.normal(), BOX, None, 500, seed=seed, **keys).x)
