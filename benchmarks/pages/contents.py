@@ -33,6 +33,10 @@ def of_collectives() -> Iterator[Row]:
 
 def of_searches() -> Iterator[Row]:
     """Yield the speedups of a search in time to its targets."""
+    cases = search_clock.speedups("example parallel", "example default")
+    cases += search_clock.speedups("parallel", ranks=16)
+    name = "Search on 16 ranks, `parallel=16`, the example and BBOB (simulated)"
+    yield Row(name, "default population", cases, [])
     for name, solver, durations in (
         ("equal durations, `parallel`", "parallel", ["constant"]),
         ("uneven durations, `asynchronous`", "asynchronous", UNEVEN),

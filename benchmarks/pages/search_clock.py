@@ -2,7 +2,7 @@
 
 from statistics import mean
 
-from harness.layout import save, span, table
+from harness.layout import save, span, table, wrapped
 from harness.results import Result, read
 from matplotlib.figure import Figure
 
@@ -15,7 +15,8 @@ _LINES = {
 }
 _ROWS = (
     ("constant", 16), ("constant", 128), ("constant", 1024),
-    ("log-normal", 128), ("slow optimum", 128), ("quick failures", 128),
+    ("log-normal", 16), ("log-normal", 128), ("log-normal", 1024),
+    ("slow optimum", 128), ("quick failures", 128),
 )  # fmt: skip
 
 
@@ -23,9 +24,9 @@ def _rows(result: Result, **case: object) -> list[Result]:
     return [row for row in result["rows"] if case.items() <= row.items()]
 
 
-def speedups(solver: str, **case: object) -> list[float]:
-    """Return those over the default, by instance."""
-    slow, fast = (_rows(read("search_clock"), solver=one, **case) for one in ("default", solver))
+def speedups(solver: str, over: str = "default", **case: object) -> list[float]:
+    """Return those over another solver, case by case."""
+    slow, fast = (_rows(read("search_clock"), solver=one, **case) for one in (over, solver))
     return [default["time"] / own["time"] for default, own in zip(slow, fast, strict=True)]
 
 
@@ -37,6 +38,8 @@ def texts() -> dict[str, str]:
             [row["time"] for row in _rows(result, solver=solver, durations=durations, ranks=ranks)]
             for solver in ("default", "parallel", "asynchronous")
         ]
+        if len(steady) < len(default):  # only the chart's instance has run
+            steady.clear()
         last = steady or parallel
         each = span(slow / fast for slow, fast in zip(default, last, strict=True))
         cells = (f"{mean(one):,.0f}" if one else "" for one in times)
@@ -51,7 +54,14 @@ def texts() -> dict[str, str]:
         "and `asynchronous`",
         "best speedup (range)",
     )
-    return {"search clock": table(heads, lines)}
+    example = span(speedups("example parallel", "example default"))
+    return {
+        "search clock": table(heads, lines),
+        "search example": wrapped(
+            f"On 16 ranks, `parallel=16` speeds up the README's example by a factor of {example}, "
+            "over all four kinds of durations."
+        ),
+    }
 
 
 def draw() -> None:
