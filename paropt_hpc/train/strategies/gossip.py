@@ -238,8 +238,8 @@ class Gossip(Mixing):
     `exact` balances the ranks' updates, whichever optimizer makes them. If Adam or clipping scales
     each rank's gradient differently, a bias remains, which only `tracking` removes. Without
     `overlap`, and if the ranks' losses are equally curved, SGD is stable up to the rate of
-    all-reduce, or with momentum to about 0.6 times that. `finish` keeps the correction. Its
-    rounding errors never fade, so start from equal parameters, and restore both together.
+    all-reduce, or with a momentum of 0.9 to about 0.4 times that. `finish` keeps the correction.
+    Its rounding errors never fade, so start from equal parameters, and restore both together.
 
     Parameters on a GPU are mixed there. If the copies and the momentum would take more than half of
     any GPU's free memory, they stay on the host, with a warning. The results are the same.

@@ -99,6 +99,12 @@ def test_exact_diffusion_in_4_bits_reaches_the_optimum_of_unequal_data(name):
     assert abs(state[0] - np.average(optima, 0, curvatures)).max() < 1e-6
 
 
+@pytest.mark.parametrize(("momentum", "part"), [(0, 0.99), (0.9, 0.38)])
+def test_exact_diffusion_has_the_documented_limit(momentum, part):
+    rule = exact_rule(graph := topology.make("mesh", 16), 0, False)
+    assert growth(graph, rule, False, part * 2 * (1 + momentum), momentum) < 1 + 1e-6
+
+
 def test_exact_diffusion_on_a_complete_graph_is_the_mean():
     assert exact_rule(topology.complete(5), 4, False) == pytest.approx((1, 1, 1, 0.95))
 
