@@ -41,6 +41,7 @@ TOP_K_ON_GPUS = [
 ]
 # Calls below these files are not counted: they wait by polling, so their number varies.
 WAITING = ("comm/", "threading.py", "queue.py", "concurrent/", "_waits.py", "_weakrefset.py")
+WAITING += ("averaging/recorder.py",)  # it samples the first steps, and few later ones
 
 
 @cache
