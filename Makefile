@@ -42,8 +42,9 @@ else
   MPI4PY       := mpi4py
 endif
 # PyPI has no wheel of mpi4py 4.0, which needs a setuptools as old as itself and a Cython to match.
+# The old click stays until transformers asks for a newer one.
 ifdef LOWEST
-  OLD_TOOLS := wheel==0.43.0 cython==3.0.10
+  OLD_TOOLS := wheel==0.43.0 cython==3.0.10 click==8.1.7
   MPI4PY    := --no-cache-dir --no-build-isolation mpi4py
 endif
 # By default Open MPI refuses root, and more ranks than cores; containers and laptops need both.
@@ -330,7 +331,7 @@ $(VENV)/fuzz/fuzz_decoders: tests/fuzz/fuzz_decoders.cpp $(DECODERS) $(wildcard 
 
 include benchmarks/Makefile.inc
 
-PINNED_TORCH := torch==$(or $(TORCH),2.13.0) expecttest
+PINNED_TORCH := torch==$(or $(TORCH),$(if $(LOWEST),2.8.0,2.13.0)) expecttest
 $(VENV)/.torch: $(VENV)/.test-tools
 	@echo "installing PyTorch"
 	@$(INSTALL) $(PINNED_TORCH)
@@ -470,11 +471,11 @@ requirements = $(BIN)/python -c 'import tomllib; p = tomllib.load(open("pyprojec
   extra = p["project"]["optional-dependencies"]; print(*(r for r in $(1) if "[" not in r), sep="\n")'
 
 # Constraints for pip: each lower bound as an exact version. PyTorch has its own pin, and pins NVRTC.
-# An old typer gets a click of its time, and mpi4py 4.0 does not compile with MPICH 5.
+# mpi4py 4.0 does not compile with MPICH 5.
 $(VENV)/lowest.txt: $(VENV)/.created pyproject.toml
 	@$(call requirements,sum(extra.values(), p["project"]["dependencies"] + p["build-system"]["requires"])) \
 	  | sed -n '/^torch>/d; /^nvidia-/d; s/>=/==/p' | sort -u > $@
-	@printf '%s\n' click==8.1.7 'mpich<5' >> $@
+	@echo 'mpich<5' >> $@
 
 # The build requirements come first, so that the others are installed while the kernels compile.
 $(VENV)/.build-tools: $(VENV)/.created pyproject.toml $(LOWEST:%=$(VENV)/%.txt)
