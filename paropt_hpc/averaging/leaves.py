@@ -45,7 +45,8 @@ def viewed(leaf: Any, name: str) -> Any:
     if is_jax(leaf) and isinstance(leaf, sys.modules["jax"].core.Tracer):
         raise ConfigError(f"{name} is traced by JAX; make the Averager outside of jit")
     if isinstance(leaf, (np.ndarray, np.generic, float, complex, int)) or is_jax(leaf):
-        await_gpu(leaf)
+        if type(leaf) is not np.ndarray:
+            await_gpu(leaf)
         return np.asarray(leaf)
     if not device.is_device(leaf):
         raise ConfigError(
