@@ -42,9 +42,10 @@ else
   MPI4PY       := mpi4py
 endif
 # PyPI has no wheel of mpi4py 4.0, which needs a setuptools as old as itself and a Cython to match.
-# The old click stays until transformers asks for a newer one.
+# Typer gets a click of its time. That is no constraint, since transformers could not be installed.
 ifdef LOWEST
-  OLD_TOOLS := wheel==0.43.0 cython==3.0.10 click==8.1.7
+  OLD_CLICK := click==8.1.7
+  OLD_TOOLS := wheel==0.43.0 cython==3.0.10 $(OLD_CLICK)
   MPI4PY    := --no-cache-dir --no-build-isolation mpi4py
 endif
 # By default Open MPI refuses root, and more ranks than cores; containers and laptops need both.
@@ -348,6 +349,7 @@ $(VENV)/.finetune-tools: $(VENV)/.torch
 	@$(call requirements,$(FRAMEWORK_EXTRAS)) > $@.txt
 	@echo "installing" $$(sed 's/[^a-zA-Z0-9_-].*//' $@.txt)
 	@$(INSTALL) -r $@.txt
+	@$(if $(LOWEST),$(INSTALL) --no-deps $(OLD_CLICK))
 	@touch $@
 
 SANITIZED = env LD_PRELOAD="$$(g++ -print-file-name=libasan.so) $$(g++ -print-file-name=libubsan.so)" \
