@@ -248,8 +248,11 @@ def test_without_a_gpu_cuda_is_compiled_only_when_asked_for(clone, tmp_path):
 def sdist(tmp_path_factory):
     """Make an sdist with only fake compilers on PATH, which must not run; return its folder."""
     folder = tmp_path_factory.mktemp("sdist")
-    names = (".*", "build", "_build", "runs", "*.egg-info", "__pycache__", "*.so")
-    ignored = shutil.ignore_patterns(*names)  # what git ignores, too
+    anywhere = shutil.ignore_patterns(".*", "build", "_build", "*.egg-info", "__pycache__", "*.so")
+
+    def ignored(parent, names):  # what git ignores, too; paropt_hpc/runs is a package
+        return anywhere(parent, names) | ({"runs"} if Path(parent) == ROOT else set())
+
     shutil.copytree(ROOT, folder / "clone", ignore=ignored, symlinks=True)
     for name in ("c++", "g++", "gcc", "cc", "CC", "mpicxx", "nvcc"):
         script(folder / "traps" / name, f"echo {name} >> {folder}/called; exit 1")
@@ -342,6 +345,7 @@ def test_the_manuals_build_without_internet(sdist, tmp_path):
         cwd=sdist,
         path=path,
         PIP_CONFIG_FILE=os.devnull,
+        PIP_COMPILE="0",
         PIP_FIND_LINKS="",
         PIP_INDEX_URL=(tmp_path / "no-index").as_uri(),
         MPICXX=mpi_tool("mpicxx"),
