@@ -68,10 +68,10 @@ def texts() -> dict[str, str]:
         "search classics": wrapped(
             f"Below are medians of {len(result['seeds'])} seeds: the best value in "
             f"{result['variables']} dimensions after {budgets['sphere']:,} evaluations, or a "
-            f"tour's excess length after {budgets['berlin52']:,}. Each library meets the method of "
-            "its kind that we recommend. An entry is bold if its worst seed beats every run of the "
-            "other side. Each of our three methods on each problem is one comparison, which a side "
-            f"wins by a bold entry: we win {ahead} of {len(behind)} and lose {sum(behind)}."
+            f"tour's excess length after {budgets['berlin52']:,}. Each library is compared with "
+            "our method of the same kind. An entry is bold, and wins its comparison, if its worst "
+            "seed beats every run of the other side. "
+            f"We win {ahead} of {len(behind)} and lose {sum(behind)}."
         ),
         "search classics table": table(["algorithm", *budgets], rows),
     }
