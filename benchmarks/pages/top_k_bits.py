@@ -9,7 +9,7 @@ from pages.few_bits import ddp_losses
 from slow_links.curves import steps_over_ddp
 
 TASKS = {"text": "text", "images": "images", "split": "images, split classes"}
-TASKS |= {"gpt": "small GPT, AdamW", "gpt-raised": "small GPT, AdamW at 1.7 times the rate"}
+TASKS["gpt"] = "small GPT, AdamW"
 PLAIN, README = (0.01, 32), (0.04, 2)  # density and bits
 
 
@@ -23,7 +23,7 @@ def steps_of(runs: list[Result]) -> float:
     task, longest = runs[0]["task"], runs[0]["steps"]
     # Dense runs do not depend on who reads what.
     dense = runs_of(task=task.replace("split", "images"))
-    dense = read("tuned_ddp")["runs"] if task.startswith("gpt") else dense
+    dense = read("tuned_ddp")["runs"] if task == "gpt" else dense
     near = [run for run in dense if longest / 2 <= run["steps"] <= longest]
     return steps_over_ddp(ddp_losses(near, runs), mean(run["loss"] for run in runs))
 

@@ -5,8 +5,8 @@
 FOLDER has MNIST's two files t10k-*-ubyte.gz, and text/tinyshakespeare.txt.gz. One process computes
 the gradients of all ranks, and averages them by the reference of `Averager`'s native step. Dense
 runs of several lengths, each with a whole schedule, turn a loss into steps; those of the GPT are in
-tuned_ddp.json. Dense and compressed runs have the same rate, except in gpt-raised. That rate and
-the defaults of Top-k were chosen on smaller models and other seeds. A stored run is not repeated.
+tuned_ddp.json. Dense and compressed runs have the same rate. The defaults of Top-k were chosen on
+smaller perceptrons and other seeds. The next call skips the stored runs.
 """
 
 import gzip
@@ -103,14 +103,14 @@ def images(folder: Path, draws: torch.Generator, *, split: bool = False) -> Task
     return with_sgd(model, 0.1, draw, shifted(rows, torch.Generator().manual_seed(99)))
 
 
-def gpt(_: Path, draws: torch.Generator, factor: float = 1.0) -> Task:
-    """Train the small GPT as bench_tuned_ddp.py does, at `factor` times its rate."""
+def gpt(_: Path, draws: torch.Generator) -> Task:
+    """Train the small GPT as bench_tuned_ddp.py does."""
     source, tuned = Text.read(None), tuned_settings()
     model = GPT(source.symbols, width=96, blocks=2)
     x, y = batch(source.report, torch.arange(0, len(source.report) - LENGTH, LENGTH))
     return Task(
         model,
-        clipped_adamw(model, factor * tuned["lr"])[0],
+        clipped_adamw(model, tuned["lr"])[0],
         lambda: batch(
             source.train, torch.randint(len(source.train) - LENGTH, (8,), generator=draws)
         ),
@@ -120,8 +120,6 @@ def gpt(_: Path, draws: torch.Generator, factor: float = 1.0) -> Task:
 
 
 TASKS = {"text": text, "images": images, "split": partial(images, split=True), "gpt": gpt}
-# An overshoot b multiplies the energy of noise by b / (2 - b), and Adam divides by its root.
-TASKS["gpt-raised"] = partial(gpt, factor=1.7)
 
 
 class Ranks:
@@ -191,11 +189,8 @@ def cases(task: str, seeds: list[int]) -> Iterator[Result]:
         "split": [(STEPS, new)],  # the dense runs are those of the images
         "long": [(LONG, dense), (LONG * 5 // 6, dense), (LONG, new)],
         "gpt": [(800, new), (800, (4, 0.06, 2))],
-        "gpt-raised": [(800, (4, 0.06, 2))],
     }[task]
-    if task.startswith("gpt"):
-        seeds = [0, 1, 2]  # as in tuned_ddp.json
-    seeds = seeds[:1] if task == "long" else seeds
+    seeds = {"long": seeds[:1], "gpt": [0, 1, 2]}.get(task, seeds)  # as in tuned_ddp.json
     for steps, (ranks, density, bits) in ways:
         case = {"task": "text" if task == "long" else task, "steps": steps, "ranks": ranks}
         yield from (case | {"density": density, "bits": bits, "seed": seed} for seed in seeds)
