@@ -10,6 +10,7 @@ import numpy as np
 from paropt_hpc._deprecation import logger
 from paropt_hpc.averaging.averager import Averager
 from paropt_hpc.comm import Communicator
+from paropt_hpc.comm.core._watchdog import blocking
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.exchange.low_rank import exchange as low_rank
 from paropt_hpc.kernels import device
@@ -77,13 +78,17 @@ def why_no_cupy(comm: Communicator) -> str:
 def why_no_nccl(comm: Communicator) -> str:
     """Try NCCL's all-reduce on the current GPUs, and return why it fails, if so; collective."""
     reason, ones = "", device.as_device(np.ones(1, np.float32))
+    probe = comm.split(0)  # an error of NCCL leaves its communicator unusable
     try:
-        comm.allreduce(ones, "sum", "nccl")  # type: ignore[arg-type]
+        with blocking(probe._transport, "allreduce"):
+            probe.allreduce(ones, "sum", "nccl")  # type: ignore[arg-type]
     except ConfigError as error:
         reason = str(error).replace("algorithm 'nccl'", "this").removesuffix(", or use 'auto'")
     except (ImportError, RuntimeError) as error:
         reason = first_line(error)
-    return next(filter(None, comm.gather_texts(reason)), "")
+    reason = next(filter(None, comm.gather_texts(reason)), "")
+    (probe.abandon if reason else probe.free)()
+    return reason
 
 
 def first_line(error: Exception) -> str:

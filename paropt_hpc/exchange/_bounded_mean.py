@@ -158,7 +158,8 @@ class BoundedMean:
         own, target = xp.asarray(source), xp.asarray(target)
         sends = self._local < len(self._sent)
         peers = [ranks[self._local] for ranks in self._members] if sends else []
-        call = f"Top-k with bits of {self._n} {target.dtype.name} in {len(self._members)} groups"
+        layout = f"{len(self._members)} groups of {len(self._sent)} senders"
+        call = f"Top-k with bits of {self._n} {target.dtype.name} in {layout}"
         with MessageStep.of(comm, call, target) as step:
             if self._shared is not None:
                 own = self._node.reduce(own, self._shares)

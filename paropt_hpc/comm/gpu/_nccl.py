@@ -40,7 +40,7 @@ VARIABLE = "PAROPT_NCCL"
 
 _LINGER_SECONDS = 0.5  # a send ends on the GPU before NCCL's thread has passed it to the network
 _MAX_GROUPS = 1024  # that are kept; those of Top-k have other lengths in every step
-_MAX_STAGING = 64 << 20  # outside a step, whose plan bounds its own messages
+_MAX_STAGING = 32 << 20  # except in a step on an aligned vector, whose plan leaves room for it
 # The values of nccl.h, of which CuPy lacks some. Its mean divides before it adds.
 _TYPES, _OPS = {"e": 6, "f": 7, "d": 8, "E": 9}, {"sum": 0, "mean": 4}
 
@@ -60,7 +60,7 @@ class _Group(NamedTuple):
 class Nccl(Route):
     """An NCCL communicator with a stream of its own on GPU `number`; creation is collective."""
 
-    _operation, _counts = "", False  # of the present step
+    _operation, _counts, _is_aligned = "", False, False  # of the present step
     _deadline: AbstractContextManager[None] | None = None  # from a step's group to its next wait
 
     def __init__(
@@ -133,7 +133,7 @@ class Nccl(Route):
         odd = list(dict.fromkeys(span for _, span in (*sends, *receives) if span.start % ALIGNMENT))
         *starts, size = accumulate((aligned(len(span)) for span in odd), initial=0)
         moved = {}
-        fits = self.is_planned or size <= _MAX_STAGING
+        fits = (self.is_planned and self._is_aligned) or size <= _MAX_STAGING
         if odd and fits and (memory := self._staging_of(size)):
             moved = {span: memory + at for span, at in zip(odd, starts, strict=True)}
         sent = {span for _, span in sends if span in moved}
@@ -170,6 +170,7 @@ class Nccl(Route):
     def step(self, operation: str, near: DeviceArray, *, counts: bool = True) -> Iterator[None]:
         """See `Route.step`."""
         self._operation, self._counts, self.is_planned = operation, counts, True
+        self._is_aligned = near.pointer % ALIGNMENT == 0
         try:
             self._check_gpu(near.number)
             with device.on(self._number):

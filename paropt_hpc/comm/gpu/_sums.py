@@ -26,6 +26,7 @@ SEGMENT_BYTES = 64 << 20
 
 _MIN_RING_BYTES = 1 << 20  # below that, the ring's many steps cost more than the links' load
 _MAX_LINK_LOAD = 1.5  # over that of the ring
+_MAX_DIRECT_RANKS = 32  # NCCL keeps buffers for each peer, and the ring has only two
 
 _Parts = list[range]  # bytes of a vector, for each rank
 _Order = tuple[int, int]  # the first term of a sum, and the step to the next
@@ -99,6 +100,7 @@ class Allreduce:
         else:
             is_long = n * dtype.itemsize >= _MIN_RING_BYTES
             by_ring = is_long and _link_load(transport.nodes, size) > _MAX_LINK_LOAD
+            by_ring |= size > _MAX_DIRECT_RANKS
             divisor = size if op == "mean" else 1
             self._plan = _allreduce(n, dtype.itemsize, rank, size, divisor, by_ring, SEGMENT_BYTES)
 

@@ -31,6 +31,12 @@ from paropt_hpc.kernels.quantize import ValueType
 Reduce = Callable[[Communicator, tuple[Any, ...], SumMemory], SparseResult]
 
 
+class _Made:
+    """The number of `NodeMean`s that a communicator has had."""
+
+    count = 0
+
+
 class NodeMean(NodeState):
     """The steps and the state of a started compressor; creation is collective."""
 
@@ -43,7 +49,9 @@ class NodeMean(NodeState):
         self._leaders, self._leads = NodeLeaders(comm, nodes), nodes.local_rank == 0
         super().__init__(self._leaders, top_k, top_k.shares, top_k.n)
         self._from_leader, self._sum = nodes.shares_of(top_k.n, sender=0), Scratch()
-        self._memory = SumMemory()
+        self._memory, made = SumMemory(), comm._transport.cached(_Made)
+        # The sizes of the candidates depend on the state, so ranks must be in the same exchange.
+        self._number = made.count = made.count + 1
 
     def takes_lists(self) -> bool:
         """Return whether `average` takes lists of arrays for both vectors; local."""
@@ -77,7 +85,7 @@ class NodeMean(NodeState):
     def _on_gpu(self, vector: Any, span: Span) -> None:
         """Average in place. If the nodes gather their messages, all of it is one `Route.step`."""
         top_k, leaders = self._top_k, self._leaders
-        call = f"Top-k of {top_k.n} {vector.dtype.name} by nodes"
+        call = f"Top-k number {self._number} of {top_k.n} {vector.dtype.name} by nodes"
         with MessageStep.of(self._comm, call, vector) as step:
             own = leaders.reduce(vector, top_k.shares)
             with span("compress"):

@@ -33,7 +33,7 @@ class Averagers(Placement):
         self._has_cupy, near = cupy, device.as_device(np.zeros(1, np.float32))
         self._library = stack.enter_context(comm.split(0))
         self._routes: dict[str, Communicator] = {}
-        self._no_nccl = "this needs CuPy" if not cupy else survey.why_no_nccl(self._library)
+        self._no_nccl = "this needs CuPy" if not cupy else survey.why_no_nccl(comm)
         if self._no_nccl:
             notes.append(f"NCCL is skipped, and MPI is the baseline: {self._no_nccl}.")
             stack.enter_context(survey.variable(VARIABLE, "0"))  # for the other cases

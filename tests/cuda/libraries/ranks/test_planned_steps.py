@@ -11,8 +11,9 @@ from cupy.cuda import nccl
 from placed_ranks import placed
 
 from paropt_hpc import Averager
+from paropt_hpc.averaging import survey
 from paropt_hpc.comm.core import polling
-from paropt_hpc.comm.gpu import _sums
+from paropt_hpc.comm.gpu import _nccl, _sums
 from paropt_hpc.errors import CollectiveMismatch, CollectiveTimeout, ConfigError, RankFailed
 from paropt_hpc.exchange import _bounded
 from paropt_hpc.kernels import device
@@ -165,6 +166,46 @@ def test_calls_in_another_order_are_an_error_on_all(options, comm):
     ):
         average(gradient)
     assert comm.allreduce(cupy.ones(1, "f4")).get() == comm.size
+
+
+@pytest.mark.mpi(min_size=3)
+def test_two_densities_in_another_order_are_an_error_on_all(world):
+    with pairs(world) as comm:
+        both = [Averager(comm, density=one, hierarchical=True) for one in (0.1, 0.05)]
+        gradient = cupy.asarray(values(comm))
+        for average in both:
+            average(gradient)
+        with pytest.raises(CollectiveMismatch, match=r"number 1 .* rank 1 in Top-k number 2"):
+            both[comm.rank == 1](gradient)
+
+
+def test_a_misaligned_vector_keeps_the_bound_on_scratch(comm, runtime, monkeypatch):
+    monkeypatch.setattr(_sums, "SEGMENT_BYTES", limit := 4096)
+    monkeypatch.setattr(_nccl, "_MAX_STAGING", limit // 2)
+    vector = cupy.ones(10_001, "f4")
+    comm.allreduce(vector[:4].copy())
+    before = runtime.allocated()
+    assert (comm.allreduce(vector[1:]).get() == comm.size).all()
+    assert runtime.allocated() - before < 1.75 * limit
+
+
+@pytest.mark.mpi(min_size=4)
+def test_many_ranks_have_only_two_peers(world, transfers, monkeypatch):
+    monkeypatch.setattr(_sums, "_MAX_DIRECT_RANKS", 3)
+    with placed(world, world.rank) as comm:
+        assert comm.allreduce(cupy.ones(9, "f4")).tolist() == [4] * 9
+    assert {one.to for one in transfers} == {None, (world.rank + 1) % world.size}
+
+
+def test_an_nccl_that_cannot_start_is_named_and_leaves_the_communicator_usable(comm, monkeypatch):
+    assert not survey.why_no_nccl(comm)
+
+    def broken(*_):
+        raise nccl.NcclError(2)
+
+    monkeypatch.setattr(nccl, "NcclCommunicator", broken)
+    assert "NcclError" in survey.why_no_nccl(comm)
+    assert comm.allreduce(np.ones(1)) == comm.size
 
 
 @pytest.mark.parametrize("fault", ["absent", "stops", "raises"])
