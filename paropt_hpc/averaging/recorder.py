@@ -11,13 +11,15 @@ MAX_STEPS = 512
 MIN_STEPS = 10  # a report looks back so far, even past the previous one
 _FIRST_SAMPLES = 16
 _SAMPLE_PERIOD = 101  # a prime, since some methods repeat after a few steps
+_PROFILER = "torch.autograd.profiler"
 _modules = sys.modules
 
 
 class _Inside:
-    """The seconds that this rank has spent in the calls of all Averagers on a communicator."""
+    """The seconds in the calls of all Averagers on a communicator, once it has had several."""
 
-    seconds = 0.0
+    def __init__(self) -> None:
+        self.seconds, self.averagers = 0.0, 0
 
 
 class Recorder:
@@ -44,7 +46,9 @@ class Recorder:
         self.entered = self.left = 0.0
         self.calls = self.reported = self.warm_up = self._next_sample = 0
         self.trace: Any = None
-        self._comm, self._all, self._seen = comm, comm._transport.cached(_Inside), 0.0
+        self._comm, self._all = comm, comm._transport.cached(_Inside)
+        self._own = 0.0  # those seconds, less what others have added since the last step
+        self._all.averagers += 1
         self._is_observed = False
         self._range: Any = None
 
@@ -61,10 +65,10 @@ class Recorder:
 
     def begin(self) -> None:
         """Note that the user's computation has ended."""
-        profiler = _modules.get("torch.autograd.profiler")
-        is_profiled = profiler is not None and getattr(profiler, "_is_profiler_enabled", False)
-        if self.calls >= self._next_sample or is_profiled or self.trace is not None:
-            self._observe(profiler if is_profiled else None)
+        if _PROFILER in _modules and getattr(_modules[_PROFILER], "_is_profiler_enabled", False):
+            self._observe(_modules[_PROFILER])
+        elif self.calls >= self._next_sample or self.trace is not None:
+            self._observe(None)
         self.entered = perf_counter()
 
     def end(self, calls: int) -> None:
@@ -72,14 +76,16 @@ class Recorder:
         now = perf_counter()
         if self._is_observed:
             self._end_observation(now, calls > self.calls)
-        inside, before = now - self.entered, self._all.seconds
-        self._all.seconds = before + inside
+        inside = now - self.entered
+        if self._all.averagers > 1:
+            self._all.seconds += inside
+            self._own += inside
         if calls > self.calls:
             if self.left:
-                self.steps.append((self.entered - self.left, inside, before - self._seen))
-            self.calls, self.left, self._seen = calls, now, before + inside
+                self.steps.append((self.entered - self.left, inside, self._all.seconds - self._own))
+            self.calls, self.left, self._own = calls, now, self._all.seconds
         elif self.left:  # neither computation nor a step: a report, for one
-            self.left, self._seen = self.left + inside, self._seen + inside
+            self.left += inside
 
     def _counters(self) -> tuple[float, int]:
         """Return the seconds that this rank has waited for data, and the bytes that it has sent."""
