@@ -14,11 +14,6 @@ def speedups(**case: object) -> list[float]:
     return [row["baseline_s"] / row["own_s"] for row in rows]
 
 
-def caveat() -> str:
-    """Return a sentence if the stored timings are older than the README's Top-k."""
-    return "" if speedups(case="Top-k in 2 bits") else " Top-k is timed with `density=0.01` alone."
-
-
 def small_tensors() -> str:
     """Return the speedups over flattening PyTorch's tensors by hand."""
     result, cases = read("small_tensors"), defaultdict(list)
@@ -62,7 +57,7 @@ def texts() -> dict[str, str]:
             f"These are the speedups of a step of `Averager`, for {SIZES} entries, on "
             f"{hardware(result)}. The hosts have 10 Gbit/s. The README's calls return new arrays, "
             "and leave out `hierarchical` on one node. The others work in place. Our gossip has "
-            f"its default `mixing_momentum`, which the first baseline lacks.{caveat()}"
+            "its default `mixing_momentum`, which the first baseline lacks."
         ),
         "averager table": table(("step", "baseline", *places()), rows),
         "small tensors": small_tensors(),

@@ -47,7 +47,7 @@ def texts() -> dict[str, str]:
     return {
         "first example": wrapped(
             f"The first example is timed against `Allreduce`, on {place} that share "
-            f"{hardware(result)}, at 10 Gbit/s.{averager.caveat()} Steps are those of small "
+            f"{hardware(result)}, at 10 Gbit/s. Steps are those of small "
             "models, relative to uncompressed training."
         ),
         "first example table": table(heads, rows),
