@@ -191,7 +191,7 @@ class ByGossip:
 
     is_repeatable = has_residual = compresses = False
     gossips = needs_state = True
-    is_among_neighbors = False  # whether a step has no collective, not even inside a node
+    is_among_neighbors = False  # whether a step has no sum inside a node
     warm_up = 0
 
     def __init__(self, comm: Communicator, given: Options) -> None:

@@ -73,7 +73,7 @@ class CompressionWatch:
         """Warn at most once. Arrays on a GPU are not read, since that would wait for it."""
         self._next *= 4
         if self.bits == 2:
-            on_host = [one for one in arrays if isinstance(one, np.ndarray)]
+            on_host = [np.asarray(one) for one in arrays if isinstance(one, np.ndarray)]
             short = [one.ravel() for one in on_host if one.size < _MIN_ENTRIES]
             if any(map(self._is_sparse, [*on_host, np.concatenate([*short, []])])):
                 self.warn(NO_ZERO)

@@ -91,7 +91,8 @@ class Recorder:
         """Return the seconds that this rank has waited for data, and the bytes that it has sent."""
         transport, waiting, sent = self._comm._transport, 0.0, 0
         traffic = transport.traffic
-        for counter in traffic.operations.values():  # its properties make a call for each
+        # Its properties would make a call for each counter, and another thread may add one.
+        for counter in [*traffic.operations.values()]:
             waiting, sent = waiting + counter.waiting, sent + counter.bytes_sent
         # The delay of an emulated link does not count as waiting, but no encoding counts there.
         return waiting if transport.options.link is None else traffic.seconds, sent

@@ -142,7 +142,7 @@ class ManagerWorker(Local):
 
     def _of_manager(self, values: Rows, x: Rows) -> Rows:
         """Return the values of rank 0, and compare the ranks' rows by the same collective."""
-        digest = np.uint64(_digest(x))
+        digest = np.uint64(_digest(np.asarray(x, np.float64)))
         bits = np.append(values.view(np.uint64) * (self.comm.rank == 0), [digest, ~digest])
         self.comm.allreduce(bits, "or")
         if self._differed is not None:  # is some bit set on one rank, and clear on another?

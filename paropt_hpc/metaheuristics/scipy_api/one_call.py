@@ -114,7 +114,8 @@ def minimize(
         End at this value or a better one.
     seconds : float, optional
         Start no further generation, or evaluation of a sampler, after this time. The first one
-        always runs, and so do the repeats of `noisy`.
+        always runs, and so do the repeats of `noisy`. Several ranks that keep no table of
+        evaluations read the clock only when a generation's last evaluation ends.
     parallel : int, optional
         The number of evaluations at a time, usually that of all ranks or workers. It sizes the
         population, and the default of `evaluations`; the result is still the same on any number of

@@ -48,6 +48,7 @@ class TrialTable:
     """
 
     _saved: frozenset[Record] = frozenset()
+    _is_shared = False  # whether other searches have added records
     _bound: int | None = None  # of the records in memory; None keeps all
     _notable: Sequence[Record] = ()  # older ones on which the result of the search depends
 
@@ -78,6 +79,7 @@ class TrialTable:
     def refresh(self) -> list[Record]:
         """Add the new records of other searches, and return them."""
         found = [] if self._table is None else self._table.follow()
+        self._is_shared |= bool(found)
         new = [record for record in found if record.number not in self._numbers]
         self._numbers.update(record.number for record in new)
         self.records += new
@@ -106,7 +108,8 @@ class TrialTable:
         if self._bound and (count := surplus(self.columns.space, len(self.records), self._bound)):
             old = [*self._notable, *self.records[:count]]
             del self.records[:count]
-            self._numbers.difference_update(one.number for one in old)
+            if not self._is_shared:  # `refresh` may read a record of another search again
+                self._numbers.difference_update(one.number for one in old)
             kept = _notable_among(old, self.columns)
             self._notable = [one for one in old if one in kept]
             self._forgotten.update(one.status for one in old if one not in kept)

@@ -480,7 +480,8 @@ class Manager:
             if self._observer is not None:
                 self._observer(self.table.records, running)
         self._learn(records, len(self._running) + len(records) - 1)
-        self.table._forget()
+        if records:  # so that the observer has seen those of an earlier run
+            self.table._forget()
 
     def _as_record(self, number: int, row: Rows, message: dict[str, Any]) -> Record:
         space, values = self.sampler.space, message["values"]

@@ -51,3 +51,10 @@ def test_a_checkpoint_inside_the_servers_loop_gets_a_warning(comm, caplog):
         replica.step([np.ones(10)])
         replica.state_dict()
     assert said(caplog, "lacks the server's updates") == 1
+
+
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")
+def test_looking_for_zeros_takes_a_matrix(comm):
+    gradients = [np.asmatrix(np.ones((1, 9))), np.ones(8192)]
+    strategy = AllReduce(comm, exchange=FewBits(comm, 2))
+    assert Replica(strategy, [np.zeros(one.shape) for one in gradients]).step(gradients)
