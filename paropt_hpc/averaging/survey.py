@@ -12,8 +12,18 @@ from paropt_hpc.averaging.averager import Averager
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm.core._watchdog import blocking
 from paropt_hpc.errors import ConfigError
+from paropt_hpc.exchange._direct import DirectFewBits
 from paropt_hpc.exchange.low_rank import exchange as low_rank
 from paropt_hpc.kernels import device
+
+
+class _WithoutWarmUp(Averager):
+    """Takes the steps at once that a run takes after the warm-up of fewer than 2 bits."""
+
+    def __init__(self, comm: Communicator, **options: Any) -> None:
+        super().__init__(comm, **options)
+        if isinstance(part := getattr(self._method, "part", None), DirectFewBits):
+            part.skip_warm_up()
 
 
 class Method(NamedTuple):
@@ -30,9 +40,7 @@ class Method(NamedTuple):
 
     def started(self, comm: Communicator, arrays: Any) -> Averager:
         """Return an `Averager` without a warm-up, after a first call in place; collective."""
-        average = Averager(comm, **{"hierarchical": False} | self.options)
-        if self.options.get("bits") == 1:
-            vars(average._method)["part"]._start_steps = 0
+        average = _WithoutWarmUp(comm, **{"hierarchical": False} | self.options)
         log = logger(low_rank.__name__)
         was_disabled, log.disabled = log.disabled, True  # it would announce its bits
         try:

@@ -31,6 +31,10 @@ class DirectFewBits(FewBits):
         """Whether the next steps deliver a residual from another layout."""
         return bool(self._unsent_steps)
 
+    def skip_warm_up(self) -> None:
+        """Compress fully from the first step, also below 2 bits; before `start`."""
+        self._start_steps = 0
+
     def hand_over(self) -> None:
         """Start afresh, and deliver the present residuals with the next gradients."""
         assert self._share is not None
