@@ -22,6 +22,7 @@ repos:
         language: python
         additional_dependencies: ["clang-format==20.*"]
         files: ^csrc/
+        exclude: \.md$
       - id: codespell
         name: codespell
         entry: codespell

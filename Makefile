@@ -425,7 +425,7 @@ lint: $(VENV)/.lint-tools $(VENV)/.torch build  ## check with ruff, mypy, stubte
 	check ruff format --check .; \
 	check mypy; \
 	check python tests/check_stubs.py; \
-	check clang-format --dry-run --Werror $$(git ls-files 'csrc/*'); \
+	check clang-format --dry-run --Werror $$(git ls-files 'csrc/*' ':!*.md'); \
 	check codespell; \
 	cd $(VENV) && export PYTHONPATH=$(CURDIR) && check lint-imports --config $(CURDIR)/pyproject.toml; \
 	exit $$status
