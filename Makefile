@@ -66,7 +66,7 @@ FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py 
 .PHONY: help demo test test-all test-lowest test-unit test-mpi test-torch test-torch-scripts \
         test-torch-ranks test-slurm build editable lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
-        gate-tools test-scripts test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
+        gate-tools test-scripts test-medium test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
         test-release wheel test-wheel test-cupy gate-cupy test-jax coverage covered-tests
 
 help:  ## list the targets
@@ -84,7 +84,7 @@ COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallred
 BY_NODES := tests/mpi/exchange/nodes tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py \
   tests/mpi/test_divided_collectives.py::test_methods_by_nodes_give_the_bits_of_one_thread
 ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3
-# Plain `make test` repeats a quarter of the collectives in checking mode. The gate sets MARKS, and repeats all.
+# Plain `make test` repeats a quarter of the collectives in checking mode; with MARKS it repeats all.
 test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on NP="2 4", and the collectives and methods by nodes on 3
 	@rm -rf $(VENV)/outcomes; status=0; part="$(MAKE) -k -o build OUTCOMES=$(VENV)/outcomes"; \
 	$$part test-unit test-mpi test-torch MARKS="$(TEST_MARKS)" NP="$(or $(NP),2)" CHECK=0 || status=1; \
@@ -92,11 +92,11 @@ test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on
 	$$part $(ON_THREE) MPI_TESTS="$(COLLECTIVES)" CHECK=1 $(if $(MARKS)$(K)$(SHARE),,SHARE=1/4) || status=1; \
 	$(BIN)/python tests/total.py $(VENV)/outcomes $$status
 
-# tests/gate.py chooses among the slow tests, and those on other numbers of ranks, by the folders
-# that differ from the main branch or from GATE_BASE.
+# tests/gate.py chooses among the medium and slow tests, and those on other numbers of ranks, by the
+# folders that differ from the main branch or from GATE_BASE.
 # Of the tests that need the frameworks, only those marked gate: each takes long to import them.
-GATE_MARKS := slow and not full and (gate or not frameworks)
-test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: earlier releases, a few named ones, and some for each changed folder
+GATE_MARKS := (medium or slow) and not full and (gate or not frameworks)
+test-gate: build $(VENV)/.finetune-tools  ## the longer tests that .ci/run adds: earlier releases, a few named ones, and some for each changed folder
 	@samples=$$($(BIN)/python tests/gate.py $(GATE_BASE)) || exit; status=0; \
 	echo "== SAMPLES=$$samples"; part="$(MAKE) -k -o build LEAN=1 SAMPLES=$$samples"; \
 	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
@@ -107,12 +107,15 @@ test-gate: build $(VENV)/.finetune-tools  ## the slow tests that .ci/run adds: e
 	fi; \
 	exit $$status
 
-FULL_PARTS := test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize portable \
-              fuzz test-cuda test-jax test-slurm lint-workflow
-test-all:  ## every check but the quick and medium tests, `lint` and `docs`: the targets below, or PARTS="..."
+FULL_PARTS := test-medium test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize \
+              portable fuzz test-cuda test-jax test-slurm lint-workflow
+test-all:  ## every check but `lint` and `docs`: the targets below, or PARTS="..."
 	@failed=; for part in $(or $(PARTS),$(FULL_PARTS)); do \
 	  echo "==== $$part"; $(MAKE) STRICT=1 $$part || failed="$$failed $$part"; \
 	done; test -z "$$failed" || { echo "FAILED$$failed"; exit 1; }
+
+test-medium:  ## the quick and medium tests
+	@$(MAKE) test MARKS="not slow"
 
 test-slow:  ## the slow tests; those that start PyTorch scripts take 3 ranks
 	@status=0; \

@@ -1,4 +1,4 @@
-"""Print the slow tests for the folders that have changed, as the value of pytest's --samples.
+"""Print the longer tests for the folders that have changed, as the value of pytest's --samples.
 
     python tests/gate.py [BASE]
 
@@ -12,26 +12,26 @@ from collections.abc import Iterable
 
 # The start of the paths of each suite, and of how many of its cases the gate has time for one.
 SUITES = {
-    "chaos/": 7,
-    "cuda/": 24,
-    "cuda/libraries/": 48,
-    "guide/": 4,
-    "mpi/": 24,
-    "torch/ranks/": 24,
-    "torch/test_": 16,
-    "unit/averaging/": 8,
-    "unit/cli/": 8,
-    "unit/cluster/": 5,
-    "unit/comm/": 8,
-    "unit/compress/": 8,
-    "unit/exchange/": 8,
-    "unit/experiments/": 1,
-    "unit/gossip/": 8,
-    "unit/kernels/": 12,
-    "unit/metaheuristics/": 8,
-    "unit/runs/": 8,
-    "unit/test_": 6,
-    "unit/train/": 8,
+    "chaos/": 14,
+    "cuda/": 48,
+    "cuda/libraries/": 96,
+    "guide/": 8,
+    "mpi/": 48,
+    "torch/ranks/": 48,
+    "torch/test_": 32,
+    "unit/averaging/": 16,
+    "unit/cli/": 16,
+    "unit/cluster/": 10,
+    "unit/comm/": 16,
+    "unit/compress/": 16,
+    "unit/exchange/": 16,
+    "unit/experiments/": 4,
+    "unit/gossip/": 16,
+    "unit/kernels/": 24,
+    "unit/metaheuristics/": 16,
+    "unit/runs/": 16,
+    "unit/test_": 12,
+    "unit/train/": 16,
 }
 # With the real CuPy, which takes minutes to set up: only for code that handles arrays on a GPU.
 CUPY = "cuda/libraries/"

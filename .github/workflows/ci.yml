@@ -35,7 +35,7 @@ jobs:
       fail-fast: false
       matrix:
         # FULL_PARTS of the Makefile; a test compares the lists.
-        part: [test-slow, test-ranks, test-openmpi, test-lowest, test-newest, test-wheel, sanitize, portable, fuzz, test-cuda, test-jax, test-slurm, lint-workflow]
+        part: [test-medium, test-slow, test-ranks, test-openmpi, test-lowest, test-newest, test-wheel, sanitize, portable, fuzz, test-cuda, test-jax, test-slurm, lint-workflow]
     steps:
       - uses: actions/checkout@v4
       - run: .ci/packages ${{ matrix.part }}
