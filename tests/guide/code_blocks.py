@@ -14,7 +14,11 @@ from types import ModuleType
 from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+# The built site has copies of the Markdown files that it offers for download.
+PAGES = [
+    ROOT / "README.md",
+    *sorted({*ROOT.glob("docs/**/*.md")} - {*ROOT.glob("docs/_build/**/*.md")}),
+]
 PRELUDES = Path(__file__).with_name("preludes")
 FENCE = re.compile(
     r"(?P<exempt><!-- (?:not run|listing): [^\n]+ -->\n+)?"
