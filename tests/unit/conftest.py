@@ -30,7 +30,10 @@ def uncached_backend():
 def no_mpi():
     """Fail a test that starts MPI in this process, where a later error could abort all tests."""
     before = sys.modules.get("mpi4py.MPI")
-    yield
+    with pytest.MonkeyPatch.context() as patch:
+        if before and (command := sys.modules.get("paropt_hpc.cli.main")):
+            patch.setattr(command, "abort", lambda status: None)  # another suite has started MPI
+        yield
     assert sys.modules.get("mpi4py.MPI") is before, "start MPI in another process: run_python(...)"
 
 
