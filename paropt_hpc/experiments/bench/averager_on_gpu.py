@@ -37,6 +37,9 @@ class Averagers(Placement):
         if self._no_nccl:
             notes.append(f"NCCL is skipped, and MPI is the baseline: {self._no_nccl}.")
             stack.enter_context(survey.variable(VARIABLE, "0"))  # for the other cases
+        else:
+            zero: Any = near
+            self._library.allreduce(zero, "sum", "nccl")  # which connects the baseline
         for value in ["0"] if self._no_nccl else ["0", "1", "allreduce"]:
             self._routes[value] = stack.enter_context(comm.split(0))
             with survey.variable(VARIABLE, value):
