@@ -1,5 +1,6 @@
 """Workbooks of Excel and LibreOffice, read by calamine."""
 
+import inspect
 import re
 import zipfile
 from collections.abc import Collection, Iterator, Sequence
@@ -37,7 +38,7 @@ class Workbook(Table):
                 for one in book.sheets_metadata
                 if (name_key(one.name) == name_key(sheet) if sheet else one.visible == shown)
             ]
-            sheets = [book.get_sheet_by_name(name) for name in names]
+            sheets = [_sheet(book, name) for name in names]
         except calamine.CalamineError as error:
             raise DataError(f"{path} is no readable workbook: {error}; save it again") from None
         if not sheets:
@@ -66,6 +67,13 @@ class Workbook(Table):
         """Return the row as a spreadsheet numbers it."""
         number = self._first + row + 2 + bool(self.units and row >= 0)
         return f"{self.path}, {self._sheet}, row {number}"
+
+
+def _sheet(book: Any, name: str) -> Any:
+    """Return a sheet. From 0.12 on, calamine warns unless told whether to list merged cells."""
+    if "load_merged_cells" in inspect.signature(book.get_sheet_by_name).parameters:
+        return book.get_sheet_by_name(name, load_merged_cells=False)
+    return book.get_sheet_by_name(name)
 
 
 def _choose(path: str, sheets: list[Any], wanted: Collection[str]) -> tuple[Any, int]:
