@@ -35,15 +35,15 @@ def of_searches() -> Iterator[Row]:
     """Yield the speedups of a search in time to its targets."""
     cases = search_clock.speedups("example parallel", "example default")
     cases += search_clock.speedups("parallel", ranks=16)
-    name = "Search on 16 ranks, `parallel=16`, the example and BBOB (simulated)"
-    yield Row(name, "default population", cases, [])
+    name = "Search, `parallel=16`, 16 simulated ranks"
+    yield Row(name, "no option", cases, [])
     for name, solver, durations in (
-        ("equal durations, `parallel`", "parallel", ["constant"]),
-        ("uneven durations, `asynchronous`", "asynchronous", UNEVEN),
+        ("`parallel`, equal durations", "parallel", ["constant"]),
+        ("`asynchronous`, uneven durations", "asynchronous", UNEVEN),
     ):
         each = (search_clock.speedups(solver, durations=one, ranks=128) for one in durations)
         cases = [speedup for own in each for speedup in own]
-        yield Row(f"Search on 128 ranks, {name} (simulated)", "default population", cases, [])
+        yield Row(f"Search, {name}, 128 simulated ranks", "no option", cases, [])
 
 
 def of_training() -> Iterator[Row]:
@@ -51,12 +51,13 @@ def of_training() -> Iterator[Row]:
     methods = (one for ranks in gossip.PLAIN for one in gossip.measured(ranks).items())
     cases = [speedup for name, (*_, speedup) in methods if gossip.OVERLAPPED in name]
     timed = gossip.runs_of("gossip", part="times")
-    yield Row("A GPT by overlapped gossip, 100 Mbit/s, 50 ms", "4-bit all-reduce", cases, timed)
+    name = "GPT, overlapped gossip, 100 Mbit/s, 50 ms latency"
+    yield Row(name, "4-bit all-reduce", cases, timed)
     timed = gossip.runs_of("uneven", part="speculation")
     groups = server.grouped([run for run in timed if "allreduce_s" in run], "case")
     by_case = {case: server.speedup(own) for (case,), own in groups}
     equal = [by_case.pop("equal")]
-    yield Row("A GPT by a parameter server, stragglers", "all-reduce", [*by_case.values()], timed)
+    yield Row("GPT, parameter server, stragglers", "all-reduce", [*by_case.values()], timed)
     yield Row("The same, equal ranks", "all-reduce", equal, timed)
 
 

@@ -2,7 +2,7 @@
 
 from statistics import mean
 
-from harness.layout import table, wrapped
+from harness.layout import span, table, wrapped
 from harness.results import Result
 from pages.gossip import runs_of
 from pages.server import grouped
@@ -26,7 +26,8 @@ def convex() -> str:
     return wrapped(
         "In a logistic regression on a ring of 6, the default stalls "
         f"{average('default', 'error'):.0%} away from the optimum. `exact` comes within 0.1% in "
-        f"{exact:.0f} steps, or in {late:.0f} with `overlap`, and all-reduce in {dense:.0f}."
+        f"{span([exact, late], '.0f')} steps, with or without `overlap`. All-reduce needs "
+        f"{dense:.0f}."
     )
 
 
