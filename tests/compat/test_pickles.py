@@ -10,9 +10,11 @@ import pytest
 pytestmark = pytest.mark.filterwarnings("ignore:.* is deprecated; use :DeprecationWarning")
 
 MAKER = runpy.run_path(str(Path(__file__).with_name("make_pickle_fixtures.py")))
+COMMITS = ["ecbb87e", "c152d2b", "4ca5463", "14e6baa", "today"]
+MARKS = dict.fromkeys(COMMITS[1:-2], pytest.mark.medium)  # the gate runs these too
 CASES = [
-    pytest.param(commit, name, make, use, id=f"{commit}-{name}")
-    for commit in ("ecbb87e", "c152d2b", "4ca5463", "14e6baa", "today")
+    pytest.param(commit, name, make, use, id=f"{commit}-{name}", marks=MARKS.get(commit, ()))
+    for commit in COMMITS
     for name, make, use in MAKER["cases"]()
     if (name, commit) not in MAKER["UNKNOWN"]
 ]

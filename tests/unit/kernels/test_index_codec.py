@@ -66,6 +66,7 @@ def test_any_gaps(path, codec, gaps, tail):
     check_round_trip(positions.astype(np.uint32), n, codec)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("codec", WIDE_CODECS)
 @given(gaps=st.lists(st.one_of(st.integers(0, 3), st.integers(0, 2**34)), max_size=40))
 def test_wild_gaps(path, codec, gaps):

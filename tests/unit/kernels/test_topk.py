@@ -65,6 +65,7 @@ def arrays(data, dtype, n, fill):
         return drawn.astype(dtype)
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("dtype", DTYPES)
 @given(data=st.data())
 def test_any_values(path, dtype, data):
@@ -135,7 +136,7 @@ LARGE = 300_007  # enough blocks for two threads
 PATTERNS = patterns(LARGE)
 
 
-@pytest.mark.parametrize("density", [0.001, 0.1, 0.6])
+@pytest.mark.parametrize("density", [0.001, 0.1, pytest.param(0.6, marks=pytest.mark.medium)])
 @pytest.mark.parametrize("pattern", PATTERNS)
 def test_patterns(path, pattern, density):
     gradient = PATTERNS[pattern]

@@ -103,6 +103,7 @@ def patchy(x):
     return np.floor(bowl(x))
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("f", [patchy, lambda x: (patchy(x), x[1] ** 2)])
 def test_a_sampler_forgets_its_oldest_evaluations_but_not_its_result(f, monkeypatch):
     def search():
