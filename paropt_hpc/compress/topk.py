@@ -16,6 +16,7 @@ from paropt_hpc.compress._arithmetic import add, scale, subtract
 from paropt_hpc.compress.compressor import Compressor, LossyConfig, Training
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels import message, reduce, topk
+from paropt_hpc.kernels._topk_message import without_zeros
 from paropt_hpc.kernels.arrays import on_gpu_of
 from paropt_hpc.kernels.backend import fast_path
 from paropt_hpc.kernels.device import array_module
@@ -255,6 +256,8 @@ class TopK(Sparsifier):
     .. [3] Y. Lin et al., "Deep gradient compression", ICLR 2018, sections 3.1 to 3.3.
     """
 
+    _drops_zeros = False
+
     def __init__(
         self,
         density: float,
@@ -278,7 +281,7 @@ class TopK(Sparsifier):
         if not 1.0 <= overshoot < 2.0:
             raise ConfigError(f"overshoot must be in [1, 2), got {overshoot}")
         if bits is not None:  # a subclass may have an attribute of that name
-            self.bits = int(bits)
+            self.bits, self._drops_zeros = int(bits), True
         self.overshoot = overshoot
         self.density = check_density(density)
         self.warmup_steps = warmup_steps
@@ -337,9 +340,12 @@ class TopK(Sparsifier):
     def pick(self, vector: NDArray[Any], residual: NDArray[Any] | None) -> Selection:
         """Select the largest magnitudes; see `Sparsifier.pick`."""
         hint = None if residual is None else self._hint  # other vectors have other thresholds
-        return topk.select(
+        found = topk.select(
             vector, self._count(vector.size), residual, out=self._selected, hint=hint
         )
+        if self._drops_zeros:
+            return Selection(*without_zeros(found.indices, found.values), found.nonfinite)
+        return found
 
     def _count(self, n: int) -> int:
         return min(n, math.ceil(self.density_at(self.steps) * n))

@@ -37,9 +37,8 @@ def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tup
     """
     xp, n, is_wide = namespace(residual), len(residual), residual.dtype == np.float64
     indices, values, nonfinite = topk.select(gradient, rule.count(n), residual, hint=hint)
-    # A quantizer would give a zero the magnitude of its neighbors, and Adam a step of full length.
-    places, values, _ = topk.threshold(values, float(np.finfo(values.dtype).smallest_subnormal))
-    indices, unit = indices[places], _unit_of(values) if is_wide else 1.0
+    indices, values = without_zeros(indices, values)
+    unit = _unit_of(values) if is_wide else 1.0
     scaled = xp.zeros_like(values)
     _add(scaled, values, rule.overshoot / unit)
     with np.errstate(all="ignore"):
@@ -55,6 +54,12 @@ def encode(gradient: Array, residual: Array, rule: Rule, hint: topk.Hint) -> tup
     if is_wide:
         encoded = xp.concatenate([like(np.array([unit]).view(np.uint8), encoded), encoded])
     return encoded, nonfinite
+
+
+def without_zeros(indices: Array, values: Array) -> tuple[Array, Array]:
+    """Drop zeros: a quantizer would give them the magnitude of others, and Adam a full step."""
+    places, values, _ = topk.threshold(values, float(np.finfo(values.dtype).smallest_subnormal))
+    return indices[places], values
 
 
 def decode_add(data: Array, dense: Array, scale: float = 1.0) -> None:

@@ -90,7 +90,7 @@ class NodeMean(NodeState):
             own = leaders.reduce(vector, top_k.shares)
             with span("compress"):
                 entries = top_k.take_from_node(own, span, step.gpu)
-            if gathers := self._gathers(len(entries[0])):
+            if gathers := self._gathers(top_k.selected):
                 lost = self._gather(step, entries, vector, span)
         if not gathers:
             self._between_nodes(entries, vector, span)

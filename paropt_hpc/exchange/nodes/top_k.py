@@ -24,6 +24,7 @@ from paropt_hpc.exchange.nodes.layout import Nodes
 from paropt_hpc.exchange.nodes.node_sum import NodeSum
 from paropt_hpc.kernels import topk
 from paropt_hpc.kernels._cuda_deferred import Deferred
+from paropt_hpc.kernels._topk_message import without_zeros
 from paropt_hpc.kernels.arrays import copied, like, namespace, placed, to_host
 from paropt_hpc.kernels.memory import index_dtype, memory_of
 from paropt_hpc.kernels.topk import Selection
@@ -37,6 +38,8 @@ Entries = tuple[NDArray[Any], NDArray[Any]]  # ascending indices in the whole ve
 class NodeTopK(TopK):
     """A `TopK` with the settings of another, whose residual and velocity cover one share."""
 
+    selected = 0  # in the last step, with zeros, and so the same number on all nodes
+
     def __init__(self, settings: TopK, comm: Communicator, nodes: Nodes) -> None:
         super().__init__(
             settings.density,
@@ -45,6 +48,7 @@ class NodeTopK(TopK):
             overshoot=settings.overshoot,
         )
         self._values, self._comm, self._nodes = value_encoder(settings), comm, nodes
+        self._drops_zeros = settings._drops_zeros
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate the state for this rank's share of `n` entries."""
@@ -68,7 +72,10 @@ class NodeTopK(TopK):
         values, counts = self._chosen
         del self._chosen  # on a large node it is longer than the share
         scale(values, values.dtype.type(self.overshoot))
-        return self._gathered(indices, counts), values
+        entries, self.selected = (self._gathered(indices, counts), values), len(values)
+        if self._drops_zeros and gpu is not None:
+            gpu.wait()  # the next kernel would, but without a timeout
+        return without_zeros(*entries) if self._drops_zeros else entries
 
     def values_of(self, entries: Entries) -> tuple[Any, NDArray[Any]]:
         """Return the values to send, and the rounding errors if it `quantizes`."""

@@ -90,6 +90,19 @@ def test_entries_without_a_gradient_stay_zero(comm, scheme):
         assert not mean[~used].any()
 
 
+@pytest.mark.parametrize("other", ["allgather", "split", "reselect"])
+def test_they_stay_zero_with_the_other_schemes_too(comm, other):
+    exchange = SparseConfig(hierarchical=True, scheme=other).build(comm, TopK(0.04, bits=2))
+    exchange.start(n := 5000, np.dtype(np.float32))
+    used = np.arange(n) % (100 + comm.rank) == 0
+    anywhere = comm.allreduce(used.astype(np.float32)) > 0
+    assert not mean_by(exchange, np.zeros(n, np.float32)).any()
+    for step in range(3):
+        mean = mean_by(exchange, gradient(step, n=n) * used)
+        assert mean[anywhere].any()
+        assert not mean[~anywhere].any()
+
+
 @pytest.mark.parametrize("native", [True, False])
 @pytest.mark.parametrize("spoiled", [slice(5, 6), slice(None)])
 @pytest.mark.parametrize("value", [np.nan, np.inf])

@@ -104,3 +104,12 @@ def test_a_subclass_keeps_its_own_attribute_bits():
 def test_bits_name_the_scheme_that_takes_float64():
     with pytest.raises(ValueError, match="bits = 2 takes float64 gradients only with the scheme"):
         TopK(0.1, bits=2).start(10, np.dtype(np.float64))
+
+
+@pytest.mark.parametrize("call", ["compress", "encode"])
+def test_two_bits_send_no_zero(call):
+    gradient, found = np.zeros(5000, np.float32), np.zeros(5000, np.float32)
+    gradient[::100] = np.arange(1, 51)
+    (top_k := TopK(0.04, bits=2)).start(gradient.size, gradient.dtype)
+    top_k.decompress_add(getattr(top_k, call)(gradient), found)
+    np.testing.assert_array_equal(found != 0, gradient != 0)

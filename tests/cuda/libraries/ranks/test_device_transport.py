@@ -76,6 +76,18 @@ def means(exchange, xp, steps, dtype="f4", factor=1):
     return np.stack([arrays.to_host(one) for one in found]).view(np.uint8)
 
 
+@only("nccl")
+def test_two_bits_by_nodes_leave_zeros_alone(route, world):
+    with on_nodes(world, "pairs") as comm:
+        found = []
+        for xp in np, cupy:
+            (exchange := by_nodes(comm, bits=2)).start(N, np.dtype("f4"), xp)
+            factors = 0, np.arange(N) % 100 == 0
+            found.append([means(exchange, xp, [0], factor=one).view("f4") for one in factors])
+    np.testing.assert_array_equal(*found)
+    assert np.flatnonzero(np.sum(found[0], axis=0)).tolist() == list(range(0, N, 100))
+
+
 @pytest.mark.gate
 def test_open_batches_follow_their_streams(route, comm):
     right, left = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
