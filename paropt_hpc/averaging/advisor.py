@@ -51,7 +51,8 @@ from paropt_hpc.comm.topology import make
 from paropt_hpc.compress import TopK, why_whole
 from paropt_hpc.exchange._bounded import MAX_GATHERING_NODES, link_bits
 from paropt_hpc.exchange.few_bits_cost import STEPS, Costs
-from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
+from paropt_hpc.exchange.low_rank import plan
+from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS, Schedule
 
 __all__ = [
     "Advice",
@@ -107,6 +108,7 @@ class Workload:
     few_bits_seconds: float | None = None  # encoding and decoding; None: about two selections
     updates: int | None = None  # of the whole run; None: so many that a start does not count
     top_k_seconds: float | None = None  # the work below 2 bits; None: some times that of few bits
+    shapes: tuple[tuple[int, ...], ...] = ()  # if known; small arrays take more bits than are named
 
     @property
     def gradient_bytes(self) -> int:
@@ -362,7 +364,10 @@ def _few_bits(work: Workload, machine: Machine, plain: _Plain) -> Iterator[Way]:
     in_node = machine.of(1, shares).allreduce(4 * work.parameters)
     link = nodes, bandwidth, latency
     costs = Costs(plain.seconds, 0.0, passes, work.parameters / shares, work.itemsize, *link)
-    costs = costs._replace(top_k_passes=work.top_k_seconds)
+    regions = plan.consecutive(work.shapes) if work.parameters else []
+    layouts = {bits: [plan.layout_of(regions, bits)] for bits in plan.BITS if regions}
+    schedules = {bits: Schedule(layout, bits, 0) for bits, layout in layouts.items()}
+    costs = costs._replace(top_k_passes=work.top_k_seconds, schedules=schedules)
     starting = min(1.0, WARM_UP_STEPS / work.updates) if work.updates else 0.0
 
     def way(bits: float) -> Way:

@@ -26,6 +26,7 @@ class Measured(NamedTuple):
     itemsize: int
     by_nodes: float = 1.0  # the bytes of gossip on a link with `hierarchical`, over those now
     is_fixed: bool = True  # whether the graph allows `bits` and `overlap`
+    shapes: tuple[tuple[int, ...], ...] = ()
 
     @property
     def streaming(self) -> float:
@@ -70,6 +71,7 @@ def _exchanges(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator
         now.entries, now.itemsize, states=0, batch=shape.ranks, samples=0, step_seconds=now.rest,
         sample_seconds=0, sample_bytes=0, select_seconds=_SELECT_SECONDS * now.entries,
         few_bits_seconds=now.encoding * shape.node_size if is_quantized else None,
+        shapes=now.shapes,
     )  # fmt: skip
     for way, wanted in advisor.averager_ways(work, advisor.Machine(shape, costs)):
         if wanted and shape.nodes == 1:  # compression is for links

@@ -12,6 +12,7 @@ import numpy as np
 from paropt_hpc.averaging import advisor, diagnosis
 from paropt_hpc.averaging.advisor import written_size, written_time
 from paropt_hpc.averaging.engine import Engine
+from paropt_hpc.averaging.forms import shapes_of
 from paropt_hpc.averaging.recommendation import Measured, recommend
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._node import nodes_of
@@ -189,7 +190,8 @@ def _conclude(
         by_nodes = nodes / ranks if ranks else 1.0
     times = parts.computation + parts.waiting, parts.encoding, parts.transfer
     now = Measured(*times, link_bytes, latency, packing.size, packing.dtype.itemsize, by_nodes)
-    now = now._replace(is_fixed=not method.gossips or _is_fixed(method.given))
+    is_fixed = not method.gossips or _is_fixed(method.given)
+    now = now._replace(is_fixed=is_fixed, shapes=tuple(shapes_of(engine.forms)))
     return found | parts._asdict() | recommend(options, now, shape)._asdict()
 
 

@@ -82,6 +82,15 @@ def test_the_recommendation_on_a_link(options, transfer, link_bytes, changed, se
     assert found.predicted_seconds == pytest.approx(seconds, rel=0.03)
 
 
+@pytest.mark.parametrize(
+    ("shape", "changed"), [((1000, 1000), {"bits": 0.5}), ((1000,), {"density": 0.04, "bits": 2})]
+)
+def test_small_arrays_take_more_than_a_bit(shape, changed):
+    shapes = (shape,) * (10**6 // np.prod(shape))
+    found = recommend({}, Measured(0.1, 0, 5.0, 6e6, 1e-5, 10**6, 4, shapes=shapes), HOSTS)
+    assert found.changed == changed
+
+
 def test_compression_is_not_for_latency_or_for_one_node():
     assert not recommend({}, Measured(0.1, 0, 0.2, 6e4, 0.2, 10**4, 4), HOSTS).changed
     node, now = Shape(4, 1, 4, 1, shares_memory=True), Measured(0.01, 0.01, 0.01, 0, 0, 10**6, 4)
