@@ -14,6 +14,7 @@ class LoopTrace(Timeline):
     """Listens only during the calls of an `Averager`, and passes all on to the user's listener."""
 
     def __init__(self, path: str, comm: Communicator) -> None:
+        path = str(Path(path).absolute())  # the loop may change its folder
         spans = _spans.setdefault(path, [])
         mpi = sys.modules.get("mpi4py.MPI")
         if mpi is not None and comm.size < mpi.COMM_WORLD.size:  # groups need files of their own

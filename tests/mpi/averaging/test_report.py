@@ -155,6 +155,16 @@ def test_the_trace_has_all_ranks_and_a_listener_stays(tmp_path, monkeypatch, end
         assert comm.traffic.listener is listener
 
 
+def test_a_trace_stays_in_its_first_folder(comm, tmp_path, monkeypatch):
+    monkeypatch.chdir(folder := WORLD.bcast(tmp_path))
+    monkeypatch.setenv("PAROPT_TRACE", "trace.json")
+    average = Averager(comm)
+    monkeypatch.chdir(folder.parent)
+    average.finish(np.ones(5))
+    comm.barrier()
+    assert (folder / "trace.json").exists()
+
+
 def test_a_trace_without_a_folder_is_refused_on_all_ranks(comm, tmp_path, monkeypatch):
     monkeypatch.setenv("PAROPT_TRACE", str(tmp_path / "none" / "trace.json"))
     with pytest.raises(ConfigError, match="there is no folder"):
