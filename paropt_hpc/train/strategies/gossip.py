@@ -239,7 +239,8 @@ class Gossip(Mixing):
     each rank's gradient differently, a bias remains, which only `tracking` removes. Without
     `overlap`, and if the ranks' losses are equally curved, SGD is stable up to the rate of
     all-reduce, or with a momentum of 0.9 to about 0.4 times that. `finish` keeps the correction.
-    Its rounding errors never fade, so start from equal parameters, and restore both together.
+    Its errors never fade, so start from equal parameters, and restore both together. In float32,
+    rounding can add a relative error of 1e-8 per step; to converge further, use float64.
 
     Parameters on a GPU are mixed there. If the copies and the momentum would take more than half of
     any GPU's free memory, they stay on the host, with a warning. The results are the same.
