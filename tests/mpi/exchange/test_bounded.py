@@ -187,7 +187,7 @@ def test_a_step_takes_few_calls_of_python(comm):
 
 
 def test_ranks_with_different_lengths_all_raise(scheme):
-    with Communicator(WORLD, node_size=1) as comm:
+    with Communicator(WORLD, node_size=1, check=False) as comm:
         n = N + (comm.rank == 0)
         with pytest.raises(ValueError, match="same length and dtype"):
             mean_by(started(comm, n=n), gradient(0, n=n))
