@@ -47,7 +47,7 @@ class NumberMoves(ChainMoves):
             lengths = rng.lognormal(-1, 1, (along.size, 1))
             way = (row - trail[ages - 1]) * lengths * self._is_number
             x[along] = self._space.clip(row + way)
-        return x
+        return np.where(np.isfinite(x), x, row)  # a step can overflow between enormous bounds
 
     def wide_rises(self, rises: Rows) -> Rows:
         """Return those of the last trials that do not adapt, and so tell how hot the chain is."""

@@ -47,6 +47,7 @@ _GOOD_START = 0.4  # share of the first cooling that a good start skips
 # Numbers need a descent to reach many digits. Only their wide moves set the temperature.
 _DESCENT, _WIDE_RISES = 0.5, 512  # share of a cycle before it, and recent rises
 _FIRST_SHARE, _COOLING = 0.03, 0.01  # of those rises that pass, and the last share over the first
+_PATIENCE = 150  # trials for each variable, after which a chain among integers counts as trapped
 
 
 def has_numbers(space: Space) -> bool:
@@ -83,6 +84,7 @@ class SharedAnnealing(PopulationAlgorithm):
 
     Numbers, which may be mixed with choices and bits, move one or two at a time, or onward in the
     chain's recent direction. They cool down in half of a cycle, and descend in the other half.
+    If none is real, a chain that no longer moves restarts from a random point.
 
     Parameters
     ----------
@@ -125,6 +127,7 @@ class SharedAnnealing(PopulationAlgorithm):
         "reach": "_reach",
     }
     _min_population = 1
+    _idle = 0  # trials among numbers since the chain has moved
     _ends_on_repeats = True  # for this and the next, see `Island`
     _divide: Callable[[Callable[[int, int], Rows], int], Rows] | None = None
 
@@ -181,6 +184,8 @@ class SharedAnnealing(PopulationAlgorithm):
         if not self.generation:
             return self._x
         rng, first = self._rng("moves"), self._combined[: self._combined_count]
+        if self._is_trapped:
+            return self.space.sample(self._size, rng)
         rows = moves.draw(self._point, self._size - len(first), self._steps, self._trail, rng)
         if not self._energy() < self._worst:  # without a slope only chance helps
             jumps = rng.random(len(rows)) < 0.5
@@ -241,6 +246,12 @@ class SharedAnnealing(PopulationAlgorithm):
         has_rules = isinstance(self.constraints, FeasibilityRules)
         return self._point_f == math.inf or (has_rules and self._point_violation > 0)
 
+    @property
+    def _is_trapped(self) -> bool:
+        """Whether further trials would only repeat the few neighbors of a discrete point."""
+        has_waited = self._idle >= max(_PATIENCE * self.space.dimension, 4 * self._size)
+        return has_waited and "real" not in self.space.kinds
+
     def _energies(self, f: Rows, violation: Rows) -> Rows:
         """Return what the chain minimizes: by Deb's rules first the violation, then the value."""
         if not isinstance(self.constraints, FeasibilityRules):
@@ -259,6 +270,9 @@ class SharedAnnealing(PopulationAlgorithm):
         violation = np.zeros(len(f)) if violation is None else violation
         if self.best_x is None:  # no value tells a direction
             self._go_to(x[0], math.inf, math.inf)
+        elif self._is_trapped:
+            at = np.lexsort((f, violation, f == math.inf))[0]
+            self._go_to(x[at], f[at], violation[at])
         elif self._point_f == math.inf or (self._seeks_feasibility and not self.best_violation):
             self._return_to_best()
             self._note_worst(self._energies(f, violation))
@@ -306,13 +320,16 @@ class SharedAnnealing(PopulationAlgorithm):
             self._combine(before, x, rises)
         elif numbers is not None:
             self._steps = numbers.adapted(self._steps, rises)
+            self._idle += len(f)
             if (before != self._point).any():
                 self._trail = extended(self._trail, before)
             self._combine(before, x, rises)
 
     def _go_to(self, row: Rows, f: float, violation: float) -> None:
-        sought = self._seeks_feasibility
+        sought, before = self._seeks_feasibility, self._point
         self._point = self.space.snapped(row)
+        if self._is_trapped or (before != self._point).any():
+            self._idle = 0
         self._point_f, self._point_violation = float(f), float(violation)
         self._combined_count = 0
         if sought != self._seeks_feasibility:  # the energy has another unit now
@@ -391,8 +408,8 @@ class SharedAnnealing(PopulationAlgorithm):
                 self._go_to(self._x[at], self._f[at], 0)
 
     def _names(self) -> dict[str, str]:
-        own = {"steps": "_steps", "trail": "_trail"} if isinstance(self._moves, NumberMoves) else {}
-        return super()._names() | own
+        own = ("steps", "trail", "idle") if isinstance(self._moves, NumberMoves) else ()
+        return super()._names() | {name: f"_{name}" for name in own}
 
     def _check_state(self, name: str, value: Any) -> None:
         if name != "trail":  # its length varies

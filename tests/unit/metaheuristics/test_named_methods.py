@@ -185,3 +185,25 @@ def test_a_stored_run_keeps_its_algorithm(name, tmp_path):
     keys = {"parallel": 8, "asynchronous": name == "steady-cmaes", "folder": tmp_path}
     minimize(bowl, [(-5, 5)] * 2, None, 40, name, **keys)
     assert minimize(bowl, [(-5, 5)] * 2, None, 80, resume=True, **keys).method == name
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("seed", [10, 11])
+def test_a_chain_that_is_trapped_among_integers_restarts(seed):
+    def pitted(x):
+        y = x - [3, -7, 11]
+        return float(0.05 * y @ y + 4 * np.sum(y % 3 != 0) + (y[0] - y[1]) ** 2)
+
+    result = minimize(pitted, [(-20, 20)] * 3, None, 2000, "shared-sa", seed, integrality=True)
+    assert (result.nfev, result.fun) == (2000, 0)
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+def test_a_chain_stays_between_enormous_bounds():
+    def size(x):
+        seen.append(x)
+        return float(abs(x / 1e307).sum())
+
+    seen = []
+    minimize(size, [(-8e307, 8e307)] * 3, None, 200, "shared-sa")
+    assert np.isfinite(seen).all()
