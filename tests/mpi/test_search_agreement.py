@@ -41,6 +41,15 @@ def search_of(comm, evaluator):
     return Search(comm, algorithm, Scalar(bowl, repeatable=False), evaluator=evaluator)
 
 
+def test_an_override_of_state_dict_needs_no_argument(comm):
+    class Noting(CMAES):
+        def state_dict(self):
+            return super().state_dict() | {"note": 1}
+
+    found = [Search(comm, one(SPACE), Scalar(bowl)).run(Budget(50)) for one in (Noting, CMAES)]
+    assert found[0].best_f == found[1].best_f
+
+
 @pytest.mark.parametrize("first", [0, 9])
 def test_ranks_follow_the_first_one_once_they_differ(comm, evaluator, first, monkeypatch):
     colour = CMAES._colour

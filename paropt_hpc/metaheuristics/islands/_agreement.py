@@ -10,6 +10,7 @@ import json
 import math
 import zlib
 from collections.abc import Iterable, Mapping
+from inspect import signature
 from numbers import Real
 from typing import Any
 
@@ -57,7 +58,8 @@ class Agreement:
         if comm.size == 1 or not self._checks:
             return
         self._checks -= 1
-        own = algorithm.state_dict(copy=False)
+        takes_copy = "copy" in signature(algorithm.state_dict).parameters  # an override may not
+        own = algorithm.state_dict(copy=False) if takes_copy else algorithm.state_dict()
         numbers = {name: one for name, one in own.items() if _is_numeric(one)}
         if not self._are_equal(comm, map(np.asarray, numbers.values())):
             first = _of_first_rank(comm, numbers)
