@@ -182,4 +182,5 @@ def _default_population(name: str, space: Space) -> int:
         return default
     if name in ALGORITHMS:
         return make(name, space).population_size
-    return getattr(make_sampler(name, space), "population", None) or 1
+    options = {"separable": True} if name == "steady-cmaes" else {}  # without a full matrix
+    return getattr(make_sampler(name, space, **options), "population", None) or 1

@@ -155,18 +155,21 @@ def _default_budget(config: SearchConfig, space: Space) -> int:
     return max(budget, (config.budget.generations and config.budget.evaluations) or 0)
 
 
-def _warn_of_cut_schedule(run: Run, outcome: Outcome) -> None:
-    about = run.config.algorithm
+def _warn_of_cut_schedule(run: Run, ended: Ended) -> None:
+    about, outcome = run.config.algorithm, ended.outcome
     names = [about.name] if isinstance(about.name, str) else about.name
     counts = outcome.generations, outcome.evaluations // run.config.islands.count
     if name := cut_short(names, about.model_extra or {}, *counts):
         is_call = run.problem.exact_budget
         fitting = outcome.evaluations - outcome.reused * is_call + run.config.repeats
+        remedy = (
+            f"set {'evaluations=' if is_call else 'budget.evaluations = '}{fitting}, which fits "
+            f"into this time, and leave the option {LENGTHS[name]} unset"
+        )
         logging.getLogger(__name__).warning(
-            "%s ended %r before the end of its schedule, so the result may be poor; "
-            "set %s%d, which fits into this time, and leave the option %s unset",
+            "%s ended %r before the end of its schedule, so the result may be poor; %s",
             "seconds" if is_call else "budget.seconds", name,
-            "evaluations=" if is_call else "budget.evaluations = ", fitting, LENGTHS[name],
+            "resume it again to continue the schedule" if ended.before else remedy,
         )  # fmt: skip
 
 
@@ -216,7 +219,7 @@ def _schedule(
             assert objective is not None
             ended = run.islands(objective, method)
         if ended.outcome.reason == "seconds" and run.comm.rank == 0:
-            _warn_of_cut_schedule(run, ended.outcome)
+            _warn_of_cut_schedule(run, ended)
         if run.config.objective.noisy:
             ended = run.repeat_best(trial, ended, threads)
         if run.config.measured and run.config.run.parts == 1:  # no part knows that it ends last

@@ -2,6 +2,7 @@
 
 import importlib
 import threading
+import tracemalloc
 from functools import partial
 
 import numpy as np
@@ -179,6 +180,24 @@ def test_no_other_island_goes_on_after_the_time(slow, seconds, generations):
 def test_a_schedule_that_the_time_cuts_short_is_reported(slow, method, evaluations, warns, caplog):
     result = minimize(slow, BOX, None, evaluations, method, seconds=100)
     assert (f"set evaluations={result.nfev}," in caplog.text) == warns
+
+
+def test_a_resumed_schedule_is_not_to_be_shortened(slow, tmp_path, caplog):
+    for _ in range(2):
+        caplog.clear()
+        minimize(slow, BOX, None, 2000, "shared-sa", seconds=100, folder=tmp_path, resume=True)
+    assert "resume it again" in caplog.text
+    assert "set evaluations" not in caplog.text
+
+
+def test_the_bound_of_the_cache_needs_no_covariance_matrix():
+    keys = {"parallel": 4, "asynchronous": True, "options": {"population": 8}}
+    tracemalloc.start()
+    try:
+        minimize(lambda x: float(x @ x), [(-1, 2)] * (n := 2000), None, 4, "sep-cmaes", **keys)
+        assert tracemalloc.get_traced_memory()[1] < 4 * n * n
+    finally:
+        tracemalloc.stop()
 
 
 def test_a_finished_schedule_is_not_reported(slow, caplog):
