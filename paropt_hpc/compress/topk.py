@@ -256,8 +256,6 @@ class TopK(Sparsifier):
     .. [3] Y. Lin et al., "Deep gradient compression", ICLR 2018, sections 3.1 to 3.3.
     """
 
-    _drops_zeros = False
-
     def __init__(
         self,
         density: float,
@@ -281,7 +279,7 @@ class TopK(Sparsifier):
         if not 1.0 <= overshoot < 2.0:
             raise ConfigError(f"overshoot must be in [1, 2), got {overshoot}")
         if bits is not None:  # a subclass may have an attribute of that name
-            self.bits, self._drops_zeros = int(bits), True
+            self.bits, self._values.drops_zeros = int(bits), True
         self.overshoot = overshoot
         self.density = check_density(density)
         self.warmup_steps = warmup_steps
@@ -343,7 +341,7 @@ class TopK(Sparsifier):
         found = topk.select(
             vector, self._count(vector.size), residual, out=self._selected, hint=hint
         )
-        if self._drops_zeros:
+        if self._values.drops_zeros:
             return Selection(*without_zeros(found.indices, found.values), found.nonfinite)
         return found
 

@@ -32,7 +32,11 @@ class ValueEncoder:
         Number of finite values of the last call beyond the range of a 16-bit type.
     draws : int
         Number of calls so far, part of the seed of the next one.
+    drops_zeros : bool
+        Whether Top-k leaves out selected zeros, which have no code in 2 bits.
     """
+
+    drops_zeros = False
 
     def __init__(self, kind: str | None, seed: int = 0) -> None:
         if kind is not None and kind not in QUANTISED:

@@ -48,7 +48,6 @@ class NodeTopK(TopK):
             overshoot=settings.overshoot,
         )
         self._values, self._comm, self._nodes = value_encoder(settings), comm, nodes
-        self._drops_zeros = settings._drops_zeros
 
     def start(self, n: int, dtype: np.dtype[Any], xp: Any = np) -> None:
         """Allocate the state for this rank's share of `n` entries."""
@@ -73,9 +72,9 @@ class NodeTopK(TopK):
         del self._chosen  # on a large node it is longer than the share
         scale(values, values.dtype.type(self.overshoot))
         entries, self.selected = (self._gathered(indices, counts), values), len(values)
-        if self._drops_zeros and gpu is not None:
+        if self._values.drops_zeros and gpu is not None:
             gpu.wait()  # the next kernel would, but without a timeout
-        return without_zeros(*entries) if self._drops_zeros else entries
+        return without_zeros(*entries) if self._values.drops_zeros else entries
 
     def values_of(self, entries: Entries) -> tuple[Any, NDArray[Any]]:
         """Return the values to send, and the rounding errors if it `quantizes`."""
