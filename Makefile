@@ -131,7 +131,7 @@ test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks
 	exit $$status
 
 # The slow tests that depend on the MPI library, its launcher or mpi4py.
-LAUNCHING := tests/unit/comm tests/unit/cli/test_cli.py
+LAUNCHING := tests/unit/comm --ignore tests/unit/comm/test_simulated_ranks.py tests/unit/cli/test_cli.py
 test-openmpi:  ## with Open MPI: the quick and medium tests, those on 1 to 4 ranks, and those of launchers
 	@status=0; other="$(MAKE) -k MPI=openmpi"; \
 	$$other test-unit MARKS="not slow" || status=1; \
