@@ -22,7 +22,7 @@ EXPECTED_SKIPS = [
     r"Test requires \d+ MPI processes|needs (two|several) ranks|the example has 4 ranks",
     r"one rank (reduces nothing|may use any number)|with more (workers|ranks)|only for one worker",
     r"new in PyTorch|PyTorch [\d.]+ has no |this version of PyTorch lacks",
-    r"NumPy 1 cannot read ",
+    r"NumPy 1 cannot read |this mpi4py is linked to its library",
     r"Open MPI('s mpiexec)? does not ",
     r"this checkout lacks the history",
     *([] if Path(__file__).parents[1].joinpath(".git").exists() else [r"git is not installed"]),

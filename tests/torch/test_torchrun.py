@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -33,7 +34,8 @@ def test_the_same_bits_as_over_mpi(site, start, tmp_path, monkeypatch):
     assert done.returncode == 0, done.stderr
 
     monkeypatch.setenv("MPI4PY_LIBMPI", str(tmp_path / "no-libmpi.so"))
-    assert "cannot load MPI library" in start("from mpi4py import MPI").stderr
+    if find_spec("mpi4py._mpiabi"):  # else it is linked to its library
+        assert "cannot load MPI library" in start("from mpi4py import MPI").stderr
     options = f"--standalone --local-addr 127.0.0.1 --nproc-per-node {RANKS} --no-python"
     torchrun = [sys.executable, "-m", "torch.distributed.run", *options.split()]
     done = start(SCRIPT, launcher=torchrun, arguments=["gloo"], timeout=240)
