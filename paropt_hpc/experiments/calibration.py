@@ -49,6 +49,7 @@ def measure_workload(config: Config) -> Workload:
     few = max(1, many // 4)
     slow, fast = (_step_seconds(trainer, count) for count in (many, few))
     per_sample = max(0.0, (slow - fast) / max(1, many - few))
+    shapes = shapes_of(trainer.model, trainer.params)
     return Workload(
         parameters=trainer.model.size,
         itemsize=gradient.itemsize,
@@ -64,7 +65,8 @@ def measure_workload(config: Config) -> Workload:
         updates=trainer.config.train.epochs
         * trainer.sampler.steps_per_epoch
         // config.train.accumulate,
-        top_k_seconds=_top_k_seconds(shapes_of(trainer.model, trainer.params), gradient.size),
+        top_k_seconds=_top_k_seconds(shapes, gradient.size),
+        shapes=tuple(shapes),
     )
 
 

@@ -123,6 +123,7 @@ def test_a_workload_is_measured(tmp_path):
     assert work.step_seconds + work.sample_seconds * work.batch > 0
     assert work.sample_bytes > 4 * 16
     assert work.select_seconds > 0
+    assert [sorted(shape) for shape in work.shapes] == [[16, 64], [16], [10, 16], [10]]
 
 
 def test_a_fast_network_needs_no_compression():
