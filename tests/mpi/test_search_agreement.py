@@ -2,6 +2,7 @@
 
 import time
 from collections import Counter
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -41,13 +42,23 @@ def search_of(comm, evaluator):
     return Search(comm, algorithm, Scalar(bowl, repeatable=False), evaluator=evaluator)
 
 
-def test_an_override_of_state_dict_needs_no_argument(comm):
+def test_an_override_of_state_dict_needs_no_argument(comm, tmp_path):
     class Noting(CMAES):
         def state_dict(self):
             return super().state_dict() | {"note": 1}
 
-    found = [Search(comm, one(SPACE), Scalar(bowl)).run(Budget(50)) for one in (Noting, CMAES)]
-    assert found[0].best_f == found[1].best_f
+    class Watch:
+        is_active = True
+
+        def __call__(self, standing):
+            return ""
+
+    def best_of(kind):
+        folder = Path(comm.gather_texts(str(tmp_path))[0], kind.__name__)
+        keys = {"checkpoints": Checkpoints(folder, comm), "watch": Watch()}
+        return Search(comm, kind(SPACE), Scalar(bowl)).run(Budget(50), **keys).best_f
+
+    assert best_of(Noting) == best_of(CMAES)
 
 
 @pytest.mark.parametrize("first", [0, 9])

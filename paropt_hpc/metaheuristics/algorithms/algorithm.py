@@ -655,6 +655,12 @@ def make(name: str, space: Space | ArrayLike, *, seed: int = 0, **options: Any) 
     return ALGORITHMS[name](space, seed=seed, **checked_options(ALGORITHMS[name], name, options))
 
 
+def own_state(algorithm: Algorithm) -> State:
+    """Return the state without copies, unless an override of `state_dict` lacks that option."""
+    takes_copy = "copy" in signature(algorithm.state_dict).parameters
+    return algorithm.state_dict(copy=False) if takes_copy else algorithm.state_dict()
+
+
 def numbers(option: str, value: ArrayLike) -> Rows:
     """Return an option as float64, after checking that all its numbers are finite."""
     try:

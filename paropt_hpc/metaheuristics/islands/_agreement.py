@@ -10,7 +10,6 @@ import json
 import math
 import zlib
 from collections.abc import Iterable, Mapping
-from inspect import signature
 from numbers import Real
 from typing import Any
 
@@ -18,7 +17,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import EvaluationError
-from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.islands.evaluators import DIFFERENT_POPULATIONS
 
 _CHECKS = 5  # generations
@@ -58,8 +57,7 @@ class Agreement:
         if comm.size == 1 or not self._checks:
             return
         self._checks -= 1
-        takes_copy = "copy" in signature(algorithm.state_dict).parameters  # an override may not
-        own = algorithm.state_dict(copy=False) if takes_copy else algorithm.state_dict()
+        own = own_state(algorithm)
         numbers = {name: one for name, one in own.items() if _is_numeric(one)}
         if not self._are_equal(comm, map(np.asarray, numbers.values())):
             first = _of_first_rank(comm, numbers)

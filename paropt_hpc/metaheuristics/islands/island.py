@@ -9,7 +9,7 @@ import numpy as np
 
 from paropt_hpc.comm import Communicator
 from paropt_hpc.errors import on_every_rank
-from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.islands._agreement import Agreement
 from paropt_hpc.metaheuristics.islands._divided_rows import divided_rows
@@ -372,7 +372,7 @@ class Island:
     def state_dict(self) -> dict[str, Any]:
         """Return the state for a resumed run; its arrays are not copied."""
         return {
-            "algorithm": self.algorithm.state_dict(copy=False),
+            "algorithm": own_state(self.algorithm),
             "tally": self.tally.state_dict(),
             "figures": {
                 "median_f": self.median_f,

@@ -26,7 +26,7 @@ from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm.patience import Patience
 from paropt_hpc.errors import CollectiveTimeout, ConfigError, on_every_rank
 from paropt_hpc.kernels.rng import philox
-from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows
+from paropt_hpc.metaheuristics.algorithms.algorithm import Algorithm, Rows, own_state
 from paropt_hpc.metaheuristics.algorithms.nsga2 import non_dominated_ranks
 from paropt_hpc.metaheuristics.budget import Budget
 from paropt_hpc.metaheuristics.front import pareto_front
@@ -497,7 +497,7 @@ class Search:
         with self._patience.waiting(), self.comm.raise_on_all_ranks():
             if self.comm.rank == 0:
                 x, f = algorithm.population()
-                violations = algorithm.state_dict(copy=False).get("violations")
+                violations = own_state(algorithm).get("violations")
                 if violations is not None:
                     f = np.where(violations > 0, np.inf, f.T).T
                 standing = Standing(
