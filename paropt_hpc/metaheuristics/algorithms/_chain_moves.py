@@ -94,4 +94,4 @@ class ChainMoves:
         if self.numbers < self._columns.size:
             new = np.where(self._is_choice[columns], low + rng.random(chains.size) * span, new)
             new = np.where(self._is_bit[columns], np.where(2 * old > low + high, low, high), new)
-        x[chains, columns] = np.minimum(new, high)
+        x[chains, columns] = np.fmin(new, high)  # between enormous bounds, an overflow gives NaN

@@ -103,7 +103,8 @@ class _Chains(PopulationAlgorithm):
         drawn = low + rng.random(chains.size) * span
         value = np.where(kinds == "categorical", drawn, value)
         value = np.where(kinds == "binary", 1 - np.rint(trial[chains, column]), value)
-        trial[chains, column] = np.clip(value, low, high)
+        # Unlike np.clip, this replaces the NaN of an overflow between enormous bounds.
+        trial[chains, column] = np.fmin(np.maximum(value, low), high)
 
     def _tell(self, x: Rows, f: Rows, violation: Rows | None) -> None:
         # A temperature of the size of a penalty would melt a good start away.

@@ -47,7 +47,7 @@ _GOOD_START = 0.4  # share of the first cooling that a good start skips
 # Numbers need a descent to reach many digits. Only their wide moves set the temperature.
 _DESCENT, _WIDE_RISES = 0.5, 512  # share of a cycle before it, and recent rises
 _FIRST_SHARE, _COOLING = 0.03, 0.01  # of those rises that pass, and the last share over the first
-_PATIENCE = 150  # trials for each variable, after which a chain among integers counts as trapped
+_PATIENCE = 150  # trials for each variable, after which a discrete chain counts as trapped
 
 
 def has_numbers(space: Space) -> bool:
@@ -84,7 +84,7 @@ class SharedAnnealing(PopulationAlgorithm):
 
     Numbers, which may be mixed with choices and bits, move one or two at a time, or onward in the
     chain's recent direction. They cool down in half of a cycle, and descend in the other half.
-    If none is real, a chain that no longer moves restarts from a random point.
+    If all are discrete, a chain that no longer moves restarts from a random point.
 
     Parameters
     ----------
@@ -247,10 +247,20 @@ class SharedAnnealing(PopulationAlgorithm):
         return self._point_f == math.inf or (has_rules and self._point_violation > 0)
 
     @property
+    def _may_restart(self) -> bool:
+        return isinstance(self._moves, NumberMoves) and bool(np.isfinite(self.space.levels).all())
+
+    @property
     def _is_trapped(self) -> bool:
         """Whether further trials would only repeat the few neighbors of a discrete point."""
         has_waited = self._idle >= max(_PATIENCE * self.space.dimension, 4 * self._size)
-        return has_waited and "real" not in self.space.kinds
+        return has_waited and self._may_restart
+
+    def _has_found_feasibility(self, x: Rows) -> bool:
+        """Whether the chain should go to the best point; after a restart that is the old trap."""
+        if not self._seeks_feasibility or self.best_violation:
+            return False
+        return not self._may_restart or bool((x == self.best_x).all(1).any())
 
     def _energies(self, f: Rows, violation: Rows) -> Rows:
         """Return what the chain minimizes: by Deb's rules first the violation, then the value."""
@@ -273,7 +283,7 @@ class SharedAnnealing(PopulationAlgorithm):
         elif self._is_trapped:
             at = np.lexsort((f, violation, f == math.inf))[0]
             self._go_to(x[at], f[at], violation[at])
-        elif self._point_f == math.inf or (self._seeks_feasibility and not self.best_violation):
+        elif self._point_f == math.inf or self._has_found_feasibility(x):
             self._return_to_best()
             self._note_worst(self._energies(f, violation))
             if not self.generation and self._has_good_start:

@@ -2,6 +2,7 @@
 
 import copy
 from functools import partial
+from itertools import pairwise
 
 import numpy as np
 import pytest
@@ -187,23 +188,39 @@ def test_a_stored_run_keeps_its_algorithm(name, tmp_path):
     assert minimize(bowl, [(-5, 5)] * 2, None, 80, resume=True, **keys).method == name
 
 
+def pitted(x):
+    y = x - [3, -7, 11]
+    return float(0.05 * y @ y + 4 * np.sum(y % 3 != 0) + (y[0] - y[1]) ** 2)
+
+
 @pytest.mark.medium
 @pytest.mark.parametrize("seed", [10, 11])
-def test_a_chain_that_is_trapped_among_integers_restarts(seed):
-    def pitted(x):
-        y = x - [3, -7, 11]
-        return float(0.05 * y @ y + 4 * np.sum(y % 3 != 0) + (y[0] - y[1]) ** 2)
-
-    result = minimize(pitted, [(-20, 20)] * 3, None, 2000, "shared-sa", seed, integrality=True)
+@pytest.mark.parametrize("variable", [Integer(-20, 20, size=3), Real(-20, 20, size=3, step=1)])
+def test_a_chain_that_is_trapped_among_discrete_values_restarts(variable, seed):
+    result = minimize(pitted, Space(variable), None, 2000, "shared-sa", seed)
     assert (result.nfev, result.fun) == (2000, 0)
 
 
+@pytest.mark.medium
+def test_a_restart_at_an_infeasible_point_does_not_return_to_the_trap():
+    chain, restarts = make("shared-sa", Space(Integer(-20, 20, size=3)), cycle=2000), []
+    for _ in range(300):
+        was_trapped, x = chain._is_trapped, chain.ask()
+        points = chain.space.snapped(x)
+        chain.tell(x, [*map(pitted, points)], abs(points.sum(axis=1) - 7))
+        restarts.append((was_trapped and chain._point_violation > 0, chain._point_f > chain.best_f))
+    stays_away = [away for (restarted, _), (_, away) in pairwise(restarts) if restarted]
+    assert stays_away
+    assert all(stays_away)
+
+
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
-def test_a_chain_stays_between_enormous_bounds():
+@pytest.mark.parametrize("name", ["shared-sa", "sa", "tempering"])
+def test_a_chain_stays_between_enormous_bounds(name):
     def size(x):
         seen.append(x)
         return float(abs(x / 1e307).sum())
 
     seen = []
-    minimize(size, [(-8e307, 8e307)] * 3, None, 200, "shared-sa")
+    minimize(size, [(-8e307, 8e307)] * 3, None, 200, name)
     assert np.isfinite(seen).all()
