@@ -6,6 +6,7 @@ from harness.layout import hardware, span, table, wrapped
 from harness.results import Result, read
 
 SIZES = "10⁴ to 10⁷"
+CALLS = {"README's Top-k": "`density=0.04, bits=2`", "README's gossip": '`topology="mesh", bits=4`'}
 
 
 def speedups(**case: object) -> list[float]:
@@ -30,7 +31,7 @@ def cases_of(result: Result) -> dict[tuple[str, str], list[str]]:
     """Return the cases of each line, by its name and baseline; those on many arrays share one."""
     lines = defaultdict(list)
     for case, baseline in dict.fromkeys((row["case"], row["baseline"]) for row in result["rows"]):
-        name = "any method on 16 arrays" if case.endswith("16 arrays") else case
+        name = "any method on 16 arrays" if case.endswith("16 arrays") else CALLS.get(case, case)
         lines[name, baseline].append(case)
     return lines
 
@@ -55,9 +56,10 @@ def texts() -> dict[str, str]:
     return {
         "averager": wrapped(
             f"These are the speedups of a step of `Averager`, for {SIZES} entries, on "
-            f"{hardware(result)}. The hosts have 10 Gbit/s. The README's calls return new arrays, "
-            "and leave out `hierarchical` on one node. The others work in place. Our gossip has "
-            "its default `mixing_momentum`, which the first baseline lacks."
+            f"{hardware(result)}. The hosts have 10 Gbit/s. Top-k is past its warm-up. The steps "
+            "beside `Allreduce` return new arrays, and between hosts use `hierarchical`. The "
+            "others work in place. Our gossip has its default `mixing_momentum`, which the first "
+            "baseline lacks."
         ),
         "averager table": table(("step", "baseline", *places()), rows),
         "small tensors": small_tensors(),

@@ -34,16 +34,14 @@ def of_collectives() -> Iterator[Row]:
 def of_searches() -> Iterator[Row]:
     """Yield the speedups of a search in time to its targets."""
     cases = search_clock.speedups("example parallel", "example default")
-    cases += search_clock.speedups("parallel", ranks=16)
-    name = "Search, `parallel=16`, 16 simulated ranks"
-    yield Row(name, "no option", cases, [])
+    yield Row("The search above, 16 simulated ranks", "no `parallel`", cases, [])
     for name, solver, durations in (
         ("`parallel`, equal durations", "parallel", ["constant"]),
-        ("`asynchronous`, uneven durations", "asynchronous", UNEVEN),
+        ("`asynchronous=True`, uneven durations", "asynchronous", UNEVEN),
     ):
         each = (search_clock.speedups(solver, durations=one, ranks=128) for one in durations)
         cases = [speedup for own in each for speedup in own]
-        yield Row(f"Search, {name}, 128 simulated ranks", "no option", cases, [])
+        yield Row(f"Search, {name}, 128 simulated ranks", "the default", cases, [])
 
 
 def of_training() -> Iterator[Row]:

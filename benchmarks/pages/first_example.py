@@ -46,18 +46,19 @@ def texts() -> dict[str, str]:
             averager.speedups(case=case, place=one, entries=ENTRIES) for one in (place, plain)
         )
         sizes = span(averager.speedups(case=case, place=place), ".2f").replace(" to", f"{TIMES} to")
-        rows.append((name, f"{shown:.2f}{TIMES}", f"{single:.2f}{TIMES}", sizes + TIMES, steps))
+        rows.append((name, f"{shown:.2f}{TIMES}", sizes + TIMES, f"{single:.2f}{TIMES}", steps))
     if report := result.get("report"):
         later, first = (1e3 * report[key] for key in ("later_s", "first_s"))
         cost = f"{first:.0f} ms at first, then {later:.0f} ms"
         cost += f"; recording adds {1e6 * report['recording_s']:.1f} µs per step"
         rows.append(("`report()`", cost, "", "", ""))
-    sizes = f"{averager.SIZES} entries"
-    heads = "call", "as shown", "one rank per host", sizes, "extra steps to the same loss"
+    sizes = f"the same, {averager.SIZES} entries"
+    heads = "call", "2 ranks per host", sizes, "1 rank per host", "extra steps to the same loss"
     return {
         "first example": wrapped(
-            f"The first example is timed against `Allreduce`, on {place} that share "
-            f"{hardware(result)}, at 10 Gbit/s. Steps are counted on small models."
+            "A step of the first example, after Top-k's warm-up, is timed against `Allreduce` on "
+            f"two hosts that share {hardware(result)}, at 10 Gbit/s. Steps are counted on small "
+            "models."
         ),
         "first example table": table(heads, rows),
     }

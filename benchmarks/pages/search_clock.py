@@ -58,8 +58,8 @@ def texts() -> dict[str, str]:
     return {
         "search clock": table(heads, lines),
         "search example": wrapped(
-            f"On 16 ranks, `parallel=16` speeds up the README's example by a factor of {example}, "
-            "over all four kinds of durations."
+            "On 16 ranks, `parallel=16` speeds up the search of a quadratic in 3 variables by a "
+            f"factor of {example}, over all four kinds of durations."
         ),
     }
 

@@ -132,8 +132,9 @@ class Engine:
     ) -> Leaves:
         """Take the mean without a round of messages to ask whether any rank has new arrays.
 
-        A rank that has some passes `objects`, and all learn of it by a NaN in the mean. The result
-        is then empty, and the arrays are unchanged. A method that cannot repeat a step never tries.
+        A rank with new arrays sets ``objects=True``, which tells the others by a NaN in the mean.
+        The result is then empty, and the arrays are unchanged. A method that cannot repeat a step
+        never tries.
         """
         if samples.total is None or not self.method.is_repeatable:
             return []
