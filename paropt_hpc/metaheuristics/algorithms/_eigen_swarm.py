@@ -129,9 +129,11 @@ class EigenSwarm(_Swarm):
         return inside, np.where(inside == x, v, -0.5 * v)
 
     def _learn_axes(self, order: Array) -> None:
-        good = self._x[order[: self._size // 2]]
+        good = order[: self._size // 2]
         if self._c.size and len(good) > 1:
-            steps = (good - good.mean(axis=0)) / self._range
+            steps = self._x[good]  # a copy, changed in place because a swarm may be very large
+            steps -= steps.mean(axis=0)
+            steps /= self._range
             c = steps.T @ steps
             self._c = _MEMORY * self._c + c / max(np.trace(c), 1e-300)
             self._loaded()
