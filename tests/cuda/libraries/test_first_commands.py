@@ -13,7 +13,7 @@ MPIEXEC = os.environ.get("PAROPT_MPIEXEC", "mpiexec")
 PAROPT = f"""#!{sys.executable}
 import os, sys
 if sys.argv[1:3] == ["run", "--"]:
-    os.execvp("{MPIEXEC}", ["mpiexec", "-n", "2", *sys.argv[3:]])
+    os.execvp("{MPIEXEC}", ["{MPIEXEC}", "-n", "2", *sys.argv[3:]])
 if "WITHOUT_CUPY" in os.environ:
     sys.modules["cupy"] = None
 sys.modules["torch"] = None  # its CUDA build cannot run here
