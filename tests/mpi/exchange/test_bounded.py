@@ -17,6 +17,7 @@ from paropt_hpc.train import SGD, Averager, LocalSGD
 pytestmark = pytest.mark.mpi(min_size=2)
 
 WORLD, N = MPI.COMM_WORLD, 70_001
+NODE_SIZES = [1, *range(2, min(4, WORLD.size))]
 
 
 @pytest.fixture(params=["gathering", "owners"])
@@ -27,7 +28,7 @@ def scheme(request, monkeypatch):
     return request.param
 
 
-@pytest.fixture(scope="module", params=[1, 2, 3][: WORLD.size - 1], ids=lambda n: f"nodes of {n}")
+@pytest.fixture(scope="module", params=NODE_SIZES, ids=lambda n: f"nodes of {n}")
 def comm(request):
     with Communicator(WORLD, node_size=request.param) as made:
         yield made
