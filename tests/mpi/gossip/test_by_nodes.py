@@ -166,9 +166,9 @@ def test_an_unset_option_logs_once_what_a_link_would_carry(world, caplog, hierar
         for _ in range(2):
             Averager(comm, topology="complete", hierarchical=hierarchical)(np.ones(125_000))
     text = f"about {SIZE - 1} MB per step; with hierarchical=True it would carry 1 MB"
-    assert [text in line for line in caplog.messages] == [True] * (
-        hierarchical is None and not RANK
-    )
+    # From 4 ranks on, these nodes are so unequal that gossip by nodes warns of that.
+    lines = [line for line in caplog.messages if "the smallest node has 1 of" not in line]
+    assert [text in line for line in lines] == [True] * (hierarchical is None and not RANK)
 
 
 @pytest.mark.medium
