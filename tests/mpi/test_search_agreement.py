@@ -2,7 +2,6 @@
 
 import time
 from collections import Counter
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -42,7 +41,7 @@ def search_of(comm, evaluator):
     return Search(comm, algorithm, Scalar(bowl, repeatable=False), evaluator=evaluator)
 
 
-def test_an_override_of_state_dict_needs_no_argument(comm, tmp_path):
+def test_an_override_of_state_dict_needs_no_argument(comm, folder):
     class Noting(CMAES):
         def state_dict(self):
             return super().state_dict() | {"note": 1}
@@ -54,8 +53,7 @@ def test_an_override_of_state_dict_needs_no_argument(comm, tmp_path):
             return ""
 
     def best_of(kind):
-        folder = Path(comm.gather_texts(str(tmp_path))[0], kind.__name__)
-        keys = {"checkpoints": Checkpoints(folder, comm), "watch": Watch()}
+        keys = {"checkpoints": Checkpoints(folder / kind.__name__, comm), "watch": Watch()}
         return Search(comm, kind(SPACE), Scalar(bowl)).run(Budget(50), **keys).best_f
 
     assert best_of(Noting) == best_of(CMAES)
@@ -90,7 +88,7 @@ def test_a_generation_on_equal_ranks_takes_one_collective(comm, evaluator):
 
 
 @pytest.mark.medium
-def test_no_generation_starts_if_the_time_ends_during_a_checkpoint(comm, tmp_path, monkeypatch):
+def test_no_generation_starts_if_the_time_ends_during_a_checkpoint(comm, folder, monkeypatch):
     clock, save, calls = FakeClock(monkeypatch, progress), Checkpoints.save, []
     monkeypatch.setattr(Checkpoints, "save", lambda *given: clock.sleep(2) or save(*given))
     monkeypatch.setattr(Search, "_is_due", lambda *_: True)
@@ -99,7 +97,7 @@ def test_no_generation_starts_if_the_time_ends_during_a_checkpoint(comm, tmp_pat
         calls.append(time.sleep(1e-3))
         return bowl(x)
 
-    keys = {"folder": comm.gather_texts(str(tmp_path))[0], "comm": comm, "parallel": 12}
+    keys = {"folder": folder, "comm": comm, "parallel": 12}
     result = minimize(f, [(-5, 5)] * 2, seconds=3, **keys)
     assert (result.nit, result.nfev, result.message) == (2, 24, "the time is up")
     assert comm.gather_scalars(len(calls)).sum() == 24

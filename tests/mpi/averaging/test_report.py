@@ -136,8 +136,8 @@ def test_the_record_is_bounded_and_not_saved():
 
 
 @pytest.mark.parametrize("ending", ["report", "finish"])
-def test_the_trace_has_all_ranks_and_a_listener_stays(tmp_path, monkeypatch, ending):
-    path, heard = WORLD.bcast(tmp_path) / "trace.json", []
+def test_the_trace_has_all_ranks_and_a_listener_stays(folder, monkeypatch, ending):
+    path, heard = folder / "trace.json", []
     monkeypatch.setenv("PAROPT_TRACE", str(path))
     with Communicator(WORLD) as comm:
         average = Averager(comm)
@@ -155,8 +155,8 @@ def test_the_trace_has_all_ranks_and_a_listener_stays(tmp_path, monkeypatch, end
         assert comm.traffic.listener is listener
 
 
-def test_a_trace_stays_in_its_first_folder(comm, tmp_path, monkeypatch):
-    monkeypatch.chdir(folder := WORLD.bcast(tmp_path))
+def test_a_trace_stays_in_its_first_folder(comm, folder, monkeypatch):
+    monkeypatch.chdir(folder)
     monkeypatch.setenv("PAROPT_TRACE", "trace.json")
     average = Averager(comm)
     monkeypatch.chdir(folder.parent)
