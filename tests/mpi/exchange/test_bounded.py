@@ -1,6 +1,7 @@
 """Top-k with quantized values: the scheme "bounded", by ranks and by nodes."""
 
 import math
+import re
 import sys
 
 import numpy as np
@@ -217,15 +218,20 @@ def test_the_scheme_refuses_plain_values():
 
 @pytest.mark.slow
 @pytest.mark.mpi(min_size=4)
-def test_all_ranks_name_the_one_that_is_missing(scheme):
-    comm = Communicator(WORLD, node_size=2)
+@pytest.mark.parametrize("check", [False, True])
+def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
+    comm, faults = Communicator(WORLD, node_size=2, check=check), []
     exchange, last = started(comm), WORLD.size - 1
     mean_by(exchange, gradient(0))
     comm.timeout = 1
     if WORLD.rank != last:
-        with pytest.raises(CollectiveTimeout, match=f"rank {last}"):
+        with pytest.raises(CollectiveTimeout) as caught:
             mean_by(exchange, gradient(1))
-    WORLD.Barrier()
+        # The check is a collective of all ranks, in which a node sees only whom it waits for.
+        is_remote = check and WORLD.rank // 2 != last // 2
+        if not re.search(f"rank {last}" + is_remote * "|this node waits for", str(caught.value)):
+            faults.append(str(caught.value))
+    report_faults(faults)
     comm.abandon()
 
 
