@@ -81,7 +81,7 @@ def report_faults(world: MPI.Intracomm) -> Callable[[list[str]], None]:
 
     def check(faults: list[str]) -> None:
         found = {rank: texts for rank, texts in enumerate(world.allgather(faults)) if texts}
-        assert not found
+        assert not found, found
 
     return check
 

@@ -227,9 +227,9 @@ def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
     if WORLD.rank != last:
         with pytest.raises(CollectiveTimeout) as caught:
             mean_by(exchange, gradient(1))
-        # The check is a collective of all ranks, in which a node sees only whom it waits for.
-        is_remote = check and WORLD.rank // 2 != last // 2
-        if not re.search(f"rank {last}" + is_remote * "|this node waits for", str(caught.value)):
+        # The check is a flat collective. If the other node times out first in it, all ranks get
+        # that node's message, and it knows only whom it waits for.
+        if not re.search(f"rank {last}" + check * "|this node waits for", str(caught.value)):
             faults.append(str(caught.value))
     report_faults(faults)
     comm.abandon()
