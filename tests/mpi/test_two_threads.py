@@ -72,3 +72,15 @@ def test_gossip_and_a_mean_may_run_at_once():
             time.sleep(0.05)
         assert average(100.0) == 100
         assert (pending.result() if comm.rank == 0 else gossip(1.0)) == 1
+
+
+def test_a_thread_that_has_just_entered_a_native_call_is_told_of_dup_too():
+    """The second thread may give the communicator up before the first has sent anything."""
+    transport = (comm := Communicator(WORLD, backend="native"))._transport
+    entered = transport.entries.barrier
+    WORLD.Barrier()
+    for call in transport.refuse_thread, entered:
+        with pytest.raises(RuntimeError, match=r"comm\.Dup\(\)"):
+            call()
+    WORLD.Barrier()
+    comm.abandon()

@@ -521,6 +521,8 @@ class Transport:
         if self.module is not None and self.module.transfers_left():
             kept = [[*one] if isinstance(one, list) else one for one in arguments]
             abandoned.extend((self.endpoint, kept))
+        if self._has_two_threads and type(error) is RuntimeError:
+            error.args = (_TWO_THREADS,)  # the entry knows only that the communicator has failed
         if is_fatal or isinstance(error, GIVEN_UP):
             vars(error).pop("on_every_rank", None)  # it holds for this node only
             self.give_up(error)
