@@ -1,7 +1,6 @@
 """Top-k with quantized values: the scheme "bounded", by ranks and by nodes."""
 
 import math
-import re
 import sys
 
 import numpy as np
@@ -229,7 +228,8 @@ def test_all_ranks_name_the_one_that_is_missing(scheme, check, report_faults):
             mean_by(exchange, gradient(1))
         # The check is a flat collective. If the other node times out first in it, all ranks get
         # that node's message, and it knows only whom it waits for.
-        if not re.search(f"rank {last}" + check * "|this node waits for", str(caught.value)):
+        names = [f"missing: rank {last} ", *check * [f"this node waits for rank {last - 1},"]]
+        if not any(name in str(caught.value) for name in names):
             faults.append(str(caught.value))
     report_faults(faults)
     comm.abandon()
