@@ -28,6 +28,8 @@ TUNING_SEED, SEEDS, LENGTHS = 3, (0, 1, 2), (800, 600, 400)
 
 def train(lr: float, warmup: int, seed: int, steps: int) -> Result:
     """Return the final losses."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
     model = FlatModel(Text.read(None), seed, **SIZES | {"steps": steps})
     optimizer = adamw(lr, steps, warmup)
     for step in range(steps):
@@ -52,8 +54,6 @@ def main() -> None:
     """Train what is not stored yet."""
     options = runs_parser(__doc__).parse_args()
     runs, longest = Runs(options.json, again=options.again), SIZES["steps"]
-    torch.set_num_threads(1)
-    torch.set_flush_denormal(True)
 
     def run(lr: float, warmup: int, seed: int = TUNING_SEED, steps: int = longest) -> Result:
         case = {"lr": lr, "warmup": warmup * steps // longest, "seed": seed, "steps": steps}

@@ -9,6 +9,7 @@ train its GPT, in those cases in which their steps are shorter than those of all
 speculation: the speculating server trains it with the settings of bench_tuned_ddp.py. A short run
 of all-reduce would see too few stalls. So its time there is that of the slowest gradient in each
 step of the whole training, plus the overhead of a step, which is measured on equal ranks.
+DDP is trained here too, because the text differs between installations of Python.
 """
 
 import itertools
@@ -22,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 import numpy as np
 from harness.launching import launch, slowest
 from harness.results import Result, Runs, read, runs_parser
-from slow_links import engine
+from slow_links import bench_tuned_ddp, engine
 from slow_links.curves import best_rate, tuned_settings
 from slow_links.engine import ASYNCHRONOUS, GRAPHS, SERVER, SERVERS, SPECULATING
 from slow_links.language_model import GPT, Text
@@ -140,6 +141,15 @@ def speculation(runs: Runs, cases: list[str], seeds: int, steps: int) -> None:
     runs.keep_only(runs.runs)
 
 
+def train_ddp(runs: Runs, seeds: int, longest: int) -> None:
+    """Train the runs of DDP among whose losses those of the speculating server are placed."""
+    tuned, names = tuned_settings(), {"part": "speculation", "method": "DDP", "ranks": 1}
+    for length, seed in itertools.product(bench_tuned_ddp.LENGTHS, range(seeds)):
+        steps, warmup = (one * length // SIZES["steps"] for one in (longest, tuned["warmup"]))
+        case = {"lr": tuned["lr"], "warmup": warmup, "seed": seed, "steps": steps}
+        runs.get(names | case, 1, partial(bench_tuned_ddp.train, **case))
+
+
 def main() -> None:
     """Measure what is not stored yet."""
     parser, parts = runs_parser(__doc__), ["steps", "trainings", "speculation"]
@@ -162,6 +172,7 @@ def main() -> None:
         measure(runs, train, trainings(runs))
     if "speculation" in options.parts:
         speculation(runs, options.cases, options.seeds, options.steps)
+        train_ddp(runs, options.seeds, options.steps)
 
 
 if __name__ == "__main__":
