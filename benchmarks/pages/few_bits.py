@@ -25,9 +25,14 @@ TASKS = {
 def ddp_losses(runs: list[Result], others: list[Result]) -> dict[int, float]:
     """Return DDP's mean final loss by the length of its runs, on the seeds of other runs."""
     seeds, losses = {run["seed"] for run in others}, defaultdict(list)
-    for run in runs:
-        if run["ranks"] == 1 and run["seed"] in seeds:
-            losses[run["steps"]].append(run["loss"])
+    ddp = [run for run in runs if run["ranks"] == 1 and run["seed"] in seeds]
+    if len(versions := {run["provenance"]["python"] for run in ddp + others}) > 1:
+        raise ValueError(
+            f"losses must come from one Python, whose source is the text, got {sorted(versions)}; "
+            "train the method and its DDP runs with the same one, by --again"
+        )
+    for run in ddp:
+        losses[run["steps"]].append(run["loss"])
     return {steps: mean(each) for steps, each in losses.items() if len(each) == len(seeds)}
 
 

@@ -22,7 +22,9 @@ def grouped(runs: list[Result], *keys: str) -> list[tuple[tuple, list[Result]]]:
 def beside_ddp(runs: list[Result]) -> Point:
     """Compare runs with those of DDP that have the same model, warm-up and seeds."""
     task, ddp = runs[0].get("task"), read("tuned_ddp")["runs"]
-    if runs[0]["warmup"] != tuned_settings()["warmup"]:
+    if runs[0].get("part") == "speculation":
+        ddp = [run for run in read("uneven")["runs"] if run["method"] == "DDP"]
+    elif runs[0]["warmup"] != tuned_settings()["warmup"]:
         ddp = [run for run in read("few_bits_steps")["runs"] if run["task"] == task]
     return point_of(runs, "", 0, ddp)
 

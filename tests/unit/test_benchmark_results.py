@@ -140,6 +140,24 @@ def test_the_race_does_not_depend_on_the_speed_of_the_moment(load, slowdown):
     assert race.standard_error(times) == 0
 
 
+@pytest.mark.medium
+def test_losses_on_different_texts_are_not_compared(load):
+    ddp_losses = load("pages.few_bits").ddp_losses
+    run = {"ranks": 1, "seed": 0, "steps": 800, "loss": 2.0, "provenance": {"python": "3.11.7"}}
+    assert ddp_losses([run], [run]) == {800: 2.0}
+    with pytest.raises(ValueError, match=r"3\.11\.2.*3\.11\.7.*--again"):
+        ddp_losses([run], [run | {"provenance": {"python": "3.11.2"}}])
+
+
+@pytest.mark.slow
+def test_the_timed_server_is_compared_with_the_ddp_of_its_own_benchmark(load, monkeypatch):
+    server = load("pages.server")
+    run = {"part": "speculation", "seed": 0, "warmup": 240, "provenance": {"python": "3.14.0"}}
+    ddp = [run | {"method": "DDP", "ranks": 1, "steps": n, "loss": 800 / n} for n in (800, 400)]
+    monkeypatch.setattr(server, "read", lambda name: {"runs": ddp if name == "uneven" else []})
+    assert server.beside_ddp([run | {"loss": 2.0}]).steps == pytest.approx(2)
+
+
 def test_a_larger_codec_does_not_count(load):
     page = load("pages.performance")
     keys = ("candidate", "baseline", "median_s", "bits_per_index")
