@@ -294,14 +294,21 @@ def test_any_later_call_frees_all_dropped_requests_that_have_ended(world, option
 
 
 @pytest.mark.parametrize("bits", [None, 4])
-def test_dropped_gossip_with_overlap_frees_its_copies(world, bits):
+def test_dropped_gossip_with_overlap_frees_its_copies(world, monkeypatch, bits):
     made, x = [], np.ones(3000, np.float32)
+    begin = _neighbor_transfer.OpenTransfer.__init__
+
+    def record(transfer, *arguments):
+        made.append(weakref.ref(transfer))
+        begin(transfer, *arguments)
+
+    monkeypatch.setattr(_neighbor_transfer.OpenTransfer, "__init__", record)
     with Communicator(world, check=False) as comm:
         for _ in range(5):
             Averager(comm, topology="ring", bits=bits, overlap=True)(x, out=x)
-            made += map(weakref.ref, _neighbor_transfer._open[-1:])
             comm.barrier()
-        freed = poll(lambda: all(one() is None for one in made[:3]), 10, gc.collect)
+        freed = poll(lambda: all(one() is None for one in made[:-2]), 10, gc.collect)
+    assert len(made) >= 5
     assert freed
 
 
