@@ -93,6 +93,8 @@ class Gradients:
         if not engine.started or engine.slots.have_news(grads):
             engine.start(structure, grads)
         means = engine.transfer(engine.method.step, grads, grads, samples)
+        if engine.held and (bad := getattr(engine.method, "bad_steps", None)) and bad.has_cleared:
+            engine.held.clear()  # it came from the same residual
         if engine.held or (means is not grads and engine.method.has_residual):
             for path, own, mean in zip(structure.paths, grads, means, strict=True):
                 if mean is not None and (own is None or path in engine.held):

@@ -1,5 +1,6 @@
 """The exchange or the gossip that the options of an `Averager` stand for."""
 
+import math
 import zlib
 from collections.abc import Callable
 from numbers import Integral, Real
@@ -19,7 +20,9 @@ from paropt_hpc.comm.topology import from_matrices
 from paropt_hpc.compress import Compressor, TopK, why_whole
 from paropt_hpc.errors import ConfigError, RankFailed
 from paropt_hpc.exchange import Dense, FewBits
+from paropt_hpc.exchange._bad_steps import KEY, BadSteps
 from paropt_hpc.exchange._direct import DirectFewBits
+from paropt_hpc.exchange._starvation import Starvation
 from paropt_hpc.exchange.low_rank.schedule import WARM_UP_STEPS
 from paropt_hpc.exchange.sparse import SparseConfig
 from paropt_hpc.gossip.choice import choose
@@ -27,7 +30,9 @@ from paropt_hpc.gossip.mixer import Mixer
 from paropt_hpc.gossip.options import Options, check_topology, named_graph, warn_once
 from paropt_hpc.gossip.steps import StepCounter
 from paropt_hpc.gossip.weights import default_momentum
+from paropt_hpc.kernels._finite import ResultCheck
 from paropt_hpc.kernels.arrays import Array, copied, namespace
+from paropt_hpc.kernels.reference.few_bits import block_of
 
 # From a vector to another one, or to itself; collective.
 Step = Callable[[Array, Array], None]
@@ -56,7 +61,9 @@ class ByExchange:
         Whether a part of a gradient may arrive in later steps.
     """
 
-    gossips = is_among_neighbors = _has_warned = False
+    gossips = is_among_neighbors = _has_warned = _has_starved = False
+    bad_steps: BadSteps | None = None
+    _starvation: Starvation | None = None
     watch: CompressionWatch | None = None
     _owes = False  # whether dense steps still deliver the residual of a loaded state
 
@@ -98,11 +105,29 @@ class ByExchange:
         copies = packing.always_copies(self.takes_lists) or packing.size < _CHEAP_COPY
         self.is_repeatable = is_whole and copies and packing.is_on_host and packing.size > 0
         self.has_residual = not self._dense and getattr(self.part, "bits", 0) < 4
-        if self.watch is None and not self._dense:
-            bits = None if self._top_k is not None else self.part.bits
-            self.watch = CompressionWatch(self._comm, bits)
-        has_scalars = any(not one.shape for one in forms.values())
-        if has_scalars and not self._dense and self._comm.rank == 0 and not self._has_warned:
+        if self.compresses and not is_whole:
+            self._guard(packing)
+        if not self._dense:
+            self._watch(forms)
+
+    def _guard(self, packing: Packing) -> None:
+        quantizes = self._top_k is None and self.part.bits >= 2
+        arrays = [(math.prod(shape), dtype) for shape, dtype in packing.forms]
+        stride = block_of(self.part.bits) if quantizes else 1
+        self.bad_steps = BadSteps(self.part, ResultCheck(arrays, packing.dtype, packing.xp, stride))
+
+    def _watch(self, forms: Forms) -> None:
+        density = self._top_k.density if self._top_k else None
+        bits = None if density else self.part.bits
+        self.watch = self.watch or CompressionWatch(self._comm, bits)
+        if self._comm.rank != 0:
+            return
+        if len(forms) > 1 and (bits is None or bits >= 2) and not self._has_starved:
+            shapes = {
+                path: shape for path, (shape, _) in zip(forms, self._packing.forms, strict=True)
+            }
+            self._starvation = Starvation(shapes, density, bits, self.warm_up)
+        if any(not one.shape for one in forms.values()) and not self._has_warned:
             self._has_warned = True
             logger(__name__).warning(
                 "paropt: with %s, scalars are compressed like the other entries; average a loss or "
@@ -115,11 +140,13 @@ class ByExchange:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the exchange, without copies."""
-        return self.part.state_dict()
+        return self.part.state_dict() | (self.bad_steps.state_dict() if self.bad_steps else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a state, after `start`."""
-        self.part.load_state_dict(state)
+        self.part.load_state_dict({name: one for name, one in state.items() if name != KEY})
+        if self.bad_steps:
+            self.bad_steps.load_state_dict(state)
         self._owes = self._dense and self._has_unsent()
 
     def _has_unsent(self) -> bool:
@@ -154,9 +181,10 @@ class ByExchange:
 
     def widened(self, state: dict[str, Any], old: Forms, new: Forms) -> dict[str, Any]:
         """Return a state for the `new` arrays with the residual of the `old` ones; collective."""
+        kept = {KEY: state[KEY]} if KEY in state else {}
         if self._top_k is not None:
-            return widening.of_top_k(state, old, new)
-        return widening.of_few_bits(self.part, state, old, new) if self.compresses else {}
+            return kept | widening.of_top_k(state, old, new)
+        return kept | widening.of_few_bits(self.part, state, old, new) if self.compresses else {}
 
     def step(self, source: Array, target: Array) -> None:
         """Average, with compression."""
@@ -166,11 +194,25 @@ class ByExchange:
             return
         if self.watch is not None and self.watch.is_due():
             self.watch.look(source if isinstance(source, list) else self._packing.pieces_of(source))
+        if starvation := self._starvation:
+            starvation.wait -= 1
+            if not starvation.wait:
+                starvation.look(np.concatenate(source) if isinstance(source, list) else source)
+        if self.bad_steps:
+            self.bad_steps.take(self._compress, source, target)
+        else:
+            self._compress(source, target)
+        self._owes = self._owes and self._has_unsent()
+        if starvation and not starvation.wait:
+            mean = np.concatenate(target) if isinstance(target, list) else target
+            if starvation.judge(mean, self.options):
+                self._starvation, self._has_starved = None, True
+
+    def _compress(self, source: Array, target: Array) -> None:
         if self._owes and self._top_k is None:
             self._packing.through_vector(self.part.average_exactly, source, target)
         elif not (isinstance(source, list) and self.part.try_average_pieces(source, target)):
             self._packing.through_vector(self.part.average_into, source, target)
-        self._owes = self._owes and self._has_unsent()
         if self._top_k is not None and self._top_k.nonfinite:
             # The NaNs that were sent have reached all ranks. The rest would spoil later steps.
             residual = self._top_k.residual

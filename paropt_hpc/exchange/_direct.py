@@ -40,6 +40,11 @@ class DirectFewBits(FewBits):
         assert self._share is not None
         self._hand_over(self._share)
 
+    def roll_back(self, state: dict[str, Any]) -> None:
+        """Return to an earlier state of this run, without starting afresh."""
+        assert self._share is not None
+        self._share.load_state_dict(state.get(self._nodes.key, state))
+
     def average_exactly(self, gradient: Array, out: Array) -> None:
         """Average without compression, and deliver the next part of that residual."""
         out[:] = gradient + like(self._unsent.astype(out.dtype), out)

@@ -7,6 +7,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from paropt_hpc._deprecation import logger
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.compress import CompressConfig, Compressor
@@ -17,6 +18,13 @@ __all__ = ["Exchange", "ExchangeConfig", "Span", "unmeasured"]
 
 Span = Callable[[str], AbstractContextManager[None]]
 """Times a block of code under a name: ``with span("compress"):``."""
+
+_CLIPPING_STEPS = 50
+_CLIPS_BURSTS = (
+    "paropt: clipping has shortened %d of the last %d sparse means, which lowers the learning "
+    "rate: entries arrive in bursts, so such a mean is longer than the dense one; clip each rank's "
+    "gradient before the mean instead (in paropt train, by exchange.clip_norm), or raise the limit"
+)
 
 
 def unmeasured(kind: str) -> AbstractContextManager[None]:
@@ -56,6 +64,7 @@ class Exchange(ABC):
     sent_whole = ""
     density = 1.0
     shapes: Sequence[tuple[int, ...]] = ()
+    __noted = __clipped = 0
 
     def __init__(self, comm: AnyCommunicator) -> None:
         comm = as_communicator(comm)
@@ -83,9 +92,18 @@ class Exchange(ABC):
         """Say by what the last mean has been multiplied, 1 if it was short enough; local.
 
         A loop that clips calls this in every step, on all ranks. Below 2 bits, `FewBits` then
-        also scales down the part of a spike that has not arrived yet.
+        also scales down the part of a spike that has not arrived yet. Top-k warns once if most
+        steps are clipped.
         """
-        del factor
+        if self.density == 1 or self.__noted == _CLIPPING_STEPS or self.comm.rank != 0:
+            return
+        self.__noted += 1
+        self.__clipped += bool(0 < factor < 1)
+        if self.__noted == _CLIPPING_STEPS:
+            if 2 * self.__clipped > _CLIPPING_STEPS:
+                logger(__name__).warning(_CLIPS_BURSTS, self.__clipped, _CLIPPING_STEPS)
+            else:
+                self.__noted = self.__clipped = 0
 
     @property
     def residual(self) -> Array | None:

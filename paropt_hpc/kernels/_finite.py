@@ -1,0 +1,79 @@
+"""Whether a vector has entries that are not finite, at little cost to a step that has none."""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
+from typing import Any
+
+import numpy as np
+
+from paropt_hpc.kernels import device
+from paropt_hpc.kernels.arrays import Array, namespace
+
+# In rising order: a mask is usually NaN, and an overflow beside it is infinite.
+FINITE, NAN, INFINITE = range(3)
+
+# The least magnitudes that round to infinity.
+_OVERFLOWS = {"float16": 65520.0, "bfloat16": 2.0**128 - 2.0**119, "float32": 2.0**128 - 2.0**103}
+
+# Consecutive parts of a vector: their entries, and the magnitude that counts as infinite there.
+Limits = Sequence[tuple[int, float]]
+
+
+def worst_entry(vector: Array, limits: Limits = (), stride: int = 1) -> int:
+    """Return FINITE, NAN or INFINITE for the entries at the multiples of `stride`."""
+    if isinstance(vector, list):
+        vector = np.concatenate(vector)
+    xp, worst, first = namespace(vector), FINITE, 0
+    for count, limit in limits or [(vector.size, math.inf)]:
+        part, first = abs(vector[first + -first % stride : first + count : stride]), first + count
+        if (part >= limit).any():
+            return INFINITE
+        worst = NAN if xp.isnan(part).any() else worst
+    return worst
+
+
+class ResultCheck:
+    """Finds out whether results are finite in the dtypes of the arrays that get them.
+
+    Parameters
+    ----------
+    arrays : iterable of (int, dtype)
+        The entries and the dtype of each.
+    dtype, xp
+        Those of the vector.
+    stride : int
+        The entries that turn NaN together.
+
+    Attributes
+    ----------
+    found : ndarray, shape (1,)
+        Not 0 if the last result was not finite. A GPU writes it, as its last work of that step.
+    """
+
+    def __init__(self, arrays: Iterable[tuple[int, Any]], dtype: Any, xp: Any, stride: int) -> None:
+        self._limits = [
+            (
+                sum(n for n, _ in run),
+                _OVERFLOWS[own.name] if own.itemsize < dtype.itemsize else math.inf,
+            )
+            for own, run in groupby(arrays, lambda one: one[1])
+        ]
+        self._stride, self._is_on_gpu = stride, xp is not np
+        self.found = (device.pinned if self._is_on_gpu else np.empty)(1, np.int64)
+        self.found[0] = 0
+
+    def run(self, step: Callable[[Array, Array], None], source: Array, target: Array) -> None:
+        """Take a step, and check its target."""
+        step(source, target)
+        if self._is_on_gpu:
+            self._enqueue(device.view(target))
+        else:
+            self.found[0] = worst_entry(target, self._limits, self._stride)
+
+    def _enqueue(self, v: device.View) -> None:
+        cuda, kind = device.required(), v.dtype.char
+        room = device.workspace(cuda.topk_workspace(kind, v.size > 2**32, v.size, 0), v, v.stream)
+        infinity = int(np.array(np.inf, v.dtype).view(f"u{v.dtype.itemsize}"))
+        cuda.begin_count_at_least(kind, v.pointer, 0, v.size, infinity, room, v.stream)
+        cuda.begin_copy(self.found.ctypes.data, room + cuda.TOPK_FOUND_AT, 8, v.stream)
