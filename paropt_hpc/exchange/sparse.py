@@ -43,6 +43,7 @@ from paropt_hpc.settings import PositiveFloat
 __all__ = ["SCHEMES", "Sparse", "SparseConfig", "sparse_allreduce"]
 
 
+@added_attributes(_paropt_is_bounded=lambda old: is_bounded(old.compressor, old.scheme))
 class Sparse(Exchange):
     """Averages compressed gradients.
 
@@ -72,8 +73,8 @@ class Sparse(Exchange):
        times that of the sum over P ranks, which is :math:`P^{1/2}` times that of the mean.
     """
 
-    _is_bounded = False
-    _mean: BoundedMean | NodeMean | None = None  # takes the steps and keeps the state, if it is set
+    # It takes the steps and keeps the state, if it is set.
+    _paropt_mean: BoundedMean | NodeMean | None = None
 
     def __init__(
         self,
@@ -92,7 +93,7 @@ class Sparse(Exchange):
         self.clip_norm = clip_norm
         self._used: Compressor | Whole = compressor
         self._memory = SumMemory()
-        self._is_bounded = is_bounded(compressor, scheme)
+        self._paropt_is_bounded = is_bounded(compressor, scheme)
         self._quantized = None
         if isinstance(compressor, Quantize) and scheme == "auto":
             self._quantized = QuantizedMean(comm, compressor)
@@ -103,16 +104,18 @@ class Sparse(Exchange):
         self.sent_whole = self._why_whole(n)
         self._used = Whole(self.compressor) if self.sent_whole else self.compressor
         self.density = 1.0 if self.sent_whole else self.compressor.density
-        self._memory, self._mean = SumMemory(), None
-        if self._is_bounded:  # which takes float64, unlike the compressor's own messages
+        self._memory, self._paropt_mean = SumMemory(), None
+        if self._paropt_is_bounded:  # which takes float64, unlike the compressor's own messages
             self._used.start(0, np.dtype(np.float32), xp)
         else:
             self._used.start(n, dtype, xp)
         if not self.sent_whole:
-            self._mean = self._new_mean(n, dtype, xp)
+            self._paropt_mean = self._paropt_new_mean(n, dtype, xp)
 
-    def _new_mean(self, n: int, dtype: np.dtype[Any], xp: Any) -> BoundedMean | NodeMean | None:
-        if not self._is_bounded:
+    def _paropt_new_mean(
+        self, n: int, dtype: np.dtype[Any], xp: Any
+    ) -> BoundedMean | NodeMean | None:
+        if not self._paropt_is_bounded:
             return None
         alone = Nodes(range(self.comm.size), self.comm.rank)
         return BoundedMean(self.comm, alone, self.compressor, n, dtype, xp)
@@ -123,8 +126,8 @@ class Sparse(Exchange):
     @property
     def residual(self) -> Array | None:
         """The residual of this rank, not a copy; None if it is empty, or part of the node's."""
-        if self._mean is not None:
-            return self._mean.residual
+        if self._paropt_mean is not None:
+            return self._paropt_mean.residual
         return self._used.residual if self._used.residual.size else None
 
     def send(self, gradient: Array, bucket: slice) -> None:
@@ -140,14 +143,14 @@ class Sparse(Exchange):
             if not finite[0]:
                 return False
         try:
-            self._average(gradient)
+            self._paropt_average(gradient)
         except Exception as error:
             if check:
                 note_earlier_message(self.comm, error)
             raise
         return True
 
-    def _average(self, gradient: Array) -> None:
+    def _paropt_average(self, gradient: Array) -> None:
         if self.clip_norm is not None:
             with before_sending:
                 clip(gradient, self.clip_norm)
@@ -162,8 +165,8 @@ class Sparse(Exchange):
             self._sum_messages(gradient, gradient)
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
-        if self._mean is not None:
-            self._mean.average(gradient, out, self.span)
+        if self._paropt_mean is not None:
+            self._paropt_mean.average(gradient, out, self.span)
             return
         with before_sending, self.span("compress"):
             message = self.compressor.compress(gradient)
@@ -176,16 +179,16 @@ class Sparse(Exchange):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the compressor and, for `reselect`, the ranges of the ranks."""
-        if self._mean is not None:
-            return self._mean.state_dict()
+        if self._paropt_mean is not None:
+            return self._paropt_mean.state_dict()
         state = {"compressor": self._used.state_dict()}
         kept = self.scheme == "reselect" and self._memory.bounds is not None
         return state | ({"bounds": self._memory.bounds} if kept else {})
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state."""
-        if self._mean is not None:
-            self._mean.load_state_dict(state)
+        if self._paropt_mean is not None:
+            self._paropt_mean.load_state_dict(state)
             return
         self._used.load_state_dict(without_shares(state)["compressor"])
         bounds = state.get("bounds")
@@ -215,9 +218,9 @@ class _DirectTopK(Sparse):
         self.finish(out)
 
     def try_average_pieces(self, gradient: list[Array], out: list[Array]) -> bool:
-        if self._mean is not None:
-            if takes := self.clip_norm is None and self._mean.takes_lists():
-                self._mean.average(gradient, out, self.span)
+        if self._paropt_mean is not None:
+            if takes := self.clip_norm is None and self._paropt_mean.takes_lists():
+                self._paropt_mean.average(gradient, out, self.span)
             return takes
         plain = self.clip_norm is None and self.scheme == "auto"
         if not (plain and type(self._used) is TopK and _sparse_native.is_available(self.comm)):
@@ -246,10 +249,12 @@ class _SparseByNodes(_DirectTopK):
             xp = common_module(self.comm, xp)
         super().start(n, dtype, xp)
 
-    def _new_mean(self, n: int, dtype: np.dtype[Any], xp: Any) -> BoundedMean | NodeMean | None:
+    def _paropt_new_mean(
+        self, n: int, dtype: np.dtype[Any], xp: Any
+    ) -> BoundedMean | NodeMean | None:
         if isinstance(self.compressor, NodeTopK):
             return NodeMean(self.comm, self._nodes, self.compressor, self.scheme, _reduce)
-        if not self._is_bounded:
+        if not self._paropt_is_bounded:
             return None
         return BoundedMean(self.comm, self._nodes, self.compressor, n, dtype, xp)
 
@@ -258,14 +263,14 @@ class _SparseByNodes(_DirectTopK):
         return super()._why_whole(n) or alone
 
     def average_into(self, gradient: Array, out: Array) -> None:
-        if not isinstance(self._mean, NodeMean):
+        if not isinstance(self._paropt_mean, NodeMean):
             super().average_into(gradient, out)
-        elif out is not gradient and self.clip_norm is None and self._mean.takes_lists():
-            self._mean.average([gradient], out, self.span)  # the sum leaves a list alone
+        elif out is not gradient and self.clip_norm is None and self._paropt_mean.takes_lists():
+            self._paropt_mean.average([gradient], out, self.span)  # the sum leaves a list alone
         else:
             if out is not gradient:
                 out[:] = gradient
-            self._average(out)
+            self._paropt_average(out)
 
     def _sum_messages(self, gradient: Array, out: Array) -> None:
         on_host = not device.is_device(self._used.residual)

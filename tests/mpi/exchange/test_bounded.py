@@ -43,7 +43,7 @@ def started(comm, dtype=np.float32, n=N, *, native=True, density=0.04, bits=2, w
     exchange = SparseConfig(hierarchical=True).build(comm, top_k)
     exchange.start(n, np.dtype(dtype))
     if not native:
-        exchange._mean._plan, exchange._mean._sums_natively = None, False
+        exchange._paropt_mean._plan, exchange._paropt_mean._sums_natively = None, False
     return exchange
 
 

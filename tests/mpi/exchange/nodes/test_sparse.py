@@ -203,7 +203,7 @@ def test_the_estimate_is_near_the_bytes_sent(world, nodes):
 def test_the_leaders_end_with_the_communicator():
     with on_nodes("pairs") as comm:
         means(exchange := started(comm), [2])
-    assert all(one._transport.freed for one in exchange._mean._leaders._among)
+    assert all(one._transport.freed for one in exchange._paropt_mean._leaders._among)
     with pytest.raises(ValueError, match="freed"):
         means(exchange, [3])
 
