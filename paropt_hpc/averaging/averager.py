@@ -22,7 +22,9 @@ from paropt_hpc.averaging.structure import Parameters, Structure, structure_of
 from paropt_hpc.comm import Communicator
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
 from paropt_hpc.comm._refusal import agree, refuse
+from paropt_hpc.comm.core._arrival import EndedMembers
 from paropt_hpc.comm.gossip._step_counts import StepCounts
+from paropt_hpc.comm.launcher import warn_if_alone
 from paropt_hpc.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -104,6 +106,8 @@ class Averager:
     ------
     ConfigError
         On every rank, if options are invalid, exclude each other, or differ between ranks.
+    RankFailed
+        If an uncaught exception has ended a rank that the constructor waits for.
     """
 
     @uncompiled
@@ -131,7 +135,10 @@ class Averager:
         self.comm = as_communicator(comm)
         if not isinstance(self.comm, Communicator):
             raise ConfigError(f"comm must be a communicator such as MPI.COMM_WORLD, got {comm!r}")
-        with self.comm.raise_on_all_ranks():
+        warn_if_alone(self.comm)
+        transport = self.comm._transport
+        ended = EndedMembers(transport.mpi).look if transport.has_mpi else None
+        with transport.watching(ended), self.comm.raise_on_all_ranks():
             self._method = method_for(
                 self.comm,
                 density,

@@ -1,9 +1,9 @@
 """Tells the other ranks when an exception ends a user's loop on this one."""
 
 import atexit
-import sys
 import weakref
 
+from paropt_hpc._exit_notices import uncaught
 from paropt_hpc.comm import Communicator
 
 #: The communicators of every `Averager` and `Replica`.
@@ -13,8 +13,7 @@ watched: "weakref.WeakSet[Communicator]" = weakref.WeakSet()
 @atexit.register
 def _report_failure() -> None:
     """End the other ranks if an exception ends this one; they would wait until their timeout."""
-    error, mpi = getattr(sys, "last_value", None), sys.modules.get("mpi4py.MPI")
-    if error is not None and mpi is not None and not mpi.Is_finalized():
+    if (error := uncaught()) is not None:
         for comm in watched:
             if not (comm._transport.failed or getattr(error, "on_every_rank", False)):
                 comm.interrupt(f"{type(error).__name__}: {error}"[:1000])

@@ -5,11 +5,13 @@ such processes would train four times and write the same files. The environment 
 launcher reveal how many processes there are.
 """
 
+import logging
 import os
 import shlex
 import shutil
 import sys
 from collections.abc import Mapping
+from functools import cache
 from pathlib import Path
 
 from paropt_hpc.comm._adoption import AnyCommunicator, as_communicator
@@ -66,15 +68,34 @@ def world() -> Communicator:
             )
             raise on_every_rank(missing) from error
         return SerialCommunicator()
-    if MPI.COMM_WORLD.Get_size() == 1 and size > 1:
-        mismatch = MPIMismatchError(
-            f"{variable} shows that at least {size} processes were started, but {native.library()} "
-            "sees one: the launcher belongs to another MPI; use that library's own mpiexec, or "
-            f"srun --mpi={srun_plugin() or 'pmi2 or pmix'}, or unset {variable} to run each "
-            "process alone"
-        )
-        raise on_every_rank(mismatch)
+    if text := _mismatch(MPI.COMM_WORLD.Get_size()):
+        raise on_every_rank(MPIMismatchError(text))
     return Communicator(MPI.COMM_WORLD)
+
+
+def warn_if_alone(comm: Communicator) -> None:
+    """Warn once where `world` would raise, since independent tasks may be what the user wants."""
+    is_suspect = comm._transport.has_mpi and not comm._transport.is_self
+    if is_suspect and (text := _mismatch(sys.modules["mpi4py.MPI"].COMM_WORLD.Get_size())):
+        _warn_once(f"nothing is averaged: {text}; MPI.COMM_SELF also silences this warning")
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logging.getLogger(__name__).warning("paropt: %s", text)
+
+
+def _mismatch(world_size: int) -> str:
+    """Return cause and remedy if the launcher has started several processes and MPI sees one."""
+    size, variable = launched_size(os.environ)
+    if world_size > 1 or size <= 1:
+        return ""
+    return (
+        f"{variable} shows that at least {size} processes were started, but {native.library()} "
+        "sees one: the launcher belongs to another MPI; use that library's own mpiexec, or "
+        f"srun --mpi={srun_plugin() or 'pmi2 or pmix'}, or unset {variable} to run each "
+        "process alone"
+    )
 
 
 def launched_size(environ: Mapping[str, str]) -> tuple[int, str]:

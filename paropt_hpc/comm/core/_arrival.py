@@ -8,26 +8,48 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from paropt_hpc import _exit_notices
 from paropt_hpc._stopwatch import Stopwatch
 from paropt_hpc.comm.core.lanes import abandoned
 from paropt_hpc.comm.core.polling import drive_mpi
-from paropt_hpc.errors import CollectiveTimeout
+from paropt_hpc.errors import CollectiveTimeout, RankFailed
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 _MIN_SECONDS = 10.0  # imports let ranks start further apart than they are later
+_LOOKS_PER_SECOND = 500  # for notices, by all ranks together
+
+
+class EndedMembers:
+    """Watches for members of a communicator that an uncaught exception has ended."""
+
+    def __init__(self, mpi_comm: "MPI.Intracomm") -> None:
+        self._comm, self._due = mpi_comm, time.monotonic() + 1
+
+    def look(self) -> None:
+        """Raise RankFailed if there is one; called repeatedly during a wait for all members."""
+        if time.monotonic() < self._due or (mpi := sys.modules.get("mpi4py.MPI")) is None:
+            return
+        group, world = self._comm.Get_group(), mpi.COMM_WORLD.Get_group()
+        members = mpi.Group.Translate_ranks(group, range(group.size), world)
+        group.Free()
+        world.Free()
+        if found := _exit_notices.find(mpi, members):
+            raise RankFailed(f"rank {found[0]} of the job has ended before this call: {found[1]}")
+        self._due = time.monotonic() + max(1, mpi.COMM_WORLD.size / _LOOKS_PER_SECOND)
 
 
 def await_ranks(mpi_comm: "MPI.Intracomm", timeout: float) -> None:
     """Wait for all ranks; at the timeout, raise in a pool and warn elsewhere.
 
-    Outside a pool, a rank may take any time to prepare its data.
+    Outside a pool, a rank may take any time to prepare its data. If one has ended, this raises.
     """
     seconds = max(timeout, _MIN_SECONDS) if timeout else math.inf
     request, deadline = mpi_comm.Ibarrier(), time.monotonic() + seconds
-    pause, watch = 5e-5, Stopwatch()
+    pause, watch, ended = 5e-5, Stopwatch(), EndedMembers(mpi_comm)
     while not request.Test():
+        ended.look()
         if not drive_mpi():
             time.sleep(pause := min(1.03 * pause, 1e-3))
         may_raise = watch.read() >= seconds  # a suspension must not end the job

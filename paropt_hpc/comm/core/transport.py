@@ -10,8 +10,8 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
@@ -147,6 +147,8 @@ class Transport:
     """
 
     exchanges = 0
+    is_self = False  # whether it stems from MPI.COMM_SELF
+    _also_watch: Callable[[], None] | None = None
     turn: threading.RLock | None = None
     gossip_turn: threading.RLock | None = None
     _has_two_threads = False
@@ -203,7 +205,7 @@ class Transport:
         comm = self._comm = mpi_comm.Dup()
         comm.Set_errhandler(MPI.ERRORS_RETURN)  # mpi4py raises them as exceptions
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
-        self._failures = Failures(comm)
+        self._failures, self.is_self = Failures(comm), mpi_comm == MPI.COMM_SELF
         if self.size > 1:
             self.turn, self.gossip_turn = threading.RLock(), threading.RLock()
         layout = lay_out(comm, self.options.node_size, self.options.leaders)
@@ -255,12 +257,21 @@ class Transport:
         if self._has_two_threads:
             raise RankFailed(_TWO_THREADS)
         self._look_for_failures()
-        if self.watch is not None:
-            self.watch()
+        for watch in filter(None, (self.watch, self._also_watch)):
+            watch()
         if self._long_waits is not None:
             wait = self._calls, self._waiting()  # the latter grows when a wait ends
             missing = self.endpoint.missing
             self._long_waits.look(wait, lambda: f"{self._name}; {fault or missing(-1)}")
+
+    @contextmanager
+    def watching(self, watch: Callable[[], None] | None) -> Iterator[None]:
+        """Let long waits inside the block call `watch` repeatedly, which may raise to end them."""
+        self._also_watch = watch
+        try:
+            yield
+        finally:
+            self._also_watch = None
 
     def _look_for_failures(self) -> None:
         assert self._failures is not None

@@ -20,3 +20,11 @@ def test_the_others_are_interrupted_unless_they_have_raised_too(monkeypatch, on_
     monkeypatch.setattr(sys, "last_value", on_every_rank(error) if on_all else error, raising=False)
     failures._report_failure()
     assert reasons == ([] if on_all else ["KeyError: 'x'"])
+
+
+def test_the_exception_of_a_forked_child_is_not_that_of_its_rank(monkeypatch):
+    monkeypatch.setitem(sys.modules, "mpi4py.MPI", type("MPI", (), {"Is_finalized": bool}))
+    monkeypatch.setattr(sys, "last_value", error := KeyError("x"), raising=False)
+    assert failures.uncaught() is error
+    monkeypatch.setattr("os.getpid", lambda: -1)
+    assert failures.uncaught() is None

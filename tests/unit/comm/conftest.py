@@ -50,11 +50,12 @@ def run_ranks(tmp_path: Path) -> Run:
         pytest.skip("no mpiexec beside this Python or on PATH")
 
     def start(
-        n: int, source: str, *, mpiexec: Path | str = ours, **variables: str
+        n: int, source: str, *, mpiexec: Path | str = ours, aborts: bool = True, **variables: str
     ) -> "subprocess.CompletedProcess[str]":
         script = tmp_path / "script.py"
         script.write_text(source)
-        command = [str(mpiexec), "-n", str(n), sys.executable, "-m", "mpi4py", str(script)]
+        python = [sys.executable, "-m", "mpi4py"] if aborts else [sys.executable]
+        command = [str(mpiexec), "-n", str(n), *python, str(script)]
         return run(command, variables)
 
     return start
