@@ -425,15 +425,27 @@ def _unknown(kind: type[Section], values: dict[str, Any], key: str) -> str:
     given = values.get(section, {})
     for choice, name in _names(table, given).items():
         if others := [other for other, has in choice.choices.items() if last in has.model_fields]:
+            remedy = "".join(f", or set {one}" for one in _places(tables, values, last))
             return (
                 f"{key} does nothing with {section}.{choice.discriminator} = {name!r}, only with "
-                f"{', '.join(map(repr, others))}; remove it"
+                f"{', '.join(map(repr, others))}; remove it{remedy}"
             )
     meant = [f"{name}.{last}" for name, other in tables.items() if last in _all_keys(other)]
     for close in difflib.get_close_matches(last.lower(), _all_keys(table), n=1):
         meant.append(f"{section}.{close}".lstrip("."))
     hint = f"did you mean {meant[0]}? Known" if meant else "known"
     return f"unknown key {key}; {hint} are {', '.join(_chosen(table, given).model_fields)}"
+
+
+def _places(tables: dict[str, Any], values: dict[str, Any], key: str) -> list[str]:
+    """Return the full names of a key in the tables whose present choices have it."""
+    return [
+        f"{section}.{key}"
+        for section, table in tables.items()
+        if isinstance(given := values.get(section, {}), dict)
+        for choice, name in _names(table, given).items()
+        if key in getattr(choice.choices.get(str(name)), "model_fields", ())
+    ]
 
 
 def _all_keys(table: Any) -> list[str]:

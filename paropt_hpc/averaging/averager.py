@@ -128,7 +128,7 @@ class Averager:
     ) -> None:
         self._options = {
             name: one
-            for name, one in locals().items()
+            for name, one in locals().copy().items()  # a tracer may add to them
             if name not in ("self", "comm", "like") and one is not None and one is not False
         }
         traced.await_callbacks()

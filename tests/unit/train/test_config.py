@@ -78,6 +78,8 @@ def test_written_settings_read_back_the_same(config_file, tmp_path, assignments)
         ("exchange.dtype=float16 compress.method=topk", "= 'sparse', only with 'dense'; remove"),
         ("exchange.name=dense compress.method=topk", "'dense' does not compress; set exchange.na"),
         ("exchange.name=sparse", "needs a compress.method"),
+        ("compress.method=topk exchange.bits=2", "or set compress.bits"),
+        ("exchange.name=few-bits compress.bits=2", "or set exchange.bits"),
         ("strategy.name=gossip exchange.dtype=float16", "exchange.dtype needs strategy.name = 'al"),
         ("strategy.name=localsgd exchange.algorithm=nccl", "needs train.device = 'gpu'"),
         ("strategy.name=localsgd exchange.name=sparse", "needs a compress.method"),
