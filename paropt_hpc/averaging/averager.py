@@ -3,6 +3,7 @@
 import os
 import sys
 import warnings
+import weakref
 from collections.abc import Iterator, ValuesView
 from contextlib import contextmanager
 from functools import cached_property, partial
@@ -30,6 +31,8 @@ from paropt_hpc.errors import ConfigError
 if TYPE_CHECKING:
     from paropt_hpc.averaging.report import Report
 
+# With their options, since a report covers all Averagers of its communicator.
+_engines: "weakref.WeakKeyDictionary[Engine, dict[str, Any]]" = weakref.WeakKeyDictionary()
 _PLAIN = (np.ndarray, list, tuple, dict, Parameters, type(None))
 _RETURNS_COPIES = (
     "gossip returns new arrays and leaves its input alone; to mix the parameters of a PyTorch "
@@ -157,6 +160,7 @@ class Averager:
         options.append("PAROPT_TRACE" if path else "no PAROPT_TRACE")
         agree(self.comm, options, "pass the same options")
         self._engine = Engine(self.comm, self._method)
+        _engines[self._engine] = self._options
         if path:
             from paropt_hpc.averaging.loop_trace import LoopTrace
 
@@ -267,8 +271,9 @@ class Averager:
         """Say where the time of a step goes, and which arguments to pass; collective.
 
         It covers the calls since the last report: at least 10 if there are so many, and at most
-        512. The time between two calls counts as computation. So does that in another `Averager`,
-        except for its waiting. Waiting in your own calls of MPI hides a slow rank.
+        512. The time between two calls counts as computation, except for the steps of other
+        Averagers on this communicator. The recommendation is for this one only.
+        Waiting in your own calls of MPI hides a slow rank.
 
         Returns
         -------
@@ -279,7 +284,7 @@ class Averager:
 
         traced.await_callbacks()
         with self._recorded():
-            found = gather(self._engine, self._options)
+            found = gather(self._engine, self._options, dict(_engines))
             self._write_trace()
         return found
 

@@ -98,19 +98,32 @@ def replayed_waiting(work: Times, graph: Graph | None) -> Times:
     return np.array(waiting)
 
 
+def evened(seconds: Times, calls: NDArray[np.int_]) -> Times:
+    """Spread the transfer of calls that only some steps make, so that the link looks steady."""
+    least = seconds.min(axis=1)
+    usual = np.bincount(calls, least)[calls] / np.bincount(calls)[calls]
+    return np.asarray(seconds + (least.mean() - usual)[:, None])
+
+
 def split(
-    computing: Times, inside: Times, encoding: Times, graph: Graph | None, aside: Any = 0.0
+    computing: Times,
+    inside: Times,
+    encoding: Times,
+    graph: Graph | None,
+    aside: Any = 0.0,
+    seen: Any = 0.0,
 ) -> Split:
     """Split a step, given the seconds before and in each call, and each rank's usual encoding.
 
-    `aside` is the part of `computing` in other averages. A rank may have waited there instead, or
-    in a report, whose time is not given.
+    `aside` is the part of `computing` in other collectives. A rank may have waited there instead,
+    or in a report, whose time is not given. `seen` is a lower bound of the waiting in each step:
+    between several calls, ranks may take turns at being late, which their summed work hides.
     """
     encoding = np.minimum(encoding, inside.mean(axis=0))
     work, blocked = computing - aside + encoding, (inside - encoding).mean(axis=1)
-    waits = replayed_waiting(work, graph)
-    waiting = max(0.0, waits.mean())  # rounding can make it negative
-    moved = np.minimum(waits, np.broadcast_to(aside, work.shape).mean(axis=1))
+    waits = np.maximum(replayed_waiting(work, graph), seen)
+    waiting = waits.mean()
+    moved = np.minimum(waits - seen, np.broadcast_to(aside, work.shape).mean(axis=1))
     computation, blocked = computing.mean() - moved.mean(), blocked + moved
     transfer = max(0.0, blocked.mean() - waiting)
     step = computation + waiting + encoding.mean() + transfer

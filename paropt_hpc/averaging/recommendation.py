@@ -5,13 +5,16 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from paropt_hpc.averaging import advisor
 from paropt_hpc.comm.network.cost_model import CostModel, Shape
 from paropt_hpc.compress import why_whole
+from paropt_hpc.exchange.few_bits_cost import HARMLESS_STEPS
 from paropt_hpc.kernels.few_bits import ROW, nbytes
 
 _SELECT_SECONDS = 1e-9  # per entry, on one core; quantizing and decoding take about twice that
-_HARMLESS = 1.05  # more steps than that are a trade
+_CAVEAT = "compression needs stochastic gradients, and ruins solvers that rely on exact sums"
 
 
 class Measured(NamedTuple):
@@ -27,6 +30,7 @@ class Measured(NamedTuple):
     by_nodes: float = 1.0  # the bytes of gossip on a link with `hierarchical`, over those now
     is_fixed: bool = True  # whether the graph allows `bits` and `overlap`
     shapes: tuple[tuple[int, ...], ...] = ()
+    others: float = 0.0  # the rest of the step, which belongs to other Averagers
 
     @property
     def streaming(self) -> float:
@@ -44,24 +48,65 @@ class Recommendation(NamedTuple):
 
 
 def recommend(options: dict[str, Any], now: Measured, shape: Shape) -> Recommendation:
-    """Return the change that shortens a step and reaches a loss soonest, if one is worth it."""
+    """Return the safe change that reaches a loss soonest, if any; its remark may name a trade."""
     step = now.rest + now.encoding + now.transfer
     stay = Recommendation({}, step, advisor.steps_of(options, shape))
-    if shape.ranks == 1 or now.rest >= (1 - advisor.HIGH) * step:
-        return stay
-    found = [
-        one
-        for one in (_gossip if "topology" in options else _exchanges)(options, now, shape)
-        if one.changed
-        and one.predicted_seconds * max(1, one.step_cost / stay.step_cost) * advisor.WORTH_TUNING
-        < step
-    ]
-    enough = [one for one in found if now.rest >= (1 - advisor.HIGH) * one.predicted_seconds]
-    harmless = [one for one in enough if one.step_cost <= _HARMLESS]
-    return min(harmless or found, key=lambda x: x.predicted_seconds * x.step_cost, default=stay)
+    found = [stay]
+    if shape.ranks > 1 and now.rest < (1 - advisor.HIGH) * step:
+        ways = (_gossip if "topology" in options else _exchanges)(options, now, shape)
+        found += [one for one in ways if one.changed and _beats(one, stay)]
+    limit = max(HARMLESS_STEPS, stay.step_cost)
+    safe = [one for one in found if one.step_cost <= limit]
+    enough = [one for one in safe if now.rest >= (1 - advisor.HIGH) * one.predicted_seconds]
+    best = min([one for one in enough if one.step_cost <= HARMLESS_STEPS] or safe, key=_to_loss)
+    named, remarks = [best], [best.remark]
+    if (trade := min(found, key=_to_loss)).step_cost > limit and _beats(trade, best):
+        seconds = trade.predicted_seconds + now.others
+        text = described(applied(options, trade.changed), seconds, trade.step_cost)
+        named.append(trade)
+        remarks += [f"a trade is {text}", trade.remark]
+    if any(one.changed and _compresses(applied(options, one.changed)) for one in named):
+        remarks.append(_CAVEAT)
+    remark = "; ".join(filter(None, remarks))
+    return best._replace(predicted_seconds=best.predicted_seconds + now.others, remark=remark)
+
+
+def applied(options: dict[str, Any], changed: dict[str, Any]) -> dict[str, Any]:
+    """Return the options after a change."""
+    return {name: one for name, one in (options | changed).items() if one is not None}
+
+
+def described(options: dict[str, Any], seconds: float, step_cost: float) -> str:
+    """Return the call with these options, and what it gives."""
+    arguments = "".join(f", {name}={_shown(one)}" for name, one in options.items())
+    cost = f"up to {step_cost - 1:.0%} more" if step_cost > 1 else "no more"
+    return (
+        f"Averager(comm{arguments}), for {advisor.written_time(seconds)} per step "
+        f"and {cost} steps than dense training"
+    )
+
+
+def _shown(value: Any) -> str:
+    return repr(value) if isinstance(value, str) else str(value) if np.isscalar(value) else "..."
+
+
+def _compresses(options: dict[str, Any]) -> bool:
+    return "bits" in options or "density" in options
+
+
+def _to_loss(one: Recommendation) -> float:
+    return one.predicted_seconds * one.step_cost
+
+
+def _beats(one: Recommendation, other: Recommendation) -> bool:
+    """Return whether both a step and the time to a loss are clearly shorter."""
+    factor = max(1, one.step_cost / other.step_cost) * advisor.WORTH_TUNING
+    return one.predicted_seconds * factor < other.predicted_seconds
 
 
 def _exchanges(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator[Recommendation]:
+    if why_whole(now.entries, shape.ranks) or (shape.nodes == 1 and options.get("hierarchical")):
+        return  # the exact mean runs already, and nothing else is on offer
     costs = CostModel()
     if shape.nodes > 1 and now.link_bytes and now.transfer:
         latency = now.latency / math.ceil(math.log2(shape.nodes))
@@ -79,8 +124,8 @@ def _exchanges(options: dict[str, Any], now: Measured, shape: Shape) -> Iterator
         is_same = all(options.get(name) == wanted.get(name) for name in ("bits", "density"))
         is_same &= options.get("hierarchical", False) >= wanted.get("hierarchical", False)
         changed = {} if is_same else dict.fromkeys(options) | wanted
-        is_trade = way.steps > _HARMLESS
-        remark = "it gains only after a warm-up, and needs stochastic gradients" * is_trade
+        warms_up = "bits" in wanted and ("density" in wanted or wanted["bits"] < 2)
+        remark = "it gains only after a warm-up" * warms_up
         seconds = max(way.seconds, now.rest + now.transfer - now.streaming)  # latency stays
         yield Recommendation(changed, seconds, way.steps, remark)
 

@@ -1,6 +1,7 @@
 """The times of an `Averager`'s latest calls on this rank; it sends nothing."""
 
 import sys
+import threading
 from collections import deque
 from time import perf_counter
 from typing import Any
@@ -10,7 +11,8 @@ from paropt_hpc.comm import Communicator
 MAX_STEPS = 512
 MIN_STEPS = 10  # a report looks back so far, even past the previous one
 _FIRST_SAMPLES = 16
-_SAMPLE_PERIOD = 101  # a prime, since some methods repeat after a few steps
+_SAMPLE_PERIOD = 211  # of two calls in a row; a prime, since some methods repeat after a few steps
+_BLOCKING = "allreduce", "allgather", "broadcast", "barrier", "gather", "gather_scalars"
 _PROFILER = "torch.autograd.profiler"
 _modules = sys.modules
 
@@ -27,10 +29,12 @@ class Recorder:
 
     Attributes
     ----------
-    steps : deque of (float, float, float)
-        The seconds before a call, in it, and the part of the former in other Averagers.
+    steps : deque of (float, float, float, float)
+        The seconds before a call, in it, the part of the former in other Averagers, and its end.
     samples : deque of (int, float, int)
         The number of a call, the seconds in which it did not wait for data, and its bytes.
+    blocked : deque of (int, float)
+        The number of a call, and the seconds before it in the user's own collectives of ours.
     entered, left : float
         When the latest call began and ended. `left` is 0 if the next call is not to be recorded.
     calls, reported : int
@@ -41,8 +45,11 @@ class Recorder:
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self.steps: deque[tuple[float, float, float]] = deque(maxlen=MAX_STEPS)
+        self.steps: deque[tuple[float, float, float, float]] = deque(maxlen=MAX_STEPS)
         self.samples: deque[tuple[int, float, int]] = deque(maxlen=2 * _FIRST_SAMPLES)
+        self.blocked: deque[tuple[int, float]] = deque(maxlen=2 * _FIRST_SAMPLES)
+        self._blocked_before: float | None = None  # if the previous call was a sampled step
+        self._creator = self._caller = threading.current_thread()
         self.entered = self.left = 0.0
         self.calls = self.reported = self.warm_up = self._next_sample = 0
         self.trace: Any = None
@@ -60,7 +67,8 @@ class Recorder:
         """Forget all, and skip the next call, which allocates and connects."""
         self.steps.clear()
         self.samples.clear()
-        self.left = 0.0
+        self.blocked.clear()
+        self.left, self._blocked_before = 0.0, None
         self.calls = self.reported = self._next_sample = calls
 
     def begin(self) -> None:
@@ -82,20 +90,22 @@ class Recorder:
             self._own += inside
         if calls > self.calls:
             if self.left:
-                self.steps.append((self.entered - self.left, inside, self._all.seconds - self._own))
+                aside = self._all.seconds - self._own
+                self.steps.append((self.entered - self.left, inside, aside, now))
             self.calls, self.left, self._own = calls, now, self._all.seconds
         elif self.left:  # neither computation nor a step: a report, for one
             self.left += inside
 
-    def _counters(self) -> tuple[float, int]:
-        """Return the seconds that this rank has waited for data, and the bytes that it has sent."""
-        transport, waiting, sent = self._comm._transport, 0.0, 0
+    def _counters(self) -> tuple[float, int, float]:
+        """Return the seconds waited for data, the bytes sent, and the seconds in collectives."""
+        transport, waiting, sent, blocked = self._comm._transport, 0.0, 0, 0.0
         traffic = transport.traffic
         # Its properties would make a call for each counter, and another thread may add one.
-        for counter in [*traffic.operations.values()]:
+        for name, counter in traffic.operations.copy().items():
             waiting, sent = waiting + counter.waiting, sent + counter.bytes_sent
+            blocked += counter.seconds * (name in _BLOCKING)
         # The delay of an emulated link does not count as waiting, but no encoding counts there.
-        return waiting if transport.options.link is None else traffic.seconds, sent
+        return waiting if transport.options.link is None else traffic.seconds, sent, blocked
 
     def _observe(self, profiler: Any) -> None:
         if self._is_observed:  # JAX may run a callback inside the call that makes it
@@ -113,13 +123,33 @@ class Recorder:
         if self.trace is not None:
             self.trace.end(self.left, self.entered, now, is_step=is_step)
         if is_step and self.left:
-            (waited, sent), (waited_before, sent_before) = self._counters(), self._before
-            busy = max(0.0, now - self.entered - (waited - waited_before))
-            self.samples.append((self.calls + 1, busy, sent - sent_before))
-            is_warm = self.calls >= self.warm_up
-            since = max(self.reported, self.warm_up if is_warm else 0)
-            wanted = self.calls + (1 if self.calls - since < _FIRST_SAMPLES else _SAMPLE_PERIOD)
-            self._next_sample = wanted if is_warm else min(wanted, self.warm_up)
+            self._sample(now)
+        else:
+            self._blocked_before = None
+
+    def _sample(self, now: float) -> None:
+        (waited, sent, blocked), before = self._counters(), self._before
+        busy = max(0.0, now - self.entered - (waited - before[0]))
+        self.samples.append((self.calls + 1, busy, sent - before[1]))
+        self._caller = threading.current_thread()
+        if self._blocked_before is not None:
+            seconds = before[2] - self._blocked_before - (self._all.seconds - self._own)
+            self.blocked.append((self.calls + 1, max(0.0, seconds)))
+        is_warm = self.calls >= self.warm_up
+        since = max(self.reported, self.warm_up if is_warm else 0)
+        continues = self.calls - since < _FIRST_SAMPLES or self._blocked_before is None
+        self._blocked_before = blocked if continues else None
+        wanted = self.calls + (1 if continues else _SAMPLE_PERIOD - 1)
+        self._next_sample = wanted if is_warm else min(wanted, self.warm_up)
+
+    def is_in_background(self) -> bool:
+        """Return whether the steps run beside the user's loop, which may compute meanwhile."""
+        caller = self._caller
+        # A thread that Python has not started runs the callbacks of JAX, which waits for them.
+        if caller is threading.main_thread() or caller.name.startswith("Dummy-"):
+            return False
+        is_pooled = caller is not self._creator and caller.name.startswith("ThreadPoolExecutor")
+        return is_pooled or caller is not threading.current_thread()
 
     def count_new(self) -> int:
         """Return how many steps a report covers: the new ones, if possible after the warm-up."""

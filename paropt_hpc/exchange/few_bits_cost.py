@@ -21,7 +21,7 @@ MUON_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.03, 4: 1.05, 2: 1.17, 1: 1.33
 EXACTING_STEPS: dict[float, float] = {WHOLE: 1.0, 8: 1.01}
 """The same for an optimizer that fewer bits mislead: L-BFGS, or Muon without whitening."""
 
-_MAX_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
+HARMLESS_STEPS = 1.05  # a setting that costs more is a trade, which only the user may choose
 _TOP_K_WORK = 4.0  # over that of 4 bits, on a CPU
 _PERIODIC_BITS = 0.125  # that `PeriodicSync` sends by default, for each parameter and step
 
@@ -79,7 +79,7 @@ class Costs(NamedTuple):
 
     def harmless(self) -> list[float]:
         """Return the bits that learn like whole gradients; 2 bits have no code for zero."""
-        return [bits for bits, steps in self.steps.items() if steps <= _MAX_STEPS and bits > 2]
+        return [bits for bits, steps in self.steps.items() if steps <= HARMLESS_STEPS and bits > 2]
 
     def best(self, among: Iterable[float] | None = None) -> float:
         """Return the bits that reach a loss soonest; never 2, which can ruin an embedding."""

@@ -23,6 +23,7 @@ from paropt_hpc.errors import CollectiveMismatch, RankFailed
 
 _log = logging.getLogger(__name__)
 _OPERATION = "the comparison of steps"
+ALL_MUST_REPORT = "call report() on all ranks in the same step, and only print it on one"
 
 SharesMessages = Callable[[int, range], bool]
 """A method that says whether this rank and another exchange messages in some of these steps."""
@@ -42,11 +43,12 @@ class StepCounts:
     """The steps that this rank has begun in each gossip on a communicator."""
 
     _transport: Transport
+    is_reporting = False  # whether `Averager.report` is the call that compares
 
     def __init__(self) -> None:
         self.begun: list[int] = []
         self._peers: list[_Peers] = []
-        # By source: the index of a gossip, the steps of that rank, and its other exchanges.
+        # By source: a gossip's index, that rank's steps, its other exchanges, whether it reports.
         self._arrived: defaultdict[int, deque[list[int]]] = defaultdict(deque)
         self._awaited = 0
 
@@ -73,7 +75,8 @@ class StepCounts:
         if transport.size == 1 or not transport.has_mpi:
             return
         transport.begin()
-        own = np.array([transport.rank, index, self.begun[index], self._others(index)], np.int64)
+        numbers = index, self.begun[index], self._others(index), self.is_reporting
+        own = np.array([transport.rank, *numbers], np.int64)
         sources, targets, _ = self._peers[index]
         with transport.announce(_OPERATION):
             sent = [transport.mpi.Isend(own, target, Tag.STEP_COUNT) for target in targets]
@@ -82,8 +85,12 @@ class StepCounts:
                 transport.complete([self, *sent], _OPERATION, source)
                 sent = []
         for source in sources:
-            which, steps, others = self._arrived[source].popleft()
-            self._check(source, which, steps, others)
+            which, steps, others, reports = self._arrived[source].popleft()
+            if reports != self.is_reporting:
+                self._fail(
+                    f"only one of ranks {source} and {transport.rank} reports; {ALL_MUST_REPORT}"
+                )
+            self._check(source, which, steps, others, reports)
             if steps < self.begun[which] and self._missing(which, steps, others):
                 _log.warning(
                     "paropt: %s; all messages have arrived, but further steps would not match",
@@ -95,14 +102,14 @@ class StepCounts:
         self.Test()
         for source, numbers in self._arrived.items():
             if numbers:
-                index, steps, others = numbers[0]
+                index, steps, others, reports = numbers[0]
                 if index < len(self.begun) and steps < self.begun[index]:
-                    self._check(source, index, steps, others)
+                    self._check(source, index, steps, others, reports)
 
     def Test(self) -> bool:
         """Return whether the awaited number has arrived, as a request does."""
         while (message := self._transport.mpi.Improbe(tag=Tag.STEP_COUNT)) is not None:
-            message.Recv(numbers := np.empty(4, np.int64))
+            message.Recv(numbers := np.empty(5, np.int64))
             self._arrived[int(numbers[0])].append(numbers[1:].tolist())
         return bool(self._arrived[self._awaited])
 
@@ -116,19 +123,23 @@ class StepCounts:
         (fewer, instead), (more, besides) = sorted(ranks)
         return range(fewer + max(0, instead - besides), more)
 
-    def _check(self, source: int, index: int, steps: int, others: int) -> None:
+    def _check(self, source: int, index: int, steps: int, others: int, reports: int) -> None:
         unmatched, shares = self._missing(index, steps, others), self._peers[index].shares()
         if unmatched and (shares is None or shares(source, unmatched)):
-            reason = (
-                "all ranks must take equally many steps, but "
-                f"{self._difference(source, index, steps)}; give each rank the same number of "
-                "batches, or gossip by AsyncGossip"
+            remedy = "give each rank the same number of batches, or gossip by AsyncGossip"
+            if reports:
+                remedy = f"{ALL_MUST_REPORT}; if all do, {remedy}"
+            found = self._difference(
+                source, index, steps, "called report()" if reports else "finished"
             )
-            self._transport.interrupt(reason)
-            raise UnequalSteps(reason)
+            self._fail(f"all ranks must take equally many steps, but {found}; {remedy}")
 
-    def _difference(self, source: int, index: int, steps: int) -> str:
+    def _fail(self, reason: str) -> None:
+        self._transport.interrupt(reason)
+        raise UnequalSteps(reason)
+
+    def _difference(self, source: int, index: int, steps: int, verb: str = "finished") -> str:
         return (
-            f"rank {source} has finished after {steps} steps and rank {self._transport.rank} is at "
+            f"rank {source} has {verb} after {steps} steps and rank {self._transport.rank} is at "
             f"step {self.begun[index]}"
         )

@@ -4,15 +4,16 @@ import copy
 import json
 import os
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
 from mpi4py import MPI
 
 from paropt_hpc import Averager
-from paropt_hpc.averaging import recorder
+from paropt_hpc.averaging import loop_trace, recorder
 from paropt_hpc.comm import Communicator, SerialCommunicator
-from paropt_hpc.errors import ConfigError, RankFailed
+from paropt_hpc.errors import CollectiveTimeout, ConfigError, RankFailed
 
 WORLD = MPI.COMM_WORLD
 OPTIONS = [
@@ -96,6 +97,155 @@ def test_waiting_in_an_earlier_collective_is_still_waiting(comm, monkeypatch, ea
     assert report.step_seconds == pytest.approx(3)
     assert report.waiting == pytest.approx(2 - 2 / comm.size)
     assert report.slow_rank == (0 if comm.size > 1 else None)
+
+
+class Loop:
+    """Averagers on a link, whose calls take planted times."""
+
+    def __init__(self, comm):
+        self.comm, self.now, self._inside = comm, 1000.0, 0.0
+
+    def averager(self, entries=5000):
+        average, values = Averager(self.comm), np.ones(entries, np.float32)
+        average(values)
+        inner = average._method.step
+
+        def step(*vectors):
+            self.now += self._inside
+            inner(*vectors)
+
+        def call(computing, inside):
+            self.now, self._inside = self.now + computing, inside
+            average(values)
+
+        average._method.step = step
+        return call, average.report
+
+
+@pytest.fixture
+def loop(monkeypatch):
+    with Communicator(WORLD, node_size=1) as comm:
+        made = Loop(comm)
+        monkeypatch.setattr(recorder, "perf_counter", lambda: made.now)
+        yield made
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("models", [2, 8])
+def test_the_traffic_of_all_averagers_counts(loop, models):
+    def report_of(count):
+        calls, reports = zip(*(loop.averager() for _ in range(count)), strict=True)
+        for call in 6 * calls:
+            call(9, 10)
+        return reports[-1]()
+
+    one, several = report_of(1), report_of(models)
+    assert (several.diagnosis, several.options) == ("slow link", {"bits": 4})
+    assert several.shares == pytest.approx(one.shares)
+    assert several.link_bytes == pytest.approx(models * one.link_bytes)
+    gains = [found.step_seconds - found.predicted_seconds for found in (one, several)]
+    assert gains[1] == pytest.approx(gains[0], rel=0.1)
+    assert ["other Averagers" in found.remark for found in (one, several)] == [False, True]
+
+
+@pytest.mark.mpi(min_size=2)
+def test_averagers_may_be_called_unequally_often(loop, monkeypatch):
+    monkeypatch.setattr(recorder, "MAX_STEPS", 12)
+    (critic, often), (generator, rarely) = loop.averager(), loop.averager()
+    for call in 8 * [generator, critic, critic, critic]:
+        call(9, 10)
+    for found in often(), rarely():
+        assert found.diagnosis == "slow link"
+        assert found.shares["transfer"] == pytest.approx(10 / 19)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_an_averager_with_little_of_the_traffic_stays(loop):
+    (model, _), (metrics, report) = loop.averager(), loop.averager()
+    for _ in range(6):
+        model(9, 10), metrics(0, 0.1)
+    found = report()
+    assert (found.diagnosis, found.changes) == ("slow link", False)
+    assert found.predicted_seconds == pytest.approx(19.1)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_ranks_that_take_turns_at_being_late_are_no_slow_link(loop):
+    (first, _), (second, report) = loop.averager(), loop.averager()
+    for late, call in 6 * [(0, first), (1, second)]:
+        call(*((9, 0) if loop.comm.rank == late else (1, 8)))
+    found = report()
+    assert (found.transfer, found.step_seconds) == pytest.approx((0, 18))
+
+
+@pytest.mark.mpi(min_size=2)
+def test_an_allreduce_of_the_loss_hides_no_slow_rank(loop):
+    call, report = loop.averager()
+    for _ in range(12):
+        loop.comm.traffic.record("allreduce", 8, 8, 0 if loop.comm.rank == 1 else 2)
+        call(3, 0)
+    found = report()
+    assert (found.diagnosis, found.slow_rank) == ("slow rank", 1)
+    assert found.step_seconds == pytest.approx(3)
+
+
+@pytest.mark.mpi(min_size=2)
+def test_nothing_is_predicted_for_calls_beside_the_loop(loop):
+    def run(start=lambda function, *times: function(*times)):
+        call, report = loop.averager()
+        for _ in range(6):
+            start(call, 1, 2)
+        return report(), start(report)
+
+    with ThreadPoolExecutor(1) as pool:
+        for found in run(lambda *call: pool.submit(*call).result()):
+            assert (found.diagnosis, found.changes, found.predicted_seconds) == (
+                "unknown",
+                False,
+                3,
+            )
+        assert pool.submit(run).result()[0].diagnosis == "slow link"
+
+
+@pytest.mark.mpi(min_size=2)
+@pytest.mark.parametrize("instead", ["__call__", "finish"])
+@pytest.mark.parametrize("options", [{}, {"topology": "ring"}], ids=str)
+def test_a_report_on_one_rank_is_named(options, instead):
+    average = Averager(comm := Communicator(WORLD, timeout=30), **options)
+    average(np.ones(3))
+
+    def proceed():
+        for _ in range(comm.size):
+            average.report() if comm.rank == 0 else getattr(average, instead)(np.ones(3))
+
+    with pytest.raises(RankFailed, match=r"call report\(\) on all ranks"):
+        proceed()
+    WORLD.Barrier()
+    comm.abandon()
+
+
+@pytest.mark.mpi(min_size=2)
+def test_a_report_after_the_others_have_left_is_named(monkeypatch, caplog):
+    monkeypatch.setattr("paropt_hpc.averaging.report._PATIENCE", 0)
+    average = Averager(comm := Communicator(WORLD))
+    average(np.ones(3))
+    if comm.rank == 0:
+        comm.timeout = 0.3
+        with pytest.raises(CollectiveTimeout, match=r"^call report\(\) on all ranks"):
+            average.report()
+        assert caplog.text.count("call report() on all ranks") == 1
+    WORLD.Barrier()
+    comm.abandon()
+
+
+def test_a_trace_that_is_never_written_is_named_at_exit(comm, folder, monkeypatch, caplog):
+    monkeypatch.setenv("PAROPT_TRACE", str(folder / "trace.json"))
+    monkeypatch.setattr(loop_trace, "_writers", {})
+    average = Averager(comm)
+    for call in average, average.finish, lambda _: Averager(comm):
+        call(1.0)
+        loop_trace._warn_of_unwritten()
+        assert caplog.text.count("PAROPT_TRACE") == (comm.rank == 0)
 
 
 @pytest.mark.parametrize("warmup_steps", [3, 30])

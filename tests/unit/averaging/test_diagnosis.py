@@ -3,8 +3,10 @@
 import numpy as np
 import pytest
 
+from paropt_hpc.averaging.advisor import steps_of
 from paropt_hpc.averaging.diagnosis import Graph, replayed_waiting, split
-from paropt_hpc.averaging.recommendation import Measured, recommend
+from paropt_hpc.averaging.recommendation import Measured, applied, recommend
+from paropt_hpc.averaging.report import Report
 from paropt_hpc.comm.network.cost_model import Shape
 
 RANKS, STEPS = 6, 60
@@ -53,6 +55,7 @@ def test_a_rank_that_alone_stalls_is_named():
     computing[::3, 2] = 9
     found = split(computing, stays(computing, np.zeros(STEPS), None), np.zeros(RANKS), None)
     assert (found.diagnosis, found.slow_rank) == ("stalls", 2)
+    assert "validation, checkpoints" in str(Report({}, found.diagnosis))
 
 
 def test_overlap_absorbs_short_stalls_but_not_those_inside_a_node():
@@ -68,10 +71,10 @@ def test_overlap_absorbs_short_stalls_but_not_those_inside_a_node():
     [
         ({}, 0.02, 6e6, {}, 0.12),
         ({}, 0.15, 6e6, {"bits": 4}, 0.122),
-        ({}, 5.0, 6e6, {"bits": 0.5}, 0.186),
+        ({}, 5.0, 6e6, {"bits": 4}, 0.1 + 5.0 * 4.125 / 32),
         ({"density": 0.1}, 0.15, 1.5e6, {"density": None, "bits": 0.5}, 0.117),
         ({"topology": "ring"}, 0.15, 8e6, {"bits": 4}, 0.122),
-        ({"topology": "ring", "bits": 4}, 0.1, 1e6, {"overlap": True}, 0.1),
+        ({"topology": "ring", "bits": 4}, 0.1, 1e6, {}, 0.2),
         ({"topology": "ring", "overlap": True}, 0.1, 8e6, {"bits": 4}, 0.102),
         ({"topology": "ring", "bits": 4, "overlap": True}, 0.5, 1e6, {}, 0.6),
     ],
@@ -83,12 +86,34 @@ def test_the_recommendation_on_a_link(options, transfer, link_bytes, changed, se
 
 
 @pytest.mark.parametrize(
-    ("shape", "changed"), [((1000, 1000), {"bits": 0.5}), ((1000,), {"density": 0.04, "bits": 2})]
+    ("shape", "trade"), [((1000, 1000), "bits=0.5"), ((1000,), "density=0.04, bits=2")]
 )
-def test_small_arrays_take_more_than_a_bit(shape, changed):
+def test_small_arrays_take_more_than_a_bit(shape, trade):
     shapes = (shape,) * (10**6 // np.prod(shape))
     found = recommend({}, Measured(0.1, 0, 5.0, 6e6, 1e-5, 10**6, 4, shapes=shapes), HOSTS)
-    assert found.changed == changed
+    assert f"a trade is Averager(comm, {trade})" in found.remark
+
+
+@pytest.mark.parametrize("shape", [HOSTS, Shape(64, 16, 4, 1, shares_memory=True)])
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"bits": 8}, {"bits": 4}, {"bits": 1}, {"density": 0.1}, {"topology": "ring"}],
+    ids=str,
+)
+def test_advice_is_safe_and_names_its_condition(options, shape):
+    for transfer in 0.01, 0.1, 1, 100:
+        found = recommend(options, Measured(0.1, 0, transfer, 6e6, 1e-5, 10**6, 4), shape)
+        advised = applied(options, found.changed)
+        assert steps_of(advised, shape) <= max(1.05, steps_of(options, shape))
+        assert ("stochastic" in found.remark) == (transfer > 0.01)
+
+
+@pytest.mark.parametrize("options", [{"bits": 4}, {"density": 0.04, "bits": 2}], ids=str)
+def test_no_change_is_advised_that_runs_the_same_mean(options):
+    node, now = Shape(4, 1, 4, 1, shares_memory=True), Measured(0.01, 0, 1, 0, 0, 10**6, 4)
+    assert not recommend(options | {"hierarchical": True}, now, node).changed
+    for shape in node, HOSTS:
+        assert not recommend(options, now._replace(entries=4000), shape).changed
 
 
 def test_compression_is_not_for_latency_or_for_one_node():
