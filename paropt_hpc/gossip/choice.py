@@ -17,7 +17,8 @@ from paropt_hpc.gossip.by_nodes import (
     nodes_for_gossip,
     warn_of_small_node,
 )
-from paropt_hpc.gossip.mixer import Mixer
+from paropt_hpc.gossip.exact_watch import ExactWatch
+from paropt_hpc.gossip.mixer import Mixer, WithMomentum
 from paropt_hpc.gossip.native_step import max_degree
 from paropt_hpc.gossip.on_device import DeviceCopies, DeviceMomentumMixer, OnGpu
 from paropt_hpc.gossip.options import Options
@@ -70,6 +71,8 @@ def choose(
         mixer = ListMixer(comm, graph, own)
     else:
         mixer = (ShareMixer if nodes else PlainMixer)(comm, graph, on_gpu=gpu is not None)
+    if options.exact and topology.size > 1 and isinstance(mixer, WithMomentum):
+        mixer = ExactWatch(mixer, comm, params, share)
     mixer.takes_lists = lists_in_steps
 
     if gpu is not None:

@@ -34,7 +34,7 @@ from paropt_hpc.kernels.arrays import Array, all_finite, to_host
 # the number of NaNs among them. Only these raise: infinities may be a mask or a bound.
 COUNT_BYTES = 16
 # Steps in which a loop may undo a NaN itself. `paropt train` reports it sooner, with the loss.
-_NAN_STEPS = 16
+NAN_STEPS = 16
 _MIN_HALF_BYTES = 32 * 1024  # below, further messages cost more than they save
 
 
@@ -114,11 +114,7 @@ class Copies(WithMomentum, ABC):
 
     def check_mean(self, params: Array, mean: Array) -> None:
         """Raise on all ranks if the mean would spread a NaN that only some of them have."""
-        if all_finite(mean):
-            return
-        counts = self._comm.gather_scalars(int(np.isnan(to_host(params)).sum()))
-        if extra := int(counts.max() - counts.min()):
-            reason = _divergence(int(counts.argmax()), int(counts.argmin()), extra)
+        if reason := spreading_nan(self._comm, params, mean):
             raise on_every_rank(DivergenceError(reason))
 
     def _check_sources(self, nonfinite: Sequence[Sequence[int]], step: int) -> None:
@@ -133,7 +129,7 @@ class Copies(WithMomentum, ABC):
             reason = _divergence(source, self._comm.rank, extra)
             if earlier is None:
                 logger(__name__).warning("paropt: %s", reason)
-            elif self._nan_steps[source] > _NAN_STEPS:
+            elif self._nan_steps[source] > NAN_STEPS:
                 self._comm.interrupt(reason)
                 raise DivergenceError(reason)
 
@@ -264,6 +260,15 @@ class PublicCopies(Copies):
 
 def _buffers(count: int, nbytes: int) -> list[Array]:
     return [np.zeros(nbytes + COUNT_BYTES, np.uint8) for _ in range(count)]
+
+
+def spreading_nan(comm: Communicator, params: Array, mean: Array) -> str:
+    """Return which rank gives the mean a NaN that another rank lacks, or ""; collective."""
+    if all_finite(mean):
+        return ""
+    counts = comm.gather_scalars(int(np.isnan(to_host(params)).sum()))
+    extra = int(counts.max() - counts.min())
+    return _divergence(int(counts.argmax()), int(counts.argmin()), extra) if extra else ""
 
 
 def _divergence(rank: int, other: int, count: int) -> str:

@@ -167,6 +167,16 @@ def test_a_nan_is_reported_and_does_not_spread(comm, caplog):
         gossip.finish(x)
 
 
+def test_exact_gossip_reports_a_nan_of_its_own(comm, caplog):
+    gossip, x = started(comm, cupy.asarray, {"exact": True})
+    if comm.rank == 1:
+        x[:3].set(np.full(3, np.nan, "f4"))
+    walk(gossip, x, cupy.asarray, range(1))
+    assert ("rank 1 has NaN in 3 parameters" in caplog.text) == (comm.rank == 1)
+    gossip.finish(x)
+    assert ("NaN to all ranks" in caplog.text) == (comm.rank == 0)
+
+
 @pytest.mark.parametrize("options", [OPTIONS[1], ALL], ids=str)
 def test_a_longer_vector_is_refused(comm, options):
     gossip, _ = started(comm, cupy.asarray, options)
