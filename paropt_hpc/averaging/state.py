@@ -11,6 +11,7 @@ import json
 import operator
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from functools import reduce
 from typing import Any, NamedTuple
 
@@ -58,7 +59,23 @@ def converted(state: Any, convert: Callable[[Any], Any]) -> Any:
 
 def exported(state: Any, *, tensors: bool) -> Any:
     """Copy the state of an exchange or of gossip, with PyTorch's arrays or NumPy's."""
-    return converted(state, sys.modules["torch"].from_numpy if tensors else np.asarray)
+    return converted(state, _as_tensor if tensors else np.asarray)
+
+
+def _as_tensor(array: Any) -> Any:
+    """Return a tensor on the same memory, with int16 for uint16, which PyTorch cannot unpickle."""
+    return sys.modules["torch"].from_numpy(array.view("i2") if array.dtype == "u2" else array)
+
+
+def _unsigned(array: Any) -> Any:
+    return array.view("u2") if array.dtype == "i2" else array
+
+
+def kept(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy a whole state, with the dtypes of `exported` even if an earlier release has saved it."""
+    own = state["state"]
+    tensors = any(map(is_tensor, flattened(own).values()))
+    return deepcopy({**state, "state": None}) | {"state": exported(own, tensors=tensors)}
 
 
 def flattened(state: Any, keys: tuple[str, ...] = ()) -> dict[tuple[str, ...], Any]:
@@ -95,7 +112,7 @@ def outline(state: Mapping[str, Any] | None) -> Outline:
 
 def contents(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the method's state and the held gradients, as copies in NumPy."""
-    found, notes = {"state": converted(state["state"], np.asarray), "held": {}}, _notes(state)
+    found, notes = {"state": converted(state["state"], _unsigned), "held": {}}, _notes(state)
     if "values" in notes and found["state"]:
         with np.load(io.BytesIO(base64.b64decode(notes["values"]))) as file:
             for (*keys, last), value in zip(notes["keys"], file.values(), strict=True):
