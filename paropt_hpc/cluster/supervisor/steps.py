@@ -33,6 +33,10 @@ _OF_JOB = re.compile(
 # With these the command is no program, or runs where this Python may be missing.
 _ELSEWHERE = re.compile(r"multi-prog|bcast|container(-id|-image|-name)?")
 _ELSEWHERE_VARIABLES = re.compile(r"SLURM_BCAST|SRUN_CONTAINER(_ID)?|PYXIS_CONTAINER_(IMAGE|NAME)")
+# With this option, the containers of a node find each other by their common parent process.
+_SHARES_NAMESPACE = re.compile(r"(?<!\S)--sharens\b")
+_CONTAINER = re.compile(r"\b(apptainer|singularity)\s|\.sif\b")
+_SHARING_VARIABLES = {"APPTAINER_SHARENS", "SINGULARITY_SHARENS"}
 _BINDING = {"cpu-bind", "cpu_bind", "hint", "threads-per-core"}
 _BINDING_VARIABLES = {"SLURM_CPU_BIND", "SLURM_HINT", "SLURM_THREADS_PER_CORE"}
 
@@ -81,7 +85,14 @@ def _starts_directly(plan: Plan, environ: Mapping[str, str]) -> bool:
     """Return whether srun must start the command itself, without `_task`."""
     by_option = any(map(_ELSEWHERE.fullmatch, long_options(plan.request.srun_options)))
     by_variable = any(map(_ELSEWHERE_VARIABLES.fullmatch, environ))
-    return plan.request.srun and (by_option or by_variable)
+    return plan.request.srun and (by_option or by_variable or _needs_one_parent(plan, environ))
+
+
+def _needs_one_parent(plan: Plan, environ: Mapping[str, str]) -> bool:
+    line = " ".join(plan.request.command)
+    is_set = any(environ.get(name, "").lower() in ("1", "t", "true") for name in _SHARING_VARIABLES)
+    # A site may set the variable for all jobs, also for those without a container.
+    return bool(_SHARES_NAMESPACE.search(line) or (is_set and _CONTAINER.search(line)))
 
 
 def commands(plan: Plan, environ: Mapping[str, str], records: str = os.devnull) -> list[list[str]]:

@@ -245,6 +245,22 @@ def test_srun_gets_the_command_itself_if_it_is_no_program_of_this_system(option)
     assert steps.commands(plan(options=option), {})[0][-2:] == [option, "./train"]
 
 
+@pytest.mark.parametrize(
+    ("command", "variable", "is_direct"),
+    [
+        (["apptainer", "exec", "--sharens", "a.sif", "b"], "", True),
+        (["bash", "-c", "exec singularity run --sharens a"], "", True),
+        (["/bin/apptainer", "run", "a"], "1", True),
+        (["apptainer", "run", "a"], "0", False),
+        (["python", "a"], "1", False),
+    ],
+)
+def test_containers_that_share_a_namespace_have_one_parent(command, variable, is_direct):
+    made = plan()._replace(request=Request(tuple(command)))
+    (words,) = steps.commands(made, {"APPTAINER_SHARENS": variable})
+    assert (sys.executable not in words) == is_direct
+
+
 def test_ranks_are_not_confined_to_one_cpu_unless_the_job_says_so():
     made = plan("#SBATCH --exclusive", environ={"SLURM_CPUS_PER_TASK": ""})
     assert steps.commands(made, {}) == [["srun", "--kill-on-bad-exit=1", *TASK, "./train"]]
