@@ -28,4 +28,6 @@
 
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
 # The block distribution puts most neighbours of a ring or a torus on the same node.
-exec paropt run --distribution=block -- paropt train --set strategy.name=gossip "$@" --resume
+exec paropt run --distribution="${SLURM_DISTRIBUTION:-block}" \
+  -- paropt train --set strategy.name=gossip "$@" \
+  --resume

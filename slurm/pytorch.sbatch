@@ -26,5 +26,8 @@
 # module load python openmpi
 # source ~/paropt/bin/activate
 
+# SITE: the ranks of a node, unless sbatch was given --ntasks or --ntasks-per-node.
+ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-1}
+((SLURM_NTASKS_PER_NODE || SLURM_NTASKS <= SLURM_JOB_NUM_NODES)) || ranks=--ntasks=$SLURM_NTASKS
 # `paropt run` takes the place of srun. With exec it gets the signals for this script.
-exec paropt run --ntasks-per-node=1 -- python "$@"
+exec paropt run "$ranks" -- python "$@"

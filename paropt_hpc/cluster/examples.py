@@ -24,6 +24,13 @@ _FILL = (
     "ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-$((cpus / ${SLURM_CPUS_PER_TASK:-1}))}",
     "[[ -z ${SLURM_NTASKS:-} || -n ${SLURM_NTASKS_PER_NODE:-} ]] || ranks=--ntasks=$SLURM_NTASKS",
 )
+# The hint alone sets SLURM_NTASKS too, to the least number of nodes.
+_ONE_PER_NODE = (
+    "# SITE: the ranks of a node, unless sbatch was given --ntasks or --ntasks-per-node.",
+    "ranks=--ntasks-per-node=${SLURM_NTASKS_PER_NODE:-1}",
+    "((SLURM_NTASKS_PER_NODE || SLURM_NTASKS <= SLURM_JOB_NUM_NODES))"
+    " || ranks=--ntasks=$SLURM_NTASKS",
+)
 _FIRST_ON_GPUS = (
     "# SITE: send between the GPUs by NCCL. Otherwise their data crosses the host, unless MPI is",
     "# CUDA-aware.",
@@ -64,7 +71,10 @@ def examples() -> dict[str, str]:
             "On a slow link, send quantized differences that travel during the next step:",
             "  --set strategy.bits=4 --set strategy.overlap=true",
             "With --set strategy.topology=torus the ranks form a mesh, whatever their number.",
-            words=Words(subject='--set strategy.name=gossip "$@"'),
+            words=Words(
+                subject='--set strategy.name=gossip "$@"',
+                option='--distribution="${SLURM_DISTRIBUTION:-block}"',
+            ),
             ntasks_per_node=2,
         ),
         _example(
@@ -73,7 +83,7 @@ def examples() -> dict[str, str]:
             "If a node fails, the same command starts again on the others, so the script must",
             "load its checkpoint, and save one after SIGTERM: see examples/resume.py.",
             title="A PyTorch script on a range of nodes",
-            words=Words(subject='python "$@"'),
+            words=Words(subject='python "$@"', ranks_option='"$ranks"', preamble=_ONE_PER_NODE),
             max_nodes=4,
         ),
         _example(

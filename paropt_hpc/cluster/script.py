@@ -66,6 +66,7 @@ class Words(NamedTuple):
     ranks_per_node: str = ""  # if only the running job knows them
     preamble: tuple[str, ...] = ()  # lines that set the variables of these words
     ranks_option: str = ""  # a whole option of ``paropt run``, in place of `ranks_per_node`
+    option: str = ""  # in place of that of the `Kind`
 
 
 def compose(job: Job, heading: Sequence[str], words: Words) -> str:
@@ -192,12 +193,13 @@ def _options(job: Job, words: Words) -> Iterator[str]:
     if words.ranks_option:
         yield words.ranks_option
     elif job.max_nodes or words.ranks_per_node:
-        yield f"--ntasks-per-node={words.ranks_per_node or job.ntasks_per_node}"
+        unless_given = f'"${{SLURM_NTASKS_PER_NODE:-{job.ntasks_per_node}}}"'  # to sbatch
+        yield f"--ntasks-per-node={words.ranks_per_node or unless_given}"
     if job.signal_seconds != signal_seconds(job.seconds):
         yield f"--signal-before={job.signal_seconds}"
     if job.max_restarts != MAX_RESTARTS:
         yield f"--max-restarts={job.max_restarts}"
-    if option := KINDS[job.template].option:
+    if option := words.option or KINDS[job.template].option:
         yield option
 
 

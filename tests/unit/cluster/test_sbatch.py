@@ -74,6 +74,12 @@ def test_the_files_of_the_folder_are_those_of_the_same_writer():
         ("bench", {"SLURM_NTASKS_PER_NODE": "1"}, "--ntasks-per-node=1 "),
         ("bench", {"HYPERTHREADS": "2"}, "--ntasks-per-node=16 "),
         ("bench", {"SLURM_NTASKS": "3"}, "run --ntasks=3 --"),
+        ("pytorch", {}, "run --ntasks-per-node=1 -- python x"),
+        ("pytorch", {"SLURM_NTASKS_PER_NODE": "8", "SLURM_NTASKS": "16"}, "--ntasks-per-node=8 "),
+        ("pytorch", {"SLURM_NTASKS": "7", "SLURM_JOB_NUM_NODES": "3"}, "run --ntasks=7 --"),
+        ("pytorch", {"SLURM_NTASKS": "2", "SLURM_JOB_NUM_NODES": "3"}, "--ntasks-per-node=1 "),
+        ("gossip", {}, "run --distribution=block --"),
+        ("gossip", {"SLURM_DISTRIBUTION": "cyclic"}, "run --distribution=cyclic --"),
         ("gpu", {}, "paropt train --set train.device=gpu x"),
     ],
 )
