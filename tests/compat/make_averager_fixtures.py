@@ -1,7 +1,8 @@
-"""Let a release write the states of `Averager` that the tests open; on 4 ranks.
+"""Let a release write the states of `Averager` that the tests open.
 
-    mpiexec -n 4 python tests/compat/make_averager_fixtures.py tests/fixture/releases/COMMIT
+    mpiexec -n 5 python tests/compat/make_averager_fixtures.py tests/fixture/releases/COMMIT
 
+Five ranks make unequal nodes, and give Top-k its owners. The releases up to 14e6baa had four.
 In the archive, ``NAME/RANK.pickle`` has a state, and a digest of the release's next results.
 With only a commit, the script continues that release's states in the working folder.
 """
@@ -39,12 +40,21 @@ ADDED: dict[str, dict[str, Any]] = {
     "gossip-4-bits-overlap-by-nodes": BY_NODES | {"bits": 4, "overlap": True},
     "top-k-with-none-and-complex": {"density": 0.1},
 }
-STORED = {"4ca5463": OPTIONS, "14e6baa": ADDED}
+TOP_K = {"density": 0.04, "bits": 2}
+FROM_04D3073: dict[str, dict[str, Any]] = {
+    "top-k-2-bits-by-nodes": TOP_K | {"hierarchical": True},
+    "top-k-4-bits-in-warm-up": TOP_K | {"bits": 4, "warmup_steps": 107},
+    "exact-gossip": {"topology": "ring", "exact": True},
+    "exact-gossip-4-bits-overlap-by-nodes": BY_NODES | {"exact": True, "bits": 4, "overlap": True},
+    "pairwise-gossip-by-nodes": BY_NODES | {"pairwise_weights": True},
+}
+STORED = {"4ca5463": OPTIONS, "14e6baa": ADDED, "04d3073": FROM_04D3073}
 
 
 def make(comm: Communicator, name: str) -> Averager:
     return Averager(
-        REPLICA["two_nodes"]() if "by-nodes" in name else comm, **(OPTIONS | ADDED)[name]
+        REPLICA["two_nodes"]() if "by-nodes" in name else comm,
+        **(OPTIONS | ADDED | FROM_04D3073)[name],
     )
 
 

@@ -10,6 +10,7 @@ import io
 import pickle
 import sys
 import tarfile
+from copy import deepcopy
 from functools import partial
 from pathlib import Path
 
@@ -32,15 +33,30 @@ STRATEGIES = {
     "push-sum": lambda *both: train.PushSum(*both, ALONE),
     "choco": lambda *both: train.ChocoGossip(*both, ALONE, compress.TopK(0.5)),
     "mixing momentum": lambda *both: train.Gossip(*both, ALONE, mixing_momentum=0.6),
+    "exact": lambda *both: train.Gossip(*both, ALONE, exact=True),
+    "pairwise": lambda *both: train.Gossip(*both, ALONE, hierarchical=True, pairwise_weights=True),
+    "top-k in 2 bits": lambda *both: train.AllReduce(*both, compress.TopK(0.1, bits=2)),
 }
 UNKNOWN = {("replica 1 bit", "ecbb87e")}  # cases that a release does not have
 UNKNOWN |= {("replica mixing momentum", commit) for commit in ("ecbb87e", "c152d2b")}
+UNKNOWN |= {
+    (name, commit)
+    for name in (
+        *("replica exact", "replica pairwise", "replica top-k in 2 bits"),
+        *("top-k in 2 bits", "averager in 2 bits", "exact averager", "shared-sa on numbers"),
+    )
+    for commit in ("ecbb87e", "c152d2b", "4ca5463", "14e6baa")
+}
 
 
 def replica(name):
     params = [np.ones(N, np.float32)]
     optimizer = train.Adam(train.Cosine(0.1, 9))  # one with a constant rate cannot be pickled
     return train.Replica(STRATEGIES[name](SerialCommunicator(), optimizer), params), params
+
+
+def averager(options):
+    return train.Averager(SerialCommunicator(), **options)
 
 
 def step(pair):
@@ -78,6 +94,23 @@ def evaluate(objective):
 
 def cases():
     """Yield a name, how to make an object, and how to use it."""
+    ramp = partial(np.arange, 4096, dtype="f4")
+    yield (
+        "top-k in 2 bits",
+        lambda: started(compress.TopK(0.1, bits=2)),
+        lambda one: one.compress(ramp()),
+    )
+    for name, options in (
+        ("averager in 2 bits", {"density": 0.04, "bits": 2}),
+        ("exact averager", {"topology": "ring", "exact": True}),
+    ):
+        # 0.9.0 cannot pickle every `Averager` after a call, so a copy takes the call.
+        yield name, partial(averager, options), lambda one: deepcopy(one)(np.ones(N))
+    yield (
+        "shared-sa on numbers",
+        partial(search.make, "shared-sa", SPACE, population=8),
+        lambda one: np.concatenate([generation(one).copy() for _ in range(20)]),
+    )
     for name in "ring", "star", "one-peer-exponential":
         yield name, partial(topology.make, name, 4), lambda one: one.neighbors(0, 1)
     yield "pushed", lambda: PushTopology(topology.star(4)), lambda one: one.neighbors(0, 1)

@@ -30,6 +30,8 @@ FILES = {
     "base": "train.epochs = 1\nmodel.hidden = [2]",
     "sweep": "base = 'base.toml'\nrepeats = 3\ntarget.value = 0.1\naxes.ranks = [1]",
 }
+# What a later release adds to the last table of a file.
+ADDED = {"04d3073": {"gossip": "exact = true", "top-k": "bits = 2"}}
 
 
 def train_by_nodes(kind, *assignments, observer=None):
@@ -89,7 +91,8 @@ def main(target):
     anonymous = runpy.run_path(str(HERE.with_name("make_fixtures.py")))["anonymous"]
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         for name, text in FILES.items():
-            Path(f"{name}.toml").write_text(text + "\n")
+            added = ADDED.get(target.name, {}).get(name)
+            Path(f"{name}.toml").write_text(f"{text[:-1]}, {added}}}\n" if added else f"{text}\n")
         for ranks, action in ("4", "train"), ("2", "serve"):
             subprocess.run([*launcher, "-n", ranks, sys.executable, HERE, action], check=True)
         subprocess.run([sys.executable, "-m", "paropt_hpc", "experiment", "sweep.toml"], check=True)

@@ -131,7 +131,13 @@ ADDED = {
             [],
         ),
         "parallel": search("cmaes", RASTRIGIN, "run.parallel = 16", evaluations=2000),
-    }
+    },
+    "04d3073": {
+        **{n: population(n) for n in ("box-cmaes", "eigen-pso", "shared-sa")},
+        **{n: search(n, evaluations=60) for n in ("steady-box-cmaes", "steady-pso")},
+        "shared-sa-mixed": population("shared-sa", function("mixed", MIXED)),
+        "parallel": search(None, RASTRIGIN, "run.parallel = 16", evaluations=2000),
+    },
 }
 SEARCHES = {commit: BOTH | own for commit, own in ONLY.items()} | ADDED
 ASYNCHRONOUS = population(

@@ -60,6 +60,7 @@ CHANGED = {
     "c152d2b": set(),
     "4ca5463": set(),
     "14e6baa": set(),
+    "04d3073": set(),
 }
 
 

@@ -161,16 +161,19 @@ def test_the_states_of_a_replica_continue_as_with_their_release(unpack_release, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["4ca5463", "14e6baa"])
-def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit):
+@pytest.mark.parametrize(
+    ("commit", "ranks"), [("4ca5463", "4"), ("14e6baa", "4"), ("04d3073", "5")]
+)
+def test_the_states_of_an_averager_continue_bitwise(unpack_release, commit, ranks):
     unpack_release(commit, "averager")
     script = Path(__file__).with_name("make_averager_fixtures.py")
-    python(script, commit, launcher=(*MPIEXEC, "-n", "4"))
+    python(script, commit, launcher=(*MPIEXEC, "-n", ranks))
 
 
 @pytest.mark.medium
-def test_runs_by_nodes_end_as_with_their_release(unpack_release):
-    unpack_release("14e6baa", "runs")
+@pytest.mark.parametrize("commit", ["14e6baa", "04d3073"])
+def test_runs_by_nodes_end_as_with_their_release(unpack_release, commit):
+    unpack_release(commit, "runs")
     script = Path(__file__).with_name("make_run_fixtures.py")
     python(script, "resume", launcher=(*MPIEXEC, "-n", "4"))
     for name in "gossip", "top-k":

@@ -32,6 +32,12 @@ MIXERS = [
     {"bits": bits, "overlap": overlap, "mixing_momentum": momentum}
     for bits, overlap, momentum in product((None, 4), (False, True), (0.0, 0.6))
 ] + [{"bits": 2}, {"bits": 3, "overlap": True}, {"bits": 8}, {}]
+HAS_0_9 = hasattr(Averager, "report")  # `__version__` is that of the installed package
+if HAS_0_9:
+    EXCHANGES += [{"density": 0.04, "bits": 2}]
+    EXCHANGES += [{"density": 0.04, "bits": bits, "warmup_steps": 2} for bits in (2, 4, 8)]
+    MIXERS += [{"exact": True} | one for one in MIXERS if one.get("mixing_momentum") == 0]
+    MIXERS += [{"hierarchical": True, "pairwise_weights": True, "bits": bits} for bits in (None, 4)]
 TOP_K_ON_GPUS = [
     {"scheme": "auto", "dtype": "f8"},
     {"scheme": "allgather", "density": 0.4, "warmup_steps": 2},
@@ -196,6 +202,8 @@ STRATEGIES = {
         comm, sgd(), topology.ring(comm.size), compress.TopK(0.1)
     ),
 }
+if HAS_0_9:
+    STRATEGIES["top-k in 2 bits by nodes"] = lambda comm: by_nodes(comm, "auto", bits=2)
 
 
 def cases(comm, other):
@@ -235,7 +243,7 @@ def main():
         xp.cuda.Device(world.rank % xp.cuda.runtime.getDeviceCount()).use()
     layouts = {"one node": Communicator(world), "nodes of 2": Communicator(world, node_size=2)}
     for (layout, comm), other in zip(layouts.items(), reversed(layouts.values()), strict=True):
-        for name, case in cases(comm, other):
+        for name, case in dict(cases(comm, other)).items():
             if re.search(sys.argv[2], name := f"{name} on {layout}"):
                 comm.traffic.reset()
                 case(comm, record := Record())
