@@ -10,12 +10,16 @@
 #include <utility>
 
 #ifdef _OPENMP
+#include <dlfcn.h>
 #include <omp.h>
 #include <pthread.h>
+#include <sched.h>
 #endif
 
 namespace paropt {
 namespace {
+
+thread_local bool has_team = false;  // whether this thread has run our region since its last fork
 
 #ifdef _OPENMP
 // GNU OpenMP waits for ever for the threads that a process had before a fork. Another library may
@@ -33,7 +37,38 @@ bool was_forked() {
   return (flags & kForkedWithoutExec) != 0;
 }
 
-bool forked = (pthread_atfork(nullptr, nullptr, [] { forked = true; }), was_forked());
+// omp_pause_resource_all, if the runtime is GNU's; those of LLVM and Intel survive a fork. It is
+// looked up because the process may have loaded a runtime from before OpenMP 5.
+using Pause = int (*)(int kind);
+Pause find_pause() {
+  Dl_info found;
+  if (dladdr(reinterpret_cast<void*>(&omp_get_max_threads), &found) == 0) return nullptr;
+  void* const runtime = dlopen(found.dli_fname, RTLD_LAZY | RTLD_NOLOAD);
+  if (runtime == nullptr || dlsym(runtime, "kmp_get_blocktime") != nullptr) return nullptr;
+  return reinterpret_cast<Pause>(dlsym(runtime, "omp_pause_resource_all"));
+}
+
+const Pause pause_runtime = find_pause();
+
+// End the forking thread's team, for which the child's own loops would wait. The child never meets
+// the teams of other threads, and the parent's next loop starts a new one.
+void before_fork() {
+  constexpr int kSoft = 1;  // omp_pause_soft
+  if (has_team && pause_runtime != nullptr) has_team = pause_runtime(kSoft) != 0;
+}
+
+bool forked =
+    (pthread_atfork(before_fork, nullptr, [] { forked = true, has_team = false; }), was_forked());
+
+// Under OMP_PROC_BIND, the runtime pins each thread once, when it first needs that thread's place.
+// All later threads and children would inherit that one core, so bring it about here, and undo it.
+void keep_affinity() {
+  thread_local bool has_place = false;
+  if (std::exchange(has_place, true)) return;
+  cpu_set_t cores[8];  // for 8192 CPUs, the limit of Linux
+  if (sched_getaffinity(0, sizeof cores, cores) == 0 && omp_get_place_num() >= 0)
+    sched_setaffinity(0, sizeof cores, cores);
+}
 
 bool in_parallel() { return omp_in_parallel() != 0; }
 std::size_t threads_in_region() { return static_cast<std::size_t>(omp_get_num_threads()); }
@@ -102,6 +137,7 @@ class Loop {
 // Few tasks always go to the same threads, so that only these keep scratch memory for them. The
 // others wait at the end of the region, where they help with nested loops.
 void run_region(Loop& loop, std::size_t count) {
+  has_team = true;
 #pragma omp parallel
   {
     const auto thread = static_cast<std::size_t>(thread_number());
@@ -124,8 +160,8 @@ void run_nested(Loop& loop, std::size_t workers) {
 }  // namespace
 
 #ifdef _OPENMP
-int openmp_max_threads() { return forked ? 1 : omp_get_max_threads(); }
-void set_openmp_threads(int threads) { omp_set_num_threads(threads); }
+int openmp_max_threads() { return forked ? 1 : (keep_affinity(), omp_get_max_threads()); }
+void set_openmp_threads(int threads) { keep_affinity(), omp_set_num_threads(threads); }
 int thread_number() { return omp_get_thread_num(); }
 #else
 int openmp_max_threads() { return 1; }
