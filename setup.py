@@ -274,10 +274,11 @@ def cuda_arch_flags() -> list[str]:
     """Return nvcc's options for PAROPT_CUDA_ARCH."""
     wanted = os.environ.get("PAROPT_CUDA_ARCH", "75,80,90")
     parts = wanted.split(",")
-    if not all(part.isdigit() for part in parts):
+    if not all(re.fullmatch(r"\d+[af]?", part) for part in parts):
         return [f"-arch={wanted}"]
     flags = [f"-gencode=arch=compute_{part},code=sm_{part}" for part in parts]
-    return [*flags, f"-gencode=arch=compute_{parts[-1]},code=compute_{parts[-1]}"]
+    last = parts[-1].rstrip("af")  # newer GPUs cannot run the PTX of 90a, but that of 90
+    return [*flags, f"-gencode=arch=compute_{last},code=compute_{last}"]
 
 
 def is_current(target: Path) -> bool:
@@ -310,7 +311,10 @@ class Build(build):
 
     def run(self) -> None:
         shutil.rmtree(self.build_lib, ignore_errors=True)
+        digest = runpy.run_path("paropt_hpc/_commit.py")["native_digest"](Path())
         super().run()
+        if (package := Path(self.build_lib, "paropt_hpc")).is_dir():  # see _installed.py
+            (package / "_native.sha256").write_text(digest)
         record_commit(self.build_lib)
         if MPI_PREFIXES:
             bundle_openmp(Path(self.build_lib, "paropt_hpc"))

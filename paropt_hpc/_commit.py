@@ -1,6 +1,7 @@
-"""The commit of this installation. setup.py runs this file, so it stands alone."""
+"""What this installation was built from. setup.py runs this file, so it stands alone."""
 
 import functools
+import hashlib
 import subprocess
 from pathlib import Path
 
@@ -21,6 +22,15 @@ def commit() -> str:
         recorded = _of_clone(_PACKAGE.parent)
     digits, plus, rest = recorded.partition("+")
     return digits[:_DIGITS] + plus + rest
+
+
+def native_digest(root: Path) -> str:
+    """Return a hash of the files of a clone from which its modules are compiled."""
+    kinds, digest = (".cpp", ".hpp", ".cu", ".cuh"), hashlib.sha256()
+    sources = sorted(file for file in root.glob("csrc/**/[!.]*") if file.suffix in kinds)
+    for file in root / "setup.py", *sources:
+        digest.update(b"%b\0%b\0" % (bytes(file.relative_to(root)), file.read_bytes()))
+    return digest.hexdigest()
 
 
 def _of_clone(root: Path) -> str:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from paropt_hpc._commit import native_digest
+
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
@@ -120,6 +122,19 @@ def test_every_kind_of_wrapper_compiles_and_links(clone, tmp_path, kind):
     done = build(clone, PAROPT_BUILD_MPI="1", MPICXX=str(mpi(tmp_path / kind, kind)))
     assert done.returncode == 0, done.stdout
     assert call(clone, "name") == repr(kind.encode())
+
+
+def test_a_build_records_its_sources(clone):
+    assert compiled(build(clone, PAROPT_BUILD_MPI="0"))
+    assert modules(clone)["_native"].with_name("_native.sha256").read_text() == native_digest(clone)
+
+
+def test_an_architecture_may_have_a_suffix(clone):
+    code = "import setuptools; setuptools.setup = dict; exec(open('setup.py').read()); "
+    code += "print(*cuda_arch_flags())"
+    done = run(sys.executable, "-c", code, cwd=clone, PAROPT_CUDA_ARCH="80,90a")
+    expected = ["80,code=sm_80", "90a,code=sm_90a", "90,code=compute_90"]
+    assert re.findall(r"-gencode=arch=compute_(\S+)", done.stdout) == expected
 
 
 def test_only_another_mpi_or_other_flags_cause_a_rebuild(clone, tmp_path):

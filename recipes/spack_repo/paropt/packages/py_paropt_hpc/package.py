@@ -54,5 +54,5 @@ class PyParoptHpc(PythonPackage, CudaPackage):
         if self.spec.satisfies("+cuda"):
             env.set("CUDA_HOME", self.spec["cuda"].prefix)
             # The last one is also compiled to PTX, for newer GPUs.
-            archs = sorted(self.spec.variants["cuda_arch"].value, key=lambda one: (len(one), one))
+            archs = sorted(self.spec.variants["cuda_arch"].value, key=lambda a: int(a.rstrip("af")))
             env.set("PAROPT_CUDA_ARCH", ",".join(archs))
