@@ -7,6 +7,7 @@ first use, and other names are reached through their subpackages.
 import os
 import sys
 from importlib import import_module
+from importlib.machinery import PathFinder
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,8 @@ CORES = frozenset(
 __version__ = version("paropt-hpc")
 
 sys.meta_path[:0] = [_deprecation.Finder(), _mpi_import.Finder()]
+if PathFinder.find_spec("_native", __path__) is None:
+    sys.meta_path.append(import_module("paropt_hpc._installed").Finder())
 
 if TYPE_CHECKING:
     from paropt_hpc.averaging import Averager

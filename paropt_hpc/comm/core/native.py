@@ -19,6 +19,7 @@ from types import ModuleType
 import ml_dtypes
 import numpy as np
 
+from paropt_hpc._installed import why_unused
 from paropt_hpc.errors import ConfigError, MPIMismatchError, install_hint
 from paropt_hpc.kernels.backend import import_extension, with_isa
 
@@ -61,6 +62,10 @@ def select(backend: str | None = None) -> ModuleType | None:
         source = "PAROPT_BACKEND" if backend is None else "backend"
         raise ConfigError(f"{source} must be one of {', '.join(_BACKENDS)}, got {chosen!r}")
     module = None if chosen == "reference" else load()
+    if module is None and why_unused():  # the attempt to load it has said so
+        if chosen == "native":
+            raise ConfigError(f"backend is 'native', but {why_unused()}")
+        return None
     if chosen != "reference" and module is None and (reason := wheel_mismatch()):
         if chosen == "native":
             raise ConfigError(f"backend is 'native', but {reason}; {rebuild_hint()}")
