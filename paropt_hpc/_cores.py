@@ -1,4 +1,4 @@
-"""Which cores a process may run on, and how many of them are its own.
+"""Which cores a process may run on, how many of them are its own, and how OpenMP loads on them.
 
 It imports neither NumPy nor MPI, which read their thread counts when they load. So it cannot ask
 the other ranks for their affinity masks.
@@ -8,8 +8,8 @@ import ctypes
 import math
 import os
 import re
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from paropt_hpc import CORES, launchers
@@ -18,6 +18,9 @@ _BINDING = {"OMP_PROC_BIND", "OMP_PLACES", "GOMP_CPU_AFFINITY", "KMP_AFFINITY"}
 _PROC, _CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
 # The processes that start the ranks of a node, for MPICH, Intel MPI and Open MPI.
 _DAEMONS = ("hydra_pmi_proxy", "pmi_proxy", "mpiexec", "mpirun", "orte", "prte")
+
+#: The ranks that communicators have found on this node; not every launcher reports them.
+local_sizes = {1}
 
 
 def cores_per_rank(local_ranks: int = 1, environ: Mapping[str, str] = os.environ) -> int:
@@ -54,17 +57,65 @@ def usable_cores() -> set[int]:
     if not hasattr(os, "sched_getaffinity"):
         return set(CORES)
     cores = os.sched_getaffinity(0)
-    if not is_pinned():
-        return cores
     # GCC's runtime pins when it is loaded, which another package may do before `CORES` is read.
+    return cores.union(CORES, *_places()) if is_pinned() else cores
+
+
+def _places() -> Iterator[set[int]]:
+    """Yield the sets of cores to which the loaded runtimes of GNU OpenMP pin their threads."""
     for path in {*re.findall(r"(?m)/.*/libgomp\S*$", Path("/proc/self/maps").read_text())}:
         with suppress(OSError, AttributeError):
             openmp = ctypes.CDLL(path)
             for place in range(openmp.omp_get_num_places()):
                 numbers = (ctypes.c_int * openmp.omp_get_place_num_procs(place))()
                 openmp.omp_get_place_proc_ids(place, numbers)
-                cores.update(numbers)
-    return cores | CORES
+                yield set(numbers)
+
+
+@contextmanager
+def loading_openmp() -> Iterator[None]:
+    """Surround each import of ours that may load an OpenMP runtime; local.
+
+    A runtime reads its settings and its cores once, from the thread that loads it, and may pin that
+    thread. What it does later, in a team and at a fork, is handled in ``csrc/base/threads.cpp``.
+    """
+    with _on_cores_of_process():
+        if sleeps := "OMP_WAIT_POLICY" not in os.environ and _shares_cores():
+            os.environ["OMP_WAIT_POLICY"] = "passive"
+        try:
+            yield
+        finally:
+            if sleeps:
+                os.environ.pop("OMP_WAIT_POLICY", None)
+
+
+@contextmanager
+def _on_cores_of_process() -> Iterator[None]:
+    if not hasattr(os, "sched_getaffinity"):
+        yield
+        return
+    own, main = os.sched_getaffinity(0), os.sched_getaffinity(os.getpid())
+    places = [*_places()] if is_pinned() else []
+    # Undo the pinning by another runtime, but keep to a limit that the program itself has set.
+    with suppress(OSError):
+        os.sched_setaffinity(0, own.union(*(places if main in places else [main])))
+    try:
+        yield
+    finally:
+        with suppress(OSError):
+            os.sched_setaffinity(0, own)
+
+
+def _shares_cores() -> bool:
+    """Return whether a spinning thread of this rank would take a core from another rank."""
+    cores = len(usable_cores())
+    return cores_per_rank(max(local_sizes)) < min(cores, requested_threads() or cores)
+
+
+def requested_threads() -> int:
+    """Return the size that ``OMP_NUM_THREADS`` gives to a team; 0 if it gives none."""
+    wanted = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
+    return int(wanted) if wanted.isdecimal() else 0
 
 
 def is_pinned() -> bool:

@@ -16,14 +16,17 @@ small kernel. After ``implementation.cache_clear()`` the next call reads them ag
 
 import ctypes
 import functools
-import importlib
+import importlib.util
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
 
 from numpy import ndarray
 
+from paropt_hpc._cores import loading_openmp
+from paropt_hpc._installed import why_unused
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels import reference
 
@@ -40,7 +43,7 @@ __all__ = [
 BACKENDS = ("native", "reference", "cuda")
 ISAS = ("baseline", "avx2", "avx512")
 
-_BUNDLED_OPENMP = Path(__file__).parents[1] / "_openmp" / "libgomp.so.1"  # in a manylinux wheel
+_BUNDLED_OPENMP = Path("_openmp", "libgomp.so.1")  # beside the modules of a manylinux wheel
 
 
 @functools.cache
@@ -67,10 +70,11 @@ def implementation(*, for_arrays: bool = False) -> ModuleType:
         return reference
     native = native_module()
     if native is None and forced == "native":
-        raise ConfigError(
-            "PAROPT_BACKEND is native, but the native kernels were not built; "
+        cause = why_unused() or (
+            "the native kernels were not built; "
             f"unset it, or install a C++17 compiler and run {install_hint()}"
         )
+        raise ConfigError(f"PAROPT_BACKEND is native, but {cause}")
     return native or reference
 
 
@@ -91,22 +95,17 @@ def name() -> str:
 
 
 def import_extension(module: str) -> ModuleType:
-    """Import ``paropt_hpc.<module>``, with OpenMP threads that sleep while they wait.
+    """Import ``paropt_hpc.<module>``. The calling thread keeps its cores, also if OpenMP loads.
 
-    By default they spin for a while and take the core from a rank that has work to do. OpenMP reads
-    the policy once, when the first extension module loads it. An ``OMP_WAIT_POLICY`` set by the
-    user is kept. Other packages load their own OpenMP libraries, which do not see this policy.
+    Other packages may share that runtime, so its threads wait as they do by default. Only if ranks
+    share cores, and ``OMP_WAIT_POLICY`` is unset, do they sleep at once.
     """
-    unset = "OMP_WAIT_POLICY" not in os.environ
-    if unset:
-        os.environ["OMP_WAIT_POLICY"] = "passive"
-    try:
-        if module == "_native":
-            _prefer_system_openmp()
-        return importlib.import_module(f"paropt_hpc.{module}")
-    finally:
-        if unset:
-            del os.environ["OMP_WAIT_POLICY"]
+    path = f"paropt_hpc.{module}"
+    if module != "_native" or path in sys.modules:
+        return importlib.import_module(path)
+    with loading_openmp():
+        _prefer_system_openmp()
+        return importlib.import_module(path)
 
 
 def _prefer_system_openmp() -> None:
@@ -115,7 +114,8 @@ def _prefer_system_openmp() -> None:
     The first runtime of that name serves the whole process, and libraries that were compiled on
     this machine may need a newer one than the wheel's.
     """
-    if _BUNDLED_OPENMP.exists():
+    spec = importlib.util.find_spec("paropt_hpc._native")
+    if spec and spec.origin and (Path(spec.origin).parent / _BUNDLED_OPENMP).exists():
         with suppress(OSError):
             ctypes.CDLL(_BUNDLED_OPENMP.name)
 

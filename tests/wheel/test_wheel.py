@@ -178,9 +178,10 @@ def test_a_library_without_the_symbols_of_its_abi_is_not_called(mpich: Environme
     assert "undefined symbol" in output
 
 
-def test_threads_sleep_while_they_wait(bare: Environment) -> None:
+def test_threads_sleep_while_they_wait_if_ranks_share_cores(bare: Environment) -> None:
     script = "from paropt_hpc.kernels import backend; backend.native_module()"
-    assert "GOMP_SPINCOUNT = '0'" in bare.run("python", "-c", script, OMP_DISPLAY_ENV="verbose")
+    crowded = {"OMP_DISPLAY_ENV": "verbose", "MPI_LOCALNRANKS": "9999"}
+    assert "GOMP_SPINCOUNT = '0'" in bare.run("python", "-c", script, **crowded)
 
 
 @pytest.mark.parametrize("first", ["torch", "numba", "kernels", "bundled"])

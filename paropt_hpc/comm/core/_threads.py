@@ -23,6 +23,7 @@ def thread_limits(module: ModuleType, local_ranks: int) -> Any:
     forced = os.environ.get("PAROPT_FORCE_THREADS") or "0"
     if forced not in ("0", "1", "cores"):
         raise ConfigError(f"PAROPT_FORCE_THREADS must be 0, 1 or cores, got {forced!r}")
+    _cores.local_sizes.add(local_ranks)
     cores = _own_cores(local_ranks) if forced == "0" else _ANY_CORES
     if _cores.is_pinned():
         module.set_progress_cores(sorted(_cores.usable_cores()))
@@ -41,8 +42,7 @@ def _own_cores(local_ranks: int) -> int:
     if _KERNELS in sys.modules or "torch" in sys.modules:  # the program may still set the threads
         return cores
     # Loading OpenMP fixes its settings for the whole process, so that takes the user's request.
-    wanted = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
-    return cores if wanted.isdecimal() and 1 < int(wanted) <= cores else 1
+    return cores if 1 < _cores.requested_threads() <= cores else 1
 
 
 def in_this_float_mode(call: Callable[[], _T]) -> Callable[[], _T]:

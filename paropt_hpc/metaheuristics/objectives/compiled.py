@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._cores import loading_openmp
 from paropt_hpc._deprecation import old_arguments, old_members
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.backend import implementation
@@ -82,7 +83,8 @@ class Compiled:
         """
         file, _, function = name.rpartition(":")
         try:
-            return cls(getattr(ctypes.CDLL(str(Path(file).resolve())), function))
+            with loading_openmp():
+                return cls(getattr(ctypes.CDLL(str(Path(file).resolve())), function))
         except (OSError, AttributeError) as error:
             raise ConfigError(f"cannot load {name}: {error}") from None
 

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from paropt_hpc._cores import loading_openmp
 from paropt_hpc.errors import ConfigError, install_hint
 from paropt_hpc.kernels.rng import philox
 from paropt_hpc.metaheuristics.algorithms.nsga2 import best_first
@@ -247,6 +248,8 @@ class GaussianProcess(OptunaSampler):
     def _new_sampler(self, **options: Any) -> Any:
         if importlib.util.find_spec("torch") is None:
             raise ConfigError(f"'gp' needs torch: {install_hint('torch')}; or use 'tpe'")
+        with loading_openmp():  # Optuna would import it later
+            importlib.import_module("torch")
         return self._optuna.samplers.GPSampler(**options)
 
     def tell(self, record: Record) -> None:

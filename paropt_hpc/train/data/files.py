@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from paropt_hpc._cores import loading_openmp
 from paropt_hpc.errors import DataError, install_hint
 
 __all__ = ["TABLES", "detect_format", "existing", "is_data_file", "is_packed", "opened", "require"]
@@ -37,7 +38,8 @@ _LIBSVM = re.compile(rb"(?>#.*+\n|[-+.\deE]*+\s++)*+(?:qid|\d+):")
 def require(module: str, package: str, purpose: str) -> Any:
     """Import an optional library, or raise DataError with the command that installs it."""
     try:
-        return import_module(module)
+        with loading_openmp():  # scikit-learn does
+            return import_module(module)
     except ImportError:
         raise DataError(
             f"{purpose} needs {package}, which is not installed; {install_hint(package)}"
