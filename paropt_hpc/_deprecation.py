@@ -108,6 +108,18 @@ def without_underscore(*names: str) -> Callable[[_C], _C]:
     return added_attributes(**{name: attrgetter(f"_{name}") for name in names})
 
 
+def without_prefix(has: Callable[[Any], bool], **defaults: Callable[[], Any]) -> Callable[[_C], _C]:
+    """Supply each ``_paropt_name`` from the ``_name`` that 0.9.0 has pickled, or by its factory.
+
+    `has` tells whether these names of an object are ours. In older pickles they are a subclass's.
+    """
+
+    def find(name: str, old: Any) -> Any:
+        return (vars(old) if has(old) else {}).get(f"_{name}", defaults[name]())
+
+    return added_attributes(**{f"_paropt_{one}": functools.partial(find, one) for one in defaults})
+
+
 def old_arguments(*names: str, when: Callable[..., bool] | None = None) -> Callable[[_F], _F]:
     """Let a function accept old keywords, as the table says under ``function(...)``.
 

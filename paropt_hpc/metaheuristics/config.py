@@ -292,7 +292,7 @@ class SearchConfig(Section):
             return config._with(size | config.algorithm.model_dump())
         return config
 
-    def _check_name(self) -> None:
+    def __check_name(self) -> None:
         """Refuse an unknown algorithm; call it late, since the objective's module may add one."""
         name, known = self.algorithm.name, {*ALGORITHMS, *SAMPLERS, LEAST_SQUARES}
         if unknown := {name} - known if isinstance(name, str) else {*name} - {*ALGORITHMS}:
@@ -305,7 +305,7 @@ class SearchConfig(Section):
         about = self.algorithm
         if not self.run.asynchronous or about.is_sampler or about.name == "auto":
             return self
-        self._check_name()
+        self.__check_name()
         settings = asynchronous_form(about.name)
         _LOG.info("algorithm %r, the asynchronous form of %r", settings["name"], about.name)
         return self._with(about.model_dump() | settings)
@@ -384,15 +384,15 @@ class SearchConfig(Section):
             settings, reason = {"name": "tpe"}, "trainings, pruners and run.parts need a sampler"
         # The integers of `box-cmaes` keep moving, so the values of a generation never agree.
         must_settle = (tolerance or self.budget.generations) and np.isfinite(space.levels).any()
-        if not must_settle and self._takes_successor(settings["name"]):
+        if not must_settle and self.__takes_successor(settings["name"]):
             settings = {"name": FOR_PARALLEL[settings["name"]]}
         log = "algorithm %r, since %s; algorithm.name sets another one"
         _LOG.info(log, settings["name"], reason)
         if settings["name"] == "ga" and options <= options_of(CHAIN):
-            self._recommend_chain(space)
+            self.__recommend_chain(space)
         return self._with(self.algorithm.model_dump() | settings | own)
 
-    def _takes_successor(self, name: str) -> bool:
+    def __takes_successor(self, name: str) -> bool:
         """Return whether a default gives way to its entry in `FOR_PARALLEL`."""
         about, budget = self.algorithm, self.budget
         own = about.model_extra or {}
@@ -405,7 +405,7 @@ class SearchConfig(Section):
         is_stored = folder and any((folder / f).exists() for f in ("checkpoints", "objective.json"))
         return bool(self.run.parallel and name in FOR_PARALLEL and not is_stored)
 
-    def _recommend_chain(self, space: Space) -> None:
+    def __recommend_chain(self, space: Space) -> None:
         """Warn if only a detail of the call has made ``ga`` the default for a permutation."""
         is_order = space.is_only("permutation") and len(space.variables) == 1
         if is_order and not self.objective.noisy and not launched_rank(os.environ):
@@ -476,7 +476,7 @@ class SearchConfig(Section):
     ) -> list[Algorithm]:
         """Return the algorithms, whose first generations must not exceed `limit` evaluations."""
         options, name = self.algorithm.options() | dict(objects or {}), self.algorithm.name
-        self._check_name()
+        self.__check_name()
         if name in ("nsga2", ["nsga2"]) and objective.outputs > 1:
             options.setdefault("objectives", objective.outputs)
         if "start" in options:

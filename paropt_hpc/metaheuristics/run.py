@@ -206,7 +206,7 @@ class Run:
             if self.folder is not None:
                 columns, path = self.problem.columns, self.folder.table
                 table = TrialTable(columns, path, resume=True, by_number=True)
-        before, table._bound = len(table.records), self.problem.max_known
+        before, table._paropt_bound = len(table.records), self.problem.max_known
         self._begin(table.records)
         ranks = 1 if training is None else int(self.config.objective.ranks)
         crew = Crew(self.comm, ranks, threads)
@@ -219,7 +219,7 @@ class Run:
             )  # fmt: skip
 
         latest = crew.run(objective, sampler, manager)
-        records, self._forgotten = [*table._notable, *latest], table._forgotten
+        records, self._forgotten = [*table._paropt_notable, *latest], table._paropt_forgotten
         outcome = self._of_rank_0(self._outcome(records, time.perf_counter() - started))
         if self.watch is not None:
             outcome = replace(
@@ -256,7 +256,7 @@ class Run:
 
         def tell(records: list[Record], running: int) -> None:
             nonlocal best, seen, front
-            new, seen = records[seen - table._count :], table._count
+            new, seen = records[seen - table._paropt_count :], table._paropt_count
             best = columns.best(new + ([best] if best else []))
             if self.watch is not None and self.watch.is_active and not self._halt:
                 front = front and extended_front(front, new, columns)

@@ -39,7 +39,7 @@ _FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
     _module=None,
     _dealer=None,
     _unchanged=None,
-    _watch=None,
+    _Replica__watch=None,
     _shared=lambda old: SharedState(old.strategy),
 )
 class Replica:
@@ -115,7 +115,7 @@ class Replica:
         exchange = strategy._shaped
         is_few_bits = isinstance(exchange, FewBits) and not exchange.sent_whole
         bits = getattr(exchange, "bits", None)
-        self._watch = mistakes.CompressionWatch(comm, bits) if is_few_bits else None
+        self.__watch = mistakes.CompressionWatch(comm, bits) if is_few_bits else None
         self._dealer: Dealer | None = None
         failures.watched.add(comm)
 
@@ -231,8 +231,8 @@ class Replica:
             self._gather(arrays, self._gradient)
         if self._reads:
             self._gather(self._params, self._flat)
-        if self._watch is not None and self._watch.is_due():
-            self._watch.look(arrays)
+        if self.__watch is not None and self.__watch.is_due():
+            self.__watch.look(arrays)
         turn = None
         if waits or (in_step and isinstance(self.strategy, Mixing)):
             turn = self.strategy.comm._transport.take_turn(gossips=not waits)

@@ -308,7 +308,7 @@ def test_overlap_moves_data_without_a_new_thread(comm, monkeypatch):
     x += 1
     replica.step()
     polling_thread().start(lambda: None).result(timeout=30)
-    assert all(copy.all() for copy in replica.strategy._mixer._copies)
+    assert all(copy.all() for copy in replica.strategy._Gossip__mixer._copies)
 
 
 @pytest.mark.parametrize("options", [*EXACT, *COPIES])

@@ -98,7 +98,7 @@ class BoxCMAES(IpopCMAES):
         super()._begin(samples, sigma, small=small, budget=budget)
         self._is_wide = np.full(self.space.dimension, sigma > _NARROW)
 
-    def _rates_for(self, samples: int) -> _Rates:
+    def _paropt_rates_for(self, samples: int) -> _Rates:
         n = self.space.dimension
         rates = _Rates.of(n, samples, self._separable, _FASTER if self._has_few else 1.0)
         if self._separable:
@@ -111,8 +111,8 @@ class BoxCMAES(IpopCMAES):
         share = 1 - (rates.mu_eff - 1) / (samples - 1)
         return replace(rates, length=rates.length * math.sqrt(share))
 
-    def _normals(self) -> Rows:
-        z = super()._normals()
+    def _paropt_normals(self) -> Rows:
+        z = super()._paropt_normals()
         if self._separable:  # with many variables on a bound, pairs make the step size collapse
             return z
         pairs, n = len(z) // 2, self.space.dimension
@@ -150,11 +150,15 @@ class BoxCMAES(IpopCMAES):
         self._rates = rates
         if not self._is_real.all():
             with np.errstate(invalid="ignore"):  # a negative variance ends the run
-                scale = np.fmax(scale, self._least_deviation() / (self._sigma * self._spread()))
+                scale = np.fmax(
+                    scale, self._least_deviation() / (self._sigma * self._paropt_spread())
+                )
         self._rescale(scale)
         self._return_to_box()
         with np.errstate(invalid="ignore"):
-            self._is_wide = self._sigma * self._spread() > np.where(self._is_wide, _NARROW, _WIDE)
+            self._is_wide = self._sigma * self._paropt_spread() > np.where(
+                self._is_wide, _NARROW, _WIDE
+            )
 
     @property
     def _diagonal_rate(self) -> float:
@@ -169,7 +173,7 @@ class BoxCMAES(IpopCMAES):
         weights = np.where(weights < 0, weights / -(weights[weights < 0].sum() or 1), weights)
         excess = weights @ self._z[order[:succeeded]] ** 2 - weights.sum()
         # This ratio is 1 without correlations.
-        damping = max(1, 2 * (self._spread() / np.diag(self._root())).max() ** 2 - 1.5)
+        damping = max(1, 2 * (self._paropt_spread() / np.diag(self._root())).max() ** 2 - 1.5)
         factors: Rows = np.exp(self._diagonal_rate * excess / (2 * damping))
         return factors
 
@@ -194,7 +198,7 @@ class BoxCMAES(IpopCMAES):
             self._path, self._path_sigma = signs * self._path, signs * self._path_sigma
             self._rescale(signs)
 
-    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
+    def _paropt_extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
         # Integers never converge, and unequal variances alone do no harm to the Cholesky factor.
         steps = np.maximum(spread, np.abs(self._path))
         size = (steps[self._is_real] if self._is_real.any() else steps).max()

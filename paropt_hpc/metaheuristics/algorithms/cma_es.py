@@ -223,11 +223,11 @@ class CMAES(Algorithm):
             self._has_start = True
 
     def _loaded(self) -> None:
-        self._rates = self._rates_for(self._samples)
+        self._rates = self._paropt_rates_for(self._samples)
         self._factor: Rows | None = None
         self._z: Rows | None = None  # the samples as standard normal vectors
 
-    def _rates_for(self, samples: int) -> _Rates:
+    def _paropt_rates_for(self, samples: int) -> _Rates:
         return _Rates.of(self.space.dimension, samples, self._separable)
 
     def _restart(self) -> None:
@@ -260,7 +260,7 @@ class CMAES(Algorithm):
 
     def _ask(self) -> Rows:
         self._z = None  # frees memory for the new samples
-        self._z = z = self._normals()
+        self._z = z = self._paropt_normals()
         if self.generation == 0 and self._guess is not None:
             z[0] = 0  # the guess is the mean
         count = min(len(self._guests), self._samples // 2)
@@ -279,13 +279,13 @@ class CMAES(Algorithm):
             x[-count:] = self._guests[:count]
         return x
 
-    def _normals(self) -> Rows:
+    def _paropt_normals(self) -> Rows:
         """Return the standard normal vectors of this generation."""
         z, kernel = np.empty((self._samples, self.space.dimension)), implementation()
         kernel.normals(kernel.generation_key(self._streams, self.generation), z)
         return z
 
-    def _spread(self) -> Rows:
+    def _paropt_spread(self) -> Rows:
         """Return the standard deviation of each column, in units of sigma."""
         return np.sqrt(self._c if self._separable else np.diag(self._c))
 
@@ -418,8 +418,10 @@ class CMAES(Algorithm):
             root = self._root()
         except np.linalg.LinAlgError:
             return True
-        spread = self._spread()
-        size, edges = self._extent(spread, np.abs(root if self._separable else np.diag(root)))
+        spread = self._paropt_spread()
+        size, edges = self._paropt_extent(
+            spread, np.abs(root if self._separable else np.diag(root))
+        )
         if not (np.isfinite(size) and edges.min() > 1e-7 * edges.max()):  # condition of 1e14
             return True
         if size < 1e-15 * self._first_sigma or size > 1e4 * max(self._first_sigma, 0.01):
@@ -432,7 +434,7 @@ class CMAES(Algorithm):
             return True
         return self._is_flat(keys, size) or (self._age % 10 == 0 and self._stagnates(r))
 
-    def _extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
+    def _paropt_extent(self, spread: Rows, edges: Rows) -> tuple[float, Rows]:
         """Return the longest step, and the diagonal of A as far as it shows a bad condition."""
         return self._sigma * max(float(spread.max()), float(np.abs(self._path).max())), edges
 

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from paropt_hpc._deprecation import without_prefix
 from paropt_hpc.errors import ConfigError
 from paropt_hpc.kernels.backend import implementation
 from paropt_hpc.metaheuristics.algorithms._built_in_moves import KINDS, BuiltInMoves, combined
@@ -75,6 +76,7 @@ def fitted_cycle(given: Mapping[str, Any], space: Space, budget: Budget, islands
 
 
 @register("shared-sa")
+@without_prefix(lambda old: isinstance(old._moves, NumberMoves), idle=int, steps=list, trail=list)
 class SharedAnnealing(PopulationAlgorithm):
     """One chain of annealing that all ranks share, for numbers, bits, a permutation or your move.
 
@@ -127,7 +129,6 @@ class SharedAnnealing(PopulationAlgorithm):
         "reach": "_reach",
     }
     _min_population = 1
-    _idle = 0  # trials among numbers since the chain has moved
     _ends_on_repeats = True  # for this and the next, see `Island`
     _divide: Callable[[Callable[[int, int], Rows], int], Rows] | None = None
 
@@ -150,12 +151,14 @@ class SharedAnnealing(PopulationAlgorithm):
                 raise ConfigError(f"{name} must be at least 1, got {value}")
         if walk and move is None:
             raise ConfigError("walk needs a move that returns its change of the value; set move")
+        self._paropt_idle = 0  # trials among numbers since the chain has moved
         self._moves: OwnMove | NumberMoves | BuiltInMoves
         if move is not None:
             self._moves = OwnMove(move, space, walk)
         elif has_numbers(space):
             self._moves = NumberMoves(space)
-            self._steps, self._trail = np.full(space.dimension, FIRST_STEP), self._x[:0].copy()
+            self._paropt_steps = np.full(space.dimension, FIRST_STEP)
+            self._paropt_trail = self._x[:0].copy()
         else:
             self._moves = BuiltInMoves(space, self._rng("survey"))
         self._cycle, self._streams = int(cycle or _ROUNDS * population), self._key()
@@ -177,16 +180,18 @@ class SharedAnnealing(PopulationAlgorithm):
         if isinstance(self._moves, OwnMove):
             return self._own_trials(self._moves, key)
         if isinstance(self._moves, NumberMoves):
-            return self._number_trials(self._moves)
+            return self.__number_trials(self._moves)
         return self._built_in_trials(self._moves, key)
 
-    def _number_trials(self, moves: NumberMoves) -> Rows:
+    def __number_trials(self, moves: NumberMoves) -> Rows:
         if not self.generation:
             return self._x
         rng, first = self._rng("moves"), self._combined[: self._combined_count]
-        if self._is_trapped:
+        if self.__is_trapped:
             return self.space.sample(self._size, rng)
-        rows = moves.draw(self._point, self._size - len(first), self._steps, self._trail, rng)
+        rows = moves.draw(
+            self._point, self._size - len(first), self._paropt_steps, self._paropt_trail, rng
+        )
         if not self._energy() < self._worst:  # without a slope only chance helps
             jumps = rng.random(len(rows)) < 0.5
             rows[jumps] = self.space.sample(int(jumps.sum()), rng)
@@ -247,20 +252,20 @@ class SharedAnnealing(PopulationAlgorithm):
         return self._point_f == math.inf or (has_rules and self._point_violation > 0)
 
     @property
-    def _may_restart(self) -> bool:
+    def __may_restart(self) -> bool:
         return isinstance(self._moves, NumberMoves) and bool(np.isfinite(self.space.levels).all())
 
     @property
-    def _is_trapped(self) -> bool:
+    def __is_trapped(self) -> bool:
         """Whether further trials would only repeat the few neighbors of a discrete point."""
-        has_waited = self._idle >= max(_PATIENCE * self.space.dimension, 4 * self._size)
-        return has_waited and self._may_restart
+        has_waited = self._paropt_idle >= max(_PATIENCE * self.space.dimension, 4 * self._size)
+        return has_waited and self.__may_restart
 
-    def _has_found_feasibility(self, x: Rows) -> bool:
+    def __has_found_feasibility(self, x: Rows) -> bool:
         """Whether the chain should go to the best point; after a restart that is the old trap."""
         if not self._seeks_feasibility or self.best_violation:
             return False
-        return not self._may_restart or bool((x == self.best_x).all(1).any())
+        return not self.__may_restart or bool((x == self.best_x).all(1).any())
 
     def _energies(self, f: Rows, violation: Rows) -> Rows:
         """Return what the chain minimizes: by Deb's rules first the violation, then the value."""
@@ -280,10 +285,10 @@ class SharedAnnealing(PopulationAlgorithm):
         violation = np.zeros(len(f)) if violation is None else violation
         if self.best_x is None:  # no value tells a direction
             self._go_to(x[0], math.inf, math.inf)
-        elif self._is_trapped:
+        elif self.__is_trapped:
             at = np.lexsort((f, violation, f == math.inf))[0]
             self._go_to(x[at], f[at], violation[at])
-        elif self._point_f == math.inf or self._has_found_feasibility(x):
+        elif self._point_f == math.inf or self.__has_found_feasibility(x):
             self._return_to_best()
             self._note_worst(self._energies(f, violation))
             if not self.generation and self._has_good_start:
@@ -329,17 +334,17 @@ class SharedAnnealing(PopulationAlgorithm):
             self._learn_gains(np.where(margins <= 0, np.abs(rises), 0))
             self._combine(before, x, rises)
         elif numbers is not None:
-            self._steps = numbers.adapted(self._steps, rises)
-            self._idle += len(f)
+            self._paropt_steps = numbers.adapted(self._paropt_steps, rises)
+            self._paropt_idle += len(f)
             if (before != self._point).any():
-                self._trail = extended(self._trail, before)
+                self._paropt_trail = extended(self._paropt_trail, before)
             self._combine(before, x, rises)
 
     def _go_to(self, row: Rows, f: float, violation: float) -> None:
         sought, before = self._seeks_feasibility, self._point
         self._point = self.space.snapped(row)
-        if self._is_trapped or (before != self._point).any():
-            self._idle = 0
+        if self.__is_trapped or (before != self._point).any():
+            self._paropt_idle = 0
         self._point_f, self._point_violation = float(f), float(violation)
         self._combined_count = 0
         if sought != self._seeks_feasibility:  # the energy has another unit now
@@ -419,7 +424,7 @@ class SharedAnnealing(PopulationAlgorithm):
 
     def _names(self) -> dict[str, str]:
         own = ("steps", "trail", "idle") if isinstance(self._moves, NumberMoves) else ()
-        return super()._names() | {name: f"_{name}" for name in own}
+        return super()._names() | {name: f"_paropt_{name}" for name in own}
 
     def _check_state(self, name: str, value: Any) -> None:
         if name != "trail":  # its length varies

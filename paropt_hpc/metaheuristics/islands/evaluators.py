@@ -71,7 +71,7 @@ class Local:
     #: whether a search's time is up; asked after the evaluations, and sent with their values
     is_late: Callable[[], bool] = bool
     #: None: the rows must be the same on all ranks. Otherwise whether the last ones differed.
-    _differed: bool | None = None
+    _paropt_differed: bool | None = None
 
     @property
     def keeps(self) -> bool:
@@ -176,7 +176,7 @@ class RowSplit(Local):
         self._until_check -= claimed
         return claimed
 
-    def _evaluated_rows(self, x: Rows) -> Rows:
+    def _paropt_evaluated_rows(self, x: Rows) -> Rows:
         """Return each of the last rows as the rank had it that has evaluated it; collective."""
         return divided_rows(self.comm, lambda begin, end: x[begin:end], len(x))
 
@@ -222,8 +222,8 @@ class RowSplit(Local):
 
     def _check(self, packets: Rows) -> None:
         differ = bool((packets[:, 1] != packets[0, 1]).any())
-        if self._differed is not None:
-            self._differed = differ
+        if self._paropt_differed is not None:
+            self._paropt_differed = differ
         elif differ:
             remedy = ", and replicate='never' if the objective is random"
             raise on_every_rank(EvaluationError(DIFFERENT_POPULATIONS + remedy))

@@ -220,12 +220,12 @@ class Island:
         x, keys = agreement.rows(comm, x, self._keys(x))
         count = self._affordable(x, keys)
         if isinstance(evaluator, _Comparing):
-            evaluator._differed = False
+            evaluator._paropt_differed = False
         results, fresh, places = self._results(x[:count], keys[:count], evaluator, should_stop())
-        if isinstance(evaluator, _Comparing) and evaluator._differed:
+        if isinstance(evaluator, _Comparing) and evaluator._paropt_differed:
             agreement.distrust()
             x = x.copy()
-            x[places] = evaluator._evaluated_rows(x[places])
+            x[places] = evaluator._paropt_evaluated_rows(x[places])
             x, others = agreement.rows(comm, x, self._keys(x))
             if self.cache is not None and others:
                 self.cache.rename(keys, others)

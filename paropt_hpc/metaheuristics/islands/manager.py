@@ -70,7 +70,7 @@ class ManagerWorker(Local):
         Whether rank 0 only manages. Useful on many ranks, if evaluation times differ very much.
     """
 
-    _was_split = False  # the last population
+    __was_split = False  # the last population
 
     def __init__(
         self,
@@ -108,12 +108,16 @@ class ManagerWorker(Local):
         """
         if self.comm.size == 1:
             return self.evaluate_all_here(x, stop)
-        self._was_split = self._cheap
+        self.__was_split = self._cheap
         if self._cheap:
             split = self._split
-            split.table, split.is_late, split._differed = self.table, self.is_late, self._differed
+            split.table, split.is_late, split._paropt_differed = (
+                self.table,
+                self.is_late,
+                self._paropt_differed,
+            )
             results = split.evaluate(x, stop)
-            self.total, self._differed = split.total, split._differed
+            self.total, self._paropt_differed = split.total, split._paropt_differed
             self._cheap = self.total < _CHEAP
             return results
         m = len(x)
@@ -133,25 +137,25 @@ class ManagerWorker(Local):
             if failed and table is not None and table.tally.is_exhausted_by(values[:m, 0]):
                 feed.close()
         values[m, :2] = self._stop or self.is_late(), self._mean * m
-        values = self._of_manager(values, x)
+        values = self.__of_manager(values, x)
         self._stop, self.total = bool(values[m, 0]), float(values[m, 1])
         self._cheap = self.total < _CHEAP
         status = values[:m, 0].astype(np.uint8)
         results = from_columns(values[:m, 1:], status, texts, seconds, self.objective)
         return results._replace(stop=self._stop)
 
-    def _of_manager(self, values: Rows, x: Rows) -> Rows:
+    def __of_manager(self, values: Rows, x: Rows) -> Rows:
         """Return the values of rank 0, and compare the ranks' rows by the same collective."""
         digest = np.uint64(_digest(np.asarray(x, np.float64)))
         bits = np.append(values.view(np.uint64) * (self.comm.rank == 0), [digest, ~digest])
         self.comm.allreduce(bits, "or")
-        if self._differed is not None:  # is some bit set on one rank, and clear on another?
-            self._differed = bool(bits[-2] & bits[-1])
+        if self._paropt_differed is not None:  # is some bit set on one rank, and clear on another?
+            self._paropt_differed = bool(bits[-2] & bits[-1])
         return bits[:-2].view(np.float64).reshape(values.shape)
 
-    def _evaluated_rows(self, x: Rows) -> Rows:
+    def _paropt_evaluated_rows(self, x: Rows) -> Rows:
         """Return on rank 0 the last rows as they were evaluated; collective."""
-        return self._split._evaluated_rows(x) if self._was_split else x
+        return self._split._paropt_evaluated_rows(x) if self.__was_split else x
 
     def alone(self, generations: int) -> int:
         """Reserve generations as `RowSplit` does, if populations are cheap enough to be split."""

@@ -68,7 +68,7 @@ _SYNC_INTERVAL = 10  # generations between synchronisations of islands without m
 _LONG = 300  # maximum length of a point in a message
 
 
-@added_attributes(_doubts_names=False, _is_overdue=False)
+@added_attributes(_doubts_names=False, _Search__is_overdue=False)
 class Search:
     """Minimizes an objective by one or more algorithms, over all ranks.
 
@@ -156,7 +156,7 @@ class Search:
         self._stride = 1
         self._history: list[Moment] = []
         self._problem = problem
-        self._is_overdue = False  # whether the time was up after the last checkpoint
+        self.__is_overdue = False  # whether the time was up after the last checkpoint
         self._doubts_names = problem is not None and problem.doubts_names
         self._sign = 1.0 if problem is None else float(problem.columns.signs[0])
         self._cache = None if problem is None else self._prepare(problem, objective)
@@ -222,7 +222,7 @@ class Search:
         budget = self._share_out(budget)
         clock = Clock(budget.seconds, observer if self.comm.rank == 0 else None)
         self._policy = SavePolicy()
-        with self._requested() as request, self._timed(clock):
+        with self._requested() as request, self.__timed(clock):
             while True:
                 is_stepwise = watch is not None or self._doubts_names
                 until = self._synced + 1 if is_stepwise else self._next(every, budget)
@@ -250,7 +250,7 @@ class Search:
                             checkpoints.announce()
                         # If time ran out meanwhile, the table skips the next generation's rows.
                         # Their results tell all ranks, so this needs no collective of its own.
-                        self._is_overdue = clock.up
+                        self.__is_overdue = clock.up
                 if signal and not reason:
                     folder = None if checkpoints is None else checkpoints.folder
                     raise stopped_by(signal, self._so_far(reports), folder)
@@ -300,7 +300,7 @@ class Search:
         def reports() -> list[Report]:
             return [island.report(budget) for island in self._islands]
 
-        with self._requested() as request, self._timed(clock):
+        with self._requested() as request, self.__timed(clock):
             try:
                 self._patience.raise_on_all_ranks(
                     lambda: exchange.run(
@@ -367,12 +367,12 @@ class Search:
         if self._table is None:
             return StopRequest("this generation")
         request = StopRequest("the running evaluations")
-        self._is_overdue = False
-        self._table.stops = lambda: request.number > 0 or self._is_overdue
+        self.__is_overdue = False
+        self._table.stops = lambda: request.number > 0 or self.__is_overdue
         return request
 
     @contextmanager
-    def _timed(self, clock: Clock) -> Iterator[None]:
+    def __timed(self, clock: Clock) -> Iterator[None]:
         """Let the evaluator read the clock at the end of each generation."""
         for island in self._islands:
             island.has_run = False

@@ -89,7 +89,7 @@ class _Distribution(IpopCMAES):
     def _update(self, order: NDArray[np.intp], succeeded: int) -> None:
         rates = usual = self._rates
         if succeeded < len(order):  # select, and learn as slowly, as a generation of that size
-            rates = self._rates_for(max(4, succeeded))
+            rates = self._paropt_rates_for(max(4, succeeded))
         self._rates = replace(
             rates,
             # A late point is bad because the mean has moved on. A negative weight for it would
@@ -161,7 +161,7 @@ class SteadyCMAES(Sampler):
             raise ConfigError(f"{self.name!r} does not support permutations; use 'steady-ga'")
         if self.population is not None:
             self._check_population(self.population, 4)
-        self._cma = self._distribution(
+        self._cma = self._paropt_distribution(
             seed=self.seed, population=self.population, sigma=self.sigma, tolerance=self.tolerance
         )
         self.population = self._cma.population_size
@@ -171,7 +171,7 @@ class SteadyCMAES(Sampler):
         self._failures = 0
         self._has_start = self._is_lost = False
 
-    def _distribution(self, **options: Any) -> _Distribution:
+    def _paropt_distribution(self, **options: Any) -> _Distribution:
         return (_Diagonal if self.separable else _Distribution)(self.space, **options)
 
     def start_from(self, row: Rows) -> None:
@@ -243,5 +243,5 @@ class SteadyBoxCMAES(SteadyCMAES):
 
     separable: bool | None = None  # type: ignore[assignment]
 
-    def _distribution(self, **options: Any) -> _Distribution:
+    def _paropt_distribution(self, **options: Any) -> _Distribution:
         return _InBox(self.space, separable=self.separable, **options)

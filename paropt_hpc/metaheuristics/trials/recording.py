@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
-from paropt_hpc._deprecation import added_attributes
+from paropt_hpc._deprecation import without_prefix
 from paropt_hpc.errors import DataError
 from paropt_hpc.metaheuristics.front import pareto_front
 from paropt_hpc.metaheuristics.objectives.evaluation import Status
@@ -21,7 +21,13 @@ __all__ = ["TrialTable"]
 _BEST = 16  # old records that stay candidates for the repeats of a noisy objective
 
 
-@added_attributes(_forgotten=lambda _: Counter())
+@without_prefix(
+    lambda old: isinstance(vars(old).get("_forgotten"), Counter),
+    forgotten=Counter,
+    notable=tuple,
+    is_shared=bool,
+    bound=lambda: None,
+)
 class TrialTable:
     """Records in the order in which they ended; rank 0 only.
 
@@ -48,9 +54,6 @@ class TrialTable:
     """
 
     _saved: frozenset[Record] = frozenset()
-    _is_shared = False  # whether other searches have added records
-    _bound: int | None = None  # of the records in memory; None keeps all
-    _notable: Sequence[Record] = ()  # older ones on which the result of the search depends
 
     def __init__(
         self,
@@ -61,7 +64,10 @@ class TrialTable:
         by_number: bool = False,
     ) -> None:
         self.columns, self.path = columns, path
-        self._forgotten: Counter[int] = Counter()  # the older ones that are not notable, by status
+        self._paropt_is_shared = False  # whether other searches have added records
+        self._paropt_bound: int | None = None  # of the records in memory; None keeps all
+        self._paropt_notable: Sequence[Record] = ()  # older ones on which the result depends
+        self._paropt_forgotten: Counter[int] = Counter()  # the other older ones, by status
         self._table = None if path is None else Table(columns, path)
         found = [] if self._table is None else self._table.open()
         if path is not None and found and not resume:
@@ -79,7 +85,7 @@ class TrialTable:
     def refresh(self) -> list[Record]:
         """Add the new records of other searches, and return them."""
         found = [] if self._table is None else self._table.follow()
-        self._is_shared |= bool(found)
+        self._paropt_is_shared |= bool(found)
         new = [record for record in found if record.number not in self._numbers]
         self._numbers.update(record.number for record in new)
         self.records += new
@@ -99,20 +105,22 @@ class TrialTable:
             self._saved = frozenset(records)
 
     @property
-    def _count(self) -> int:
+    def _paropt_count(self) -> int:
         """The number of evaluations, including those that are no longer in memory."""
-        return len(self.records) + len(self._notable) + self._forgotten.total()
+        return len(self.records) + len(self._paropt_notable) + self._paropt_forgotten.total()
 
-    def _forget(self) -> None:
+    def _paropt_forget(self) -> None:
         """Remove the records beyond the bound from memory; the file keeps them."""
-        if self._bound and (count := surplus(self.columns.space, len(self.records), self._bound)):
-            old = [*self._notable, *self.records[:count]]
+        if self._paropt_bound and (
+            count := surplus(self.columns.space, len(self.records), self._paropt_bound)
+        ):
+            old = [*self._paropt_notable, *self.records[:count]]
             del self.records[:count]
-            if not self._is_shared:  # `refresh` may read a record of another search again
+            if not self._paropt_is_shared:  # `refresh` may read a record of another search again
                 self._numbers.difference_update(one.number for one in old)
             kept = _notable_among(old, self.columns)
-            self._notable = [one for one in old if one in kept]
-            self._forgotten.update(one.status for one in old if one not in kept)
+            self._paropt_notable = [one for one in old if one in kept]
+            self._paropt_forgotten.update(one.status for one in old if one not in kept)
 
 
 def _notable_among(records: list[Record], columns: Columns) -> set[Record]:

@@ -481,7 +481,7 @@ class Manager:
                 self._observer(self.table.records, running)
         self._learn(records, len(self._running) + len(records) - 1)
         if records:  # so that the observer has seen those of an earlier run
-            self.table._forget()
+            self.table._paropt_forget()
 
     def _as_record(self, number: int, row: Rows, message: dict[str, Any]) -> Record:
         space, values = self.sampler.space, message["values"]
@@ -491,8 +491,10 @@ class Manager:
         return Record(number, row, **message)
 
     def _so_far(self) -> str:
-        text = f"after {self.table._count} evaluations"
-        if (best := self._columns.best([*self.table._notable, *self.table.records])) is not None:
+        text = f"after {self.table._paropt_count} evaluations"
+        if (
+            best := self._columns.best([*self.table._paropt_notable, *self.table.records])
+        ) is not None:
             point = self._columns.space.decode(best.row)
             text += f", the best value so far is {best.values[0]:.6g} at {point}"
         return text

@@ -75,7 +75,7 @@ def max_gamma(density: float, random: bool, signs: bool) -> float:
     return min(density * (0.5 if random else 2), 0.2 if signs else 1.0)
 
 
-@added_attributes(_steps=lambda old: StepCounter())
+@added_attributes(_paropt_steps=lambda old: StepCounter())
 class Mixing(Strategy):
     """Base of gossip strategies: a topology, a step number, parameters that differ by rank.
 
@@ -95,7 +95,7 @@ class Mixing(Strategy):
         super().__init__(comm, optimizer_or_idle(optimizer))
         check_topology(topology, self.comm, self._joins_nodes)
         self.topology = topology
-        self._step, self._steps = 0, StepCounter()
+        self._step, self._paropt_steps = 0, StepCounter()
 
     @property
     def synchronizes(self) -> bool:
@@ -104,7 +104,7 @@ class Mixing(Strategy):
 
     def start(self, params: Array) -> None:
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
-        self._steps.start(self.comm, self.topology, self._agreement())
+        self._paropt_steps.start(self.comm, self.topology, self._agreement())
         super().start(params)
 
     def _agreement(self) -> str:
@@ -113,7 +113,7 @@ class Mixing(Strategy):
 
     def _begin_step(self) -> None:
         """Note that this rank needs the others to take a further step; may be repeated."""
-        self._steps.begin(self.topology, self._step)
+        self._paropt_steps.begin(self.topology, self._step)
 
     def _adapt(self, params: Array, gradient: Array, samples: tuple[int, int] | None) -> None:
         """Take the optimizer's step; a rank without samples only mixes."""
@@ -130,7 +130,7 @@ class Mixing(Strategy):
     @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a copy; collective."""
-        self._steps.compare(self.topology, self._step)
+        self._paropt_steps.compare(self.topology, self._step)
         mean = copied(params)
         self.comm.allreduce(mean, "mean")
         return mean
@@ -180,7 +180,7 @@ class MixingConfig(StrategyConfig):
 
 @added_attributes(bits=None, overlap=False, mixing_momentum=0.0, hierarchical=None, _node=None)
 @added_attributes(exact=False, pairwise_weights=False)
-@added_attributes(_mixer=lambda old: PlainMixer(old.comm, old.topology))
+@added_attributes(_Gossip__mixer=lambda old: PlainMixer(old.comm, old.topology))
 class Gossip(Mixing):
     r"""Decentralised parallel SGD, plain [1]_ or with gradient tracking [3]_.
 
@@ -290,25 +290,25 @@ class Gossip(Mixing):
             _check_exact(tracking, order, overlap)
         self.bits, self.overlap, self.mixing_momentum = bits, overlap, mixing_momentum
         self.exact, self.pairwise_weights = exact, pairwise_weights
-        checked = self._options().checked(comm.rank)
+        checked = self.__options().checked(comm.rank)
         if mixing_momentum and (tracking or not _adapts_first(order, overlap)):
             raise ConfigError(
                 f"{NO_MOMENTUM}, got {topology.name}, {tracking=} and {order}; set it to 0"
             )
         self.topology, self.mixing_momentum = checked.topology, checked.momentum
-        self._mixer: Mixer = PlainMixer(self.comm, self.topology)
+        self.__mixer: Mixer = PlainMixer(self.comm, self.topology)
         self._node: NodeGossip | None = None  # the mixer, if it averages over nodes
         self.order = order
         self.tracking = tracking
         self._tracked: Array | None = None  # estimate of the mean gradient
         self._last: Array | None = None  # this rank's gradient of the step before
 
-    def _options(self) -> Options:
+    def __options(self) -> Options:
         rule = self.mixing_momentum, self.hierarchical, self.exact, self.pairwise_weights
         return Options(self.topology, self.bits, self.overlap, *rule)
 
     def _agreement(self) -> str:
-        return self._options().text
+        return self.__options().text
 
     @property
     def _returns_gradient(self) -> bool:
@@ -319,26 +319,26 @@ class Gossip(Mixing):
         """Broadcast the parameters of rank 0 to all ranks, in place; collective."""
         super().start(params)
         self.sent_whole = why_whole(params.size, self.comm.size) if self.bits else ""
-        self._mixer = choose(self.comm, self._options(), params, vectors=1 + self.tracking)
-        self._node = self._mixer if isinstance(self._mixer, NodeGossip) else None
+        self.__mixer = choose(self.comm, self.__options(), params, vectors=1 + self.tracking)
+        self._node = self.__mixer if isinstance(self.__mixer, NodeGossip) else None
 
     @in_step
     def _mix(self, buffer: Array) -> None:
-        self._mixer.follow(self.topology)
-        self._mixer.mix(buffer, self._step)
+        self.__mixer.follow(self.topology)
+        self.__mixer.mix(buffer, self._step)
 
     @on_gpu_of("params")
     def finish(self, params: Array) -> None:
         """Replace the parameters of all ranks by their mean, in place; collective."""
         mean = self.consensus(params)
-        self._mixer.check_mean(params, mean)
+        self.__mixer.check_mean(params, mean)
         params[:] = mean
-        self._mixer.restart(params)
+        self.__mixer.restart(params)
 
     @on_gpu_of("params")
     def step(self, params: Array, gradient: Array, samples: tuple[int, int] | None = None) -> None:
         """Update this rank's parameters and mix them; both in place; collective."""
-        self._steps.begin(self.topology, self._step)
+        self._paropt_steps.begin(self.topology, self._step)
         if self._node is not None and (self.tracking or type(self.optimizer) is not NoOptimizer):
             samples = self._as_one_rank(self._node, params, gradient, samples)
         if self.tracking:
@@ -346,11 +346,11 @@ class Gossip(Mixing):
         before = not _adapts_first(self.order, self.overlap)
         if before:
             self._mix(params)
-            self._steps.count()
+            self._paropt_steps.count()
         self._adapt(params, gradient, None if self.tracking else samples)
         if not before:
             self._mix(params)
-            self._steps.count()
+            self._paropt_steps.count()
         self._step += 1
 
     @in_step
@@ -386,7 +386,7 @@ class Gossip(Mixing):
         state = super().state_dict()
         if self._tracked is not None and self._last is not None:
             state |= {"tracked": self._tracked, "last": self._last}
-        return state | self._mixer.state_dict()
+        return state | self.__mixer.state_dict()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore a saved state of this rank, after `start`; local.
@@ -395,7 +395,7 @@ class Gossip(Mixing):
         their mean parameters and optimizer state, and the mixing momentum starts anew.
         """
         super().load_state_dict(state)
-        self._mixer.load_state_dict(state)
+        self.__mixer.load_state_dict(state)
         if "tracked" in state:
             self._tracked, self._last = copied(state["tracked"]), copied(state["last"])
 
@@ -518,7 +518,7 @@ class PushSum(Mixing):
         The optimizer updates `params`, where the gradient was computed, so that weight decay and
         the norms of layers refer to them. The biased parameters move by the same difference.
         """
-        self._steps.begin(self.topology, self._step)
+        self._paropt_steps.begin(self.topology, self._step)
         biased = self._biased[:-1]
         biased += self._written(params)
         biased -= params
@@ -528,14 +528,14 @@ class PushSum(Mixing):
         finally:  # the loop may correct its gradient and repeat the step
             biased += params
         self._mix(self._biased)
-        self._steps.count()
+        self._paropt_steps.count()
         namespace(params).divide(biased, self._biased[-1], out=params)
         self._step += 1
 
     @on_gpu_of("params")
     def consensus(self, params: Array) -> Array:
         """Return the mean of the parameters of all ranks, a new array; collective."""
-        self._steps.compare(self.topology, self._step)
+        self._paropt_steps.compare(self.topology, self._step)
         mean = self._biased.copy()
         mean[:-1] += self._written(params)
         self.comm.allreduce(mean, "mean")
@@ -643,8 +643,8 @@ class ChocoGossip(Mixing):
             subtract = namespace(params).subtract
             subtract(params, self._public, out=self._scratch)
             message = self.compressor.encode(self._scratch)
-        self._steps.begin(self.topology, self._step)
-        self._steps.count()
+        self._paropt_steps.begin(self.topology, self._step)
+        self._paropt_steps.count()
         self._step += 1
         if self.sent_whole:
             self._mix(params)

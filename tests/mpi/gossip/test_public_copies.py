@@ -24,7 +24,8 @@ def trained(comm, graph, dtype, **options):
         if step == 3:
             gossip.load_state_dict(gossip.state_dict())
     result = params.tobytes(), comm.traffic.bytes_sent
-    assert comm.size == 1 or len(gossip._mixer._segments) == 1 + (not public_copies._MIN_HALF_BYTES)
+    mixer = gossip._Gossip__mixer
+    assert comm.size == 1 or len(mixer._segments) == 1 + (not public_copies._MIN_HALF_BYTES)
     gossip.finish(params)
     return result
 

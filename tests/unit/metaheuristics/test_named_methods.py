@@ -205,7 +205,7 @@ def test_a_chain_that_is_trapped_among_discrete_values_restarts(variable, seed):
 def test_a_restart_at_an_infeasible_point_does_not_return_to_the_trap():
     chain, restarts = make("shared-sa", Space(Integer(-20, 20, size=3)), cycle=2000), []
     for _ in range(300):
-        was_trapped, x = chain._is_trapped, chain.ask()
+        was_trapped, x = chain._SharedAnnealing__is_trapped, chain.ask()
         points = chain.space.snapped(x)
         chain.tell(x, [*map(pitted, points)], abs(points.sum(axis=1) - 7))
         restarts.append((was_trapped and chain._point_violation > 0, chain._point_f > chain.best_f))
