@@ -95,6 +95,7 @@ CALLS = {
 BY_NODES = {
     "dense": {},
     "top-k": {"density": 0.01, "hierarchical": True},
+    "2-bit top-k": {"density": 0.04, "bits": 2, "hierarchical": True},
     "gossip": {"topology": "ring", "hierarchical": True},
     "4-bit gossip": {"topology": "mesh", "bits": 4, "hierarchical": True},
 }

@@ -161,6 +161,17 @@ def test_a_message_has_a_hundredth_of_the_bytes():
     assert bits < 0.0106 * 32 * (WORLD.size - 1)
 
 
+@pytest.mark.parametrize("native", [True, False])
+def test_the_entries_sent_follow_the_warm_up_and_triple_with_owners(comm, scheme, native):
+    exchange = started(comm, n=(n := 8192), native=native, warmup_steps=None)
+    given = gradient(0, n=n) * (comm.rank == 0)  # so that the mean has the entries of one sender
+    sent = [np.count_nonzero(mean_by(exchange, given)) / n for _ in range(31)]
+    expected = [0.9, 0.19, 0.04]
+    if comm.shape.nodes > (1 if scheme == "owners" else 4):
+        expected = [1, 0.57, 0.12]
+    assert sent[::15] == pytest.approx(expected, rel=0.03)
+
+
 @pytest.mark.skipif(WORLD.size > 4, reason="there are owners with more ranks")
 def test_few_ranks_get_what_the_compressor_alone_would_give(comm):
     parts = TopK(0.04, values="two_bit", overshoot=1.5)

@@ -96,6 +96,12 @@ def test_cma_es_finds_a_corner(seed):
     assert run(algorithm, 100, lambda x: (5 - x).sum(axis=1)).best_f < 0.01
 
 
+def test_cma_es_learns_20_scales():
+    weights = np.geomspace(1, 1e6, 20)
+    algorithm = make("box-cmaes", box(20), seed=0, population=64)
+    assert run(algorithm, 70, lambda x: (x - 1) ** 2 @ weights).best_f < 1
+
+
 @pytest.mark.slow
 def test_cma_es_learns_100_scales():
     weights = np.geomspace(1, 1e6, 100)
