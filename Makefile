@@ -95,12 +95,11 @@ test: build $(VENV)/.torch  ## the quick tests of every package on 2 ranks or on
 # tests/gate.py chooses among the medium and slow tests, and those on other numbers of ranks, by the
 # folders that differ from the main branch or from GATE_BASE.
 # Of the tests that need the frameworks, only those marked gate: each takes long to import them.
-GATE_MARKS := slow and not full and (gate or not frameworks)
+GATE_MARKS := (medium or slow) and not full and (gate or not frameworks)
 test-gate: build $(VENV)/.finetune-tools  ## the longer tests that .ci/run adds: earlier releases, a few named ones, and some for each changed folder
 	@samples=$$($(BIN)/python tests/gate.py $(GATE_BASE)) || exit; status=0; \
 	echo "== SAMPLES=$$samples"; part="$(MAKE) -k -o build LEAN=1 SAMPLES=$$samples"; \
-	$$part test-unit test-torch-scripts MARKS="medium and not slow" NP=2 || status=1; \
-	$$part test-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
+	$$part test-unit test-torch-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
 	$$part test-mpi NP="1 4" CHECK=1 || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
 	if sample=$$(echo $$samples | grep -o '$(CUPY_TESTS)/:[0-9]*'); then \

@@ -47,7 +47,7 @@ def pytest_addoption(parser):
         type=samples,
         default=":1",
         metavar="PATH:N,...",
-        help="run one in N of the cases whose path starts with PATH, and those marked gate",
+        help="run one in N of the cases below PATH, at least one per file, and those marked gate",
     )
     parser.addoption(
         "--share",
@@ -100,14 +100,26 @@ def is_selected(name: str, config: pytest.Config) -> bool:
     )
 
 
+def preference(item: pytest.Item) -> tuple[bool, int, int]:
+    """Order the cases of a file: first the short ones, and those that take the fewest ranks."""
+    ranks = max((mark.kwargs.get("min_size", 1) for mark in item.iter_markers("mpi")), default=1)
+    return bool(item.get_closest_marker("slow")), ranks, zlib.crc32(item.nodeid.encode())
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items):
-    """Keep the cases of --share and --samples."""
+    """Keep the cases of --share and --samples; a sample has at least one case of each file."""
     others = {
         item
         for item in items
         if not is_selected(item.nodeid, config) and not item.get_closest_marker("gate")
     }
+    sampled = tuple(start for start, one_in in config.getoption("samples").items() if one_in > 1)
+    files = {item.path for item in items if item not in others}
+    for item in sorted((one for one in others if one.nodeid.startswith(sampled)), key=preference):
+        if item.path not in files:
+            files.add(item.path)
+            others.remove(item)
     config.hook.pytest_deselected(items=list(others))
     items[:] = [item for item in items if item not in others]
 

@@ -11,27 +11,28 @@ import sys
 from collections.abc import Iterable
 
 # The start of the paths of each suite, and of how many of its cases the gate has time for one.
+# A file of which that leaves no case gets one too.
 SUITES = {
-    "chaos/": 14,
-    "cuda/": 48,
-    "cuda/libraries/": 96,
-    "guide/": 8,
-    "mpi/": 48,
-    "torch/ranks/": 48,
-    "torch/test_": 32,
-    "unit/averaging/": 16,
-    "unit/cli/": 16,
-    "unit/cluster/": 10,
-    "unit/comm/": 16,
-    "unit/compress/": 16,
-    "unit/exchange/": 16,
-    "unit/experiments/": 4,
-    "unit/gossip/": 16,
-    "unit/kernels/": 24,
-    "unit/metaheuristics/": 16,
-    "unit/runs/": 16,
-    "unit/test_": 12,
-    "unit/train/": 16,
+    "chaos/": 56,
+    "cuda/": 192,
+    "cuda/libraries/": 384,
+    "guide/": 32,
+    "mpi/": 192,
+    "torch/ranks/": 192,
+    "torch/test_": 128,
+    "unit/averaging/": 64,
+    "unit/cli/": 64,
+    "unit/cluster/": 40,
+    "unit/comm/": 64,
+    "unit/compress/": 64,
+    "unit/exchange/": 64,
+    "unit/experiments/": 16,
+    "unit/gossip/": 64,
+    "unit/kernels/": 96,
+    "unit/metaheuristics/": 64,
+    "unit/runs/": 64,
+    "unit/test_": 48,
+    "unit/train/": 64,
 }
 # With the real CuPy, which takes minutes to set up: only for code that handles arrays on a GPU.
 CUPY = "cuda/libraries/"

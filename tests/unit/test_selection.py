@@ -56,6 +56,17 @@ def test_a_sample_keeps_its_cases_when_others_are_added(run):
 
 
 @pytest.mark.medium
+def test_a_sample_has_a_case_of_each_file_and_prefers_a_short_one(run, tmp_path):
+    source = TESTS.replace("@pytest.mark.gate", "").replace(
+        "def test_c", "@pytest.mark.slow\ndef test_c"
+    )
+    for name in "test_second.py", "test_unsampled.py":
+        (tmp_path / name).write_text(source)
+    passed = re.findall(r"PASSED (\S+)", run(source, "--samples=test_s:1000000").stdout)
+    assert passed == ["test_second.py::test_named", "test_some.py::test_named"]
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("source", "fails"),
     [
