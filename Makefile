@@ -67,7 +67,7 @@ FIND_SOURCES := find setup.py pyproject.toml README.md LICENSE _paropt_torch.py 
         test-torch-ranks test-slurm build editable lint docs fuzz chaos sanitize portable \
         clean tools fuzz-tools develop test-tools test-gate \
         gate-tools test-scripts test-medium test-slow test-ranks test-openmpi test-newest test-cuda test-ptx lint-workflow \
-        test-release wheel test-wheel test-cupy gate-cupy test-jax coverage covered-tests
+        test-release wheel test-wheel test-cupy test-jax coverage covered-tests
 
 help:  ## list the targets
 	@echo "make TARGET [MPI=mpich|openmpi|system]"
@@ -102,9 +102,6 @@ test-gate: build $(VENV)/.finetune-tools  ## the longer tests that .ci/run adds:
 	$$part test-unit test-torch-scripts MARKS="$(GATE_MARKS)" NP=2 || status=1; \
 	$$part test-mpi NP="1 4" CHECK=1 || status=1; \
 	$$part test-torch-ranks NP=3 || status=1; \
-	if sample=$$(echo $$samples | grep -o '$(CUPY_TESTS)/:[0-9]*'); then \
-	  $$part test-cupy SAMPLES=$$sample MARKS="not full" NP=4 WORKERS=0 || status=1; \
-	fi; \
 	exit $$status
 
 FULL_PARTS := test-medium test-slow test-ranks test-openmpi test-lowest test-newest test-wheel sanitize \
@@ -168,10 +165,6 @@ test-cupy: build $(VENV)/.test-tools $(VENV)/.nvrtc-tools  ## the real CuPy and 
 	  $(patsubst %,tests/cuda/test_%.py,kernels few_bits device bench) || failed=1; \
 	($(call on_ranks,$(or $(NP),1 2 3 4),$(CUPY_TESTS)/ranks,$(WITH_CUPY))) || failed=1; \
 	exit $$failed
-
-# Sets them up if test-gate will need them.
-gate-cupy: $(VENV)/.test-tools $(VENV)/.nvrtc-tools
-	@case $$($(BIN)/python tests/gate.py $(GATE_BASE)) in *$(CUPY_TESTS)/*) $(WITH_CUPY) true ;; esac
 
 test-jax: build $(VENV)/.test-tools $(VENV)/.jax  ## `Averager` with the real JAX, Flax and Equinox
 	@$(CROWDED) $(call on_ranks,$(or $(NP),2),tests/with_jax)

@@ -15,7 +15,6 @@ from collections.abc import Iterable
 SUITES = {
     "chaos/": 56,
     "cuda/": 192,
-    "cuda/libraries/": 384,
     "guide/": 32,
     "mpi/": 192,
     "torch/ranks/": 192,
@@ -34,10 +33,8 @@ SUITES = {
     "unit/test_": 48,
     "unit/train/": 64,
 }
-# With the real CuPy, which takes minutes to set up: only for code that handles arrays on a GPU.
-CUPY = "cuda/libraries/"
 GRADIENTS = ["unit/exchange/", "mpi/", "torch/ranks/", "torch/test_"]
-KERNELS = ["unit/kernels/", "unit/compress/", "cuda/", CUPY, *GRADIENTS]
+KERNELS = ["unit/kernels/", "unit/compress/", "cuda/", *GRADIENTS]
 COLLECTIVES = ["unit/comm/", "chaos/", *GRADIENTS]
 SEARCH = ["unit/metaheuristics/", "unit/cli/", "mpi/"]
 TRAINING = ["unit/train/", "unit/cli/", "chaos/", "mpi/", "torch/ranks/"]
@@ -46,23 +43,22 @@ PAGES = ["guide/", "unit/test_"]
 # The suites that exercise a folder. Any other path, such as setup.py, selects all.
 FOLDERS = {
     "csrc/collectives/": COLLECTIVES,
-    "csrc/cuda/": ["cuda/", CUPY, "torch/test_"],
+    "csrc/cuda/": ["cuda/", "torch/test_"],
     "csrc/kernels/": KERNELS,
     "csrc/search/": SEARCH,
-    "paropt_hpc/averaging/": ["unit/averaging/", *TRAINING, CUPY],
+    "paropt_hpc/averaging/": ["unit/averaging/", *TRAINING],
     "paropt_hpc/cli/": ["unit/cli/", "guide/"],
-    "paropt_hpc/cluster/selftest.py": [*CLUSTER, CUPY],
     "paropt_hpc/cluster/": CLUSTER,
-    "paropt_hpc/comm/": [*COLLECTIVES, CUPY],
-    "paropt_hpc/compress/": ["unit/compress/", *GRADIENTS, CUPY],
-    "paropt_hpc/exchange/": [*GRADIENTS, CUPY],
+    "paropt_hpc/comm/": COLLECTIVES,
+    "paropt_hpc/compress/": ["unit/compress/", *GRADIENTS],
+    "paropt_hpc/exchange/": GRADIENTS,
     "paropt_hpc/experiments/": ["unit/experiments/", "unit/cli/", "mpi/"],
-    "paropt_hpc/gossip/": ["unit/gossip/", "unit/averaging/", *TRAINING, CUPY],
+    "paropt_hpc/gossip/": ["unit/gossip/", "unit/averaging/", *TRAINING],
     "paropt_hpc/kernels/": KERNELS,
     "paropt_hpc/metaheuristics/": SEARCH,
     "paropt_hpc/runs/": ["unit/runs/", *SEARCH, *TRAINING],
     "paropt_hpc/torch/": ["torch/ranks/", "torch/test_", "guide/"],
-    "paropt_hpc/train/": [*TRAINING, CUPY],
+    "paropt_hpc/train/": TRAINING,
     "benchmarks/": ["unit/test_"],
     "docs/": PAGES,
     "examples/": [*PAGES, "torch/test_"],
@@ -71,7 +67,6 @@ FOLDERS = {
     "CHANGELOG.md": ["unit/test_"],
     "CONTRIBUTING.md": ["unit/test_"],
     **{f"tests/{suite}": [suite] for suite in SUITES},
-    "tests/cuda/": ["cuda/", CUPY],
 }
 
 

@@ -83,13 +83,6 @@ def test_without_a_base_all_folders_count(branch: Path) -> None:
     assert chosen(branch) == ALL
 
 
-def test_only_code_for_gpus_brings_in_cupy() -> None:
-    for path in "csrc/cuda/", "csrc/bindings/cuda", "paropt_hpc/comm/gpu/", "tests/cuda/runtime/":
-        assert GATE["CUPY"] in GATE["suites_of"](path)
-    for path in "csrc/search/", "csrc/collectives/", "paropt_hpc/torch/", "docs/gpu.md":
-        assert GATE["CUPY"] not in GATE["suites_of"](path)
-
-
 def test_the_tables_follow_the_tree() -> None:
     assert [start for start in GATE["FOLDERS"] if not any(ROOT.glob(f"{start}*"))] == []
     assert {suite for suites in GATE["FOLDERS"].values() for suite in suites} == {*GATE["SUITES"]}
