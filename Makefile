@@ -80,8 +80,10 @@ TEST_MARKS := $(or $(MARKS),not slow and not medium)
 # On two ranks a ring has one neighbor, and several algorithms take a shortcut.
 COLLECTIVES := $(patsubst %,tests/mpi/test_%.py,allreduce ring_allreduce iallreduce reduce_scatter \
   data_movement sparse_allreduce neighbor_exchange exchange)
+LOOPS := tests/mpi/averaging/test_loops.py tests/mpi/gossip/test_exact_watch.py
 # Two ranks cannot be two nodes of which one has a sum.
-BY_NODES := tests/mpi/exchange/nodes tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py \
+BY_NODES := tests/mpi/exchange/nodes tests/mpi/exchange/test_bounded.py $(LOOPS) \
+  tests/mpi/gossip/test_by_nodes.py tests/mpi/gossip/test_choice.py \
   tests/mpi/test_divided_collectives.py::test_methods_by_nodes_give_the_bits_of_one_thread
 ON_THREE := test-mpi MARKS="$(TEST_MARKS)" NP=3
 # Plain `make test` repeats a quarter of the collectives in checking mode; with MARKS it repeats all.
@@ -120,9 +122,10 @@ test-slow:  ## the slow tests; those that start PyTorch scripts take 3 ranks
 	$(MAKE) -k test-mpi test-torch-ranks MARKS=slow NP=2 || status=1; \
 	exit $$status
 
-test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks
+test-ranks:  ## the tests that run on all ranks of a job, on 1, 3 and 4 ranks; the loops of `Averager` also on five nodes
 	@status=0; \
 	$(MAKE) test-mpi NP="1 3 4" || status=1; \
+	$(MAKE) test-mpi NP=9 MPI_TESTS="$(LOOPS)" MARKS="not slow" CHECK=0 || status=1; \
 	$(MAKE) test-torch-ranks NP="3 4" || status=1; \
 	exit $$status
 

@@ -1,0 +1,194 @@
+"""Every method of `Averager` in ordinary loops: it ends near the dense run, or it warns.
+
+A new method is a line of METHODS. Nodes have two ranks, so that 3 ranks form two unequal nodes, and
+9 ranks five, from where on Top-k takes another scheme.
+"""
+
+import ctypes
+import multiprocessing
+import os
+import pickle
+from contextlib import ExitStack
+from functools import cache, partial
+from unittest import mock
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+from paropt_hpc import Averager
+from paropt_hpc.comm import Communicator
+
+pytestmark = pytest.mark.mpi(min_size=3)
+
+METHODS = {
+    "dense": {},
+    "top-k by nodes": {"density": 0.04, "bits": 2, "hierarchical": True},
+    "top-k": {"density": 0.04, "bits": 2},
+    "top-k of whole values by nodes": {"density": 0.2, "hierarchical": True},
+    "top-k of whole values": {"density": 0.2},
+    **{f"{bits} bits": {"bits": bits} for bits in (0.25, 0.5, 1, 2, 3, 4, 8)},
+    "gossip": {"topology": "ring"},
+    "gossip with one peer": {"topology": "one-peer-exponential"},
+    "gossip with overlap": {"topology": "ring", "overlap": True},
+    "4-bit gossip by nodes": {"topology": "mesh", "bits": 4, "hierarchical": True},
+    "pairwise gossip": {"topology": "ring", "hierarchical": True, "pairwise_weights": True},
+    "exact gossip": {"topology": "ring", "exact": True},
+    "exact 4-bit gossip": {"topology": "mesh", "bits": 4, "hierarchical": True, "exact": True},
+}
+
+WORLD, SHAPE = MPI.COMM_WORLD, (2, 50, 50)
+# The manual asks for 20 / density steps. Below one bit, entries wait longer still.
+STEPS, STEPS_BELOW_ONE_BIT = 600, 1800
+EVENT = 110  # a step after every warm-up
+NEAR = 1.5  # times the error of the dense run
+
+
+@cache
+def noise(step):
+    return np.random.default_rng([step, WORLD.rank, 1]).standard_normal(SHAPE, np.float32)
+
+
+class Fit:
+    """SGD on a noisy quadratic of two arrays. The second has gradients `unit` times as large."""
+
+    def __init__(self, comm, options, steps, seed=99, unit=1.0):
+        self.options, self.gossips = options, "topology" in options
+        self.average, self.steps = Averager(comm, **options), steps
+        self.optimum = np.random.default_rng(seed).standard_normal(SHAPE, np.float32)
+        self.x, self.units = 0 * self.optimum, np.float32([1, unit])[:, None, None]
+
+    def gradient(self, step):
+        return self.units * (self.x - self.optimum + noise(step))
+
+    def update(self, step, gradient, limit=None):
+        """Skip a gradient that is not finite, and clip to `limit`. Gossip does so on each rank."""
+        if not self.gossips:
+            gradient = np.array(self.average(list(gradient)))
+        if limit:
+            self.average.note_clipping(factor := min(1, limit / np.linalg.norm(gradient)))
+            gradient *= factor
+        if np.isfinite(gradient).all():
+            self.x -= 15 / self.steps * min(1, 2 - 2 * step / self.steps) / self.units * gradient
+        if self.gossips:
+            self.x = np.array(self.average(list(self.x)))
+
+    def run(self, first=0, last=None, factor=1):
+        for step in range(first, last or self.steps):
+            self.update(step, factor * self.gradient(step))
+        return self
+
+    def errors(self):
+        x = self.average.finish(list(self.x)) if self.gossips else self.x
+        return np.sqrt(np.mean((x - self.optimum) ** 2, axis=(1, 2)))
+
+
+def skipped_step(new):
+    fit = new().run(0, EVENT)
+    gradient = fit.gradient(EVENT) * (1 if fit.gossips else 1e8)  # as with too large a loss scale
+    if WORLD.rank == 1:
+        gradient[0, 0, 0] = np.inf
+    fit.update(EVENT, gradient)
+    return fit.run(EVENT + 1).errors()
+
+
+def outlier(new):
+    """Gossip gets one so large that its rounding counts, and a higher rate to recover."""
+    fit = new().run(0, EVENT)
+    size, haste = (1e8, 20) if fit.gossips else (1000, 1)
+    fit.run(EVENT, EVENT + 1, size if WORLD.rank == 1 else 1).run(EVENT + 1, EVENT + 70, haste)
+    return fit.run(EVENT + 70).errors()
+
+
+def unlike_scales(new):
+    return new(unit=0.01).run().errors()
+
+
+def late_array(new):
+    return new().run(0, EVENT, np.float32([1, 0])[:, None, None]).run(EVENT).errors()
+
+
+def clipping(new):
+    """The limit stays above the norm of an exact mean. At this low rate, lost progress shows."""
+    fit = new()
+    variance = fit.x.size / (1 if fit.gossips else WORLD.size)
+    for step in range(fit.steps):
+        norm = float(np.sum((fit.x - fit.optimum) ** 2) + variance) ** 0.5
+        fit.update(step, fit.gradient(step) / 4, limit=1.1 * norm / 4)
+    return fit.errors()
+
+
+def two_models(new):
+    fits = new(), new(seed=98)
+    for step in range(fits[0].steps):
+        for fit in fits:
+            fit.run(step, step + 1)
+    return np.concatenate([fit.errors() for fit in fits])
+
+
+def pickled_state(new):
+    old, resumed = new().run(0, EVENT), new()
+    resumed.x, state = pickle.loads(pickle.dumps((old.x, old.average.state_dict())))
+    resumed.average.load_state_dict(state)
+    first, second = (fit.run(EVENT, EVENT + 5).x for fit in (old, resumed))
+    assert all(WORLD.allgather(np.array_equal(first, second)))
+    return resumed.run(EVENT + 5).errors()
+
+
+def fork(new):
+    """A worker runs its own parallel loop, after a mean that is long enough for two threads."""
+    openmp, fit = ctypes.CDLL("libgomp.so.1"), new().run(0, EVENT)
+    loop = partial(openmp.GOMP_parallel, ctypes.CDLL(None).getpid, None, 2, 0)
+    worker = multiprocessing.get_context("fork").Process(target=loop)
+    with ExitStack() as stack:
+        stack.enter_context(mock.patch.dict(os.environ, PAROPT_FORCE_THREADS="1"))  # on any cores
+        stack.callback(openmp.omp_set_num_threads, openmp.omp_get_max_threads())
+        openmp.omp_set_num_threads(2)
+        Averager(stack.enter_context(Communicator(WORLD, node_size=2)), **fit.options)(
+            np.tile(noise(0), 60)
+        )
+        worker.start()
+        stack.callback(worker.kill)
+        worker.join(20)
+    assert set(WORLD.allgather(worker.exitcode)) == {0}
+    return fit.run(EVENT).errors()
+
+
+# Each with a word of the warning that may excuse a poor result.
+LOOPS = {
+    skipped_step: None,
+    outlier: "drift",
+    unlike_scales: "starves",
+    late_array: None,
+    clipping: "clipping",
+    two_models: None,
+    pickled_state: None,
+    fork: None,
+}
+
+
+@cache
+def dense_errors(loop, steps):
+    return errors_of(loop, {}, steps)
+
+
+def errors_of(loop, options, steps):
+    with Communicator(WORLD, node_size=2) as comm:
+        return loop(partial(Fit, comm, options, steps))
+
+
+def case(method, loop):
+    is_quick = method == "top-k by nodes" or (method, loop) == ("exact gossip", outlier)
+    return pytest.param(method, loop, marks=() if is_quick else pytest.mark.medium)
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+@pytest.mark.parametrize(("method", "loop"), [case(one, loop) for one in METHODS for loop in LOOPS])
+def test_it_ends_near_the_dense_run_or_warns(method, loop, caplog):
+    options = METHODS[method]
+    steps = STEPS if options.get("bits", 1) >= 1 else STEPS_BELOW_ONE_BIT
+    ratio = np.max(WORLD.allgather(errors_of(loop, options, steps) / dense_errors(loop, steps)))
+    said = "".join(WORLD.allreduce(caplog.messages))
+    warned = {word for word in LOOPS.values() if word and word in said}
+    assert warned <= {LOOPS[loop]}, said
+    assert ratio < NEAR or warned
