@@ -42,7 +42,7 @@ class ExactWatch(Around):
         self._seeks_drift, self._step = True, 0
         # NaNs that all ranks have from the start are a mask. The first scale serves if the
         # parameters converge to 0.
-        own = [np.count_nonzero(np.isnan(host := to_host(params))), _largest(host)]
+        own = [float(np.isnan(host := to_host(params)).sum()), _largest(host)]
         self._masked, self._first_scale = comm.gather_vectors(own).min(axis=0)
 
     def mix(self, params: Params, step: int) -> None:
