@@ -44,7 +44,7 @@ _FILLS_OUT = (
 )
 
 
-@added_attributes(_options=lambda old: {})
+@added_attributes(_Averager__options=lambda old: vars(old).get("_options", {}))
 class Averager:
     """Averages arrays over all ranks, or mixes them with those of the neighbors.
 
@@ -129,7 +129,7 @@ class Averager:
         pairwise_weights: bool = False,
         like: Any = None,
     ) -> None:
-        self._options = {
+        self.__options = {
             name: one
             for name, one in locals().copy().items()  # a tracer may add to them
             if name not in ("self", "comm", "like") and one is not None and one is not False
@@ -160,7 +160,7 @@ class Averager:
         options.append("PAROPT_TRACE" if path else "no PAROPT_TRACE")
         agree(self.comm, options, "pass the same options")
         self._engine = Engine(self.comm, self._method)
-        _engines[self._engine] = self._options
+        _engines[self._engine] = self.__options
         if path:
             from paropt_hpc.averaging.loop_trace import LoopTrace
 
@@ -238,7 +238,7 @@ class Averager:
                 "gradients() is for an Averager without a topology; gossip mixes the parameters, "
                 "by gossip(model, out=model) after the optimizer's step"
             )
-        with self._recorded():
+        with self.__recorded():
             self._gradients.average(model, self._samples(samples))
             self._engine.calls += self._engine.started
 
@@ -254,7 +254,7 @@ class Averager:
             module's parameters are left alone.
         """
         traced.await_callbacks()
-        with self._recorded():
+        with self.__recorded():
             is_module = out is arrays and module_state.is_module(arrays)
             if self._method.gossips or not is_module:
                 out = self._apply(arrays, out, samples, True)
@@ -263,7 +263,7 @@ class Averager:
                 lines = [f"{name} of shape {tuple(one.shape)}" for name, one in buffers.items()]
                 agree(self.comm, lines, "have the same buffers")
                 module_state.average(self.comm, buffers.values(), True)
-            self._write_trace()
+            self.__write_trace()
         return out
 
     @uncompiled
@@ -283,9 +283,9 @@ class Averager:
         from paropt_hpc.averaging.report import gather  # a first call need not load the advisor
 
         traced.await_callbacks()
-        with self._recorded():
-            found = gather(self._engine, self._options, dict(_engines))
-            self._write_trace()
+        with self.__recorded():
+            found = gather(self._engine, self.__options, dict(_engines))
+            self.__write_trace()
         return found
 
     @uncompiled
@@ -328,14 +328,14 @@ class Averager:
                 self.load_state_dict(attributes["_loaded"])
 
     @contextmanager
-    def _recorded(self) -> Iterator[None]:
+    def __recorded(self) -> Iterator[None]:
         self._engine.recorder.begin()
         try:
             yield
         finally:
             self._engine.recorder.end(self._engine.calls)
 
-    def _write_trace(self) -> None:
+    def __write_trace(self) -> None:
         # A rank may compile again on its own, so tracing by JAX must not communicate.
         if (trace := self._engine.recorder.trace) is not None and not traced.is_traced([None]):
             trace.save()

@@ -260,7 +260,7 @@ class FewBits(ByNodes):
     def _has_gpu_kernels(self) -> bool:
         return bool(self.bits >= 2)
 
-    def _planned(self, vector: Array) -> AbstractContextManager[None]:
+    def _paropt_planned(self, vector: Array) -> AbstractContextManager[None]:
         share, transport = self._share, self.comm._transport
         if self._xp is np or not isinstance(share, _QuantizedShare):
             return nullcontext()

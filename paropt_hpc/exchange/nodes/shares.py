@@ -108,7 +108,7 @@ class ByNodes(Exchange):
             self._must_agree = self._has_gpu_kernels()
             self._arrange(self._leaders, xp)
 
-    def _planned(self, vector: Array) -> AbstractContextManager[None]:
+    def _paropt_planned(self, vector: Array) -> AbstractContextManager[None]:
         """Return the block of a step on GPUs, if the compressor can follow a plan; collective."""
         del vector
         return nullcontext()
@@ -169,12 +169,12 @@ class ByNodes(Exchange):
         if self._unsent_steps:
             vector += like(self._unsent.astype(vector.dtype, copy=False), vector)
         if (node := self._peers) is None:
-            with self._planned(vector):
+            with self._paropt_planned(vector):
                 share.average(vector)
         elif vector.shape == (self._n,):
             if device.is_device(vector):
                 memory_of(vector).check_array("gradient", vector, FLOATS, writable=True)
-            with node, self._planned(vector):
+            with node, self._paropt_planned(vector):
                 self._nodes.average(vector, share.shares, node.reduce, share.average, node.gather)
         else:
             raise ValueError(f"gradient must have the shape ({self._n},), got {vector.shape}")
