@@ -290,7 +290,7 @@ class Engine:
         self.calls, self.held = int(state["calls"]), {}
         self.recorder.restart(self.calls)
         if saved.forms or self.calls or not own.is_template:
-            self._loaded = deepcopy(dict(state))
+            self._loaded = states.kept(state)
 
     def _outline(self) -> states.Outline:
         if not self.started:

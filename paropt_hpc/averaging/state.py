@@ -23,6 +23,7 @@ from paropt_hpc.averaging.leaves import is_tensor
 from paropt_hpc.averaging.methods import ByExchange, ByGossip
 from paropt_hpc.comm._refusal import first_difference
 from paropt_hpc.errors import ConfigError, VersionError
+from paropt_hpc.exchange._bad_steps import KEY as BAD_STEPS
 from paropt_hpc.kernels.arrays import to_host
 
 VERSION = 1
@@ -92,6 +93,7 @@ def assembled(
     values = {k: one for k, one in flattened(own, ("state",)).items() if k[-2:] in _TRANSIENT}
     values |= flattened(held, ("held",))
     notes: dict[str, Any] = {"vacant": arrays.vacant, "template": arrays.is_template}
+    notes |= {BAD_STEPS: own.pop(BAD_STEPS)} if BAD_STEPS in own else {}
     if values:
         on_host = [one.numpy(force=True) if is_tensor(one) else one for one in values.values()]
         np.savez_compressed(file := io.BytesIO(), *on_host)
@@ -117,6 +119,8 @@ def contents(state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         with np.load(io.BytesIO(base64.b64decode(notes["values"]))) as file:
             for (*keys, last), value in zip(notes["keys"], file.values(), strict=True):
                 reduce(operator.getitem, keys, found)[last] = value
+    if BAD_STEPS in notes and found["state"]:
+        found["state"][BAD_STEPS] = notes[BAD_STEPS]
     return found["state"], found["held"]
 
 

@@ -18,6 +18,11 @@ from paropt_hpc.train.strategies.outer_step import average_changes
 _TREND_ENTRIES = 1 << 14  # each round looks at so many, since none knows that it is the last
 
 
+def _as_tensor(array: Any) -> torch.Tensor:
+    """PyTorch cannot unpickle uint16. `FewBits` loads int16 with the same bits."""
+    return torch.as_tensor(array.view("i2") if array.dtype == "u2" else array)
+
+
 class Averaging:
     """A `Scheme` around an exchange, which holds the residual; creation is collective."""
 
@@ -82,7 +87,7 @@ class Averaging:
         return converted(
             self._exchange.state_dict(),
             np.ndarray,
-            lambda array: residual if array is self._exchange.residual else torch.as_tensor(array),
+            lambda array: residual if array is self._exchange.residual else _as_tensor(array),
         )
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
