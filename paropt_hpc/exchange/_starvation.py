@@ -54,11 +54,11 @@ class Starvation:
             self._suspects, self._arrived, self._offered = self._axes > 0, 0, 0
         starts = self._sizes.cumsum(0) - self._sizes
         # A fixed stride could meet the same column of every row.
-        self._places = starts + np.arange(_SAMPLED) * 2654435761 % self._sizes
+        self._places = starts + np.sort(np.arange(_SAMPLED) * 2654435761 % self._sizes)
         own = _magnitudes(gradient, self._places)
-        self._offered += (nonzero := np.count_nonzero(own, 1))
+        self._offered += _nonzero_by_eighth(own)
         rival = self._cut(own) if self._density else self._peaks(gradient)
-        self._ratios = rival / np.sqrt((own**2).sum(1) / nonzero)
+        self._ratios = rival / np.sqrt((own**2).sum(1) / np.count_nonzero(own, 1))
         limit = _BELOW_CUT if self._density else _BELOW_PEAK * 2**self._bits
         is_noise = (self._axes == 1) & (self._ratios * _ROUNDING > 1) & (gradient.dtype != "f8")
         self._suspects &= (self._ratios > limit) & ~is_noise
@@ -67,9 +67,11 @@ class Starvation:
         """Return whether this has warned."""
         self._looks, self.wait = self._looks + 1, 1
         if self._density and self._suspects.any():  # other ranks' gradients may be larger
-            self._arrived += np.count_nonzero(_magnitudes(mean, self._places), 1)
+            self._arrived += _nonzero_by_eighth(_magnitudes(mean, self._places))
             expected = self._density * self._offered * _CONFIRMATIONS / self._looks
-            self._suspects &= self._arrived <= expected / 8
+            # Shares and owners select by ranges, so only an end of an array may have rivals.
+            at_an_end = ((self._arrived == 0) & (expected >= 8))[:, [0, -1]].any(1)
+            self._suspects &= at_an_end | ((self._arrived - expected / 8).sum(1) <= 0)
         if not self._suspects.any():
             self._looks, self.wait, self._pause = 0, self._pause, min(2 * self._pause, _MAX_PAUSE)
         elif self._looks == _CONFIRMATIONS:
@@ -92,6 +94,10 @@ class Starvation:
         places = (quartiles // block * block)[:, :, None] + np.arange(block)
         peaks = _magnitudes(gradient, np.minimum(places, gradient.size - 1)).max((1, 2))
         return peaks * (sizes[:, 0] < 4 * block)
+
+
+def _nonzero_by_eighth(samples: Array) -> Array:
+    return np.count_nonzero(samples.reshape(len(samples), 8, -1), 2)
 
 
 def _magnitudes(vector: Array, places: Array) -> Array:

@@ -21,9 +21,9 @@ Span = Callable[[str], AbstractContextManager[None]]
 
 _CLIPPING_STEPS = 50
 _CLIPS_BURSTS = (
-    "paropt: clipping has shortened %d of the last %d sparse means, which lowers the learning "
-    "rate: entries arrive in bursts, so such a mean is longer than the dense one; clip each rank's "
-    "gradient before the mean instead (in paropt train, by exchange.clip_norm), or raise the limit"
+    "paropt: clipping has shortened %d of the last %d compressed means, which can lower the "
+    "learning rate: late entries make such a mean longer than the dense one; raise the limit, or "
+    "clip each rank's gradient before the mean (for Top-k in paropt train, by exchange.clip_norm)"
 )
 
 
@@ -92,10 +92,16 @@ class Exchange(ABC):
         """Say by what the last mean has been multiplied, 1 if it was short enough; local.
 
         A loop that clips calls this in every step, on all ranks. Below 2 bits, `FewBits` then
-        also scales down the part of a spike that has not arrived yet. Top-k warns once if most
-        steps are clipped.
+        also scales down the part of a spike that has not arrived yet. Top-k and up to 2 bits
+        warn once if most steps are clipped.
         """
-        if self.density == 1 or self.__noted == _CLIPPING_STEPS or self.comm.rank != 0:
+        is_coarse = self.density < 1 or getattr(self, "bits", None) in (0.25, 0.5, 1, 2)
+        if (
+            not is_coarse
+            or self.sent_whole
+            or self.__noted == _CLIPPING_STEPS
+            or self.comm.rank != 0
+        ):
             return
         self.__noted += 1
         self.__clipped += bool(0 < factor < 1)

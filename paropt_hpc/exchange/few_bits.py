@@ -256,6 +256,7 @@ class FewBits(ByNodes):
         """Say by what the last mean has been multiplied; see `Exchange.note_clipping`."""
         if isinstance(self._share, LowRankShare):
             self._share.clipping.note(factor)
+        super().note_clipping(factor)
 
     def _has_gpu_kernels(self) -> bool:
         return bool(self.bits >= 2)
