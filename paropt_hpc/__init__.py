@@ -11,7 +11,7 @@ from importlib.machinery import PathFinder
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any
 
-from paropt_hpc import _deprecation, _mpi_import
+from paropt_hpc import _deprecation, _exit_notices, _mpi_import  # noqa: F401  (its exit hook)
 
 __all__ = ["CORES", "Averager", "ParameterServer", "Replica", "__version__", "minimize", "world"]
 
